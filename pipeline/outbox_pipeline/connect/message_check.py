@@ -123,6 +123,6 @@ def refuse(definition: Definition, prefix: str, what: str) -> None:
         raise Refused(
             f"{what} was not written: {reason}",
             where=f"pipeline {definition.pipeline}",
-            remedy="see outboxctl plan: messages could stop a connector whose settings differ from those that "
-            "apply writes",
+            remedy="see outboxctl plan: messages could stop a connector whose settings differ from those "
+            "that apply writes",
         )
