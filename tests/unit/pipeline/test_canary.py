@@ -63,12 +63,16 @@ HEALTHY = PathState(slot=SLOT, connect_problem="", connector=RUNNING, topic_exis
         ),
         (
             replace(HEALTHY, slot=replace(SLOT, confirmed_flush_lsn="0/16B3800")),
-            "Debezium has read past 0/16B3748 without delivering it",
+            "Debezium has read past the canary at 0/16B3748 without delivering it",
             "message.prefix.include.list",
         ),
         (replace(HEALTHY, topic_exists=False), "topic shop.message does not exist", "create the topic"),
-        (HEALTHY, "confirmed up to 0/16B3740, not yet to 0/16B3748", "backlog"),
-        (replace(HEALTHY, slot=replace(SLOT, confirmed_flush_lsn=None)), "confirmed up to 0/0", "backlog"),
+        (HEALTHY, "confirmed only up to 0/16B3740; the canary is at 0/16B3748", "backlog"),
+        (
+            replace(HEALTHY, slot=replace(SLOT, confirmed_flush_lsn=None)),
+            "confirmed only up to 0/0",
+            "backlog",
+        ),
     ],
 )
 def test_the_first_station_that_explains_it_is_named(seen: PathState, problem: str, remedy: str) -> None:
