@@ -41,16 +41,18 @@ def check(
     debezium: Version | None = None,
     postgres_major: int | None = None,
     table: CapturedTable | None = None,
+    own_format: bool = False,
 ) -> list[Finding]:
     """Find mistakes in a connector's configuration, the most severe first.
 
     Each finding has a kind. A finding of the kind `differs` only reports a difference from the contract and
     has the severity `ok`. An unknown version (None) counts as the newest known one, so it causes no finding.
-    Without `table`, the live table is not checked.
+    Without `table`, the live table is not checked. `own_format` means that the records are meant to differ
+    from the contract's.
     """
     view = View(config, debezium, postgres_major, table)
     found = [finding for rule in _RULES for finding in rule(view)]
-    ours = checks_foreign.follows_contract(view)
+    ours = not own_format and checks_foreign.follows_contract(view)
     if table is not None:
         rules = checks_table.RULES if ours else checks_table.FOREIGN_RULES
         found += [finding for rule in rules for finding in rule(view, table)]

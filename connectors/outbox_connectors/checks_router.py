@@ -11,10 +11,11 @@ from typing import Final
 
 from outbox_connectors.checks_renamed import CONVERTER, ROUTER_RENAMED
 from outbox_connectors.checks_values import MEASURED, C, W
-from outbox_connectors.config_view import ROUTER, View, matches
+from outbox_connectors.config_view import View, matches
 from outbox_connectors.findings import Finding, FindingKind
 from outbox_connectors.nearest_word import nearest
 from outbox_connectors.profile import PLACEMENT
+from outbox_connectors.record_format import ROUTER
 
 ROUTER_KEYS: Final = frozenset(
     (

@@ -8,8 +8,7 @@ from dataclasses import dataclass
 
 from outbox_connectors.masking import holds_reference, is_secret
 from outbox_connectors.profile import Version
-
-ROUTER = "io.debezium.transforms.outbox.EventRouter"
+from outbox_connectors.record_format import ROUTER
 
 
 @dataclass(frozen=True, slots=True)
@@ -20,6 +19,13 @@ class TableColumn:
     sql_type: str
     nullable: bool
     default: str = ""
+    generated: bool = False  # computed from other columns, so it cannot be inserted
+
+    @property
+    def base_type(self) -> str:
+        """The type without its length or precision."""
+        before, _, rest = self.sql_type.partition("(")
+        return before + rest.partition(")")[2]
 
 
 @dataclass(frozen=True, slots=True)
@@ -93,3 +99,17 @@ def matches(pattern: str, text: str) -> bool | None:
         return re.fullmatch(pattern.replace("(?<", "(?P<"), text) is not None
     except re.error:
         return None
+
+
+def passes_filters(config: Mapping[str, str], table: str) -> bool:
+    """Tell whether a connector's include and exclude lists let `schema.table` through.
+
+    An entry has to match the whole name, in any case (Debezium documentation).
+    """
+    view = View(config, None, None, None)
+    for kind, name in (("schema", table.partition(".")[0]), ("table", table)):
+        for key, wanted in ((f"{kind}.include.list", True), (f"{kind}.exclude.list", False)):
+            entries = view.names(key)
+            if entries and any(matches(f"(?i){entry}", name) for entry in entries) != wanted:
+                return False
+    return True

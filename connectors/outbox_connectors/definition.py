@@ -107,6 +107,44 @@ class Outbox:
     partition: Partitioning
     keep: timedelta
     columns: OutboxColumns | None = None
+    owner: str = ""  # a role that is trusted to own the table and its triggers
+    add_position: bool = False  # apply adds the column `position` to a table that it did not create
+    add_constraints: bool = False  # apply adds CHECK constraints to such a table
+
+    def column(self, name: str) -> str:
+        """Return the table's name for a column of the contract."""
+        return (getattr(self.columns, name) if self.columns else "") or name
+
+
+class Encoding(StrEnum):
+    """How Kafka Connect's converter writes the key or the value of a record."""
+
+    PLAIN = "plain"  # the text or the bytes of the column, unchanged
+    JSON = "json"
+    JSON_WITH_SCHEMA = "json_with_schema"  # {"schema": ..., "payload": ...}
+    OTHER = "other"  # by a converter that only Kafka Connect can run, such as Avro's
+
+
+@dataclass(frozen=True, slots=True)
+class Placement:
+    """A column, and its name as a header or as a member of the envelope."""
+
+    column: str
+    name: str
+
+
+@dataclass(frozen=True, slots=True)
+class RecordFormat:
+    """What the Event Router makes of a row. The defaults are the contract's record."""
+
+    key: Encoding = Encoding.PLAIN
+    value: Encoding = Encoding.PLAIN
+    expand_json: bool = False
+    envelope: tuple[Placement, ...] = ()
+    headers: tuple[Placement, ...] | None = None  # after `id`; None: those of the contract
+    context_headers: bool = False
+    timestamp: str = ""  # the column that becomes the record's timestamp
+    tombstone_on_empty: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -145,6 +183,21 @@ class ConnectAuth:
     key_file: str = ""
 
 
+class ManagedBy(StrEnum):
+    """Who registers the connector's configuration."""
+
+    OUTBOXCTL = "outboxctl"
+    OPERATOR = "operator"
+
+
+@dataclass(frozen=True, slots=True)
+class KeptProperty:
+    """A property that Kafka Connect does not store as its plain value; see `kept_properties`."""
+
+    stored: str  # `absent`, `secret` or a `${provider:...}` reference
+    value: str | None = None  # what that stands for, if the definition says so
+
+
 @dataclass(frozen=True, slots=True)
 class Connect:
     """Kafka Connect's address, the connector's name and property overrides."""
@@ -153,6 +206,9 @@ class Connect:
     connector: str  # the connector's name
     auth: ConnectAuth
     config: Mapping[str, str]  # overrides; they win over every property of the profile
+    adopted: bool = False  # the connector existed before; the profile's properties are not added to it
+    keep: Mapping[str, KeptProperty] = field(default_factory=dict)
+    managed_by: ManagedBy = ManagedBy.OUTBOXCTL
 
 
 @dataclass(frozen=True, slots=True)
@@ -181,6 +237,12 @@ class Definition:
     kafka: Kafka
     connect: Connect
     watch: WatchSection
+    record: RecordFormat = RecordFormat()
+
+    @property
+    def follows_contract(self) -> bool:
+        """Whether the table has the contract's columns and its rows become the contract's records."""
+        return self.outbox.columns is None and self.record == RecordFormat()
 
     @property
     def heartbeat_prefix(self) -> str:

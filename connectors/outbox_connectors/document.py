@@ -97,6 +97,10 @@ class Section:
         node = self._node.members.get(key)
         return None if isinstance(node, Scalar) and node.kind is Kind.NOTHING else node
 
+    def has(self, key: str) -> bool:
+        """Tell whether the file gives a value for a key."""
+        return self._get(key) is not None
+
     def fault(self, key: str, problem: str, remedy: str = "") -> DefinitionError:
         """Build an error about a key of this section, with the key's line."""
         where = self._node.key_where.get(key, self.where)

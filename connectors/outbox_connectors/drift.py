@@ -17,6 +17,7 @@ from outbox_connectors.config_view import matches
 from outbox_connectors.definition import Definition
 from outbox_connectors.masking import holds_reference, shown
 from outbox_connectors.profile import FIXES_COPY_PAGES, OLDEST, Property
+from outbox_connectors.record_format import router_alias
 
 # If a smaller share of these properties agrees, the connector was written by hand, with intended values.
 OURS: Final = 0.7
@@ -26,6 +27,7 @@ _IDENTITY: Final = ("connector.class", "database.dbname")
 _NAMES: Final = ("slot.name", "topic.prefix")
 _INCLUDED: Final = "table.include.list"
 _LIST: Final = re.compile(r"(?:schema|table|column)\.(?:include|exclude)\.list")
+_ERROR_HANDLING: Final = ("event.converting.failure.handling.mode", "event.processing.failure.handling.mode")
 _NEWEST: Final = FIXES_COPY_PAGES
 
 
@@ -56,9 +58,7 @@ def drift(definition: Definition, live: Mapping[str, str], postgres_major: int) 
         for version in (OLDEST, _NEWEST)
     ]
     wanted = renderings[0]
-    protecting = {
-        found.key: found for found in profile.properties() if found.protects and found.key in wanted
-    }
+    protecting = _protecting(definition, wanted)
     if any(live.get(key) != wanted.get(key) for key in _IDENTITY):
         return ()
     if all(live.get(key) != wanted.get(key) for key in _NAMES):
@@ -70,6 +70,14 @@ def drift(definition: Definition, live: Mapping[str, str], postgres_major: int) 
         return ()
     found = [*_changed(definition, live, wanted, differing, protecting), *_lists(live, wanted)]
     return tuple(sorted(found, key=lambda one: not one.routes))
+
+
+def _protecting(definition: Definition, wanted: Mapping[str, str]) -> dict[str, Property]:
+    """Return the properties to compare. For an adopted connector, also those that it leaves to a default."""
+    router = f"transforms.{router_alias(wanted)}."
+    known = {p.key.replace("transforms.outbox.", router): p for p in profile.properties() if p.protects}
+    defaults = definition.connect.adopted or not definition.follows_contract
+    return {key: found for key, found in known.items() if defaults or key in wanted}
 
 
 def _changed(
@@ -86,7 +94,9 @@ def _changed(
         routes = protecting[key].routes
         if key == _INCLUDED and have and _includes(have, str(definition.outbox.table)):
             routes = False  # other tables beside ours
-        yield Drift(key, _shown(key, have), _shown(key, wanted[key]), routes, protecting[key].why)
+        if definition.connect.adopted and key in _ERROR_HANDLING:
+            routes = False  # it may have run like this for years; `apply` corrects it
+        yield Drift(key, _shown(key, have), _shown(key, wanted.get(key)), routes, protecting[key].why)
 
 
 def _lists(live: Mapping[str, str], wanted: Mapping[str, str]) -> Iterator[Drift]:

@@ -55,6 +55,9 @@ _COLUMNS: Final = (
     ("headers", "the application's headers"),
 )
 
+_ENCODINGS: Final = (
+    "plain (text or bytes unchanged), json, json_with_schema, or other (the converter in connect.config)."
+)
 _LEFT: Final = "Threshold for the time left until the slot is invalidated or the disk is full, such as 4h."
 
 # fmt: off
@@ -77,7 +80,7 @@ KEYS: Final = (
     Key("postgres.connector.password", types.REFERENCE, None,
         "Reference that Connect resolves on its worker: ${env:VARIABLE} or ${file:/path:key}. A literal "
         "password is refused, because Connect's REST API would show it. Required unless there is a client "
-        "certificate.",
+        "certificate or the connector is adopted.",
         unless="postgres.connector.ssl.sslcert"),
     Key("postgres.connector.role_password", types.TEXT, "",
         "Password for the role when apply creates it; PostgreSQL stores a SCRAM verifier. Leave it empty if "
@@ -102,7 +105,8 @@ KEYS: Final = (
     Key("outbox", types.SECTION, "", "The outbox table."),
     Key("outbox.table", types.TABLE, "public.outbox", "The table, as schema.table."),
     Key("outbox.writers", types.IDENTIFIERS, "", "Roles that get INSERT."),
-    Key("outbox.payload", types.PAYLOAD, "jsonb", "Type of the payload column: jsonb or bytea."),
+    Key("outbox.payload", types.PAYLOAD, "jsonb",
+        "Type of the payload column: jsonb or bytea. For an existing json or text column write jsonb."),
     Key("outbox.partition", types.PARTITIONING, "none", "none, or daily: prune drops old partitions."),
     Key("outbox.keep", types.DURATION, "7 days",
         "How long rows are kept. Choose a time longer than the longest outage that you want to recover from "
@@ -111,6 +115,30 @@ KEYS: Final = (
         "Columns of a table that was not created by apply. Empty: the columns that apply creates."),
     *(Key(f"outbox.columns.{name}", types.TEXT, "", f"Unquoted name of the column with {meaning}.")
       for name, meaning in _COLUMNS),
+    Key("outbox.owner", types.TEXT, "",
+        "Role that owns an existing table. It is trusted: its triggers may run in the sessions of "
+        "postgres.admin."),
+    Key("outbox.add_position", types.FLAG, "false",
+        "Add the identity column position to an existing table; relay, switch and recover need it unless ids "
+        "are numbers. PostgreSQL rewrites the table, and blocks readers and writers meanwhile."),
+    Key("outbox.add_constraints", types.FLAG, "false",
+        "Add CHECK constraints (NOT VALID) to an existing table that reject rows that Kafka cannot store."),
+
+    Key("record", types.SECTION, "", "The Kafka record that a row becomes."),
+    Key("record.key", types.ENCODING, "plain", f"Encoding of the key: {_ENCODINGS}"),
+    Key("record.value", types.ENCODING, "plain", f"Encoding of the value: {_ENCODINGS}"),
+    Key("record.expand_json", types.FLAG, "false",
+        "Parse the payload, so that a JSON value is an object instead of a string that contains one."),
+    Key("record.envelope", types.PLACEMENTS, "",
+        "Columns that are put into the value beside the member payload, each as column or column:name."),
+    Key("record.headers", types.PLACEMENTS, "",
+        "Columns that become the headers after id, in order, each as column or column:name. If the key is "
+        "absent, these are the headers of the contract."),
+    Key("record.context_headers", types.FLAG, "false",
+        "Put Debezium's four __debezium.context headers before id."),
+    Key("record.timestamp", types.TEXT, "",
+        "Column of type timestamp that becomes the record's timestamp. Empty: the time of publishing."),
+    Key("record.tombstone_on_empty", types.FLAG, "false", "Publish a NULL or blank payload as a tombstone."),
 
     Key("kafka", types.SECTION, None, "The Kafka side."),
     Key("kafka.client", types.KAFKA_CLIENT, None,
@@ -137,6 +165,16 @@ KEYS: Final = (
     Key("connect.auth.key_file", types.TEXT, "", "Key of the client certificate."),
     Key("connect.config", types.PROPERTIES, "",
         "Connector properties. They override those that apply sets."),
+    Key("connect.adopted", types.FLAG, "false",
+        "The connector existed before: it gets only the properties that follow from this file, and none of "
+        "our defaults. `outboxctl adopt` sets this."),
+    Key("connect.keep", types.PROPERTIES, "",
+        "Properties of an adopted connector that stay as Connect stores them: absent (a default applies), "
+        "secret (a literal that is not in this file) or a ${provider:...} reference. The other keys of this "
+        "file say what they stand for."),
+    Key("connect.managed_by", types.MANAGED_BY, "outboxctl",
+        "Who registers the connector: outboxctl, or operator (such as Strimzi). With operator, plan compares "
+        "the connector and apply does not change it."),
 
     Key("watch", types.SECTION, "", "How the pipeline is watched."),
     Key("watch.ticker", types.TICKER, "10s",

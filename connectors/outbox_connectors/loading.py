@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from dataclasses import replace
 from pathlib import Path
 from typing import Final
 
 import yaml
 
-from outbox_connectors import sections
+from outbox_connectors import profile, sections
 from outbox_connectors.definition import Definition
 from outbox_connectors.document import Items, Kind, Members, Node, Scalar
 from outbox_connectors.errors import DefinitionError
@@ -79,7 +80,17 @@ def loads(text: str, *, source: str, environ: Mapping[str, str]) -> Definition:
     tree = _Tree(source, environ).node(root)
     if not isinstance(tree, Members):
         raise DefinitionError("must be a mapping", where=tree.where, remedy="begin with `pipeline: name`")
-    return sections.definition_of(tree, source)
+    return _with_kept_values(sections.definition_of(tree, source))
+
+
+def _with_kept_values(definition: Definition) -> Definition:
+    """Add to each property of `connect.keep` the value that it stands for."""
+    connect = definition.connect
+    if not connect.keep:
+        return definition
+    rendered = profile.render_for_oldest(definition)
+    keep = {key: replace(kept, value=rendered.get(key)) for key, kept in connect.keep.items()}
+    return replace(definition, connect=replace(connect, keep=keep))
 
 
 def _syntax_error(error: yaml.MarkedYAMLError, source: str) -> DefinitionError:

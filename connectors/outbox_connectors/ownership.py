@@ -11,9 +11,10 @@ from collections.abc import Iterator, Mapping
 from typing import Final
 
 from outbox_connectors import profile
-from outbox_connectors.config_view import ROUTER, View, matches
+from outbox_connectors.config_view import View, matches
 from outbox_connectors.definition import Definition
 from outbox_connectors.masking import holds_reference, shown
+from outbox_connectors.record_format import ROUTER
 
 DEBEZIUM_POSTGRES: Final = "io.debezium.connector.postgresql.PostgresConnector"
 INCLUDED: Final = "message.prefix.include.list"
@@ -74,6 +75,13 @@ def why_no_message(
     return next(_obstacles(definition, View(live, None, None, None), prefix, topic_exists), "")
 
 
+def takes_canaries(definition: Definition) -> bool:
+    """Tell whether the definition's connector captures canaries. Only an adopted one may not."""
+    return not definition.connect.adopted or not why_no_message(
+        definition, _rendered(definition), definition.canary_prefix, topic_exists=True
+    )
+
+
 def captures(live: Mapping[str, str], prefix: str) -> bool:
     """Tell whether a connector may capture messages with a prefix; False only if it certainly does not."""
     included = live.get(INCLUDED, "").strip()
@@ -90,7 +98,9 @@ def _obstacles(definition: Definition, view: View, prefix: str, topic_exists: bo
         if value != wanted[key]:
             yield f"{key} of connector {name} is {value or 'absent'}, the definition's is {wanted[key]}"
     yield from _prefixes(definition, view, prefix)
-    if any(not view.get(f"transforms.{alias}.predicate") for alias in view.routers):
+    # The router of Debezium 3.6 and later passes messages on unchanged; `adopt` has checked the version.
+    unguarded = any(not view.get(f"transforms.{alias}.predicate") for alias in view.routers)
+    if unguarded and not definition.connect.adopted:
         yield f"{ROUTER.rpartition('.')[2]} of connector {name} has no predicate: a message can fail its task"
     converter = view.get("value.converter")
     undelegated = not view.get("value.converter.delegate.converter.type")

@@ -16,12 +16,24 @@ from typing import Final, Self
 import yaml
 
 from outbox_connectors import record
-from outbox_connectors.definition import Definition, OutboxColumns, TopicSpec
+from outbox_connectors.definition import Definition, TopicSpec
 from outbox_connectors.findings import Finding, Severity
 from outbox_connectors.masking import shown
+from outbox_connectors.record_format import ROUTER, format_properties, router_alias
 
 _VERSION = re.compile(r"(\d+)\.(\d+)(?:\.(\d+))?(?:[.-]([A-Za-z]+)(\d*))?.*")
 _QUALIFIERS = ("snapshot", "alpha", "beta", "cr", "final")
+
+# The properties that say what a connector reads. An adopted connector gets no others from the profile.
+_SOURCE: Final = (
+    "connector.class",
+    "database.",
+    "topic.prefix",
+    "plugin.name",
+    "slot.name",
+    "publication.name",
+    "table.include.list",
+)
 
 MESSAGE_TOPIC_RETENTION_MS: Final = 86_400_000
 
@@ -100,16 +112,20 @@ class Reason:
 def properties() -> tuple[Property, ...]:
     """Read the whole profile: the properties of all forms and versions."""
     text = resources.files(__package__).joinpath("event_router.yaml").read_text("utf-8")
-    return tuple(Property(**entry) for entry in yaml.safe_load(text))
+    return tuple(
+        Property(**entry) for entry in yaml.load(text, getattr(yaml, "CSafeLoader", yaml.SafeLoader))
+    )
 
 
 def render(definition: Definition, *, debezium: Version, postgres_major: int) -> dict[str, str]:
     """Render the complete connector configuration; `connect.config` overrides every other property."""
     chosen = {p.key: value for p, value in _chosen(definition, debezium, postgres_major)}
-    if definition.outbox.columns is not None:
-        chosen = {
-            key: value for key, value in (chosen | _router_of(definition.outbox.columns)).items() if value
-        }
+    if definition.connect.adopted:
+        alias = router_alias(definition.connect.config)
+        chosen |= {"transforms": alias, f"transforms.{alias}.type": ROUTER} | format_properties(definition)
+    elif not definition.follows_contract:
+        chosen |= format_properties(definition)
+    chosen = {key: value for key, value in chosen.items() if value}
     return chosen | _topic_creation(definition) | dict(definition.connect.config)
 
 
@@ -125,6 +141,8 @@ def _chosen(definition: Definition, debezium: Version, postgres_major: int) -> I
     values = _values(definition, postgres_major)
     form = "heartbeat" if definition.watch.ticker is None else "ticker"
     for prop in properties():
+        if definition.connect.adopted and not prop.key.startswith(_SOURCE):
+            continue
         if prop.applies(form, definition.outbox.payload, debezium):
             value = _filled(prop.value, values)
             if value:  # an empty value means that the definition does not have this optional setting
@@ -165,28 +183,6 @@ def _values(definition: Definition, postgres_major: int) -> dict[str, str]:
 PLACEMENT: Final = ",".join(f"{name}:header:{name}" for name in record.HEADERS if name != "id")
 
 
-_FIELDS: Final[Mapping[str, str]] = {
-    "id": "table.field.event.id",
-    "aggregate_id": "table.field.event.key",
-    "payload": "table.field.event.payload",
-    "aggregate_type": "route.by.field",
-}
-
-
-def _router_of(columns: OutboxColumns) -> dict[str, str]:
-    """Render the router's properties for a table whose columns have other names.
-
-    The router fails on a column that the table lacks, so only configured columns become headers. An empty
-    value removes a property.
-    """
-    fields = {key: getattr(columns, name) for name, key in _FIELDS.items() if getattr(columns, name)}
-    named = {name: getattr(columns, name) for name in record.HEADERS if name not in _FIELDS}
-    fields["table.fields.additional.placement"] = ",".join(
-        f"{column}:header:{name}" for name, column in named.items() if column
-    )
-    return {f"transforms.outbox.{key}": value for key, value in fields.items()}
-
-
 def _flag(value: bool) -> str:
     return "true" if value else "false"
 
@@ -202,6 +198,8 @@ def pattern(name: str) -> str:
 
 def _topic_creation(definition: Definition) -> dict[str, str]:
     """Render topic.creation.*: the defaults, and a group for messages and for each aggregate that differs."""
+    if definition.connect.adopted:
+        return {}
     defaults = definition.kafka.defaults
     config = {f"topic.creation.default.{key}": value for key, value in defaults.config.items()}
     messages = [pattern(definition.message_topic)]
@@ -238,16 +236,19 @@ def reasons(definition: Definition, *, debezium: Version, postgres_major: int) -
     chosen = {p.key: p for p, _ in _chosen(definition, debezium, postgres_major)}
     creation = _topic_creation(definition)
     own = definition.connect.config
+    of_format = {} if definition.follows_contract else format_properties(definition)
     found = []
     for key, value in render(definition, debezium=debezium, postgres_major=postgres_major).items():
         prop = chosen.get(key)
         overridden = key in own
-        if prop is not None and not overridden:
-            why = prop.why
-        elif overridden:
+        if overridden:
             why = "Set by connect.config."
-        else:
+        elif key in creation:
             why = "Topics that Connect creates when needed: from kafka.defaults and kafka.aggregates."
+        elif prop is None or key in of_format:
+            why = "Follows outbox.columns, record and kafka.topic."
+        else:
+            why = prop.why
         protects = prop.protects if prop else key in creation
         set_by = prop.set_by if prop else ""
         found.append(Reason(key, shown(key, value), why, protects, overridden, set_by))
@@ -258,6 +259,8 @@ def protected_overrides(
     definition: Definition, *, debezium: Version, postgres_major: int
 ) -> tuple[Finding, ...]:
     """Find the overrides in `connect.config` that remove a protection or contradict the definition."""
+    if definition.connect.adopted:
+        return ()  # connect.config holds its whole configuration, which `checks` examines
     found = []
     own = definition.connect.config
     for prop, value in _chosen(definition, debezium, postgres_major):
@@ -280,7 +283,7 @@ def known_losses(definition: Definition, *, debezium: Version) -> tuple[Finding,
 
     Nothing is reported with the default ticker, for which no loss is known.
     """
-    if definition.watch.ticker is not None:
+    if definition.watch.ticker is not None or "heartbeat.interval.ms" not in render_for_oldest(definition):
         return ()
     remedy = "set watch.ticker (10s) and run `outboxctl watch`: no loss is known then"
     if debezium < FIXES_COMMIT_OFFSETS:

@@ -128,9 +128,10 @@ class Record:
     """A Kafka record as a consumer receives it. The partition follows from the key, see `partition_of`."""
 
     topic: str
-    key: bytes
+    key: bytes | None  # never None in the contract
     value: bytes | None
     headers: tuple[tuple[str, bytes | None], ...]
+    timestamp_ms: int = 0  # 0: the time at which it is produced
 
 
 class Row(NamedTuple):

@@ -13,18 +13,24 @@ from outbox_connectors.definition import (
     ConnectAuth,
     ConnectorLogin,
     Definition,
+    Encoding,
     Kafka,
+    KeptProperty,
+    ManagedBy,
     Outbox,
     OutboxColumns,
     Partitioning,
     Payload,
+    Placement,
     Postgres,
+    RecordFormat,
     TableName,
     TopicSpec,
     WatchSection,
 )
 from outbox_connectors.document import Members, Section
 from outbox_connectors.interpolation import refers_to_provider
+from outbox_connectors.kept_properties import ABSENT, SECRET
 from outbox_connectors.keys import SECTIONS
 from outbox_connectors.masking import holds_reference
 
@@ -36,23 +42,25 @@ def definition_of(tree: Members, source: str) -> Definition:
     postgres = root.section("postgres")
     connect = root.section("connect")
     prefix = connect.text("topic_prefix", pipeline=pipeline)
+    adopted = connect.flag("adopted")
     return Definition(
         pipeline=pipeline,
         topic_prefix=prefix,
         source=source,
-        postgres=_postgres(postgres, pipeline),
+        postgres=_postgres(postgres, pipeline, adopted),
         outbox=_outbox(root.section("outbox")),
-        kafka=_kafka(root.section("kafka")),
+        kafka=_kafka(root.section("kafka"), adopted),
         connect=_connect(connect, pipeline),
         watch=_watch(root.section("watch")),
+        record=_record(root.section("record")),
     )
 
 
-def _postgres(section: Section, pipeline: str) -> Postgres:
+def _postgres(section: Section, pipeline: str, adopted: bool) -> Postgres:
     login = section.section("connector")
     return Postgres(
         admin=section.secret("admin"),
-        connector=_login(login),
+        connector=_login(login, adopted),
         slot=section.text("slot", pipeline=pipeline),
         publication=section.text("publication", pipeline=pipeline),
         failover=section.flag("failover"),
@@ -60,7 +68,7 @@ def _postgres(section: Section, pipeline: str) -> Postgres:
     )
 
 
-def _login(section: Section) -> ConnectorLogin:
+def _login(section: Section, adopted: bool) -> ConnectorLogin:
     ssl = section.section("ssl")
     files = {key: ssl.text(key) for key in SECTIONS[ssl.path]}
     _refuse_literal(ssl, "sslpassword", files["sslpassword"])
@@ -71,7 +79,7 @@ def _login(section: Section) -> ConnectorLogin:
                 "is a reference that only Kafka Connect resolves, but plan and apply must know it here",
                 f"write the name itself, or a variable of this machine: {key}: ${{OUTBOX_{key.upper()}}}",
             )
-    password = section.text("password", required=not files["sslcert"])
+    password = section.text("password", required=not (files["sslcert"] or adopted))
     _refuse_literal(section, "password", password)
     return ConnectorLogin(
         host=section.text("host"),
@@ -106,7 +114,32 @@ def _outbox(section: Section) -> Outbox:
         partition=section.parsed("partition", Partitioning),
         keep=keep,
         columns=_columns(section.section("columns")),
+        owner=section.text("owner"),
+        add_position=section.flag("add_position"),
+        add_constraints=section.flag("add_constraints"),
     )
+
+
+def _record(section: Section) -> RecordFormat:
+    found = RecordFormat(
+        key=section.parsed("key", Encoding),
+        value=section.parsed("value", Encoding),
+        expand_json=section.flag("expand_json"),
+        envelope=_placements(section, "envelope"),
+        headers=_placements(section, "headers") if section.has("headers") else None,
+        context_headers=section.flag("context_headers"),
+        timestamp=section.text("timestamp"),
+        tombstone_on_empty=section.flag("tombstone_on_empty"),
+    )
+    if found.value is Encoding.PLAIN and (found.envelope or found.expand_json):
+        key = "envelope" if found.envelope else "expand_json"
+        raise section.fault(key, "makes a structure, which has no plain form", "set record.value: json")
+    return found
+
+
+def _placements(section: Section, key: str) -> tuple[Placement, ...]:
+    entries = (entry.partition(":") for entry in section.texts(key))
+    return tuple(Placement(column, name or column) for column, _, name in entries)
 
 
 def _columns(section: Section) -> OutboxColumns | None:
@@ -114,13 +147,17 @@ def _columns(section: Section) -> OutboxColumns | None:
     return OutboxColumns(**named) if any(named.values()) else None
 
 
-def _kafka(section: Section) -> Kafka:
+def _kafka(section: Section, adopted: bool) -> Kafka:
     client = section.properties("client")
     if not client.get("bootstrap.servers"):
         raise section.fault("client", "has no bootstrap.servers", 'add bootstrap.servers: "host:9092"')
     if (found := client_properties.find_problem(client)) is not None:
         raise section.key_fault("client", found.key, found.problem, found.remedy)
     template = section.text("topic")
+    one_topic = value_types.TOPIC_PLACEHOLDER not in template
+    if one_topic and not (adopted and template):
+        problem = f"is not usable: {section.shown('topic', template)}"
+        raise section.fault("topic", problem, f"it must contain {value_types.TOPIC_PLACEHOLDER}")
     defaults = _topic(section.section("defaults"), template)
     aggregates: dict[str, TopicSpec] = {}
     metrics: dict[str, str] = {}
@@ -131,7 +168,7 @@ def _kafka(section: Section) -> Kafka:
         topic = template.replace(value_types.TOPIC_PLACEHOLDER, name)
         # Kafka refuses a topic whose name equals another one's when dots are read as underscores.
         twin = metrics.setdefault(topic.replace(".", "_"), name)
-        if twin != name:
+        if twin != name and not one_topic:
             problem = f"and {twin} give topics that Kafka cannot tell apart"
             raise section.key_fault("aggregates", name, problem, "use either '.' or '_' in both")
         aggregates[name] = _topic(part, topic, defaults)
@@ -170,7 +207,21 @@ def _connect(section: Section, pipeline: str) -> Connect:
         connector=section.text("connector", pipeline=pipeline),
         auth=_auth(section.section("auth")),
         config=config,
+        adopted=section.flag("adopted"),
+        keep=_kept(section),
+        managed_by=section.parsed("managed_by", ManagedBy),
     )
+
+
+def _kept(section: Section) -> dict[str, KeptProperty]:
+    kept = section.properties("keep")
+    if kept and not section.flag("adopted"):
+        raise section.fault("keep", "applies only to an adopted connector", "remove it")
+    for key, stored in kept.items():
+        if stored not in (ABSENT, SECRET) and not holds_reference(stored):
+            remedy = f"write {ABSENT}, {SECRET} or a ${{provider:...}} reference"
+            raise section.key_fault("keep", key, "cannot be understood", remedy)
+    return {key: KeptProperty(stored) for key, stored in kept.items()}
 
 
 def _auth(section: Section) -> ConnectAuth:

@@ -12,7 +12,7 @@ from outbox_connectors.errors import DefinitionError, UsageError
 from outbox_connectors.record import MAX_AGGREGATE_TYPE, MAX_TOPIC
 
 MAX_TOPIC_AROUND_TYPE = MAX_TOPIC - MAX_AGGREGATE_TYPE  # for the rest of a topic's name
-_PLAIN = re.compile(r"[A-Za-z_][A-Za-z0-9_]*")
+_PLAIN = re.compile(r"[A-Za-z_][A-Za-z0-9_.-]*")
 
 # Words that YAML 1.1 reads as a boolean or as null.
 _NO_TEXT = frozenset({"on", "off", "yes", "no", "y", "n", "true", "false", "null"})
@@ -26,12 +26,12 @@ def text(pipeline: str, *, database: str) -> str:
     """
     template = files(__package__).joinpath("starting_file.yaml").read_text("utf-8")
     _check_names(pipeline, database)
-    template = template.replace("pipeline: <pipeline>", f"pipeline: {_scalar(pipeline)}")
+    template = template.replace("pipeline: <pipeline>", f"pipeline: {scalar(pipeline)}")
     template = template.replace("<topic_scope>", pipeline[: MAX_TOPIC_AROUND_TYPE - len(".event.")])
-    return template.replace("<pipeline>", pipeline).replace("<database>", _scalar(database))
+    return template.replace("<pipeline>", pipeline).replace("<database>", scalar(database))
 
 
-def _scalar(name: str) -> str:
+def scalar(name: str) -> str:
     """Quote a name if YAML would not read it as text."""
     plain = _PLAIN.fullmatch(name) and name.lower() not in _NO_TEXT
     return name if plain else json.dumps(name, ensure_ascii=False)

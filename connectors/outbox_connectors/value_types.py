@@ -13,7 +13,7 @@ from typing import Final
 from urllib.parse import urlsplit
 
 from outbox_connectors import record
-from outbox_connectors.definition import Partitioning, Payload
+from outbox_connectors.definition import Encoding, ManagedBy, Partitioning, Payload
 from outbox_connectors.nearest_word import nearest
 
 SSL_MODES: Final = ("disable", "allow", "prefer", "require", "verify-ca", "verify-full")
@@ -81,12 +81,14 @@ def is_aggregate_type(name: str) -> str:
 def _is_topic_template(template: str) -> str:
     before, placeholder, after = template.partition(TOPIC_PLACEHOLDER)
     rest = before + after
-    room = record.MAX_TOPIC - record.MAX_AGGREGATE_TYPE
-    if not placeholder:
-        return f"it must contain {TOPIC_PLACEHOLDER}"
+    room = record.MAX_TOPIC - (record.MAX_AGGREGATE_TYPE if placeholder else 0)
     if rest and not re.fullmatch(r"[a-zA-Z0-9._-]+", rest):
         return "besides the placeholder use letters, digits, '.', '_' and '-'"
     return "" if len(rest) <= room else f"use at most {room} characters besides the placeholder"
+
+
+def _is_placement(entry: str) -> str:
+    return "" if re.fullmatch(r"[^:,]+(:[^:,]+)?", entry) else "write column or column:name"
 
 
 def _is_ssl_mode(mode: str) -> str:
@@ -136,7 +138,7 @@ TABLE: Final = _matching(
     "write schema.table, each of letters, digits, '_' and '-'",
 )
 CONNECT_NAME: Final = _matching(r"[A-Za-z0-9._-]{1,200}", "use at most 200 letters, digits, '.', '_' and '-'")
-TOPIC_TEMPLATE: Final = _text(r"[a-zA-Z0-9._-]*\{aggregate_type\}[a-zA-Z0-9._-]*", _is_topic_template)
+TOPIC_TEMPLATE: Final = _text(r"[a-zA-Z0-9._-]*(\{aggregate_type\})?[a-zA-Z0-9._-]*", _is_topic_template)
 SSL_MODE: Final = _text("|".join(SSL_MODES), _is_ssl_mode)
 URL: Final = _text(r"https?://[^@\s]+")
 # A reference that Connect resolves, or one to a variable that may hold such a reference.
@@ -153,6 +155,9 @@ FLAG: Final = ValueType(
     remedy="write true or false",
 )
 PAYLOAD: Final = _one_of(Payload)
+ENCODING: Final = _one_of(Encoding)
+MANAGED_BY: Final = _one_of(ManagedBy)
+PLACEMENTS: Final = ValueType(("array",), TEXTS.schema, _is_placement)
 PARTITIONING: Final = _one_of(Partitioning)
 _DURATION_WORDS: Final = (
     r"(\s*(\d+(\.\d+)?\s*(ms|[sS]|[sS]ecs?|[sS]econds?|[mM]|[mM]ins?|[mM]inutes?|[hH]|[hH]ours?"

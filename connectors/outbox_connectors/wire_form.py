@@ -1,6 +1,6 @@
-"""Tell whether a connector's configuration produces the contract's records, byte for byte.
+"""Tell whether a connector's configuration produces the records that a definition describes, byte for byte.
 
-The relay, `replay`, `recover` and `switch` write the contract's records. If the connector writes different
+The relay, `replay`, `recover` and `switch` write the definition's records. If the connector writes different
 ones, an event could arrive twice with different keys, or with headers that its consumers do not know. The
 rules below name each property that changes a record, and how; a property that is not known to be harmless
 counts as one of them. Source: EventRouter and Kafka Connect as measured on Debezium 3.6.1 and 3.7.0.
@@ -14,27 +14,27 @@ from dataclasses import dataclass
 from typing import Final
 
 from outbox_connectors.config_view import View, matches
-from outbox_connectors.definition import Definition, Payload
+from outbox_connectors.definition import Definition, Encoding, Payload, Placement
 from outbox_connectors.masking import shown
-from outbox_connectors.profile import PLACEMENT
+from outbox_connectors.record_format import (
+    COLUMN_OPTIONS,
+    DEFAULT_ROUTE,
+    STRING_CONVERTER,
+    encoding_of,
+    headers_of,
+)
 
 DEBEZIUM_POSTGRES: Final = "io.debezium.connector.postgresql.PostgresConnector"
-_STRING: Final = "org.apache.kafka.connect.storage.StringConverter"
 _SIMPLE_HEADERS: Final = "org.apache.kafka.connect.storage.SimpleHeaderConverter"
-_RAW_BYTES: Final = (
-    "io.debezium.converters.BinaryDataConverter",
-    "io.debezium.converters.ByteArrayConverter",
-    "org.apache.kafka.connect.converters.ByteArrayConverter",
-)
 _MATCHES: Final = "org.apache.kafka.connect.transforms.predicates.TopicNameMatches"
-_EVERY_TYPE: Final = "(?<routedByValue>.*)"
+_EVERY_TYPE: Final = re.compile(r"\^?\((?:\?<(\w+)>)?\.[*+]\)\$?")  # one group that matches everything
 _REFERENCE: Final = re.compile(r"\$\{[^}:]+:[^}]*\}")
 _UTF_8: Final = ("UTF-8", "UTF8")
 
 
 @dataclass(frozen=True, slots=True)
 class Deviation:
-    """A property that makes records differ from the contract's, and how they differ."""
+    """A property that makes records differ from the definition's, and how they differ."""
 
     key: str
     value: str | None  # None: the property is absent; a secret is hidden
@@ -46,7 +46,7 @@ class Deviation:
 
 
 def deviations(config: Mapping[str, str], definition: Definition) -> tuple[Deviation, ...]:
-    """Find the properties that make a connector's records differ from the contract's. Pure.
+    """Find the properties that make a connector's records differ from the definition's. Pure.
 
     `config` is a complete configuration as Connect stores it. A value that Connect resolves on the worker
     (`${provider:...}`) is not known here, so it is a deviation in any property that affects records.
@@ -61,6 +61,15 @@ def deviations(config: Mapping[str, str], definition: Definition) -> tuple[Devia
         for key, changes in rule(view, definition):
             found.setdefault(key, _deviation(view, key, changes))
     return tuple(found.values())
+
+
+def why_topics_unknown(config: Mapping[str, str], definition: Definition) -> str:
+    """Return the property of an adopted connector that may send a row elsewhere than `kafka.topic` says."""
+    if not definition.connect.adopted:
+        return ""
+    view = View(config, None, None, None)
+    routes = (found for alias in view.routers for found in _routed(view, alias, definition))
+    return next((key for key, _ in (*_chain(view, definition), *routes)), "")
 
 
 def header_names(config: Mapping[str, str], column: str) -> tuple[str, ...]:
@@ -86,6 +95,21 @@ def placements(view: View, alias: str) -> Iterator[tuple[str, str, str]]:
             yield parts[0], parts[1].lower(), parts[2] if len(parts) == 3 else parts[0]
 
 
+def placed_in(view: View, alias: str, place: str) -> tuple[Placement, ...]:
+    """Return the columns that a router puts into one place: `header`, `envelope` or `partition`."""
+    return tuple(Placement(column, name) for column, where, name in placements(view, alias) if where == place)
+
+
+def topic_template(view: View, alias: str) -> str | None:
+    """Return a router's topics in the form of `kafka.topic`; None if a template cannot describe them."""
+    group = _EVERY_TYPE.fullmatch(_option(view, alias, "route.topic.regex") or "(?<routedByValue>.*)")
+    if group is None:
+        return None
+    replacement = _option(view, alias, "route.topic.replacement") or DEFAULT_ROUTE
+    template = re.sub(rf"\$[01]|\$\{{{group[1]}\}}", "{aggregate_type}", replacement, count=1)
+    return None if "$" in template else template
+
+
 # -- the rules: each yields a property and what it changes ------------------------------------------------
 
 _Found = Iterator[tuple[str, str]]
@@ -97,22 +121,33 @@ def _connector(view: View, _: Definition) -> _Found:
 
 
 def _converters(view: View, definition: Definition) -> _Found:
-    if view.get("key.converter") != _STRING:
-        yield "key.converter", "the key is not the text of aggregate_id, so it has another partition as well"
-    wanted = _RAW_BYTES if definition.outbox.payload is Payload.BYTEA else (_STRING,)
-    if view.get("value.converter") not in wanted:
-        yield "value.converter", f"the value is not the {definition.outbox.payload} payload unchanged"
-    if view.get("header.converter") not in (_SIMPLE_HEADERS, _STRING):
+    record, binary = definition.record, definition.outbox.payload is Payload.BYTEA
+    for part, wanted, effect in (
+        ("key", record.key, ", so it has another partition as well"),
+        ("value", record.value, ""),
+    ):
+        if wanted is Encoding.OTHER:
+            yield f"{part}.converter", f"record.{part} is other, an encoding that only Kafka Connect writes"
+        elif encoding_of(view.config, part, binary=binary and part == "value") is not wanted:
+            yield f"{part}.converter", f"the {part} is not encoded as record.{part} says ({wanted}){effect}"
+    # Without the property the worker's setting applies; `adopt` and `switch` compare records to check it.
+    default = _SIMPLE_HEADERS if definition.connect.adopted else ""
+    if view.get("header.converter", default) not in (_SIMPLE_HEADERS, STRING_CONVERTER):
         yield "header.converter", "header values are written in another format"
     for part in ("key", "value", "header"):
         encoding = f"{part}.converter.converter.encoding"  # the one option that StringConverter heeds
-        if view.get(f"{part}.converter") == _STRING and view.get(encoding, "UTF-8").upper() not in _UTF_8:
+        if (
+            view.get(f"{part}.converter") == STRING_CONVERTER
+            and view.get(encoding, "UTF-8").upper() not in _UTF_8
+        ):
             yield encoding, "text is written in another encoding"
 
 
-def _extended_headers(view: View, _: Definition) -> _Found:
-    if view.get("extended.headers.enabled", "true").lower() != "false":
-        yield "extended.headers.enabled", "Debezium adds its own headers before id"
+def _extended_headers(view: View, definition: Definition) -> _Found:
+    enabled = view.get("extended.headers.enabled", "true").lower() != "false"
+    if enabled != definition.record.context_headers:
+        verb = "adds" if enabled else "does not add"
+        yield "extended.headers.enabled", f"Debezium {verb} its own headers before id"
 
 
 def _chain(view: View, _: Definition) -> _Found:
@@ -138,50 +173,59 @@ def _predicate(view: View, definition: Definition) -> _Found:
             yield key, f"does not match {topic}, so rows of the outbox are not routed"
 
 
-_COLUMNS: Final = {
-    "table.field.event.id": ("id", "id", "header id is another column"),
-    "table.field.event.key": ("aggregateid", "aggregate_id", "the key is another column"),
-    "table.field.event.payload": ("payload", "payload", "the value is another column"),
-    "route.by.field": ("aggregatetype", "aggregate_type", "the topic follows another column"),
-}
-_SWITCHES: Final = {
-    "table.expand.json.payload": ("true", "the value is no longer the payload as it was written"),
-    "tracing.with.context.field.only": ("false", "tracing adds headers"),
-}
-_UNSET: Final = {
-    "table.field.event.timestamp": "records have the time of a column",
-    "table.field.event.schema.version": "the value has a schema of its own",
-    "tracing.span.context.field": "tracing adds headers",
+_OTHER_COLUMN: Final = {
+    "id": "header id is another column",
+    "aggregate_id": "the key is another column",
+    "payload": "the value is another column",
+    "aggregate_type": "the topic follows another column",
 }
 
 
 def _router(view: View, definition: Definition) -> _Found:
     for alias in view.routers:
-        for name, (default, column, changes) in _COLUMNS.items():
-            if (_option(view, alias, name) or default) != column:
+        for name, default, wanted, changes in _expected_options(definition):
+            value = _option(view, alias, name) or default
+            if (value.lower() if default in ("true", "false", "ignore") else value) != wanted:
                 yield f"transforms.{alias}.{name}", changes
-        for name, changes in _UNSET.items():
-            if _option(view, alias, name):
-                yield f"transforms.{alias}.{name}", changes
-        for name, (bad, changes) in _SWITCHES.items():
-            if _option(view, alias, name).lower() == bad:
-                yield f"transforms.{alias}.{name}", changes
-        yield from _placed(view, alias)
+        yield from _placed(view, alias, definition)
         yield from _routed(view, alias, definition)
 
 
-def _placed(view: View, alias: str) -> _Found:
+def _expected_options(definition: Definition) -> Iterator[tuple[str, str, str, str]]:
+    """Yield the router's options: name, default, expected value, and the effect of another value."""
+    record = definition.record
+    for name, (option, default) in COLUMN_OPTIONS.items():
+        yield option, default, definition.outbox.column(name), _OTHER_COLUMN[name]
+    yield "table.field.event.timestamp", "", record.timestamp, "records have another timestamp"
+    yield "table.field.event.schema.version", "", "", "the value has a schema of its own"
+    yield "tracing.span.context.field", "", "", "tracing adds headers"
+    yield "tracing.with.context.field.only", "true", "true", "tracing adds headers"
+    expand, tombstone = str(record.expand_json).lower(), str(record.tombstone_on_empty).lower()
+    yield "table.expand.json.payload", "false", expand, "the value is not what record.expand_json says"
+    if not definition.follows_contract:  # in the contract, NULL is a tombstone and no payload is blank
+        yield "route.tombstone.on.empty.payload", "false", tombstone, "an empty payload has another value"
+    if record.expand_json:
+        yield "table.json.payload.null.behavior", "ignore", "ignore", "null members are kept"
+        yield "table.json.payload.empty.array.behavior", "ignore", "ignore", "empty arrays are kept"
+        yield "field.name.adjustment.mode", "none", "none", "members of the payload are renamed"
+
+
+def _placed(view: View, alias: str, definition: Definition) -> _Found:
     key = f"transforms.{alias}.table.fields.additional.placement"
-    if ",".join(":".join(entry) for entry in placements(view, alias)) != PLACEMENT:
-        yield key, "the headers differ, or have another order"
+    for place, wanted, changes in (
+        ("header", headers_of(definition), "the headers differ, or have another order"),
+        ("envelope", definition.record.envelope, "the value has another envelope"),
+        ("partition", (), "a column chooses the partition"),
+    ):
+        if placed_in(view, alias, place) != wanted:
+            yield key, changes
 
 
 def _routed(view: View, alias: str, definition: Definition) -> _Found:
-    if (_option(view, alias, "route.topic.regex") or _EVERY_TYPE) != _EVERY_TYPE:
+    template = topic_template(view, alias)
+    if template is None:
         yield f"transforms.{alias}.route.topic.regex", "topics are named by another rule"
-        return
-    replacement = _option(view, alias, "route.topic.replacement") or "outbox.event.${routedByValue}"
-    if replacement.replace("$1", "${routedByValue}") != definition.kafka.topic_of("${routedByValue}"):
+    elif template != definition.kafka.topic:
         yield f"transforms.{alias}.route.topic.replacement", f"topics are not {definition.kafka.topic}"
 
 

@@ -98,7 +98,7 @@ def check(kafka: Kafka, expected: Sequence[Row], arrived: Sequence[Arrived]) -> 
     for row in expected:
         one = found[row.id.encode()]
         assert one.record == row_record(row, kafka.topic_of(row.aggregate_type)), row
-        assert one.partition == partition_of(one.record.key, kafka.defaults.partitions)
+        assert one.partition == partition_of(row.aggregate_id.encode(), kafka.defaults.partitions)
         assert tuple(name for name, _ in one.record.headers) == HEADERS
         order[row.aggregate_type, row.aggregate_id].append(one.offset)
     assert all(offsets == sorted(offsets) for offsets in order.values()), "an aggregate's order was broken"

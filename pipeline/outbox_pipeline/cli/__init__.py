@@ -9,6 +9,7 @@ from __future__ import annotations
 import errno
 import importlib
 import os
+import re
 import sys
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -26,6 +27,7 @@ if TYPE_CHECKING:
 # name -> (module:attribute, line in --help), in the order in which a pipeline needs them.
 COMMANDS: dict[str, tuple[str, str]] = {
     "init": ("init:init", "Write a commented definition file to start with."),
+    "adopt": ("adopt:adopt", "Write a definition file for an outbox and connector that exist already."),
     "plan": ("provision:plan", "Show what differs between the definition and the live system."),
     "apply": ("provision:apply", "Create or change the pipeline's objects, and check that it delivers."),
     "destroy": ("provision:destroy", "Remove the objects that apply created."),
@@ -49,6 +51,10 @@ COMMANDS: dict[str, tuple[str, str]] = {
     "dead-letters": ("dead_letters:dead_letters", "List, redrive and discard dead letters."),
 }
 
+# The commands that work with --connector instead of a definition file. Some of them read rows of the outbox.
+_READ_ROWS = ("status", "slots", "audit")
+_WITHOUT_FILE = (*_READ_ROWS, "doctor", "tail", "alerts", "connectors", "adopt")
+
 
 @dataclass(slots=True)
 class Invocation:
@@ -57,10 +63,17 @@ class Invocation:
     file: Path
     json: bool
     debug: bool
+    connector: str | None = None
+    url: str | None = field(default=None, repr=False)
+    command: str | None = None
     _definition: Definition | None = field(default=None, repr=False)
 
     def definition(self) -> Definition:
-        """Load the definition file; a second call returns the same definition."""
+        """Load the definition file, or describe the connector of --connector; only at the first call."""
+        if self._definition is None and self.connector:
+            from outbox_pipeline.cli.adopt import observed_definition
+
+            self._definition = observed_definition(self, reads_rows=self.command in _READ_ROWS)
         if self._definition is None:
             from outbox_connectors import loading
 
@@ -114,13 +127,34 @@ class LazyGroup(click.Group):
     show_envvar=True,
     help="Definition file.",
 )
+@click.option("--connector", metavar="NAME", help="Look at this connector instead of a definition file.")
+@click.option("--url", metavar="URL", help="With --connector: address of Kafka Connect.")
 @click.option("--json", "as_json", is_flag=True, help="Print the result as a JSON document.")
 @click.option("--debug", is_flag=True, help="Show the traceback of an error.")
 @click.version_option(package_name="outbox-pipeline", prog_name="outboxctl")
 @click.pass_context
-def cli(ctx: click.Context, file: Path, as_json: bool, debug: bool) -> None:
+def cli(
+    ctx: click.Context, file: Path, connector: str | None, url: str | None, as_json: bool, debug: bool
+) -> None:
     """Provision, watch and run a transactional outbox: PostgreSQL -> Debezium -> Kafka."""
-    ctx.obj = Invocation(file=file, json=as_json, debug=debug)
+    command, url = ctx.invoked_subcommand, without_password(url)
+    if connector:
+        url = url or os.environ.get("OUTBOX_CONNECT_URL")
+        if command not in _WITHOUT_FILE:
+            raise UsageError(f"{command} needs a definition file", remedy="write one with outboxctl adopt")
+    if bool(connector) != bool(url) and (connector or command not in ("connectors", "adopt")):
+        raise UsageError("--connector and --url belong together", remedy="give both")
+    ctx.obj = Invocation(file, as_json, debug, connector, url, command)
+
+
+def without_password(url: str | None) -> str | None:
+    """Return the value of --url. Raises UsageError if it contains a password."""
+    if url is not None and re.match(r"[^/]*//[^/]*:[^/]+@", url):
+        raise UsageError(
+            "--url contains a password that every user of this machine can read",
+            remedy="put it into connect.auth of the definition, or into $OUTBOX_CONNECT_URL",
+        )
+    return url
 
 
 def _hoisted(arguments: list[str]) -> list[str]:

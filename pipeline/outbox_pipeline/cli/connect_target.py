@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
 
 import click
@@ -69,8 +69,8 @@ class ConnectTarget:
     url: str | None
 
     def definition(self) -> Definition | None:
-        """Load the definition; None if an address was given and the file does not exist."""
-        if self.url is not None and not self.invocation.file.exists():
+        """Load the definition; None with --connector, or if an address was given and there is no file."""
+        if self.invocation.connector or (self.url is not None and not self.invocation.file.exists()):
             return None
         return self.invocation.definition()
 
@@ -80,8 +80,9 @@ class ConnectTarget:
         if self.url is None:
             assert definition is not None  # without an address, loading has succeeded or raised
             return definition.connect
-        auth = definition.connect.auth if definition else ConnectAuth()
-        return Connect(url=self.url, connector="", auth=auth, config={})
+        if definition is not None:
+            return replace(definition.connect, url=self.url)
+        return Connect(url=self.url, connector="", auth=ConnectAuth(), config={})
 
     def client(self) -> ConnectClient:
         """Create a client; the caller closes it."""
@@ -91,7 +92,7 @@ class ConnectTarget:
     def target(self, name: str | None) -> Iterator[Target]:
         """Open a client for a connector, by default the definition's."""
         definition = self.definition()
-        chosen = name or (definition.connect.connector if definition else None)
+        chosen = name or self.invocation.connector or (definition.connect.connector if definition else None)
         if not chosen:
             raise UsageError("no connector is given", remedy="give its name, or a definition with -f")
         admin = definition.postgres.admin if definition else Secret("")

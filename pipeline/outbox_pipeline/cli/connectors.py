@@ -9,7 +9,6 @@ from contextlib import contextmanager
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
-from urllib.parse import urlsplit
 
 import click
 import psycopg
@@ -19,7 +18,7 @@ from outbox_connectors.checks import CapturedTable
 from outbox_connectors.errors import ExitCode
 from outbox_connectors.finding_kinds import mentioned
 from outbox_pipeline import provision
-from outbox_pipeline.cli import Invocation, output, pass_invocation
+from outbox_pipeline.cli import Invocation, output, pass_invocation, without_password
 from outbox_pipeline.cli.connect_target import (
     ConnectTarget,
     Target,
@@ -43,7 +42,7 @@ from outbox_pipeline.cli.connectors_state import (
 from outbox_pipeline.connect import configuration, registration, restart_guard
 from outbox_pipeline.connect.client import FieldError
 from outbox_pipeline.connect.registration import Registration
-from outbox_pipeline.errors import OutboxError, Refused, UsageError
+from outbox_pipeline.errors import OutboxError, Refused
 from outbox_pipeline.provision import captured_table, publications, tables
 from outbox_pipeline.servers import postgres
 from outbox_pipeline.servers.plan import State
@@ -52,7 +51,7 @@ file_option = click.option(
     "--file",
     "json_file",
     type=click.Path(path_type=Path, dir_okay=False),
-    help='JSON file of a connector ({"name", "config"} or only the config), instead of the definition\'s.',
+    help="File of a connector (Connect's JSON, or a KafkaConnector in YAML), instead of the definition's.",
 )
 
 
@@ -78,11 +77,7 @@ def connectors(ctx: click.Context, url: str | None) -> None:
     """
     invocation = ctx.find_object(Invocation)
     assert invocation is not None  # created by the root group
-    if url is not None and urlsplit(url).password:
-        raise UsageError(
-            "--url contains a password that every user of this machine can read",
-            remedy="put it into connect.auth of the definition, or into $OUTBOX_CONNECT_URL",
-        )
+    url = without_password(url) or invocation.url
     if url is None and not invocation.file.exists():
         url = os.environ.get("OUTBOX_CONNECT_URL")
     ctx.obj = ConnectTarget(invocation, url)
@@ -214,7 +209,7 @@ def register(
             _show_plan(plan, dry_run)
         if plan.errors:
             return _refused(invocation, plan, dry_run)
-        before = target.client.config(target.name) if plan.action == "update" else None
+        before = target.client.stored_config(target.name) if plan.action == "update" else None
         if before is not None and not force:
             _refuse_to_replace(connect, target, before, config, plan, from_file=json_file is not None)
         if dry_run or plan.action == "none":
@@ -301,7 +296,8 @@ def _wanted(
             major = postgres.server_major(conn)
         for finding in profile.protected_overrides(definition, debezium=version, postgres_major=major):
             output.warning(f"{finding.cause}; {finding.next_step}")
-        yield target, profile.render(definition, debezium=version, postgres_major=major), major
+        rendered = profile.render(definition, debezium=version, postgres_major=major)
+        yield target, target.client.to_store(target.name, rendered), major
 
 
 def _captured(connect: ConnectTarget, target: Target, config: dict[str, str]) -> CapturedTable | None:

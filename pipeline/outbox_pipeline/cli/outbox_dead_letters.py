@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any
-from uuid import UUID
 
 import click
 import psycopg
@@ -17,7 +16,7 @@ from outbox_pipeline.cli.confirmation import confirm
 from outbox_pipeline.relay import dead_letters
 from outbox_pipeline.servers import postgres, topic_reader
 
-_id = click.option("--id", "event_id", type=click.UUID, help="Only this event.")
+_id = click.option("--id", "event_id", metavar="ID", help="Only this event.")
 _key = click.option("--key", metavar="TEXT", help="Only events of this aggregate id.")
 _all = click.option("--all", "every", is_flag=True, help="All dead letters.")
 _dry_run = click.option("--dry-run", is_flag=True, help="Show the dead letters and change nothing.")
@@ -32,7 +31,7 @@ def outbox() -> None:
 @_id
 @_key
 @pass_invocation
-def list_(invocation: Invocation, event_id: UUID | None, key: str | None) -> None:
+def list_(invocation: Invocation, event_id: str | None, key: str | None) -> None:
     """List dead letters with their causes, oldest failure first."""
     with _session(invocation) as conn:
         found = dead_letters.find(conn, invocation.definition(), event_id=event_id, aggregate_id=key)
@@ -63,7 +62,7 @@ def _row(letter: dict[str, Any]) -> list[str]:
 @_dry_run
 @pass_invocation
 def requeue(
-    invocation: Invocation, event_id: UUID | None, key: str | None, every: bool, dry_run: bool
+    invocation: Invocation, event_id: str | None, key: str | None, every: bool, dry_run: bool
 ) -> None:
     """Move dead letters back to the outbox, to their old positions, after the cause is fixed."""
     _change(invocation, event_id, key, every, dry_run, verb="requeued")
@@ -77,7 +76,7 @@ def requeue(
 @click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
 @pass_invocation
 def discard(
-    invocation: Invocation, event_id: UUID | None, key: str | None, every: bool, dry_run: bool, yes: bool
+    invocation: Invocation, event_id: str | None, key: str | None, every: bool, dry_run: bool, yes: bool
 ) -> None:
     """Delete dead letters permanently; their aggregates continue without them."""
     if not (yes or dry_run) and not confirm(invocation, "Delete them permanently?", "discard"):
@@ -86,7 +85,7 @@ def discard(
 
 
 def _change(
-    invocation: Invocation, event_id: UUID | None, key: str | None, every: bool, dry_run: bool, *, verb: str
+    invocation: Invocation, event_id: str | None, key: str | None, every: bool, dry_run: bool, *, verb: str
 ) -> None:
     if not (event_id or key or every):
         raise UsageError("no dead letters are selected", remedy="give --id, --key or --all")

@@ -10,8 +10,10 @@ import click
 import psycopg
 from psycopg.rows import TupleRow
 
+from outbox_connectors import kept_properties, strimzi
 from outbox_connectors.definition import Definition
 from outbox_connectors.errors import ExitCode, Failed, Unreachable, UsageError
+from outbox_connectors.masking import HIDDEN
 from outbox_connectors.profile import Version, reasons
 from outbox_connectors.profile import render as render_connector
 from outbox_pipeline import provision
@@ -20,6 +22,7 @@ from outbox_pipeline.cli.confirmation import confirm
 from outbox_pipeline.connect.client import ConnectClient
 from outbox_pipeline.provision import delivery_check
 from outbox_pipeline.provision import destroy as destruction
+from outbox_pipeline.provision.pipeline import awaits_operator
 from outbox_pipeline.servers import postgres, time_limits
 from outbox_pipeline.servers.plan import ObjectPlan, Plan, State, text_of
 
@@ -106,9 +109,20 @@ def apply(invocation: Invocation, dry_run: bool, no_wait: bool, add_partitions: 
                 output.json_document(found.document())
             return found.exit_code
         done = provision.apply(conn, client, definition, say=output.progress, add_partitions=add_partitions)
+        if awaits_operator(definition, done):
+            return _print_left_to_operator(invocation, done)
         delivery = None if no_wait else _check_delivery(conn, client, definition, done)
     _print_applied(invocation, done, delivery)
     return ExitCode.OK
+
+
+def _print_left_to_operator(invocation: Invocation, done: Plan) -> int:
+    if invocation.json:
+        _print_applied(invocation, done, None)
+    else:
+        output.line("applied, except for the connector, which an operator manages:")
+        _print_plan(Plan(done.objects[-1:]))
+    return ExitCode.DIFFERENT
 
 
 def _check_delivery(
@@ -127,7 +141,7 @@ def _print_applied(invocation: Invocation, done: Plan, delivery: delivery_check.
         if delivery is not None:
             document["proof"] = {
                 "steady_seconds": round(delivery.steady_seconds, 3),
-                "canary_seconds": round(delivery.canary_seconds, 3),
+                "canary_seconds": delivery.canary_seconds and round(delivery.canary_seconds, 3),
             }
         output.json_document(document)
         return
@@ -135,7 +149,11 @@ def _print_applied(invocation: Invocation, done: Plan, delivery: delivery_check.
     changed = sum(found.state is State.DIFFERENT for found in done.objects)
     unchanged = len(done.objects) - created - changed
     output.line(f"applied: {created} created, {changed} changed, {unchanged} unchanged")
-    if delivery is not None:
+    if delivery is None:
+        return
+    if delivery.canary_seconds is None:
+        output.line("the task runs, but captures no canary: outboxctl audit proves that events arrive")
+    else:
         output.line(
             f"proved: task running after {delivery.steady_seconds:.1f} s, canary from PostgreSQL to Kafka in "
             f"{delivery.canary_seconds * 1000:.0f} ms"
@@ -197,8 +215,26 @@ def _print_removals(invocation: Invocation, removals: tuple[destruction.Removal,
     help="Override the detected PostgreSQL major version.",
 )
 @click.option("--explain", is_flag=True, help="Print each property with the reason for it.")
+@click.option(
+    "--format",
+    "file_format",
+    type=click.Choice(["json", "kafkaconnector"]),
+    default="json",
+    show_default=True,
+    help="JSON for Connect's REST API, or a resource for the Strimzi operator.",
+)
+@click.option(
+    "--cluster", default="connect", show_default=True, help="Name of Strimzi's KafkaConnect resource."
+)
 @pass_invocation
-def render(invocation: Invocation, debezium_text: str | None, major: int | None, explain: bool) -> int:
+def render(
+    invocation: Invocation,
+    debezium_text: str | None,
+    major: int | None,
+    explain: bool,
+    file_format: str,
+    cluster: str,
+) -> int:
     """Print the connector's configuration.
 
     Asks Connect and PostgreSQL for their versions unless --debezium and --postgres are given.
@@ -210,7 +246,17 @@ def render(invocation: Invocation, debezium_text: str | None, major: int | None,
         _print_reasons(invocation, definition, version, postgres_major)
         return ExitCode.OK
     config = render_connector(definition, debezium=version, postgres_major=postgres_major)
-    output.json_document({"name": definition.connect.connector, "config": config})
+    name, keep = definition.connect.connector, definition.connect.keep
+    config = kept_properties.to_store(config, keep, dict.fromkeys(keep, HIDDEN))
+    for key in (key for key, value in config.items() if value == HIDDEN):
+        output.warning(f"{key} is a secret and printed as {HIDDEN}: replace it before you use the output")
+    if file_format == "json":
+        output.json_document({"name": name, "config": config})
+    elif invocation.json:
+        output.json_document(strimzi.resource(name, config, cluster))
+    else:
+        for text in strimzi.as_yaml(strimzi.resource(name, config, cluster)).splitlines():
+            output.line(text)
     return ExitCode.OK
 
 

@@ -11,7 +11,6 @@ from outbox_connectors.signals import Stopping
 from outbox_pipeline import relay
 from outbox_pipeline.cli import Invocation, output, pass_invocation
 from outbox_pipeline.cli.listening import listen_address
-from outbox_pipeline.connect import wire_guard
 from outbox_pipeline.relay import schema
 from outbox_pipeline.relay.names import DEFAULT_SHARDS, MAX_SHARDS, relay_names
 from outbox_pipeline.relay.session import read_settings
@@ -132,7 +131,6 @@ def relay_(
 
 def _init(invocation: Invocation, shards: int | None, *, notify: bool, archive: bool, dry_run: bool) -> int:
     definition = invocation.definition()
-    wire_guard.refuse_other_columns(definition)
     with postgres.as_admin(definition, "outboxctl relay") as conn:
         stored = read_settings(conn, relay_names(definition))
         number = shards or (stored[1] if stored else DEFAULT_SHARDS)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from typing import TextIO
-from uuid import UUID
 
 import click
 
@@ -11,11 +10,12 @@ from outbox_connectors.errors import ExitCode, UsageError
 from outbox_pipeline.cli import Invocation, output, pass_invocation
 from outbox_pipeline.cli.moments import moment
 from outbox_pipeline.operations import replay
-from outbox_pipeline.servers import postgres
+from outbox_pipeline.servers import outbox_shape, postgres
+from outbox_pipeline.servers.outbox_shape import EventId, OutboxShape
 
 
 @click.command("replay")
-@click.option("--id", "ids", type=click.UUID, multiple=True, help="Id of an event. Repeatable.")
+@click.option("--id", "ids", metavar="ID", multiple=True, help="Id of an event. Repeatable.")
 @click.option(
     "--ids-from", type=click.File("r"), help="File with one event id per line; - is standard input."
 )
@@ -33,7 +33,7 @@ from outbox_pipeline.servers import postgres
 @pass_invocation
 def replay_(
     invocation: Invocation,
-    ids: tuple[UUID, ...],
+    ids: tuple[str, ...],
     ids_from: TextIO | None,
     since: str | None,
     aggregate: tuple[str, str] | None,
@@ -47,10 +47,12 @@ def replay_(
     recorded in a table, named like the outbox with _replay added.
     """
     definition = invocation.definition()
-    named = [*ids, *(_ids(ids_from) if ids_from else ())]
     kind, key = aggregate or (None, None)
-    selection = replay.Selection(named or None, moment(since) if since else None, kind, key)
+    start = moment(since) if since else None
     with postgres.as_admin(definition, "outboxctl replay") as conn:
+        shape = outbox_shape.read(conn, definition.outbox)
+        named = [*map(shape.parse_id, ids), *(_ids(ids_from, shape) if ids_from else ())]
+        selection = replay.Selection(named or None, start, kind, key)
         count = replay.replay(
             conn, definition, selection, reason, rate=rate, dry_run=dry_run, say=output.progress
         )
@@ -61,14 +63,12 @@ def replay_(
     return ExitCode.OK
 
 
-def _ids(file: TextIO) -> list[UUID]:
+def _ids(file: TextIO, shape: OutboxShape) -> list[EventId]:
     found = []
     for number, line in enumerate(file, 1):
         if line.strip():
             try:
-                found.append(UUID(line.strip()))
-            except ValueError:
-                raise UsageError(
-                    f"{line.strip()[:60]!r} is not a UUID", where=f"{file.name}:{number}"
-                ) from None
+                found.append(shape.parse_id(line.strip()))
+            except UsageError as error:
+                raise UsageError(error.problem, where=f"{file.name}:{number}") from None
     return found

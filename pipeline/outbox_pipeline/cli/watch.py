@@ -59,7 +59,11 @@ from outbox_pipeline.watch.actions import ticker as heartbeat
     "apply did not create.",
 )
 @click.option("--no-tick", is_flag=True, help="Send no ticks, because another process sends them.")
-@click.option("--no-tidy", is_flag=True, help="Run no maintenance: create no partitions and prune nothing.")
+@click.option(
+    "--tidy/--no-tidy",
+    default=None,
+    help="Run the maintenance, which creates partitions and prunes. On unless the pipeline is adopted.",
+)
 @click.option(
     "--tidy-every",
     metavar="DURATION",
@@ -86,7 +90,7 @@ def watch(
     repeat: str,
     observe: bool | None,
     no_tick: bool,
-    no_tidy: bool,
+    tidy: bool | None,
     tidy_every: str,
     restart_failed: bool,
     dry_run: bool,
@@ -131,7 +135,7 @@ def watch(
             repeat=repeat,
             tick=not no_tick,
             observe=observe,
-            tidy_every="" if no_tidy else tidy_every,
+            tidy_every=tidy_every if (not definition.connect.adopted if tidy is None else tidy) else "",
             keep_history=not no_history,
             restart_failed=restart_failed,
             dry_run=dry_run,

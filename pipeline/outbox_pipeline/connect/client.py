@@ -13,6 +13,7 @@ from types import TracebackType
 from typing import Self
 from urllib.parse import quote
 
+from outbox_connectors import kept_properties
 from outbox_connectors.definition import Connect
 from outbox_connectors.profile import Version
 from outbox_pipeline.connect import answers
@@ -26,7 +27,7 @@ from outbox_pipeline.connect.answers import (
 )
 from outbox_pipeline.connect.configuration import explained
 from outbox_pipeline.connect.transport import HttpAnswer, Transport, growing_delays
-from outbox_pipeline.errors import Failed
+from outbox_pipeline.errors import AccessDenied, Failed
 from outbox_pipeline.servers import time_limits
 
 __all__ = [
@@ -43,7 +44,7 @@ DEBEZIUM_POSTGRES = "io.debezium.connector.postgresql.PostgresConnector"
 DELETED_BY_ANOTHER = "was deleted by another client after it had been registered"
 OWNED_BY_ANOTHER = (
     "if a Kubernetes operator or a repository manages the connectors of this cluster, write the "
-    "configuration there: outboxctl render prints it"
+    "configuration there: outboxctl render prints it; then set connect.managed_by: operator"
 )
 
 
@@ -61,6 +62,7 @@ class ConnectClient:
     ) -> None:
         self._http = Transport(connect, timeout=timeout, patience=patience, sleep=sleep, clock=clock)
         self._sleep, self._clock = sleep, clock
+        self._keep = {connect.connector: connect.keep}
 
     def __enter__(self) -> Self:
         return self
@@ -107,6 +109,26 @@ class ConnectClient:
     # One connector
 
     def config(self, name: str) -> dict[str, str] | None:
+        """Read a connector's configuration, with what `connect.keep` stands for; None if it is absent."""
+        stored = self.stored_config(name)
+        return None if stored is None else kept_properties.effective(stored, self._keep.get(name, {}))
+
+    def to_store(self, name: str, rendered: Mapping[str, str]) -> dict[str, str]:
+        """Return a rendered configuration as it has to be registered. Raises Failed if a secret is gone."""
+        keep = self._keep.get(name, {})
+        return kept_properties.to_store(rendered, keep, (self.stored_config(name) if keep else None) or {})
+
+    def used_topics(self, name: str) -> tuple[str, ...]:
+        """List the topics that a connector has written to; none if the worker does not track them."""
+        try:
+            answer = self._http.send("GET", f"{_path(name)}/topics")
+        except AccessDenied:  # the answer with topic.tracking.enable=false (KIP-558)
+            return ()
+        entry = answer.body.get(name) if isinstance(answer.body, dict) else None
+        topics = entry.get("topics") if isinstance(entry, dict) else None
+        return tuple(sorted(map(str, topics))) if isinstance(topics, list) else ()
+
+    def stored_config(self, name: str) -> dict[str, str] | None:
         """Read a connector's stored configuration, references unresolved; None if it does not exist."""
         answer = self._http.send("GET", f"{_path(name)}/config")
         if answer.status == 404:

@@ -1,4 +1,4 @@
-"""Read connector configurations from JSON files, and compare them with secrets masked."""
+"""Read connector configurations from files, and compare them with secrets masked."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from outbox_connectors import masking
+from outbox_connectors import masking, strimzi
 from outbox_pipeline.errors import UsageError
 
 _REFERENCE = re.compile(r"\$\{[^{}:]+:[^{}]+\}")
@@ -68,12 +68,12 @@ def _shown(field: str, value: str | None) -> str | None:
 
 
 def read_file(path: Path, name: str | None) -> tuple[str, dict[str, str]]:
-    """Read a connector from a JSON file: `{"name": ..., "config": {...}}` or only the config.
+    """Read a connector from a file: `{"name": ..., "config": {...}}`, only the config, or a KafkaConnector.
 
     `name` overrides the name in the file. Returns name and config, with every value as text, as Connect
     stores it. Raises UsageError, with file and line if the JSON is invalid.
     """
-    document = _json(path)
+    document = _document(path, name)
     nested = document.get("config")
     config = nested if isinstance(nested, dict) else document
     given = name or document.get("name")
@@ -87,9 +87,15 @@ def read_file(path: Path, name: str | None) -> tuple[str, dict[str, str]]:
     return given, texts
 
 
-def _json(path: Path) -> dict[str, Any]:
+def is_resource(path: Path) -> bool:
+    """Tell whether a file is read as an operator's resource instead of as Connect's JSON."""
+    return path.suffix.lower() in (".yaml", ".yml")
+
+
+def _document(path: Path, name: str | None) -> dict[str, Any]:
     try:
-        document = json.loads(path.read_text("utf-8"))
+        text = path.read_text("utf-8")
+        document = strimzi.read_connector(text, str(path), name) if is_resource(path) else json.loads(text)
     except OSError as error:
         raise UsageError(f"cannot be read: {error.strerror}", where=str(path)) from error
     except UnicodeDecodeError as error:

@@ -14,6 +14,7 @@ from typing import Final
 
 from outbox_connectors import checks
 from outbox_connectors.checks import CapturedTable
+from outbox_connectors.config_view import passes_filters
 from outbox_connectors.definition import Definition
 from outbox_connectors.findings import Finding, Severity
 from outbox_connectors.masking import HIDDEN
@@ -74,7 +75,7 @@ def prepare(
     if config.get("connector.class") == DEBEZIUM_POSTGRES:
         debezium = require_debezium(client)
         findings = checks.check(config, debezium=debezium, postgres_major=postgres_major, table=table)
-    have = client.config(name)
+    have = client.stored_config(name)
     return Registration(
         name=name,
         exists=have is not None,
@@ -130,7 +131,11 @@ def foreign(
     from the contract's. Other properties may have been changed since it was created.
     """
     form = [one.key for one in deviations(live, definition)] if definition is not None else []
-    return tuple(dict.fromkeys(key for key in (*_SOURCE, *form) if live.get(key) != wanted.get(key)))
+    source = list(_SOURCE)
+    adopted_table = str(definition.outbox.table) if definition and definition.connect.adopted else ""
+    if adopted_table and passes_filters(live, adopted_table):
+        source.remove("table.include.list")  # `adopt` narrows a list that would match our own tables
+    return tuple(dict.fromkeys(key for key in (*source, *form) if live.get(key) != wanted.get(key)))
 
 
 def reasons_to_keep(

@@ -19,7 +19,7 @@ a restart: the task keeps its replication connection and its position in memory.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
@@ -31,6 +31,8 @@ from outbox_pipeline import sql
 from outbox_pipeline.connect.client import ConnectClient, SourceOffset
 from outbox_pipeline.errors import Refused
 from outbox_pipeline.servers import lsn
+
+DROPS_SLOT = "with slot.drop.on.stop=true the task drops its slot whenever it stops"
 
 
 @dataclass(frozen=True, slots=True)
@@ -103,6 +105,30 @@ def protect(
     `database` connects to the database with the given name; it is called only if the result depends on open
     transactions. Changes nothing.
     """
+    protect_slot(client, name, action)
+    protect_offset(client, name, action, database)
+
+
+def drops_slot(config: Mapping[str, str] | None) -> bool:
+    """Tell whether a connector drops its slot whenever its task stops."""
+    return (config or {}).get("slot.drop.on.stop", "").strip().lower() == "true"
+
+
+def protect_slot(client: ConnectClient, name: str, action: str) -> None:
+    """Raise Refused if the connector has a task that would drop the slot when `action` stops it."""
+    status = client.status(name) if drops_slot(client.config(name)) else None
+    if status is not None and status.tasks:
+        raise Refused(
+            f"{action} of connector {name} refused, rows could be lost: {DROPS_SLOT}",
+            remedy="outboxctl recover  # publishes the rows from the table; if the application deletes them "
+            "at once, stop the application first",
+        )
+
+
+def protect_offset(
+    client: ConnectClient, name: str, action: str, database: Callable[[str], psycopg.Connection[Any]]
+) -> None:
+    """Raise Refused if a restart from the stored offset could skip rows; see `protect`."""
     offset = client.offsets(name)
     debezium = running_version(client, name)
     if offset is None or offset.message_type not in risky_types(debezium):

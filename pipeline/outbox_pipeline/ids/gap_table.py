@@ -56,7 +56,7 @@ def create(conn: Connection, definition: Definition) -> bool:
     with suppress(psycopg.errors.UniqueViolation, psycopg.errors.DuplicateTable), conn.transaction():
         _run(conn, definition, "gap_create")
         _run(conn, definition, "gap_create_index")
-    trust.refuse_first(trust.find_untrusted_of_outbox(conn, definition.outbox.table))
+    trust.refuse_first(trust.find_untrusted_of_outbox(conn, definition.outbox.table, definition.outbox.owner))
     return True
 
 

@@ -60,7 +60,7 @@ def write(conn: Connection, definition: Definition, new: Publisher, why: str) ->
     with suppress(psycopg.errors.UniqueViolation, psycopg.errors.DuplicateTable), conn.transaction():
         _run(conn, definition, "publisher_create_table")
     # Another role may have created it since this session began.
-    trust.refuse_first(trust.find_untrusted_of_outbox(conn, definition.outbox.table))
+    trust.refuse_first(trust.find_untrusted_of_outbox(conn, definition.outbox.table, definition.outbox.owner))
     _run(conn, definition, "publisher_write", publisher=new, why=why, slot=definition.postgres.slot)
 
 

@@ -97,3 +97,12 @@ def relay_names(definition: Definition) -> RelayNames:
     """Return the names of the objects of a pipeline's relay."""
     table = definition.outbox.table
     return RelayNames(table.schema, table.name, definition.pipeline)
+
+
+def shard_of(shards: int, key: sql.Composable | None = None) -> sql.Composed:
+    """Compose the expression for a row's shard, which is the same in the index and in every query.
+
+    `key` replaces the column aggregate_id. A NULL key gets a shard too, so that the row is found.
+    """
+    text = sql.SQL("((hashtext(coalesce({key}, ''::text)) & 2147483647) %% {shards})")
+    return text.format(key=key or sql.SQL("aggregate_id"), shards=sql.Literal(shards))

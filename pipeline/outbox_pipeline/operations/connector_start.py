@@ -7,13 +7,16 @@ from collections.abc import Callable
 import psycopg
 from psycopg.rows import TupleRow
 
-from outbox_connectors.definition import Definition
+from outbox_connectors.definition import Definition, ManagedBy
+from outbox_connectors.ownership import takes_canaries
 from outbox_pipeline import provision
 from outbox_pipeline.connect import canary
 from outbox_pipeline.connect.answers import SourceOffset
 from outbox_pipeline.connect.client import ConnectClient
+from outbox_pipeline.errors import Refused
+from outbox_pipeline.provision import delivery_check
 from outbox_pipeline.provision.debezium_connector import HALTED
-from outbox_pipeline.servers import time_limits
+from outbox_pipeline.servers import lsn, slots, time_limits
 
 Say = Callable[[str], None]
 
@@ -37,18 +40,44 @@ def start(
         if outdated(client.offsets(name)):
             if not status.stopped:
                 client.stop(name)  # Connect removes the offset only of a stopped connector
-            client.reset_offsets(name)
+            _start_at_slot(conn, client, definition)
         client.resume(name)
     else:
         provision.apply(conn, client, definition, say=say)
-    wait_for_canary(conn, definition, say)
+    wait_for_canary(conn, client, definition, say)
 
 
-def wait_for_canary(conn: psycopg.Connection[TupleRow], definition: Definition, say: Say) -> None:
+def _start_at_slot(conn: psycopg.Connection[TupleRow], client: ConnectClient, definition: Definition) -> None:
+    """Make a stopped connector start at its slot's position, without a snapshot of the table."""
+    name, slot = definition.connect.connector, slots.read(conn, definition.postgres.slot)
+    confirmed = lsn.parsed(slot.confirmed_flush_lsn) if slot else None
+    if confirmed is None or (client.config(name) or {}).get("snapshot.mode") == "no_data":
+        client.reset_offsets(name)
+    else:  # without a stored offset it would publish every row of the outbox again
+        client.set_offset(name, confirmed)
+
+
+def refuse_operator(definition: Definition) -> None:
+    """Raise Refused if an operator owns the connector: it would start the connector while we work."""
+    if definition.connect.managed_by is ManagedBy.OPERATOR:
+        raise Refused(
+            "this command stops and starts the connector, which an operator manages",
+            where=f"connector {definition.connect.connector}",
+            remedy="pause the operator's reconciliation, and set connect.managed_by: outboxctl meanwhile",
+        )
+
+
+def wait_for_canary(
+    conn: psycopg.Connection[TupleRow], client: ConnectClient, definition: Definition, say: Say
+) -> None:
     """Write a canary and wait until the connector has delivered it to Kafka.
 
     Raises what `canary.send_and_wait` raises if it has not arrived after time_limits.CANARY_AFTER_START.
     """
+    if not takes_canaries(definition):
+        delivery_check.check_delivery(conn, client, definition)
+        say(f"connector {definition.connect.connector} runs; it captures no canary")
+        return
     travelled = canary.send_and_wait(conn, definition, timeout_seconds=time_limits.CANARY_AFTER_START)
     name = definition.connect.connector
     say(f"connector {name} works: a canary took {travelled.seconds * 1000:.0f} ms")

@@ -9,13 +9,12 @@ by positions in a WAL that no longer exists.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
 from datetime import datetime
 from functools import partial
 from typing import Any
-from uuid import UUID
 
 import psycopg
 from psycopg import sql
@@ -23,10 +22,18 @@ from psycopg.rows import TupleRow
 
 from outbox_connectors.definition import Definition
 from outbox_connectors.errors import ExitCode
-from outbox_connectors.findings import Severity
+from outbox_connectors.findings import Finding, Severity
+from outbox_connectors.ownership import takes_canaries
 from outbox_pipeline import provision
 from outbox_pipeline import sql as statements
-from outbox_pipeline.connect import message_check, narrowed_rows, offsets, too_large_message, wire_guard
+from outbox_pipeline.connect import (
+    message_check,
+    narrowed_rows,
+    offsets,
+    restart_guard,
+    too_large_message,
+    wire_guard,
+)
 from outbox_pipeline.connect.answers import SourceOffset
 from outbox_pipeline.connect.client import ConnectClient
 from outbox_pipeline.connect.detaching import detach
@@ -39,9 +46,10 @@ from outbox_pipeline.operations import audit, connector_start, cutover, replay
 from outbox_pipeline.operations.audit import AuditReport
 from outbox_pipeline.operations.replay import Selection
 from outbox_pipeline.provision import pipeline_lock, preflight, tables
+from outbox_pipeline.provision.pipeline import apply_while_stopped
 from outbox_pipeline.relay import schema
 from outbox_pipeline.relay.names import relay_names
-from outbox_pipeline.servers import outbox_shape, slots
+from outbox_pipeline.servers import outbox_shape, row_format, slots
 from outbox_pipeline.servers.outbox_shape import OutboxShape
 from outbox_pipeline.servers.plan import ObjectPlan
 from outbox_pipeline.servers.positions import RECOVERABLE
@@ -107,7 +115,7 @@ def plan(conn: Connection, client: ConnectClient, definition: Definition) -> Rec
     """Plan a recovery: what is broken, what would be done, and whether it can be done. Changes nothing.
 
     Raises Refused if a relay publishes the outbox, if another client reads the slot, if the connector's
-    records differ from the contract's, or if something is missing that a later step needs; and Unreachable.
+    records differ from the definition's, or if something is missing that a later step needs; and Unreachable.
     """
     if publisher.read_current(conn, definition) is Publisher.RELAY:
         raise Refused(
@@ -133,16 +141,25 @@ def plan(conn: Connection, client: ConnectClient, definition: Definition) -> Rec
     status = client.status(name) if config is not None else None
     stopped = None if broken else too_large_message.look(conn, definition, status, positions)
     stopped = stopped or (None if broken else narrowed_rows.look(status))
+    if not (broken or stopped) and restart_guard.drops_slot(config):
+        stopped = Finding("slot-drop-on-stop", Severity.CRITICAL, restart_guard.DROPS_SLOT)
     if stopped is not None:
         worst, broken = stopped, True
     if broken:
-        message_check.refuse(definition, definition.heartbeat_prefix, "the cutover")
+        connector_start.refuse_operator(definition)
+        if not (_is_corrected(definition, config) and takes_canaries(definition)):
+            message_check.refuse(definition, definition.heartbeat_prefix, "the cutover")
     _preflight(conn, client, definition, broken=broken)
     gaps = tuple(gap for gap in gap_table.open_gaps(conn, definition) if not gap.empty)
     steps = _steps(definition, positions, broken, status is not None)
     if gaps and not broken:
         return RecoveryPlan(EVENTS_MISSING, described(gaps), broken, steps, gaps)
     return RecoveryPlan(worst.code, worst.cause, broken, steps, gaps)
+
+
+def _is_corrected(definition: Definition, config: Mapping[str, str] | None) -> bool:
+    """Return whether a recovery also registers the definition's configuration, which `apply` could not."""
+    return config is not None and (definition.connect.adopted or restart_guard.drops_slot(config))
 
 
 def _preflight(conn: Connection, client: ConnectClient, definition: Definition, *, broken: bool) -> None:
@@ -168,6 +185,8 @@ def _preflight(conn: Connection, client: ConnectClient, definition: Definition, 
     provision.check(conn, client, definition, repaired_before=repaired, error=Refused)
     if tables.read(conn, outbox) is None:
         return
+    row_format.read(conn, definition)
+    outbox_shape.read_planned(conn, definition.outbox).require("outboxctl recover", "position")
     preflight.require(
         (
             partial(preflight.slot_rights, conn, definition),
@@ -241,6 +260,8 @@ def recover(
         if found.broken:
             _stop(conn, client, definition, say)
             _create_slot(conn, definition, say)
+            if _is_corrected(definition, client.config(definition.connect.connector)):
+                apply_while_stopped(conn, client, definition, say=say)
             until = cutover.establish(conn, definition)
             published = _publish_undelivered(conn, definition, since, until, found.cause, rate, say)
         elif found.gaps:
@@ -319,9 +340,8 @@ def _publish_undelivered(
     if not ids:
         return 0
     reason = f"recover: {cause}"
-    return replay.replay(
-        conn, definition, Selection([UUID(bytes=one) for one in ids]), reason, rate=rate, say=say
-    )
+    selection = Selection(outbox_shape.values(conn, outbox_shape.read(conn, definition.outbox), ids))
+    return replay.replay(conn, definition, selection, reason, rate=rate, say=say)
 
 
 def undelivered_ids(

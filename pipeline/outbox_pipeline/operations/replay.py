@@ -11,15 +11,15 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from datetime import datetime
 from typing import Any
-from uuid import UUID
 
 import psycopg
 from confluent_kafka import KafkaException, Producer
 from psycopg import sql
 from psycopg.rows import TupleRow, args_row
 
+from outbox_connectors.connect_json import NoRecord
 from outbox_connectors.definition import Definition
-from outbox_connectors.record import Row, row_record
+from outbox_connectors.record import Record, Row
 from outbox_pipeline import sql as statements
 from outbox_pipeline.connect import wire_guard
 from outbox_pipeline.connect.client import ConnectClient
@@ -28,9 +28,11 @@ from outbox_pipeline.ids import publisher
 from outbox_pipeline.ids.publisher import Publisher
 from outbox_pipeline.provision import preflight
 from outbox_pipeline.relay import schema
-from outbox_pipeline.relay.names import RelayNames, identifiers, relay_names
+from outbox_pipeline.relay.names import RelayNames, relay_names
 from outbox_pipeline.relay.settings import producer_config
-from outbox_pipeline.servers import outbox_shape, time_limits
+from outbox_pipeline.servers import outbox_shape, row_format, time_limits
+from outbox_pipeline.servers.outbox_shape import EventId
+from outbox_pipeline.servers.row_format import RowFormat
 
 Connection = psycopg.Connection[TupleRow]
 CHUNK = 500
@@ -41,7 +43,7 @@ FLUSH_SECONDS = 60.0
 class Selection:
     """Which events to publish again: an event must match every condition that is set."""
 
-    ids: Sequence[UUID] | None = None
+    ids: Sequence[EventId] | None = None
     since: datetime | None = None
     aggregate_type: str | None = None
     aggregate_id: str | None = None
@@ -73,7 +75,7 @@ def replay(
 
     First stores in the table OUTBOX_replay who replays what, when and why. Returns the number of events.
     Raises UsageError for an empty selection or reason, Refused if the connector's records differ from the
-    contract's, Unreachable, and Failed if Kafka refuses an event; the events before it stay published.
+    definition's, Unreachable, and Failed if Kafka refuses an event; the events before it stay published.
     """
     if not str(selection):
         raise UsageError("no events are selected", remedy="give --id, --since or --aggregate")
@@ -81,8 +83,11 @@ def replay(
         raise UsageError("a replay needs a reason", remedy="give --reason")
     _refuse_other_record_format(conn, definition)
     names = relay_names(definition)
+    rows = row_format.read(conn, definition)
+    if selection.since:
+        rows.shape.require("outboxctl replay --since", "occurred_at")
     _preflight(conn, definition, names, selection)
-    found = _rows(conn, definition, names, selection)
+    found = _rows(conn, rows, names, selection)
     if dry_run:
         return sum(len(chunk) for chunk in found)
     log = {"replay_log": names.qualified(f"{names.outbox}_replay")}
@@ -93,7 +98,7 @@ def replay(
     ).fetchone()
     producer, sent, started = _producer(definition, names), 0, clock()
     for chunk in found:
-        _publish(producer, definition, chunk)
+        _publish(producer, [_record(rows, row) for row in chunk])
         sent += len(chunk)
         say(f"{sent:,} events published again")
         sleep(max(0.0, sent / rate - (clock() - started)))
@@ -103,7 +108,7 @@ def replay(
 
 
 def _refuse_other_record_format(conn: Connection, definition: Definition) -> None:
-    """Raise Refused if the connector's records differ from the contract's.
+    """Raise Refused if the connector's records differ from the definition's.
 
     Checks the definition and, if the connector publishes the outbox, also the registered connector.
     """
@@ -146,19 +151,25 @@ def _values(selection: Selection) -> dict[str, Any]:
     }
 
 
-def _rows(
-    conn: Connection, definition: Definition, names: RelayNames, selection: Selection
-) -> Iterator[list[Row]]:
+def _rows(conn: Connection, rows: RowFormat, names: RelayNames, selection: Selection) -> Iterator[list[Row]]:
     values = _values(selection)
-    for table in _tables_with_published_events(conn, definition, names):
-        places = {**identifiers(names, definition.outbox, 1), "table": names.qualified(table)}
+    for table in _tables_with_published_events(conn, rows.definition, names):
+        places = rows.places(names.qualified(table))
         query = sql.SQL(statements.get("replay_read_rows")).format(**places)
         conn.execute(statements.get("replay_set_session"))
         # WITH HOLD: the server keeps the result, so that a slow replay holds no snapshot.
         with conn.cursor("replay", withhold=True, row_factory=args_row(Row)) as cursor:
             cursor.execute(query, values, binary=True)
-            while rows := cursor.fetchmany(CHUNK):
-                yield rows
+            while chunk := cursor.fetchmany(CHUNK):
+                yield chunk
+
+
+def _record(rows: RowFormat, row: Row) -> Record:
+    try:
+        return rows.record(row)
+    except NoRecord as error:
+        remedy = "correct the row, then run the command again"
+        raise Failed(f"cannot be published: {error}", where=f"row {row.id}", remedy=remedy) from error
 
 
 def _producer(definition: Definition, names: RelayNames) -> Producer:
@@ -168,8 +179,8 @@ def _producer(definition: Definition, names: RelayNames) -> Producer:
     )
 
 
-def _publish(producer: Producer, definition: Definition, rows: Sequence[Row]) -> None:
-    """Publish some rows and wait until all are acknowledged."""
+def _publish(producer: Producer, records: Sequence[Record]) -> None:
+    """Publish records and wait until all are acknowledged."""
     errors: list[str] = []
 
     def delivered(error: Any, _: object) -> None:
@@ -177,10 +188,14 @@ def _publish(producer: Producer, definition: Definition, rows: Sequence[Row]) ->
             errors.append(error.str())
 
     try:
-        for row in rows:
-            made = row_record(row, definition.kafka.topic_of(row.aggregate_type))
+        for made in records:
             producer.produce(
-                made.topic, made.value, made.key, headers=list(made.headers), on_delivery=delivered
+                made.topic,
+                made.value,
+                made.key,
+                timestamp=made.timestamp_ms,
+                headers=list(made.headers),
+                on_delivery=delivered,
             )
         left = producer.flush(FLUSH_SECONDS)
     except (KafkaException, SystemError) as error:

@@ -25,23 +25,25 @@ from psycopg import sql
 from psycopg.rows import TupleRow
 
 from outbox_connectors.definition import Definition
+from outbox_connectors.profile import render_for_oldest
 from outbox_pipeline import provision
 from outbox_pipeline import sql as statements
 from outbox_pipeline.connect import message_check, wire_guard
 from outbox_pipeline.connect.client import ConnectClient
 from outbox_pipeline.connect.detaching import detach
 from outbox_pipeline.errors import Failed, Refused
-from outbox_pipeline.ids import gap_table, publisher
+from outbox_pipeline.ids import gap_table, publisher, record_sample
 from outbox_pipeline.ids.comparison import SpooledTopics, compare, spooled_rows
 from outbox_pipeline.ids.publisher import Publisher
 from outbox_pipeline.operations import connector_start, cutover
-from outbox_pipeline.provision import pipeline_lock, preflight
+from outbox_pipeline.provision import captured_table, pipeline_lock, preflight
 from outbox_pipeline.relay import Mode, RelaySettings, schema
 from outbox_pipeline.relay.names import RelayNames, identifiers, relay_names
 from outbox_pipeline.relay.session import read_settings
 from outbox_pipeline.relay.wakeup import Waiter
 from outbox_pipeline.relay.worker import RelayWorker
-from outbox_pipeline.servers import outbox_shape, slots
+from outbox_pipeline.servers import outbox_shape, row_format, slots
+from outbox_pipeline.servers.row_format import RowFormat
 
 Connection = psycopg.Connection[TupleRow]
 Say = Callable[[str], None]
@@ -65,11 +67,10 @@ class _RelayedOutbox:
     definition: Definition
     names: RelayNames
     shards: int
+    rows: RowFormat
 
     def run(self, name: LiteralString, **values: object) -> tuple[object, ...] | None:
-        query = sql.SQL(statements.get(name)).format(
-            **identifiers(self.names, self.definition.outbox, self.shards)
-        )
+        query = sql.SQL(statements.get(name)).format(**identifiers(self.names, self.rows, self.shards))
         cursor = self.conn.execute(query, values)
         return cursor.fetchone() if cursor.description else None
 
@@ -106,14 +107,30 @@ def to_relay(conn: Connection, client: ConnectClient, definition: Definition, *,
 def check_to_relay(conn: Connection, client: ConnectClient, definition: Definition) -> _RelayedOutbox:
     """Raise an error if a switch to the relay could not be completed. Changes nothing.
 
-    Raises Failed if the relay is not set up, Refused if the connector's records differ from the contract's or
+    Raises Failed if the relay is not set up, Refused if the connector's records cannot be reproduced or
     if privileges, topics or disk space are missing, and Unreachable.
     """
     relayed = _relayed_outbox(conn, definition)
     _check_history(relayed)
     wire_guard.refuse_other_form(definition, client)
     preflight.require(_preflight_checks(relayed))
+    if definition.connect.adopted and publisher.read_current(conn, definition) is not Publisher.RELAY:
+        _check_adopted(relayed)
     return relayed
+
+
+def _check_adopted(relayed: _RelayedOutbox) -> None:
+    """Raise Refused if the relay could not do all that an adopted connector does."""
+    definition, names = relayed.definition, relayed.names
+    where, remedy = f"connector {definition.connect.connector}", "nothing was changed; keep the connector"
+    captured = captured_table.captured_by(relayed.conn, render_for_oldest(definition))
+    if others := [str(table) for table in captured if table != definition.outbox.table]:
+        raise Refused(f"it also captures {others[0]}, and the relay does not", where=where, remedy=remedy)
+    tables = [names.qualified(names.outbox), names.qualified(names.history)]
+    sample = record_sample.newest(definition.kafka, record_sample.declared_topics(definition))
+    compared = record_sample.compare(relayed.conn, relayed.rows, sample, tables)
+    if compared.problem:
+        raise Refused(compared.problem, where=where, remedy=remedy)
 
 
 def check_to_cdc(conn: Connection, client: ConnectClient, definition: Definition) -> _RelayedOutbox:
@@ -155,7 +172,7 @@ def _preflight_checks(relayed: _RelayedOutbox) -> tuple[Callable[[], None], ...]
 
 
 def _relayed_outbox(conn: Connection, definition: Definition) -> _RelayedOutbox:
-    wire_guard.refuse_other_columns(definition)
+    connector_start.refuse_operator(definition)
     names = relay_names(definition)
     found = read_settings(conn, names)
     if found is None:
@@ -165,7 +182,7 @@ def _relayed_outbox(conn: Connection, definition: Definition) -> _RelayedOutbox:
         )
     if found[0] != definition.pipeline:
         raise Refused(f"the relay of pipeline {found[0]} publishes outbox {definition.outbox.table}")
-    return _RelayedOutbox(conn, definition, names, found[1])
+    return _RelayedOutbox(conn, definition, names, found[1], row_format.read(conn, definition))
 
 
 def _check_history(relayed: _RelayedOutbox) -> None:
@@ -249,7 +266,7 @@ def _keep_connector(
                 remedy="finish it: run outboxctl switch --to relay, then --to cdc",
             )
         client.resume(name)
-    connector_start.wait_for_canary(conn, definition, say)
+    connector_start.wait_for_canary(conn, client, definition, say)
     return SwitchResult("cdc", 0)
 
 

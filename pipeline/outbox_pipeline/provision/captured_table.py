@@ -7,7 +7,7 @@ from collections.abc import Mapping
 import psycopg
 from psycopg.rows import TupleRow
 
-from outbox_connectors.config_view import CapturedTable, TableColumn, matches
+from outbox_connectors.config_view import CapturedTable, TableColumn, passes_filters
 from outbox_connectors.definition import TableName
 from outbox_connectors.masking import holds_reference
 from outbox_pipeline import sql as statements
@@ -20,8 +20,16 @@ def read(conn: psycopg.Connection[TupleRow], config: Mapping[str, str]) -> Captu
     None if the list matches no table or several, or if it is a reference, whose value only the Connect worker
     can read. Reads catalogs only.
     """
-    found = _matching_tables(conn, config.get("table.include.list", ""))
-    live = tables.read(conn, found[0]) if len(found) == 1 else None
+    include = config.get("table.include.list", "")
+    found = _passing_filters(conn, config) if include.strip() and not holds_reference(include) else []
+    return describe(conn, found[0], config) if len(found) == 1 else None
+
+
+def describe(
+    conn: psycopg.Connection[TupleRow], table: TableName, config: Mapping[str, str]
+) -> CapturedTable | None:
+    """Read what the checks need to know about a table of a connector; None if it does not exist."""
+    live = tables.read(conn, table)
     if live is None:
         return None
     publication = publications.read(conn, config.get("publication.name") or "dbz_publication")
@@ -36,10 +44,16 @@ def read(conn: psycopg.Connection[TupleRow], config: Mapping[str, str]) -> Captu
     )
 
 
-def _matching_tables(conn: psycopg.Connection[TupleRow], include: str) -> list[TableName]:
-    """Find the tables that match; each entry has to match the whole name, in any case (Debezium docs)."""
-    patterns = [entry.strip() for entry in include.split(",") if entry.strip()]
-    if holds_reference(include) or not patterns:
-        return []
+def captured_by(conn: psycopg.Connection[TupleRow], config: Mapping[str, str]) -> list[TableName]:
+    """List the tables that pass a connector's filters and, if its publication exists, are in it."""
+    found = _passing_filters(conn, config)
+    publication = publications.read(conn, config.get("publication.name") or "dbz_publication")
+    if publication is None or publication.all_tables:
+        return found
+    named = {TableName(entry["schema"], entry["name"]) for entry in publication.tables}
+    return [table for table in found if table in named or table.schema in publication.schemas]
+
+
+def _passing_filters(conn: psycopg.Connection[TupleRow], config: Mapping[str, str]) -> list[TableName]:
     names = [TableName(schema, name) for schema, name in conn.execute(statements.get("list_tables"))]
-    return [name for name in names if any(matches(f"(?i){entry}", str(name)) for entry in patterns)]
+    return [name for name in names if passes_filters(config, str(name))]

@@ -10,7 +10,7 @@ from functools import partial
 import psycopg
 from psycopg.rows import TupleRow
 
-from outbox_connectors.definition import Definition
+from outbox_connectors.definition import Definition, ManagedBy
 from outbox_connectors.masking import shown
 from outbox_connectors.profile import render
 from outbox_pipeline.connect import offsets, restart_guard
@@ -30,6 +30,8 @@ from outbox_pipeline.servers.positions import APPLY
 
 KIND = "connector"
 ABSENT = "absent"
+
+COMMIT_RESOURCE = "give the operator the output of outboxctl render --format kafkaconnector"
 
 HALTED = ("PAUSED", "STOPPED")
 
@@ -80,6 +82,11 @@ def halted(planned: ObjectPlan) -> bool:
     return planned.kind == KIND and any(c.field == "state" and c.have in HALTED for c in planned.changes)
 
 
+def is_left_to_operator(definition: Definition, kind: str = KIND) -> bool:
+    """Return whether an object is the connector, and an operator registers it instead of `apply`."""
+    return kind == KIND and definition.connect.managed_by is ManagedBy.OPERATOR
+
+
 def compare(client: ConnectClient, definition: Definition, postgres_major: int) -> ObjectPlan:
     """Read the connector and compare it with the definition. Raises Unreachable if no worker answers."""
     name = definition.connect.connector
@@ -95,6 +102,8 @@ def compare(client: ConnectClient, definition: Definition, postgres_major: int) 
     live = client.config(name)
     status = None if live is None else client.status(name)
     planned = plan(live, status, wanted, name)
+    if is_left_to_operator(definition) and planned.state is not State.PRESENT:
+        return replace(planned, remedy=COMMIT_RESOURCE)
     if planned.state is State.DIFFERENT and live is not None and status is not None and is_working(status):
         return _block_if_foreign(planned, foreign(live, wanted, definition))
     return planned
@@ -135,6 +144,8 @@ def check(client: ConnectClient, definition: Definition, postgres_major: int, *,
     to correct. Raises Failed with the error that Connect reports, and Refused if a restart could lose rows
     now.
     """
+    if is_left_to_operator(definition):
+        return
     name, version = definition.connect.connector, client.debezium_version()
     assert version is not None  # `compare` was called before
     wanted = render(definition, debezium=version, postgres_major=postgres_major)
@@ -142,9 +153,9 @@ def check(client: ConnectClient, definition: Definition, postgres_major: int, *,
     status = client.status(name) if live is not None else None
     due = live is None or any(_changes(live, wanted)) or (status is not None and status.failed)
     if due and logs_in:
-        _refuse_invalid(client, wanted)
+        _refuse_invalid(client, client.to_store(name, wanted))
     if live is not None and status is not None and status.state == "RUNNING" and any(_changes(live, wanted)):
-        restart_guard.protect(client, name, "apply", partial(_connect_as_admin, definition))
+        restart_guard.protect_offset(client, name, "apply", partial(_connect_as_admin, definition))
 
 
 def check_start(
@@ -155,8 +166,12 @@ def check_start(
     If the slot has never existed, raises nothing: `apply` creates it before the connector starts.
     """
     name = definition.connect.connector
-    if compare(client, definition, postgres_major).state is not State.DIFFERENT:
+    if (
+        is_left_to_operator(definition)
+        or compare(client, definition, postgres_major).state is not State.DIFFERENT
+    ):
         return
+    restart_guard.protect_slot(client, name, "apply")
     config = client.config(name) or {}
     positions = offsets.read(
         conn,
@@ -177,14 +192,14 @@ def register(client: ConnectClient, definition: Definition, postgres_major: int)
     name, version = definition.connect.connector, client.debezium_version()
     assert version is not None  # `compare` was called before
     wanted = render(definition, debezium=version, postgres_major=postgres_major)
-    _refuse_invalid(client, wanted)
+    _refuse_invalid(client, client.to_store(name, wanted))
     live = client.config(name)
     if live is None:
-        client.put_config(name, wanted)
+        client.put_config(name, client.to_store(name, wanted))
         return
     restart_guard.protect(client, name, "apply", partial(_connect_as_admin, definition))
     if any(_changes(live, wanted)):
-        client.put_config(name, wanted)
+        client.put_config(name, client.to_store(name, wanted))
     status = client.status(name)
     if status is not None and status.failed:
         client.restart(name, only_failed=True)

@@ -14,6 +14,7 @@ import psycopg
 from psycopg.rows import TupleRow
 
 from outbox_connectors.definition import Definition
+from outbox_connectors.ownership import takes_canaries
 from outbox_pipeline.connect import canary
 from outbox_pipeline.connect.client import ConnectClient, ConnectorStatus
 from outbox_pipeline.errors import Failed
@@ -31,7 +32,7 @@ class DeliveryCheck:
     """The time until the task had run steadily for long enough, and the latency of the canary."""
 
     steady_seconds: float
-    canary_seconds: float
+    canary_seconds: float | None  # None: an adopted connector that captures no canary
 
 
 def check_delivery(
@@ -67,6 +68,8 @@ def check_delivery(
             raise _not_steady(status, slot, definition, timeout_seconds)
         sleep(POLL_SECONDS)
     steady = clock() - started
+    if not takes_canaries(definition):
+        return DeliveryCheck(steady, None)
     try:
         sent = canary.send_and_wait(conn, definition, timeout_seconds=time_limits.CANARY_AFTER_APPLY)
     finally:  # if the connector was deleted, report that rather than the missing canary

@@ -76,8 +76,15 @@ def plan(
 ) -> tuple[Removal, ...]:
     """List what would be removed and what would be kept. Changes nothing.
 
-    `skip` names systems that are not contacted and whose objects are kept: CONNECT, KAFKA.
+    `skip` names systems that are not contacted and whose objects are kept: CONNECT, KAFKA. Raises Refused
+    for an adopted pipeline.
     """
+    if definition.connect.adopted:
+        raise Refused(
+            "destroy removes only what apply has created, and this pipeline was adopted",
+            where=f"connector {definition.connect.connector}",
+            remedy="to stop managing it, delete the definition file",
+        )
     return tuple(step.plan() for step in _steps(conn, client, definition, data, skip))
 
 

@@ -220,7 +220,11 @@ def _connector_findings(
     if config is None:
         return
     yield from checks.check(
-        config, debezium=version, postgres_major=major, table=captured_table.read(conn, config)
+        (client.stored_config(name) or {}) | config,  # with the secrets that connect.keep leaves out
+        debezium=version,
+        postgres_major=major,
+        table=captured_table.read(conn, config),
+        own_format=definition.connect.adopted or not definition.follows_contract,
     )
     for verdict in offsets.verdicts(_positions(conn, client, definition, config)):
         if verdict.severity is not Severity.OK:

@@ -11,6 +11,7 @@ from collections.abc import Iterator, Mapping
 from confluent_kafka import KafkaError, KafkaException
 
 from outbox_connectors.definition import Definition, Kafka, TopicSpec
+from outbox_connectors.ownership import takes_canaries
 from outbox_connectors.profile import MESSAGE_TOPIC_RETENTION_MS
 from outbox_pipeline.errors import Failed
 from outbox_pipeline.servers import time_limits, topics
@@ -30,7 +31,12 @@ def specs(definition: Definition) -> tuple[TopicSpec, ...]:
     """List every topic that the pipeline should have, in the order in which they are created."""
     replicas = definition.kafka.defaults.replication_factor
     own = {"retention.ms": str(MESSAGE_TOPIC_RETENTION_MS)}
-    found = [*definition.kafka.aggregates.values(), TopicSpec(definition.message_topic, 1, replicas, own)]
+    found = list(definition.kafka.aggregates.values())
+    if definition.connect.adopted:
+        # The broker's retention applies, because the topic may have existed before.
+        messages = TopicSpec(definition.message_topic, 1, replicas, {})
+        return (*found, messages) if takes_canaries(definition) else tuple(found)
+    found.append(TopicSpec(definition.message_topic, 1, replicas, own))
     if definition.watch.ticker is None:
         found.append(TopicSpec(heartbeat_topic(definition), 1, replicas, own))
     return tuple(found)

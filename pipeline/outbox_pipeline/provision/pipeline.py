@@ -206,9 +206,29 @@ def apply(
         _limit_locks(conn, DDL_LOCK_TIMEOUT_SECONDS)
         foreseen = known_gaps.foresee(conn, definition)
         steps_to_apply = steps(conn, client, definition, add_partitions=add_partitions, say=say)
-        done = Plan(tuple(_apply_step(step, say) for step in steps_to_apply))
-        known_gaps.remember(conn, definition, foreseen, say)
+        left = partial(debezium_connector.is_left_to_operator, definition)
+        done = Plan(
+            tuple(step.plan() if left(step.kind) else _apply_step(step, say) for step in steps_to_apply)
+        )
+        # Until the operator has corrected it, an adopted connector might capture the gap table too.
+        if foreseen or not awaits_operator(definition, done):
+            known_gaps.remember(conn, definition, foreseen, say)
         return done
+
+
+def awaits_operator(definition: Definition, done: Plan) -> bool:
+    """Return whether `apply` has left a connector that differs to the operator that manages it."""
+    left = (one for one in done.objects if debezium_connector.is_left_to_operator(definition, one.kind))
+    return any(one.state is not State.PRESENT for one in left)
+
+
+def apply_while_stopped(
+    conn: psycopg.Connection[TupleRow], client: ConnectClient, definition: Definition, *, say: Say
+) -> None:
+    """Create the topics and give a stopped connector the definition's configuration. It stays stopped."""
+    for step in _topic_steps(definition, add_partitions=False):
+        _apply_step(step, say)
+    debezium_connector.register(client, definition, server_major(conn))
 
 
 def apply_postgres(
@@ -371,7 +391,7 @@ def _plan_role(conn: psycopg.Connection[TupleRow], definition: Definition) -> Ob
 
 
 def _plan_table(conn: psycopg.Connection[TupleRow], definition: Definition) -> ObjectPlan:
-    if found := trust.find_untrusted_of_outbox(conn, definition.outbox.table):
+    if found := trust.find_untrusted_of_outbox(conn, definition.outbox.table, definition.outbox.owner):
         return tables.block_untrusted(definition.outbox, found[0])
     live, today = tables.read(conn, definition.outbox.table), datetime.now(UTC).date()
     taken = tables.days_in_default(conn, live, definition.outbox, today)

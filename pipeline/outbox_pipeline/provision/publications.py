@@ -94,7 +94,7 @@ def plan(
             changes=[filtered],
         )
     safe = list(_safe_changes(live, definition))
-    warnings = tuple(_warnings(live, definition))
+    warnings = () if definition.connect.adopted else tuple(surplus(live, definition))
     if not safe:
         return ObjectPlan(KIND, name, State.PRESENT, warnings=warnings)
     changes, found = zip(*safe, strict=True)
@@ -223,7 +223,8 @@ def other_tables(live: LivePublication, definition: Definition) -> str:
     return ", ".join([*(name for name in named if name != table), *schemas])
 
 
-def _warnings(live: LivePublication, definition: Definition) -> Iterator[str]:
+def surplus(live: LivePublication, definition: Definition) -> Iterator[str]:
+    """Describe what a publication publishes besides the inserts into the outbox."""
     name, table = definition.postgres.publication, definition.outbox.table
     more = other_tables(live, definition)
     if more:

@@ -86,7 +86,7 @@ def plan_role(
         return _plan_missing_role(definition, rights)
     changes: list[FieldChange] = []
     found: list[sql.Composed] = []
-    if not live.login or not (live.replication or live.rds_replication):
+    if not live.login or not (live.replication or live.rds_replication or live.superuser):
         have = [name for name, on in (("LOGIN", live.login), ("REPLICATION", live.replication)) if on]
         changes.append(FieldChange("attributes", " ".join(have) or "none", "LOGIN REPLICATION"))
         text = "grant_rds_replication" if rights.on_rds and live.login else "alter_role_login"

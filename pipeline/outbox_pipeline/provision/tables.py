@@ -27,6 +27,12 @@ KIND = "table"
 TRIGGER = "keep_copy_rows_apart"
 DAYS_AHEAD = 7  # partitions are created this many days in advance
 
+_OTHER_TABLE = "choose another outbox.table, or let outboxctl adopt describe this one and its connector"
+_ADDED_CHECKS = (  # name, statement, column, limit
+    ("aggregate_type_fits_a_topic", "add_topic_check", "aggregate_type", record.MAX_AGGREGATE_TYPE),
+    ("aggregate_id_fits_a_key", "add_size_check", "aggregate_id", record.MAX_AGGREGATE_ID),
+    ("payload_fits_a_record", "add_size_check", "payload", record.MAX_PAYLOAD_BYTES),
+)
 _TYPE_NAMES = {"timestamptz": "timestamp with time zone"}  # as format_type() spells them
 _CHECK = re.compile(r"CONSTRAINT (\w+) (CHECK \(.*?\))(?=,\n|\n\))", re.DOTALL)
 _OPTION = re.compile(r"(autovacuum_\w+) = ([\d.]+)")
@@ -46,6 +52,7 @@ class LiveTable:
     checks: Mapping[str, str]
     row_triggers: Mapping[str, bool]  # BEFORE INSERT FOR EACH ROW: name -> enabled
     partitions: Mapping[str, Mapping[str, Any]]
+    unique_columns: Sequence[str] = ()  # each identifies a row
 
 
 def read(conn: psycopg.Connection[TupleRow], table: TableName) -> LiveTable | None:
@@ -85,7 +92,7 @@ def plan(
 ) -> ObjectPlan:
     """Compare a table with the definition. Pure. `taken` is the result of `days_in_default`."""
     if outbox.columns is not None:
-        return _plan_adopted(live, outbox)
+        return _plan_adopted(live, outbox, rights)
     if live is None:
         return _plan_missing(outbox, rights, today)
     unsafe = [*_shape(live, outbox), *_columns(live, outbox), *_checks(live, outbox)]
@@ -104,8 +111,14 @@ def plan(
         f"run apply at least every {DAYS_AHEAD} days"
         for day in sorted(taken)
     )
+    return replace(_plan_changes(live, outbox, rights, safe), warnings=warnings)
+
+
+def _plan_changes(
+    live: LiveTable, outbox: Outbox, rights: Rights, safe: Sequence[tuple[FieldChange, sql.Composed]]
+) -> ObjectPlan:
     if not safe:
-        return ObjectPlan(KIND, str(outbox.table), State.PRESENT, warnings=warnings)
+        return ObjectPlan(KIND, str(outbox.table), State.PRESENT)
     changes, found = zip(*safe, strict=True)
     if not live.ours:
         return blocked(
@@ -115,7 +128,7 @@ def plan(
             f"GRANT {_quoted(live.owner)} TO {_quoted(rights.role)}, or run as {live.owner}",
             changes=changes,
         )
-    return replace(_object_plan(outbox, State.DIFFERENT, tuple(found), changes), warnings=warnings)
+    return _object_plan(outbox, State.DIFFERENT, tuple(found), changes)
 
 
 def block_untrusted(outbox: Outbox, found: Untrusted) -> ObjectPlan:
@@ -192,10 +205,10 @@ def _object_plan(
     return ObjectPlan(KIND, str(outbox.table), state, changes=changes, statement=text_of(found), sql=found)
 
 
-def _plan_adopted(live: LiveTable | None, outbox: Outbox) -> ObjectPlan:
-    """Plan no change for a table that belongs to an application; it only has to exist."""
+def _plan_adopted(live: LiveTable | None, outbox: Outbox, rights: Rights) -> ObjectPlan:
+    """Plan the row trigger for a table that belongs to an application, and what the definition asks for."""
     if live is not None:
-        return ObjectPlan(KIND, str(outbox.table), State.PRESENT)
+        return _plan_changes(live, outbox, rights, [*_trigger(live, outbox), *_requested(live, outbox)])
     why = "does not exist, and apply does not create the table if outbox.columns is set"
     return blocked(KIND, str(outbox.table), why, "correct outbox.table, or leave out outbox.columns")
 
@@ -303,6 +316,28 @@ def _safe_changes(
             yield FieldChange(field, "missing", "set", kind, name), _autovacuum(table)
     for name, partition in live.partitions.items():
         yield from _options(partition["options"], TableName(outbox.table.schema, name))
+
+
+def _requested(live: LiveTable, outbox: Outbox) -> Iterator[tuple[FieldChange, sql.Composed]]:
+    """Yield the changes that `outbox.add_position` and `outbox.add_constraints` ask for."""
+    table = identifier(outbox.table)
+    if outbox.add_position and all(column["name"] != "position" for column in live.columns):
+        yield (
+            _missing_column("position", "bigint"),
+            sql.SQL(statements.get("add_position")).format(table=table),
+        )
+    for check, statement, name, limit in _ADDED_CHECKS if outbox.add_constraints else ():
+        if check not in live.checks:
+            binary = name == "payload" and outbox.payload is Payload.BYTEA
+            added = sql.SQL(statements.get(statement)).format(
+                table=table,
+                check=sql.Identifier(check),
+                column=sql.Identifier(outbox.column(name)),
+                type=sql.SQL("bytea" if binary else "text"),
+                aggregate_type_pattern=record.AGGREGATE_TYPE_PATTERN,
+                limit=limit,
+            )
+            yield FieldChange(f"check {check}", "missing", "NOT VALID"), added
 
 
 def _missing_columns(live: LiveTable, outbox: Outbox) -> Iterator[tuple[FieldChange, sql.Composed]]:
@@ -414,4 +449,4 @@ def _listed(changes: Sequence[FieldChange]) -> str:
 
 
 def _remedy(remedies: Sequence[str]) -> str:
-    return "; ".join(dict.fromkeys(remedies)) if len(remedies) <= 3 else "choose another outbox.table"
+    return "; ".join(dict.fromkeys(remedies)) if len(remedies) <= 3 else _OTHER_TABLE

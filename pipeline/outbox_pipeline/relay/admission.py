@@ -33,7 +33,7 @@ from outbox_pipeline.relay.names import RelayNames, relay_names
 from outbox_pipeline.relay.session import RelaySession, read_settings
 from outbox_pipeline.relay.settings import Mode, RelaySettings, progress_config
 from outbox_pipeline.relay.wakeup import Waiter
-from outbox_pipeline.servers import admin_rights, postgres, time_limits, topics
+from outbox_pipeline.servers import admin_rights, postgres, row_format, time_limits, topics
 from outbox_pipeline.servers.kafka import administrator, unreachable
 from outbox_pipeline.servers.plan import ChangeKind, State
 
@@ -62,8 +62,9 @@ def check_start(conn: Connection, definition: Definition, settings: RelaySetting
         raise Failed(f"outbox {definition.outbox.table} is not set up for a relay", remedy=_SET_UP)
     pipeline, shards = found
     _check_table(conn, definition)
+    rows = row_format.read(conn, definition)
     options = schema.SetUpOptions(shards, notify=False, archive=settings.mode is Mode.ARCHIVE)
-    planned = schema.plan_objects(schema.read(conn, names), found, names, definition.outbox, options)
+    planned = schema.plan_objects(schema.read(conn, names), found, names, rows, options)
     if planned.why:
         error = Refused if pipeline != definition.pipeline else Failed
         raise error(planned.why, where=planned.name, remedy=planned.remedy)

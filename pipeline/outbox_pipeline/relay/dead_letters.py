@@ -15,6 +15,8 @@ from outbox_pipeline import sql as statements
 from outbox_pipeline.errors import Failed
 from outbox_pipeline.relay.names import identifiers, relay_names
 from outbox_pipeline.relay.session import read_settings
+from outbox_pipeline.servers import outbox_shape
+from outbox_pipeline.servers.row_format import RowFormat
 
 Connection = psycopg.Connection[TupleRow]
 
@@ -23,12 +25,13 @@ def find(
     conn: Connection,
     definition: Definition,
     *,
-    event_id: UUID | None = None,
+    event_id: UUID | str | None = None,
     aggregate_id: str | None = None,
     limit: int = 1000,
 ) -> list[dict[str, Any]]:
     """List dead letters, oldest failure first. Raises Failed if the outbox is not set up for a relay."""
-    values = {"id": event_id, "aggregate_id": aggregate_id, "limit": limit}
+    wanted = outbox_shape.read(conn, definition.outbox).parse_id(str(event_id)) if event_id else None
+    values = {"id": wanted, "aggregate_id": aggregate_id, "limit": limit}
     with conn.cursor(row_factory=dict_row) as cursor:
         return cursor.execute(_statement(conn, definition, "relay_list_dead_letters"), values).fetchall()
 
@@ -39,8 +42,10 @@ def requeue(conn: Connection, definition: Definition, ids: Sequence[str]) -> int
     Uses one statement. Raises Failed if the table refuses a row: correct the row in the table of dead letters
     first.
     """
+    ours = definition.outbox.columns is None
+    name = "relay_requeue_dead_letters" if ours else "relay_requeue_dead_letters_adopted"
     try:
-        return _change(conn, definition, "relay_requeue_dead_letters", ids)
+        return _change(conn, definition, name, ids)
     except psycopg.errors.IntegrityError as error:
         raise Failed(
             error.diag.message_primary or "the outbox refuses the row",
@@ -65,4 +70,5 @@ def _statement(conn: Connection, definition: Definition, name: LiteralString) ->
         raise Failed(
             f"outbox {definition.outbox.table} is not set up for a relay", remedy="run outboxctl relay --init"
         )
-    return sql.SQL(statements.get(name)).format(**identifiers(names, definition.outbox, settings[1]))
+    rows = RowFormat(definition, outbox_shape.read(conn, definition.outbox))
+    return sql.SQL(statements.get(name)).format(**identifiers(names, rows, settings[1]))

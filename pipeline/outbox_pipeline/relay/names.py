@@ -1,4 +1,4 @@
-"""The values of the placeholders in the relay's statements, and the shard of a row."""
+"""The values of the placeholders in the relay's statements."""
 
 from __future__ import annotations
 
@@ -7,8 +7,10 @@ from typing import Final
 
 from psycopg import sql
 
-from outbox_connectors.definition import Outbox, Payload
-from outbox_pipeline.ids.relay_names import RelayNames, relay_names
+from outbox_connectors.definition import Payload
+from outbox_pipeline.ids.relay_names import RelayNames, relay_names, shard_of
+from outbox_pipeline.servers.outbox_shape import OutboxShape, beside_parameters, column_list
+from outbox_pipeline.servers.row_format import RowFormat
 
 __all__ = [
     "DEFAULT_SHARDS",
@@ -25,21 +27,14 @@ MAX_SHARDS: Final = 256
 WAKE_TRIGGER: Final = "wake_relay"
 
 
-def shard_of(shards: int) -> sql.Composed:
-    """Compose the expression for a row's shard, which has the same text in the index and in every query.
-
-    A NULL key, possible only if a constraint was disabled, gets a shard too, so that the row is found.
-    """
-    text = sql.SQL("((hashtext(coalesce(aggregate_id, ''::text)) & 2147483647) % {shards})")
-    return text.format(shards=sql.Literal(shards))
-
-
-def identifiers(names: RelayNames, outbox: Outbox, shards: int) -> Mapping[str, sql.Composable]:
+def identifiers(names: RelayNames, rows: RowFormat, shards: int) -> Mapping[str, sql.Composable]:
     """Map every placeholder of the `relay_*` statements to its identifier or expression."""
-    binary = outbox.payload is Payload.BYTEA
-    expression = shard_of(shards).as_string(None).replace("%", "%%")
+    binary = rows.definition.outbox.payload is Payload.BYTEA
+    places = rows.places()
+    size = sql.SQL("octet_length({})").format(places["payload_on_the_wire"])
     return {
-        "table": names.qualified(names.outbox),
+        **places,
+        **_column_lists(rows.shape),
         "settings": names.qualified(names.settings),
         "batch": names.qualified(names.batch),
         "dead_letter": names.qualified(names.dead_letter),
@@ -53,6 +48,21 @@ def identifiers(names: RelayNames, outbox: Outbox, shards: int) -> Mapping[str, 
         "pipeline": sql.Literal(names.pipeline),
         "shards": sql.Literal(shards),
         "payload_type": sql.SQL("bytea" if binary else "jsonb"),
-        "payload_on_the_wire": sql.SQL("payload" if binary else "payload::text"),
-        "shard_of": sql.SQL(expression),
+        "payload_bytes": size if rows.shape.is_ours else sql.SQL("payload_bytes"),
+        "shard_of": shard_of(shards),
+        "shard_of_column": shard_of(shards, places["aggregate_id"]),
+    }
+
+
+def _column_lists(shape: OutboxShape) -> dict[str, sql.Composable]:
+    """Compose the lists of columns with which whole rows are moved to the history and the dead letters."""
+    names = list(shape.live or shape.columns)
+    insertable = [column for column in shape.live.values() if not column.generated]
+    restored = sql.SQL("CAST(original ->> {} AS {})")
+    values = (restored.format(column.name, sql.SQL(column.sql_type)) for column in insertable)
+    return {
+        "columns": column_list(names),
+        "column_names": beside_parameters(sql.SQL(", ").join(map(sql.Literal, names))),
+        "insertable_columns": column_list(column.name for column in insertable),
+        "original_values": beside_parameters(sql.SQL(", ").join(values)),
     }

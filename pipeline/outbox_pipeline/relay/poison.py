@@ -79,7 +79,12 @@ def why_undeliverable(row: Row) -> str:
             return f"{name} is NULL"
     if not row.aggregate_id:
         return "aggregate_id is empty"
-    aggregate_type = row.aggregate_type
+    return why_no_topic(row)
+
+
+def why_no_topic(row: Row) -> str:
+    """Return why a row's aggregate type cannot name a topic; empty if it can."""
+    aggregate_type = row.aggregate_type or ""
     if aggregate_type in (".", "..") or not _AGGREGATE_TYPE.fullmatch(aggregate_type):
         return f"aggregate_type {aggregate_type[:60]!r} cannot be part of a topic name"
     return ""
@@ -88,7 +93,7 @@ def why_undeliverable(row: Row) -> str:
 def size_of(made: Record) -> int:
     """Return an upper bound for the bytes of a produce request that contains only this record."""
     headers = sum(len(name) + len(value or b"") + _FRAME_BYTES_PER_HEADER for name, value in made.headers)
-    return len(made.key) + len(made.value or b"") + headers + _FRAME_BYTES
+    return len(made.key or b"") + len(made.value or b"") + headers + _FRAME_BYTES
 
 
 @dataclass(frozen=True, slots=True)

@@ -103,7 +103,14 @@ class ShardProducer:
 
     def _produce(self, at: int | None, made: Record, partition: int = _BY_KEY) -> None:
         try:
-            self._producer.produce(made.topic, made.value, made.key, partition, headers=list(made.headers))
+            self._producer.produce(
+                made.topic,
+                made.value,
+                made.key,
+                partition,
+                timestamp=made.timestamp_ms,
+                headers=list(made.headers),
+            )
         except KafkaException as error:
             reason = error.args[0]
             if reason.fatal() or reason.code() == KafkaError._FATAL:
@@ -190,7 +197,12 @@ class PlainProducer:
 
         try:
             self._producer.produce(
-                made.topic, made.value, made.key, headers=list(made.headers), on_delivery=delivered
+                made.topic,
+                made.value,
+                made.key,
+                timestamp=made.timestamp_ms,
+                headers=list(made.headers),
+                on_delivery=delivered,
             )
         except KafkaException as error:
             reason = error.args[0]

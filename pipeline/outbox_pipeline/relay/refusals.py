@@ -9,7 +9,7 @@ from outbox_connectors.definition import Kafka
 from outbox_connectors.record import Row
 from outbox_pipeline.errors import Failed
 from outbox_pipeline.relay.destinations import TopicUnavailable
-from outbox_pipeline.relay.poison import Fault, OnPoison, Search, fault_of, why_undeliverable
+from outbox_pipeline.relay.poison import Fault, OnPoison, Search, fault_of, why_no_topic, why_undeliverable
 from outbox_pipeline.relay.producer import RefusedBatch
 from outbox_pipeline.relay.shard_publisher import ShardPublisher
 
@@ -34,9 +34,10 @@ class RefusalDecision:
     wait: bool = False  # whether to wait before the batch is sent again
 
 
-def broken(rows: Sequence[Row]) -> BrokenRows | None:
-    """Find the rows of a batch that could never become records."""
-    found = [(at, cause) for at, row in enumerate(rows) if (cause := why_undeliverable(row))]
+def broken(rows: Sequence[Row], *, contract: bool) -> BrokenRows | None:
+    """Find the rows of a batch that could never become records. Only the contract needs more than a topic."""
+    why = why_undeliverable if contract else why_no_topic
+    found = [(at, cause) for at, row in enumerate(rows) if (cause := why(row))]
     return BrokenRows(found) if found else None
 
 

@@ -6,7 +6,7 @@ relay is set up, and workers read it from the database, not from their command l
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime
 from functools import partial
@@ -16,15 +16,18 @@ import psycopg
 from psycopg import sql
 from psycopg.rows import TupleRow, dict_row
 
-from outbox_connectors.definition import Definition, Outbox, TopicSpec
+from outbox_connectors.definition import Definition, TopicSpec
 from outbox_pipeline import sql as statements
-from outbox_pipeline.errors import Failed
+from outbox_pipeline.connect import wire_guard
+from outbox_pipeline.errors import Failed, Refused
 from outbox_pipeline.provision import event_topics, roles, tables
 from outbox_pipeline.provision.pipeline import refuse_blocked
-from outbox_pipeline.relay.names import RelayNames, identifiers, relay_names, shard_of
+from outbox_pipeline.relay.names import RelayNames, identifiers, relay_names
 from outbox_pipeline.relay.session import read_settings
-from outbox_pipeline.servers import admin_rights, topics
+from outbox_pipeline.servers import admin_rights, outbox_shape, row_format, topics
+from outbox_pipeline.servers.outbox_shape import OutboxShape
 from outbox_pipeline.servers.plan import FieldChange, ObjectPlan, Plan, State, blocked, text_of
+from outbox_pipeline.servers.row_format import RowFormat
 from outbox_pipeline.servers.topics import TopicState
 
 KIND = "relay"
@@ -52,6 +55,7 @@ class RelayObjects:
     shard_of: str | None  # the expression in the index, as the server prints it
     index_valid: bool
     wakes: bool
+    history_columns: Sequence[str] = ()
 
 
 def read(conn: psycopg.Connection[TupleRow], names: RelayNames) -> RelayObjects:
@@ -131,7 +135,11 @@ def _steps(
         yield grants, execute
 
     def objects() -> ObjectPlan:
-        return plan_objects(read(conn, names), read_settings(conn, names), names, outbox, options)
+        shape = outbox_shape.read_planned(conn, outbox)
+        if not shape.is_ours:
+            check_adopted(conn, definition, shape)
+        rows = RowFormat(definition, shape)
+        return plan_objects(read(conn, names), read_settings(conn, names), names, rows, options)
 
     yield objects, execute
     own = progress_topic(definition, options.shards)
@@ -142,6 +150,20 @@ def _steps(
             return _plan_own_topic(live, spec) if spec is own else event_topics.plan(live, spec)
 
         yield topic, partial(event_topics.create_or_alter, definition.kafka, spec)
+
+
+def check_adopted(conn: psycopg.Connection[TupleRow], definition: Definition, shape: OutboxShape) -> None:
+    """Raise Refused if a relay cannot publish a table that `apply` did not create."""
+    wire_guard.refuse_other_form(definition, None)
+    row_format.read(conn, definition)
+    shape.require("the relay", "position")
+    live = tables.read(conn, shape.table)
+    if live is not None and shape.columns["id"] not in live.unique_columns:
+        raise Refused(
+            f"the relay removes published rows by id, and column {shape.columns['id']} may not be unique",
+            where=f"table {shape.table}",
+            remedy="make the column NOT NULL and give it a unique index",
+        )
 
 
 def _plan_own_topic(live: TopicState | None, spec: TopicSpec) -> ObjectPlan:
@@ -167,50 +189,66 @@ def plan_objects(
     live: RelayObjects,
     settings: tuple[str, int] | None,
     names: RelayNames,
-    outbox: Outbox,
+    rows: RowFormat,
     options: SetUpOptions,
 ) -> ObjectPlan:
     """Compare the relay's tables, index and trigger with the options. Pure."""
     name = f"{names.schema}.{names.settings}"
     if settings is not None and settings != (names.pipeline, options.shards):
         return _other_settings(name, settings, names, options)
-    if live.shard_of is not None and _bare(live.shard_of) != _bare(shard_of(options.shards).as_string(None)):
+    if live.shard_of is not None and not _bare(live.shard_of).endswith(f"&2147483647%{options.shards}"):
         return blocked(
             KIND,
             name,
             f"index {names.index} was not created for {options.shards} shards",
             f"stop the relay, DROP INDEX {names.schema}.{names.index}, and run relay --init again",
         )
-    missing = tuple(_missing(live, settings, outbox, options))
+    values = {**identifiers(names, rows, options.shards), "channel": sql.Literal(names.channel)}
+    missing = [
+        (what, outbox_shape.without_parameters(sql.SQL(statements.get(statement)).format(**values)))
+        for what, statement in _missing(live, settings, rows.shape, options)
+    ]
+    missing += _missing_in_history(live, names, rows.shape)
     if not missing:
         return ObjectPlan(KIND, name, State.PRESENT)
-    values = dict(identifiers(names, outbox, options.shards))
-    values |= {"channel": sql.Literal(names.channel), "shard_of": shard_of(options.shards)}
-    found = tuple(sql.SQL(statements.get(statement)).format(**values) for _, statement in missing)
+    found = tuple(statement for _, statement in missing)
     changes = tuple(FieldChange(what, "missing", "present") for what, _ in missing)
     return ObjectPlan(KIND, name, State.MISSING, changes=changes, statement=text_of(found), sql=found)
 
 
 def _missing(
-    live: RelayObjects, settings: tuple[str, int] | None, outbox: Outbox, options: SetUpOptions
+    live: RelayObjects, settings: tuple[str, int] | None, shape: OutboxShape, options: SetUpOptions
 ) -> Iterator[tuple[str, LiteralString]]:
+    dead_letter = "relay_create_dead_letter" if shape.is_ours else "relay_create_dead_letter_adopted"
+    identity = () if shape.is_ours else ("relay_create_history_identity",)
     wanted: tuple[tuple[bool, str, tuple[LiteralString, ...]], ...] = (
         (live.settings, "table of settings", ("relay_create_settings",)),
         (settings is not None, "settings", ("relay_write_settings",)),
         (live.batch, "table of batches", ("relay_create_batch",)),
-        (live.dead_letter, "dead letters", ("relay_create_dead_letter", "relay_create_blocking_index")),
+        (live.dead_letter, "dead letters", (dead_letter, "relay_create_blocking_index")),
         (live.shard_of is not None, "index", ("relay_create_index",)),
         (live.notify or not options.notify, "wake-up function", ("relay_create_notify_function",)),
         (live.wakes or not options.notify, "wake-up trigger", ("relay_create_notify_trigger",)),
         (
             live.history or not options.archive,
             "history",
-            ("relay_create_history", "relay_create_history_default"),
+            ("relay_create_history", "relay_create_history_default", *identity),
         ),
     )
     for there, what, names in wanted:
         if not there:
             yield from ((what, name) for name in names)
+
+
+def _missing_in_history(
+    live: RelayObjects, names: RelayNames, shape: OutboxShape
+) -> Iterator[tuple[str, sql.Composed]]:
+    """Find the columns that an application has added to its table since the history was created."""
+    statement, history = sql.SQL(statements.get("add_history_column")), names.qualified(names.history)
+    for name, column in shape.live.items():
+        if live.history and name not in live.history_columns:
+            places = {"history": history, "column": sql.Identifier(name), "type": sql.SQL(column.sql_type)}
+            yield f"column {name} of the history", statement.format(**places)
 
 
 def _other_settings(

@@ -6,7 +6,7 @@ after a producer was created, this worker still owned the shard at the time of t
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 from typing import LiteralString
 
@@ -20,7 +20,8 @@ from outbox_pipeline import sql as statements
 from outbox_pipeline.relay.names import RelayNames, identifiers
 from outbox_pipeline.relay.read_floor import Horizon, ReadFloors
 from outbox_pipeline.relay.settings import IDLE_SESSION_MS, MAX_BATCH_BYTES, Mode
-from outbox_pipeline.servers import postgres
+from outbox_pipeline.servers import postgres, row_format
+from outbox_pipeline.servers.row_format import RowFormat
 
 Connection = psycopg.Connection[TupleRow]
 LAST_POSITION = 2**63 - 1
@@ -43,14 +44,13 @@ class WorkersSeen:
 class RelaySession:
     """One worker's connection. Each call takes one round trip and may raise psycopg errors."""
 
-    def __init__(
-        self, conn: Connection, names: RelayNames, placeholders: Mapping[str, sql.Composable]
-    ) -> None:
+    def __init__(self, conn: Connection, names: RelayNames, rows: RowFormat, shards: int) -> None:
+        self.row_format = rows
         self.conn = conn
         self.until = LAST_POSITION  # this worker does not publish rows after this position
         self.slot = ""  # the slot through which a connector would read this outbox
         self._names = names
-        self._placeholders = placeholders
+        self._placeholders = identifiers(names, rows, shards)
         self._composed: dict[str, sql.Composed] = {}
         self._notified = True  # rows may have been written before LISTEN
         self._floors = ReadFloors()
@@ -61,7 +61,7 @@ class RelaySession:
         """Connect, configure the session and LISTEN. Raises Unreachable."""
         conn = postgres.as_admin(definition, f"outboxctl relay {definition.pipeline}")
         try:
-            session = cls(conn, names, identifiers(names, definition.outbox, shards))
+            session = cls(conn, names, row_format.read(conn, definition), shards)
             session.slot = definition.postgres.slot
             conn.execute(statements.get("relay_set_session"), {"idle_milliseconds": str(IDLE_SESSION_MS)})
             conn.execute(session._statement("relay_listen"))
@@ -142,7 +142,8 @@ class RelaySession:
     def _horizon(self) -> Horizon:
         # In this order: a writer that took a position before this read holds a lock or has ended.
         table = {"table": self._names.qualified(self._names.outbox).as_string(self.conn)}
-        last = self.conn.execute(statements.get("relay_last_position"), table).fetchone()
+        column = {**table, "column": self.row_format.shape.columns["position"]}
+        last = self.conn.execute(statements.get("relay_last_position"), column).fetchone()
         found = self.conn.execute(statements.get("relay_read_writers"), table).fetchall()
         return Horizon(int(last[0]) if last else None, frozenset(writer for (writer,) in found))
 
@@ -215,7 +216,8 @@ class RelaySession:
     def add_dead_letter(self, row: Row, cause: str, *, attempts: int, blocks: bool) -> None:
         """Move a row to the dead letters."""
         values = {"id": row.id, "cause": cause, "attempts": attempts, "blocks": blocks}
-        self.conn.execute(self._statement("relay_add_dead_letter"), values)
+        name = "relay_add_dead_letter" if self.row_format.shape.is_ours else "relay_add_dead_letter_adopted"
+        self.conn.execute(self._statement(name), values)
 
 
 def _workers_seen(workers: int, held: Sequence[int], mine: Sequence[int], slot: bool) -> WorkersSeen:

@@ -10,12 +10,13 @@ from enum import StrEnum
 from confluent_kafka import KafkaError
 
 from outbox_connectors import backoff
-from outbox_connectors.definition import Kafka
-from outbox_connectors.record import Record, Row, row_record
+from outbox_connectors.connect_json import NoRecord
+from outbox_connectors.record import Record, Row
 from outbox_pipeline.relay.batches import Progress
 from outbox_pipeline.relay.destinations import Destinations
 from outbox_pipeline.relay.poison import Search, size_of
 from outbox_pipeline.relay.producer import PlainProducer, RefusedBatch, ShardProducer
+from outbox_pipeline.servers.row_format import RowFormat
 
 FIRST_RETRY_SECONDS = 0.05
 LONGEST_RETRY_SECONDS = 10.0
@@ -57,14 +58,19 @@ def publish(
     producer: ShardProducer | PlainProducer,
     rows: Sequence[Row],
     n: int,
-    kafka: Kafka,
+    row_format: RowFormat,
     destinations: Destinations,
 ) -> int | None:
     """Build the records of a batch and publish them. Runs in a separate thread.
 
     Raises RefusedBatch, TopicUnavailable, Fenced, Abandoned and Unreachable.
     """
-    records = [row_record(row, kafka.topic_of(row.aggregate_type)) for row in rows]
+    records: list[Record] = []
+    try:
+        for row in rows:
+            records.append(row_format.record(row))
+    except NoRecord as error:
+        raise RefusedBatch(KafkaError.INVALID_RECORD, str(error), len(records)) from error
     limits = destinations.limits({made.topic for made in records})
     for at, made in enumerate(records):
         _check_size(at, made, limits[made.topic])

@@ -273,7 +273,7 @@ class RelayWorker:
             if owned.progress.unsent is not None:
                 owned.rows = session.noted_rows(owned.shard)
                 self.counters.sent_again += bool(owned.rows)
-                self._send(owned)
+                self._send(session, owned)
             return
         self.counters.published += len(owned.rows)
         self.counters.batches += 1
@@ -325,11 +325,11 @@ class RelayWorker:
         elif decision.wait:
             owned.pause(self._clock())
         else:
-            self._send(owned)
+            self._send(session, owned)
 
     # -- batches -------------------------------------------------------------------------------------
 
-    def _send(self, owned: ShardPublisher) -> None:
+    def _send(self, session: RelaySession, owned: ShardPublisher) -> None:
         if not owned.rows:
             self._finished(owned)
             return
@@ -339,7 +339,7 @@ class RelayWorker:
             owned.producer,
             owned.rows,
             owned.progress.last,
-            self._definition.kafka,
+            session.row_format,
             self._destinations,
         )
 
@@ -360,7 +360,7 @@ class RelayWorker:
         now = self._clock()
         for owned in list(self._mine.values()):
             if owned.phase is Phase.PAUSING and now >= owned.resume_at:
-                self._send(owned)
+                self._send(session, owned)
             if owned.phase is not Phase.READY:
                 continue
             if owned.to_release:
@@ -398,11 +398,11 @@ class RelayWorker:
             owned.progress = Progress(last=progress.last)
             return
         owned.progress, owned.rows = Progress(last=n, unsent=n), rows
-        broken = refusals.broken(rows)
+        broken = refusals.broken(rows, contract=self._definition.follows_contract)
         if broken:
             self._refused(session, owned, broken)
         else:
-            self._send(owned)
+            self._send(session, owned)
 
     def _empty(self, session: RelaySession) -> bool:
         """Return whether no shard, of this worker or another, has rows that may be published."""

@@ -11,7 +11,7 @@ and any other text as the first 16 bytes of its SHA-256.
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from datetime import datetime
 from enum import StrEnum
@@ -23,12 +23,14 @@ import psycopg
 from psycopg import sql
 from psycopg.rows import TupleRow
 
+from outbox_connectors.config_view import TableColumn
 from outbox_connectors.definition import Outbox, OutboxColumns, TableName
-from outbox_connectors.errors import Refused
+from outbox_connectors.errors import Refused, UsageError
 from outbox_connectors.record import COLUMNS
 from outbox_pipeline import sql as statements
 
 Connection = psycopg.Connection[TupleRow]
+EventId = UUID | int | str  # a value of the id column
 ID_BYTES: Final = 16
 EVERY_ROW: Final[Mapping[str, str]] = {"from_row": "(0,0)", "to_row": "(4294967295,0)"}
 _TIME: Final = "timestamp with time zone"
@@ -38,6 +40,10 @@ _TEXTS: Final = ("text", "character varying", "character", "numeric", "citext")
 _AS_TEXT: Final = ("id", "aggregate_type", "aggregate_id", "event_type")  # compared with texts
 _NUMBER: Final = re.compile(rb"-?\d{1,19}")
 
+_ADD_POSITION: Final = (
+    "set outbox.add_position: true and run the command again; adding the column rewrites the table and "
+    "numbers its rows in the order in which they are stored"
+)
 # What a command needs a column for, as the error message says it.
 _MEANING: Final[Mapping[str, str]] = {
     "id": "the id of an event",
@@ -62,17 +68,18 @@ class IdKind(StrEnum):
 class OutboxShape:
     """The columns of one outbox by the contract's names; a column that the outbox lacks is absent.
 
-    `types` are the types of the table's columns; empty for an outbox with the contract's own columns.
+    `live` are all columns of the table by their own names; empty
+    for an outbox with the contract's own columns.
     """
 
     table: TableName
     columns: Mapping[str, str] = field(default_factory=lambda: {one.name: one.name for one in COLUMNS})
-    types: Mapping[str, str] = field(default_factory=dict)
+    live: Mapping[str, TableColumn] = field(default_factory=dict)
 
     @property
     def is_ours(self) -> bool:
         """Whether every column has the contract's name and type."""
-        return not self.types
+        return not self.live
 
     @property
     def id_kind(self) -> IdKind:
@@ -103,14 +110,36 @@ class OutboxShape:
         """Compose a statement for this outbox. `others` adds placeholders or overrides them."""
         return sql.SQL(statements.get(name)).format(**{**self.places(), **others})
 
+    def rows(self, texts: Sequence[str] = (), table: sql.Identifier | None = None) -> sql.Composable:
+        """Compose a FROM item with the contract's column names, for the outbox or a table like it.
+
+        `texts` names columns whose values it has as a JSON array in `headers`. PostgreSQL merges the subquery
+        into the statement, so indexes are used.
+        """
+        table = table or sql.Identifier(self.table.schema, self.table.name)
+        if self.is_ours and not texts:
+            return table
+        query = self.statement("rows_by_contract_names", table=table, texts=column_list(texts))
+        return sql.SQL("({})").format(query)
+
+    def parse_id(self, text: str) -> EventId:
+        """Convert an id that a user has given to the type of the id column. Raises UsageError."""
+        kind = self.id_kind
+        try:
+            return UUID(text) if kind is IdKind.UUID else int(text) if kind is IdKind.NUMBER else text
+        except ValueError:
+            expected = "a UUID" if kind is IdKind.UUID else "a number"
+            raise UsageError(f"id {text[:60]!r} is not {expected}") from None
+
     def require(self, command: str, *names: str) -> None:
         """Raise Refused for the first of these columns that the outbox lacks or whose type does not fit."""
         for name in names:
             if name not in self.columns:
+                choose = f"set outbox.columns.{name} to one of: {', '.join(self.live)}"
                 raise Refused(
                     f"{command} needs {_MEANING.get(name, name)}, but outbox.columns.{name} is not set",
                     where=f"table {self.table}",
-                    remedy=f"set outbox.columns.{name} to one of: {', '.join(self.types)}",
+                    remedy=_ADD_POSITION if name == "position" else choose,
                 )
         wrong = self._type("occurred_at") not in (_TIME, _LOCAL_TIME)
         if "occurred_at" in names and not self.is_ours and wrong:
@@ -128,15 +157,15 @@ class OutboxShape:
         return sql.SQL("true" if self.id_kind is IdKind.NUMBER else "false")
 
     def _type(self, name: str) -> str:
-        return self.types.get(self.columns.get(name, ""), "")
+        return _base_type(self.live, self.columns.get(name))
 
     def _read(self, name: LiteralString) -> sql.Composable:
         column = self.columns.get(name)
         if column is None:
             return sql.SQL(_ABSENT.get(name, "NULL"))
         found: sql.Composable = sql.SQL(name)
-        if column != name:  # psycopg takes a single percent sign for the start of a parameter
-            found = _text(sql.Identifier(column).as_string(None).replace("%", "%%"))
+        if column != name:
+            found = beside_parameters(sql.Identifier(column))
         if name == "occurred_at" and self._type(name) == _LOCAL_TIME:
             return sql.SQL("({time} AT TIME ZONE 'UTC')").format(time=found)
         is_text = self.is_ours or self._type(name) in ("text", "character varying")
@@ -145,8 +174,23 @@ class OutboxShape:
         return found
 
 
-def _text(composed: str) -> sql.SQL:
-    return sql.SQL(composed)
+def beside_parameters(part: sql.Composable) -> sql.SQL:
+    """Double the percent signs in a part of a statement: psycopg takes a single one for a parameter."""
+    return sql.SQL(part.as_string(None).replace("%", "%%"))
+
+
+def without_parameters(statement: sql.Composable) -> sql.Composed:
+    """Undo `beside_parameters`: in a statement without parameters psycopg leaves percent signs alone."""
+    return sql.Composed([sql.SQL(statement.as_string(None).replace("%%", "%"))])
+
+
+def column_list(names: Iterable[str]) -> sql.SQL:
+    """Quote the names of columns and separate them by commas."""
+    return beside_parameters(sql.SQL(", ").join(map(sql.Identifier, names)))
+
+
+def _base_type(live: Mapping[str, TableColumn], name: str | None) -> str:
+    return live[name].base_type if name and name in live else ""
 
 
 def read(conn: Connection, outbox: Outbox) -> OutboxShape:
@@ -159,35 +203,51 @@ def read(conn: Connection, outbox: Outbox) -> OutboxShape:
     return read_table(conn, outbox.table, outbox.columns)
 
 
+def read_planned(conn: Connection, outbox: Outbox) -> OutboxShape:
+    """Return the shape that an outbox has after `apply`, which may add the column `position`."""
+    shape = read(conn, outbox)
+    if outbox.columns is None or not outbox.add_position or "position" in shape.live:
+        return shape
+    live = {**shape.live, "position": TableColumn("position", "bigint", nullable=False)}
+    return adopted(outbox.table, outbox.columns, live)
+
+
 def read_table(conn: Connection, table: TableName, columns: OutboxColumns | None) -> OutboxShape:
     """Return the shape of a table; see `read`."""
     if columns is None:
         return OutboxShape(table)
+    return adopted(table, columns, read_columns(conn, table))
+
+
+def read_columns(conn: Connection, table: TableName) -> dict[str, TableColumn]:
+    """Read the columns of a table, in order; none if it does not exist. One query on catalogs."""
     name = sql.Identifier(table.schema, table.name).as_string(conn)
     found = psycopg.Cursor(conn).execute(statements.get("read_column_types"), {"table": name})
-    return adopted(table, columns, dict(found.fetchall()))
+    return {row[0]: TableColumn(*row) for row in found}
 
 
-def adopted(table: TableName, columns: OutboxColumns, types: Mapping[str, str]) -> OutboxShape:
+def adopted(table: TableName, columns: OutboxColumns, live: Mapping[str, TableColumn]) -> OutboxShape:
     """Derive a table's shape from the columns that the definition names and those that exist. Pure."""
-    if not types:
+    if not live:
         raise Refused("there is no such table", where=f"table {table}", remedy="correct outbox.table")
     named: dict[str, str] = {}
     for column in COLUMNS:
         given: str = getattr(columns, column.name)
-        if given and given not in types:
+        if given and given not in live:
             raise Refused(
                 f"there is no column {given}, which outbox.columns.{column.name} names",
                 where=f"table {table}",
-                remedy=f"set outbox.columns.{column.name} to one of: {', '.join(types)}",
+                remedy=f"set outbox.columns.{column.name} to one of: {', '.join(live)}",
             )
-        if given or column.name in types:
+        if given or column.name in live:
             named[column.name] = given or column.name
-    if types.get(named.get("position", "")) not in _NUMBERS:
+    if _base_type(live, named.get("position")) not in _NUMBERS:
         named.pop("position", None)
-        if types.get(named.get("id", "")) in _NUMBERS:
+        if _base_type(live, named.get("id")) in _NUMBERS:
             named["position"] = named["id"]
-    return OutboxShape(table, named, types)
+    if not columns.occurred_at and _base_type(live, named.get("occurred_at")) not in (_TIME, _LOCAL_TIME):
+        named.pop("occurred_at", None)
+    return OutboxShape(table, named, live)
 
 
 _PACKED: Final[Mapping[IdKind, LiteralString]] = {
@@ -209,7 +269,7 @@ def packed(kind: IdKind, text: bytes) -> bytes | None:
     return sha256(text).digest()[:ID_BYTES] if kind is IdKind.TEXT and text else None
 
 
-def packed_value(kind: IdKind, value: UUID | int | str) -> bytes:
+def packed_value(kind: IdKind, value: EventId) -> bytes:
     """Convert the value of an id column to 16 bytes."""
     if isinstance(value, UUID):
         return value.bytes

@@ -91,7 +91,9 @@ def administer(conn: psycopg.Connection[TupleRow]) -> None:
 
 def _refuse_untrusted(conn: psycopg.Connection[TupleRow], definition: Definition) -> None:
     try:
-        trust.refuse_first(trust.find_untrusted_of_outbox(conn, definition.outbox.table))
+        trust.refuse_first(
+            trust.find_untrusted_of_outbox(conn, definition.outbox.table, definition.outbox.owner)
+        )
     except psycopg.Error as error:
         conn.close()
         raise failure(error) from error

@@ -182,7 +182,9 @@ def _readable(value: bytes) -> str:
 
 def topic_pattern(template: str) -> re.Pattern[str]:
     """Return a pattern for every topic of a pipeline's events, of any aggregate type."""
-    before, _, after = template.partition("{aggregate_type}")
+    before, placeholder, after = template.partition("{aggregate_type}")
+    if not placeholder:
+        return re.compile(re.escape(template))
     return re.compile(f"{re.escape(before)}(?P<aggregate_type>[a-zA-Z0-9._-]+){re.escape(after)}")
 
 
@@ -233,6 +235,17 @@ class Reader:
             self._next |= {at: max(start, 0) for at, start in starts.items()}
         return frozenset(topic for topic, _ in self._next)
 
+    def follow_last(self, pattern: re.Pattern[str], count: int) -> None:
+        """Read the last `count` offsets of each partition of the matching topics. Raises Unreachable."""
+        for at in sorted(self._partitions(pattern)):
+            first, end = self._watermarks(*at)
+            self._next[at] = max(first, end - count)
+        self._consumer.incremental_assign([TopicPartition(*at, start) for at, start in self._next.items()])
+
+    def topics(self, pattern: re.Pattern[str]) -> list[str]:
+        """List the topics whose whole name matches. Raises Unreachable."""
+        return sorted({topic for topic, _ in self._partitions(pattern)})
+
     def behind(self) -> bool:
         """Tell whether a partition holds records that have not been read yet. Raises Unreachable.
 
@@ -271,6 +284,9 @@ class Reader:
         }
 
     def _end(self, topic: str, partition: int) -> int:
+        return self._watermarks(topic, partition)[1]
+
+    def _watermarks(self, topic: str, partition: int) -> tuple[int, int]:
         try:
             offsets = self._consumer.get_watermark_offsets(
                 TopicPartition(topic, partition), timeout=time_limits.READER_METADATA
@@ -278,7 +294,7 @@ class Reader:
         except KafkaException as error:
             self._check(error.args[0])
             raise unreachable(self.servers, [*self._reasons, error.args[0]]) from error
-        return int(offsets[1]) if offsets else 0
+        return (int(offsets[0]), int(offsets[1])) if offsets else (0, 0)
 
     def _check(self, error: KafkaError | None) -> None:
         if error is not None and error.code() in AUTHORIZATION_ERRORS:

@@ -66,13 +66,19 @@ def find_untrusted(
         return cursor.execute(statements.get("read_untrusted_objects"), wanted).fetchall()
 
 
-def find_untrusted_of_outbox(conn: psycopg.Connection[Any], table: TableName) -> list[Untrusted]:
-    """Return what is not trusted of an outbox table, its auxiliary tables and the relay's function."""
+def find_untrusted_of_outbox(
+    conn: psycopg.Connection[Any], table: TableName, owner: str = ""
+) -> list[Untrusted]:
+    """Return what is not trusted of an outbox table, its auxiliary tables and the relay's function.
+
+    `owner` is one more trusted role: the one that `outbox.owner` names.
+    """
     names = (table.name, *(f"{table.name}_{suffix}" for suffix in SUFFIXES))
     wake = sql.Identifier(table.schema, f"{table.name}_wake_relay").as_string(None)
-    return find_untrusted(
+    found = find_untrusted(
         conn, [sql.Identifier(table.schema, name).as_string(None) for name in names], [f"{wake}()"]
     )
+    return [one for one in found if one.owner != owner]
 
 
 def refuse_first(found: Sequence[Untrusted]) -> None:

@@ -24,6 +24,13 @@ SELECT
         JOIN pg_attribute AS a ON a.attrelid = i.indrelid AND a.attnum = k.attnum
         WHERE i.indrelid = c.oid AND i.indisprimary
     ), '[]') AS primary_key,
+    ARRAY(
+        SELECT a.attname::text
+        FROM pg_index AS i
+        JOIN pg_attribute AS a ON a.attrelid = i.indrelid AND a.attnum = ANY (i.indkey::int2[])
+        WHERE i.indrelid = c.oid AND i.indisunique AND i.indisvalid AND i.indpred IS NULL AND a.attnotnull
+            AND (i.indnatts = 1 OR (i.indisprimary AND c.relkind = 'p'))
+    ) AS unique_columns,
     coalesce((
         SELECT jsonb_object_agg(o.conname, pg_get_constraintdef(o.oid))
         FROM pg_constraint AS o

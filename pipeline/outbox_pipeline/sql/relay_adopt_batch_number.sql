@@ -6,5 +6,5 @@ forgotten AS (
     DELETE FROM {batch} WHERE shard = %(shard)s AND n < %(n)s
 )
 INSERT INTO {batch} (shard, n, ids)
-SELECT %(shard)s, %(n)s, ARRAY[]::uuid[]
+SELECT %(shard)s, %(n)s, '{{}}'
 WHERE NOT EXISTS (SELECT FROM seen WHERE n >= %(n)s)

@@ -2,6 +2,6 @@
 CREATE TABLE {batch} (
     shard integer NOT NULL,
     n bigint NOT NULL,
-    ids uuid[] NOT NULL,
+    ids {id_type}[] NOT NULL,
     PRIMARY KEY (shard, n)
 )

@@ -1,4 +1,5 @@
--- Read the last value of the outbox's position sequence, independent of any snapshot; no row where the sequence caches values per session.
+-- Read the last value of the outbox's position sequence, independent of any snapshot; no row where it caches values per session, or writers may choose positions.
 SELECT coalesce(pg_sequence_last_value(seqrelid), 0)
 FROM pg_sequence
-WHERE seqrelid = pg_get_serial_sequence(%(table)s, 'position')::regclass AND seqcache = 1
+JOIN pg_attribute ON attrelid = to_regclass(%(table)s) AND attname = %(column)s::text AND attidentity = 'a'
+WHERE seqrelid = pg_get_serial_sequence(%(table)s, %(column)s::text)::regclass AND seqcache = 1

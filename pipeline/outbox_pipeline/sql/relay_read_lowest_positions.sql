@@ -4,7 +4,7 @@ SELECT
     coalesce(
         (
             SELECT o.position
-            FROM {table} AS o
+            FROM {rows} AS o
             WHERE {shard_of} = s.shard AND o.position >= s.floor AND o.position <= %(until)s
             ORDER BY o.position
             LIMIT 1

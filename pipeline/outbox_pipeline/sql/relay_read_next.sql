@@ -1,7 +1,7 @@
 -- Delete a shard's published batch, select the next rows in the order of their positions, and store them as batch n, in one statement.
 WITH found AS (
     SELECT *
-    FROM {table} AS o
+    FROM {rows} AS o
     WHERE {shard_of} = %(shard)s
         AND o.id NOT IN (SELECT unnest(ids) FROM {batch} WHERE shard = %(shard)s AND n = %(published)s)
         AND o.position >= %(floor)s
@@ -41,7 +41,7 @@ forgotten AS (
 ),
 gone AS (
     DELETE FROM {table}
-    WHERE id = ANY ((SELECT ids FROM {batch} WHERE shard = %(shard)s AND n = %(published)s)::uuid[])
+    WHERE {id} = ANY ((SELECT ids FROM {batch} WHERE shard = %(shard)s AND n = %(published)s)::{id_type}[])
 )
 SELECT
     id::text, aggregate_type, aggregate_id, event_type, event_version::text, {payload_on_the_wire} AS payload,

@@ -10,4 +10,5 @@ SELECT
     EXISTS (
         SELECT FROM pg_trigger
         WHERE tgrelid = to_regclass(%(table)s) AND tgname = 'wake_relay' AND tgenabled IN ('O', 'A')
-    ) AS wakes
+    ) AS wakes,
+    ARRAY(SELECT attname::text FROM pg_attribute WHERE attrelid = to_regclass(%(history)s)) AS history_columns

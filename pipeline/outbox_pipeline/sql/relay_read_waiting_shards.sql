@@ -2,7 +2,7 @@
 SELECT s.shard
 FROM unnest(%(shards)s::integer[], %(floors)s::bigint[]) AS s (shard, floor)
 WHERE EXISTS (
-    SELECT FROM {table} AS o
+    SELECT FROM {rows} AS o
     WHERE {shard_of} = s.shard
         AND o.position >= s.floor
         AND o.position <= %(until)s

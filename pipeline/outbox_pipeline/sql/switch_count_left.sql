@@ -1,2 +1,2 @@
 -- Count the rows up to a position.
-SELECT count(*) FROM {table} WHERE position <= %(until)s
+SELECT count(*) FROM {rows} AS o WHERE position <= %(until)s

@@ -1,6 +1,6 @@
 -- Count the rows that wait for a dead letter of their aggregate.
 SELECT count(*)
-FROM {table} AS r
+FROM {rows} AS r
 WHERE EXISTS (
     SELECT FROM {dead_letter} AS d
     WHERE d.blocks

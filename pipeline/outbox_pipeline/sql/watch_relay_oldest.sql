@@ -5,11 +5,11 @@ SELECT jsonb_build_object(
 ) AS ages
 FROM generate_series(0, %(shards)s - 1) AS s (shard)
 LEFT JOIN LATERAL (
-    SELECT o.occurred_at FROM {table} AS o WHERE {shard_of} = s.shard ORDER BY o.position LIMIT 1
+    SELECT o.occurred_at FROM {rows} AS o WHERE {shard_of} = s.shard ORDER BY o.position LIMIT 1
 ) AS a ON TRUE
 LEFT JOIN LATERAL (
     SELECT o.occurred_at
-    FROM {table} AS o
+    FROM {rows} AS o
     WHERE {shard_of} = s.shard
         AND (
             (coalesce(o.aggregate_type, ''), coalesce(o.aggregate_id, '')) NOT IN (

@@ -18,7 +18,7 @@ from confluent_kafka import KafkaException
 from psycopg.rows import TupleRow
 
 from outbox_connectors import drift, ownership, profile
-from outbox_connectors.definition import Definition
+from outbox_connectors.definition import Definition, Encoding
 from outbox_connectors.errors import AccessDenied, LoginFailed, OutboxError, Refused
 from outbox_pipeline.connect import registration
 from outbox_pipeline.connect.transport import NotKafkaConnect
@@ -138,7 +138,8 @@ class Sampler:
     @classmethod
     def of(cls, definition: Definition, *, only_postgres: bool = False) -> Self:
         """Create a sampler for the servers of a definition. It connects when the first sample is taken."""
-        names = names_of(definition)
+        names, outbox = names_of(definition), definition.outbox
+        plain_keys = definition.record.key is Encoding.PLAIN
 
         def connect() -> psycopg.Connection[TupleRow]:
             return postgres.connect(
@@ -147,12 +148,12 @@ class Sampler:
 
         return cls(
             names,
-            PostgresSource(connect, names, definition.outbox.table, definition.outbox.columns),
+            PostgresSource(connect, names, outbox.table, outbox.columns, outbox.owner),
             None if only_postgres else ConnectSource(definition.connect),
             None if only_postgres else _kafka_source(definition, names),
             disk_free_from=definition.watch.disk_free_from,
             definition=definition,
-            arrivals=None if only_postgres else ArrivalReader(definition.kafka),
+            arrivals=None if only_postgres else ArrivalReader(definition.kafka, plain_keys=plain_keys),
         )
 
     def take(

@@ -132,11 +132,12 @@ def test_looking_at_it(own_pipeline: Pipeline, adopted: Adopted) -> None:
     tailed = pipeline.run("--json", "tail", "--from-beginning", "--max", "20", "--timeout", "120")
     assert tailed.code == ExitCode.OK
     assert all(f'"{one}"' in tailed.out for one in adopted.ids)
-    repeat = ("replay", "--aggregate", "order", "1", "--reason", "test")
-    for arguments in (repeat, ("recover",), ("relay",), ("relay", "--init"), ("switch", "--to", "relay")):
-        refused = pipeline.run(*arguments)
-        assert refused.code == ExitCode.REFUSED, refused.err
-        assert "outbox.columns.id = " in refused.err
+    replayed = pipeline.run("replay", "--id", adopted.ids[0], "--reason", "test")
+    assert replayed.out == "1 events published again\n", replayed.err
+    for arguments in (("recover", "--dry-run"), ("relay", "--init", "--dry-run")):
+        done = pipeline.run(*arguments)
+        assert (done.code == ExitCode.REFUSED) == (adopted is not NUMBERED), done.err
+        assert ("set outbox.add_position: true" in done.err) == (adopted is not NUMBERED)
 
 
 @pytest.mark.parametrize("kind", ["quoted", "numbered", "texts"])

@@ -23,9 +23,10 @@ from outbox_pipeline.outbox_table import OutboxTable, insertion
 from outbox_pipeline.provision import tables
 from outbox_pipeline.relay import schema
 from outbox_pipeline.relay.names import identifiers, relay_names
-from outbox_pipeline.servers import outbox_shape
+from outbox_pipeline.servers import admin_rights, outbox_shape, row_format
 from outbox_pipeline.servers.outbox_shape import IdKind, OutboxShape
 from outbox_pipeline.servers.postgres import server_major
+from outbox_pipeline.servers.row_format import RowFormat
 
 pytestmark = pytest.mark.matrix
 
@@ -44,6 +45,7 @@ WORDS = {
     "payload_on_the_wire": sql.SQL("payload::text"),
     "type": sql.SQL("text"),
     "failover": sql.SQL("true"),
+    "texts": sql.SQL(""),
     "moment": sql.SQL("now()"),
 }
 
@@ -66,9 +68,10 @@ def test_every_statement_is_understood(site: Site) -> None:
         conn.execute(
             "CREATE UNIQUE INDEX ON x (slot, code) WHERE ended_at IS NULL AND closed_at IS NULL"
         )  # for the ON CONFLICT of gap_begin
-        for statement in relay_ddl(site):
+        for statement in relay_ddl(row_format.read(conn, site.definition)):
             conn.execute(statement)
-        refused = {name: reason for name in NAMES if (reason := _refusal(conn, site, name))}
+        ours = [name for name in NAMES if not (name in RELAY_QUERIES and name.endswith("_adopted"))]
+        refused = {name: reason for name in ours if (reason := _refusal(conn, site, name))}
     assert not refused, "\n".join(f"{name}: {reason}" for name, reason in refused.items())
 
 
@@ -128,19 +131,29 @@ ADOPTED = {
 def test_statements_on_the_outbox_are_understood_with_other_columns(site: Site, shape: str) -> None:
     """Every statement that names columns by places is understood on tables that applications have."""
     create, table, columns, kind = ADOPTED[shape]
+    outbox = replace(site.definition.outbox, table=table, columns=OutboxColumns(**columns))
+    of_outbox = [name for name in NAMES if {"id", "packed_id", "position"} & _fields(name)]
+    of_outbox = [name for name in of_outbox if not name.startswith(OF_THE_RELAY)]
+    assert len(of_outbox) > 8
     with site.admin() as conn:
         conn.execute('CREATE SCHEMA "App"')
         conn.execute(create)
-        outbox = replace(site.definition.outbox, table=table, columns=OutboxColumns(**columns))
         found = outbox_shape.read(conn, outbox)
         assert found.id_kind is kind
-        of_outbox = [name for name in NAMES if {"id", "packed_id", "position"} & _fields(name)]
-        assert len(of_outbox) > 8
-        refused = {
-            name: reason
-            for name in of_outbox
-            if (reason := _prepared(conn, _filled(statements.get(name, server_major(conn)), found)))
-        }
+        queries = {name: _filled(statements.get(name, server_major(conn)), found) for name in of_outbox}
+
+        outbox = replace(outbox, add_position=kind is not IdKind.NUMBER, add_constraints=True)
+        if kind is IdKind.NUMBER:
+            outbox = replace(outbox, payload=Payload.BYTEA)
+        for statement in tables.plan(
+            tables.read(conn, table), outbox, admin_rights.read(conn, table.schema), TODAY
+        ).sql:
+            conn.execute(statement)
+        rows = row_format.read(conn, replace(site.definition, outbox=outbox))
+        for statement in relay_ddl(rows):
+            conn.execute(statement)
+        queries |= {name: _of_relay(name, rows) for name in RELAY_QUERIES if f"{name}_adopted" not in NAMES}
+        refused = {name: reason for name, query in queries.items() if (reason := _prepared(conn, query))}
     assert not refused, "\n".join(f"{name}: {reason}" for name, reason in refused.items())
 
 
@@ -160,10 +173,14 @@ def _fields(name: str) -> set[str]:
     return {field for _, field, _, _ in string.Formatter().parse(text) if field}
 
 
-def relay_ddl(site: Site) -> tuple[sql.Composed, ...]:
+def _of_relay(name: str, rows: RowFormat) -> sql.Composed:
+    return sql.SQL(statements.get(name)).format(**identifiers(relay_names(rows.definition), rows, 8))
+
+
+def relay_ddl(rows: RowFormat) -> tuple[sql.Composed, ...]:
     nothing = schema.RelayObjects(False, False, False, False, False, None, False, False)
-    names, wishes = relay_names(site.definition), schema.SetUpOptions(8, archive=True)
-    return schema.plan_objects(nothing, None, names, site.definition.outbox, wishes).sql
+    names, options = relay_names(rows.definition), schema.SetUpOptions(8, archive=True)
+    return schema.plan_objects(nothing, None, names, rows, options).sql
 
 
 def _refusal(conn: psycopg.Connection, site: Site, name: str) -> str:
@@ -178,8 +195,7 @@ def _refusal(conn: psycopg.Connection, site: Site, name: str) -> str:
         return _prepared(conn, sql.SQL(insertion(OutboxTable(site.definition.outbox.table, fields))))
     text = statements.get(name, server_major(conn))
     if name in RELAY_QUERIES:
-        places = identifiers(relay_names(site.definition), site.definition.outbox, 8)
-        return _prepared(conn, sql.SQL(text).format(**places))
+        return _prepared(conn, _of_relay(name, row_format.read(conn, site.definition)))
     return _prepared(conn, _filled(text, OutboxShape(site.definition.outbox.table)))
 
 

@@ -59,6 +59,7 @@ DECIDE: list[tuple[str, Change]] = [
     (ROUTER + "table.field.event.timestamp", {ROUTER + "table.field.event.timestamp": "occurred_at"}),
     (ROUTER + "table.field.event.schema.version", {ROUTER + "table.field.event.schema.version": "v"}),
     (ROUTER + "route.by.field", {ROUTER + "route.by.field": "event_type"}),
+    (ROUTER + "route.topic.regex", {ROUTER + "route.topic.regex": "(.*)Event"}),
     (ROUTER + "route.topic.regex", {ROUTER + "route.topic.regex": "(.*)"}),
     (ROUTER + "route.topic.replacement", {ROUTER + "route.topic.replacement": "x.${routedByValue}"}),
     (ROUTER + "table.expand.json.payload", {ROUTER + "table.expand.json.payload": "true"}),

@@ -52,8 +52,11 @@ class ArrivalReader:
     events/s and a search every 2 s on two busy cores: 10 to 50 ms.
     """
 
-    def __init__(self, kafka: Kafka, *, clock: Callable[[], float] = time.monotonic) -> None:
-        self._kafka, self._clock = kafka, clock
+    def __init__(
+        self, kafka: Kafka, *, plain_keys: bool = True, clock: Callable[[], float] = time.monotonic
+    ) -> None:
+        """Without `plain_keys` the aggregate id does not tell the partition, so all partitions are read."""
+        self._kafka, self._plain_keys, self._clock = kafka, plain_keys, clock
         self._consumer: Consumer | None = None
 
     def search(self, probes: Sequence[Probe], ends: Offsets, starts: Offsets, names: HeaderNames) -> Searched:
@@ -65,13 +68,13 @@ class ArrivalReader:
         if not probes:
             return Searched()
         consumer = self._consumer = self._consumer or self._connect()
-        parts = _partitions(probes, ends, self._fresh_counts(consumer, probes))
+        parts = _partitions(probes, ends, self._fresh_counts(consumer, probes), self._plain_keys)
         untraceable = frozenset(
             probe.id for probe in probes if _removed(probe, parts[probe.id], ends, starts)
         )
         reads = _reads([probe for probe in probes if probe.id not in untraceable], parts, ends, starts)
         found = self._read(consumer, reads, names) if reads else set()
-        return _result(probes, parts, reads, found, untraceable)
+        return _result(probes, parts, reads, found, untraceable, self._plain_keys)
 
     def close(self) -> None:
         """Drop the client; a search that is still running keeps its own until it ends. Commits nothing."""
@@ -166,7 +169,7 @@ def _take(
 
 
 def _partitions(
-    probes: Sequence[Probe], ends: Offsets, fresh: Mapping[str, int]
+    probes: Sequence[Probe], ends: Offsets, fresh: Mapping[str, int], plain_keys: bool
 ) -> dict[bytes, tuple[int, ...]]:
     """Return the partitions in which to search for each probe; none if its topic does not exist."""
     counts: dict[str, int] = {}
@@ -176,7 +179,7 @@ def _partitions(
     for probe in probes:
         count = fresh.get(probe.topic, 0) if probe.everywhere else counts.get(probe.topic, 0)
         one = (partition_of(probe.key, count),) if count else ()
-        found[probe.id] = tuple(range(count)) if probe.everywhere else one
+        found[probe.id] = tuple(range(count)) if probe.everywhere or not plain_keys else one
     return found
 
 
@@ -218,6 +221,7 @@ def _result(
     reads: Mapping[Partition, _Read],
     found: set[tuple[str, bytes]],
     untraceable: frozenset[bytes],
+    plain_keys: bool,
 ) -> Searched:
     complete, overtaken = set(), set()
     read_to: dict[bytes, dict[int, int]] = {}
@@ -226,7 +230,7 @@ def _result(
         if all(read is None or read.ended for read in mine.values()):
             complete.add(probe.id)
         # A later record of the key, and offsets without a record: compaction may have removed ours.
-        if any(read and read.gaps and probe.key in read.keys for read in mine.values()):
+        if any(read and read.gaps and (probe.key in read.keys or not plain_keys) for read in mine.values()):
             overtaken.add(probe.id)
         read_to[probe.id] = {
             number: read.next for number, read in mine.items() if read and read.next >= read.start

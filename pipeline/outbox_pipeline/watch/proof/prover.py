@@ -9,7 +9,7 @@ from confluent_kafka import KafkaException
 
 from outbox_connectors import profile
 from outbox_connectors.definition import Definition
-from outbox_connectors.wire_form import header_names
+from outbox_connectors.wire_form import header_names, why_topics_unknown
 from outbox_pipeline.errors import AccessDenied, OutboxError
 from outbox_pipeline.ids.record_id import HeaderNames
 from outbox_pipeline.servers.outbox_shape import IdKind
@@ -34,6 +34,7 @@ class Prover:
     def __init__(self, definition: Definition, reader: ArrivalReader) -> None:
         self._definition, self._reader = definition, reader
         self._rendered = profile.render(definition, debezium=profile.OLDEST, postgres_major=ANY_MAJOR)
+        self._topics_known = not why_topics_unknown(self._rendered, definition)
         self._state = ProofState()
         self.proof: ArrivalProof | None = None
 
@@ -56,7 +57,7 @@ class Prover:
             slot,
             at=sample.at,
             topic_of=self._definition.kafka.topic_of,
-            exact=not sample.foreign or bool(sample.drift),
+            exact=self._topics_known and (not sample.foreign or bool(sample.drift)),
         )
         refused = ""
         try:

@@ -75,8 +75,9 @@ class PostgresSource:
         names: WatchedNames,
         table: TableName,
         columns: OutboxColumns | None = None,
+        owner: str = "",
     ) -> None:
-        self._connect = connect
+        self._connect, self._owner = connect, owner
         self._table, self._columns = table, columns
         self._shape = OutboxShape(table)
         self._parameters = {
@@ -105,7 +106,8 @@ class PostgresSource:
                 self._look(self._conn)  # finds out what the session may read
             sample = self._look(self._conn)
             if self._look_again:  # a relay was set up, or a switch has stored a publisher
-                self._trusted = not trust.find_untrusted_of_outbox(self._conn, self._table)
+                self._has_events = self._read_shape(self._conn)  # `relay --init` may have added a column
+                self._trusted = not trust.find_untrusted_of_outbox(self._conn, self._table, self._owner)
                 sample = self._look(self._conn)
             return sample
         except psycopg.Error as error:
@@ -127,7 +129,7 @@ class PostgresSource:
             psycopg.Cursor(conn).execute(sql.get("watch_session"), timeouts)
             self._has_events = self._read_shape(conn)
             # Reading a view, or a table with a policy, runs code of its owner.
-            self._trusted = not trust.find_untrusted_of_outbox(conn, self._table)
+            self._trusted = not trust.find_untrusted_of_outbox(conn, self._table, self._owner)
         except BaseException:
             conn.close()
             raise
@@ -164,7 +166,7 @@ class PostgresSource:
                 if self._gap_oid is not None:
                     gaps.execute(self._open_gaps(), self._parameters, prepare=True)
                     pipeline.sync()
-                self._relay.send_contents(conn, trusted=self._trusted, readable=self._readable)
+                self._relay.send_contents(conn, self._shape, trusted=self._trusted, readable=self._readable)
                 pipeline.sync()
                 if self._readable and (self._has_events or self._shape.is_ours):
                     oldest.execute(
@@ -217,9 +219,7 @@ class PostgresSource:
         if self._shape.is_ours:
             table = composed.Identifier(self._table.schema, self._table.name)
             return composed.SQL(sql.get(statement)).format(table=table)
-        # Without parameters psycopg leaves percent signs as they are.
-        text = self._shape.statement(adopted).as_string(None)
-        return composed.SQL(text.replace("%%", "%"))
+        return outbox_shape.without_parameters(self._shape.statement(adopted))
 
 
 def _completed(sample: PostgresSample, wal: Any, oldest: Any) -> PostgresSample:

@@ -9,7 +9,8 @@ import psycopg
 from psycopg import sql as composed
 
 from outbox_pipeline import sql
-from outbox_pipeline.ids.relay_names import RelayNames
+from outbox_pipeline.ids.relay_names import RelayNames, shard_of
+from outbox_pipeline.servers.outbox_shape import OutboxShape
 from outbox_pipeline.watch.sources.relay_sample import DEAD_LETTERS_COUNTED, RelaySample, StoredPublisher
 
 
@@ -33,7 +34,7 @@ class RelaySource:
         }
         self._known: tuple[str, ...] = ()  # statements whose tables exist and may be read
         self._sent: tuple[str, ...] = ()
-        self._shard_of, self._shards = "", 0
+        self._indexed, self._shards = False, 0
         self._objects: psycopg.Cursor[Any] | None = None
         self._contents: dict[str, psycopg.Cursor[Any]] = {}
 
@@ -46,23 +47,23 @@ class RelaySource:
         self._objects = psycopg.Cursor(conn)
         self._objects.execute(sql.get("watch_relay_objects"), self._parameters, prepare=True)
 
-    def send_contents(self, conn: psycopg.Connection[Any], *, trusted: bool, readable: bool) -> None:
+    def send_contents(
+        self, conn: psycopg.Connection[Any], shape: OutboxShape, *, trusted: bool, readable: bool
+    ) -> None:
         """Send the queries for the tables' contents: none unless `trusted`, no outbox unless `readable`."""
         self._sent = self._known if trusted else ()
         if not readable:
             self._sent = tuple(name for name in self._sent if name != "oldest")
         self._contents = {name: psycopg.Cursor(conn) for name in self._sent}
         for name, cursor in self._contents.items():
-            cursor.execute(*self._statement(name), prepare=True)
+            cursor.execute(*self._statement(name, shape), prepare=True)
 
-    def _statement(self, name: str) -> tuple[composed.Composed, Mapping[str, int] | None]:
+    def _statement(self, name: str, shape: OutboxShape) -> tuple[composed.Composed, Mapping[str, int] | None]:
         names = self._names
         places = {
             "road": names.qualified(names.publisher),
             "settings": names.qualified(names.settings),
             "dead_letter": names.qualified(names.dead_letter),
-            "table": names.qualified(names.outbox),
-            "shard_of": composed.SQL(self._shard_of.replace("%", "%%")),
         }
         match name:
             case "publisher":
@@ -70,7 +71,10 @@ class RelaySource:
             case "state":
                 limit = {"limit": DEAD_LETTERS_COUNTED}
                 return composed.SQL(sql.get("watch_relay_state")).format(**places), limit
-        return composed.SQL(sql.get("watch_relay_oldest")).format(**places), {"shards": self._shards}
+        oldest = shape.statement(
+            "watch_relay_oldest", rows=shape.rows(), shard_of=shard_of(self._shards), **places
+        )
+        return oldest, {"shards": self._shards}
 
     def read(self, *, trusted: bool, readable: bool) -> tuple[RelaySample | None, bool]:
         """Read the results; the second value tells whether another sample would show more."""
@@ -80,7 +84,7 @@ class RelaySource:
         answers = {name: first(cursor) for name, cursor in self._contents.items()}
         state = answers.get("state") or {}
         rights = objects["readable"]
-        self._shard_of, self._shards = objects["shard_of"] or "", state.get("shards") or 0
+        self._indexed, self._shards = bool(objects["shard_of"]), state.get("shards") or 0
         self._known = self._may_send(rights)
         wanted = set(self._known) if trusted else set()
         if not readable:
@@ -92,7 +96,7 @@ class RelaySource:
         found = ["publisher"] if rights.get(names.publisher) else []
         if rights.get(names.settings) and rights.get(names.dead_letter):
             found.append("state")
-            if self._shard_of and self._shards:
+            if self._indexed and self._shards:
                 found.append("oldest")
         return tuple(found)
 

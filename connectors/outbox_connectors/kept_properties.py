@@ -1,0 +1,56 @@
+"""Translate between the configuration that Kafka Connect stores and the one that is in effect. Pure.
+
+An adopted connector may leave a property to a default of Debezium or of its worker, take it from a
+`${provider:...}` reference, or hold a secret as a literal. `connect.keep` lists these properties. Commands
+work with the values that they stand for, and write them back to Connect as they were.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Final
+
+from outbox_connectors.definition import KeptProperty
+from outbox_connectors.errors import Failed
+
+ABSENT: Final = "absent"
+SECRET: Final = "secret"
+
+
+def effective(stored: Mapping[str, str], keep: Mapping[str, KeptProperty]) -> dict[str, str]:
+    """Replace the kept properties of a stored configuration by what they stand for; leave out its secrets.
+
+    A property that is no longer stored as `keep` says is not replaced, so that the change is noticed.
+    """
+    config = dict(stored)
+    for key, kept in keep.items():
+        if kept.stored in (SECRET, stored.get(key, ABSENT)):
+            config.pop(key, None)
+            if kept.value is not None:
+                config[key] = kept.value
+    return config
+
+
+def to_store(
+    wanted: Mapping[str, str], keep: Mapping[str, KeptProperty], secrets: Mapping[str, str]
+) -> dict[str, str]:
+    """Return a rendered configuration as Connect has to store it. Kept secrets are taken from `secrets`.
+
+    Raises Failed if one is missing there, as it is after the connector was deleted.
+    """
+    config = dict(wanted)
+    for key, kept in keep.items():
+        if wanted.get(key) != kept.value:
+            continue
+        if kept.stored == ABSENT:
+            config.pop(key, None)
+        elif kept.stored != SECRET:
+            config[key] = kept.stored
+        elif key in secrets:
+            config[key] = secrets[key]
+        else:
+            raise Failed(
+                f"connect.keep lists the secret {key}, but Kafka Connect does not store it",
+                remedy="replace the word secret by a reference that the worker resolves: ${env:VARIABLE}",
+            )
+    return config

@@ -1,0 +1,94 @@
+"""The connector properties that follow from `outbox.columns` and `record` of a definition. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Final
+
+from outbox_connectors.definition import Definition, Encoding, Payload, Placement
+from outbox_connectors.record import HEADERS
+
+ROUTER: Final = "io.debezium.transforms.outbox.EventRouter"
+STRING_CONVERTER: Final = "org.apache.kafka.connect.storage.StringConverter"
+JSON_CONVERTER: Final = "org.apache.kafka.connect.json.JsonConverter"
+BINARY_CONVERTERS: Final = (
+    "io.debezium.converters.BinaryDataConverter",
+    "io.debezium.converters.ByteArrayConverter",
+    "org.apache.kafka.connect.converters.ByteArrayConverter",
+)
+# For each column that the router needs: the option that names it, and that option's default.
+COLUMN_OPTIONS: Final[Mapping[str, tuple[str, str]]] = {
+    "id": ("table.field.event.id", "id"),
+    "aggregate_id": ("table.field.event.key", "aggregateid"),
+    "payload": ("table.field.event.payload", "payload"),
+    "aggregate_type": ("route.by.field", "aggregatetype"),
+}
+DEFAULT_ROUTE: Final = "outbox.event.${routedByValue}"
+
+
+def headers_of(definition: Definition) -> tuple[Placement, ...]:
+    """Return the headers after `id`, in order.
+
+    The router fails on a column that the table lacks. So if `outbox.columns` is set and `record.headers` is
+    not, only the columns that are named there become headers.
+    """
+    if definition.record.headers is not None:
+        return definition.record.headers
+    outbox = definition.outbox
+    named = (name for name in HEADERS[1:] if outbox.columns is None or getattr(outbox.columns, name))
+    return tuple(Placement(outbox.column(name), name) for name in named)
+
+
+def format_properties(definition: Definition) -> dict[str, str]:
+    """Render the properties that decide the bytes of a record. An empty value stands for the default."""
+    record, binary = definition.record, definition.outbox.payload is Payload.BYTEA
+    prefix = f"transforms.{router_alias(definition.connect.config)}."
+    return {
+        **_converter("key", record.key, STRING_CONVERTER),
+        **_converter("value", record.value, BINARY_CONVERTERS[0] if binary else STRING_CONVERTER),
+        "extended.headers.enabled": "" if record.context_headers else "false",
+        **{prefix + option: value for option, value in _router_options(definition).items()},
+    }
+
+
+def router_alias(config: Mapping[str, str]) -> str:
+    """Return the name of the Event Router in `transforms`; `outbox` if the configuration has none."""
+    aliases = (alias.strip() for alias in config.get("transforms", "").split(","))
+    return next((alias for alias in aliases if config.get(f"transforms.{alias}.type") == ROUTER), "outbox")
+
+
+def encoding_of(config: Mapping[str, str], part: str, *, binary: bool = False) -> Encoding:
+    """Return how a configuration encodes the `key` or the `value`. `binary` means that it is a bytea."""
+    converter = config.get(f"{part}.converter", "").strip()
+    if converter == JSON_CONVERTER:
+        schemas = config.get(f"{part}.converter.schemas.enable", "").strip().lower()
+        return Encoding.JSON if schemas == "false" else Encoding.JSON_WITH_SCHEMA
+    plain = BINARY_CONVERTERS if binary else (STRING_CONVERTER,)
+    return Encoding.PLAIN if converter in plain else Encoding.OTHER
+
+
+def _converter(part: str, encoding: Encoding, plain: str) -> dict[str, str]:
+    converters = {Encoding.PLAIN: plain, Encoding.OTHER: ""}
+    return {
+        f"{part}.converter": converters.get(encoding, JSON_CONVERTER),
+        f"{part}.converter.schemas.enable": "false" if encoding is Encoding.JSON else "",
+    }
+
+
+def _router_options(definition: Definition) -> dict[str, str]:
+    record, route = definition.record, definition.kafka.topic_of("${routedByValue}")
+    placed = [
+        *(f"{one.column}:header:{one.name}" for one in headers_of(definition)),
+        *(f"{one.column}:envelope:{one.name}" for one in record.envelope),
+    ]
+    columns = {
+        option: "" if definition.outbox.column(name) == default else definition.outbox.column(name)
+        for name, (option, default) in COLUMN_OPTIONS.items()
+    }
+    return columns | {
+        "route.topic.replacement": "" if route == DEFAULT_ROUTE else route,
+        "table.fields.additional.placement": ",".join(placed),
+        "table.expand.json.payload": "true" if record.expand_json else "",
+        "table.field.event.timestamp": record.timestamp,
+        "route.tombstone.on.empty.payload": "true" if record.tombstone_on_empty else "",
+    }

@@ -1,0 +1,168 @@
+"""Build the record that the Event Router makes of a row, for any `outbox.columns` and `record`. Pure.
+
+`record.row_record` does the same, faster, for the contract. Measured on Debezium 3.7.0.Final with Kafka
+Connect 4.3.1 (tests/conformance/test_formats.py).
+"""
+
+from __future__ import annotations
+
+import re
+from base64 import b64encode
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass
+from datetime import datetime, timedelta
+from typing import Any, Final
+
+from outbox_connectors import connect_json
+from outbox_connectors.config_view import TableColumn
+from outbox_connectors.connect_json import ConnectSchema, NoRecord
+from outbox_connectors.definition import Definition, Encoding, Payload
+from outbox_connectors.record import Record, wire_time
+from outbox_connectors.record_format import headers_of
+
+CONTEXT: Final = "__debezium.context."
+RUN_ID: Final = f"{CONTEXT}runId"  # has a new value after each start of a publisher
+_ZONED: Final = "timestamp with time zone"
+_LOCAL: Final = "timestamp without time zone"
+_EPOCH: Final = datetime(1970, 1, 1)
+_BLANK: Final = "".join(map(chr, range(33)))  # what Java's String.trim removes
+# The column types that can be a key or a payload: type and name of their schema in Kafka Connect.
+_SCHEMAS: Final[Mapping[str, tuple[str, str]]] = {
+    "text": ("string", ""),
+    "character varying": ("string", ""),
+    "uuid": ("string", "io.debezium.data.Uuid"),
+    "json": ("string", "io.debezium.data.Json"),
+    "jsonb": ("string", "io.debezium.data.Json"),
+    "smallint": ("int16", ""),
+    "integer": ("int32", ""),
+    "bigint": ("int64", ""),
+    "boolean": ("boolean", ""),
+}
+
+
+def used_columns(definition: Definition) -> tuple[str, ...]:
+    """Return the columns that a record is made of, except the payload."""
+    record, outbox = definition.record, definition.outbox
+    names = [outbox.column(name) for name in ("id", "aggregate_type", "aggregate_id")]
+    names += [placed.column for placed in (*headers_of(definition), *record.envelope)]
+    return tuple(dict.fromkeys(name for name in (*names, record.timestamp) if name))
+
+
+def obstacles(definition: Definition, columns: Mapping[str, TableColumn]) -> Iterator[str]:
+    """Yield the reasons why `RouterRecords` cannot reproduce the records of a table."""
+    record, outbox = definition.record, definition.outbox
+    key, payload = outbox.column("aggregate_id"), outbox.column("payload")
+    supported = {name: {*_SCHEMAS, _ZONED, _LOCAL} for name in used_columns(definition)}
+    supported[key] = set(_SCHEMAS)
+    supported[payload] = {"bytea"} if outbox.payload is Payload.BYTEA else set(_SCHEMAS)
+    if record.timestamp:
+        supported[record.timestamp] = {_LOCAL}
+    for name, types in supported.items():
+        if name not in columns:
+            yield f"there is no column {name}"
+        elif columns[name].base_type not in types:
+            yield f"column {name} is of type {columns[name].sql_type}"
+    for name, encoding in ((key, record.key), (payload, record.value)):
+        if encoding is Encoding.JSON_WITH_SCHEMA and name in columns and columns[name].default:
+            yield f"column {name} has a default, which becomes part of the schema in each record"
+    if record.envelope and record.value is Encoding.JSON_WITH_SCHEMA:
+        yield "record.envelope with json_with_schema: the schema is named after the first row since a restart"
+
+
+@dataclass(frozen=True, slots=True)
+class RouterRecords:
+    """The records of one table. Check `obstacles` first. `run_id` is the value of the header RUN_ID."""
+
+    definition: Definition
+    columns: Mapping[str, TableColumn]
+    run_id: str
+
+    def record(self, texts: Mapping[str, str | None], payload: str | bytes | None) -> Record:
+        """Build the record of a row. `texts` are its `used_columns`, as PostgreSQL prints them in UTC.
+
+        Raises NoRecord.
+        """
+        outbox = self.definition.outbox
+        try:
+            values = {name: _converted(self.columns[name], text) for name, text in texts.items()}
+            key = self.columns[outbox.column("aggregate_id")]
+            return Record(
+                self.definition.kafka.topic_of(values[outbox.column("aggregate_type")]),
+                _encoded(values[key.name], _schema(key), self.definition.record.key),
+                self._value(payload, values),
+                tuple((name, _plain(value)) for name, value in self._headers(values)),
+                self._timestamp_ms(values),
+            )
+        except (ValueError, RecursionError) as error:  # also a date or a number that Python cannot parse
+            raise NoRecord(str(error)) from None
+
+    def _headers(self, values: Mapping[str, Any]) -> Iterator[tuple[str, Any]]:
+        if self.definition.record.context_headers:
+            yield f"{CONTEXT}connectorLogicalName", self.definition.topic_prefix
+            yield f"{CONTEXT}taskId", "0"
+            yield f"{CONTEXT}connectorName", "postgresql"
+            yield RUN_ID, self.run_id
+        yield "id", values[self.definition.outbox.column("id")]
+        for placed in headers_of(self.definition):
+            yield placed.name, values[placed.column]
+
+    def _value(self, payload: str | bytes | None, values: Mapping[str, Any]) -> bytes | None:
+        record, column = self.definition.record, self.columns[self.definition.outbox.column("payload")]
+        value, schema = _converted(column, payload), _schema(column)
+        blank = value is None or (isinstance(value, str) and not value.strip(_BLANK))
+        if blank and record.tombstone_on_empty:
+            return None
+        if record.expand_json and isinstance(value, str):
+            value, schema = connect_json.expand(value, column.name) or (value, schema)
+        if isinstance(value, bytes) and record.value is not Encoding.PLAIN:
+            value = b64encode(value).decode()
+        if record.envelope:
+            value = {"payload": value} | {placed.name: values[placed.column] for placed in record.envelope}
+        return _encoded(value, schema, record.value)
+
+    def _timestamp_ms(self, values: Mapping[str, Any]) -> int:
+        name = self.definition.record.timestamp
+        if not name or values[name] is None:
+            return 0
+        return int(values[name] // (1000 if _precision(self.columns[name]) > 3 else 1))
+
+
+def _converted(column: TableColumn, text: str | bytes | None) -> Any:
+    """Convert the text of a column to the value that Debezium gives it."""
+    if text is None and column.default:
+        raise NoRecord(f"column {column.name} is NULL, which Debezium replaces by the column's default")
+    if not isinstance(text, str):
+        return text
+    kind = column.base_type
+    if kind == _LOCAL:
+        unit = timedelta(microseconds=1 if _precision(column) > 3 else 1000)
+        return (datetime.fromisoformat(text) - _EPOCH) // unit
+    if kind == _ZONED:
+        digits = _precision(column)
+        return re.sub(r"\.\d+", lambda fraction: fraction[0][: digits + 1] if digits else "", wire_time(text))
+    if kind == "boolean":
+        return text == "true"
+    return int(text) if kind in ("smallint", "integer", "bigint") else text
+
+
+def _precision(column: TableColumn) -> int:
+    given = re.search(r"\((\d)\)", column.sql_type)
+    return int(given[1]) if given else 6
+
+
+def _schema(column: TableColumn) -> ConnectSchema:
+    kind, name = _SCHEMAS.get(column.base_type, ("bytes", ""))
+    return {"type": kind, "optional": column.nullable, **({"name": name, "version": 1} if name else {})}
+
+
+def _encoded(value: Any, schema: ConnectSchema, encoding: Encoding) -> bytes | None:
+    if encoding is Encoding.PLAIN:
+        return _plain(value)
+    document = {"schema": schema, "payload": value} if encoding is Encoding.JSON_WITH_SCHEMA else value
+    return connect_json.dumps(document).encode()
+
+
+def _plain(value: Any) -> bytes | None:
+    if value is None or isinstance(value, bytes):
+        return value
+    return (value if isinstance(value, str) else connect_json.dumps(value)).encode()

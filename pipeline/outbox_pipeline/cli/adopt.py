@@ -1,0 +1,181 @@
+"""`outboxctl adopt`, and the definition that `outboxctl --connector` derives without a file."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Sequence
+from dataclasses import asdict, replace
+from pathlib import Path
+from typing import Any
+
+import click
+
+from outbox_connectors import starting_file
+from outbox_connectors.definition import Definition, ManagedBy, Secret
+from outbox_connectors.errors import ExitCode, UsageError
+from outbox_pipeline.cli import Invocation, output, pass_invocation, without_password
+from outbox_pipeline.connect import configuration
+from outbox_pipeline.connect.client import ConnectClient
+from outbox_pipeline.operations.adopt import report, survey
+from outbox_pipeline.operations.adopt.access import ServerAccess, connectors_login, server_access
+from outbox_pipeline.operations.adopt.description import ADMIN_VARIABLE, AdoptionChoices, describe
+from outbox_pipeline.operations.adopt.report import AdoptionReport
+from outbox_pipeline.operations.adopt.survey import ExistingConnector
+from outbox_pipeline.servers import postgres
+from outbox_pipeline.servers.outbox_shape import Connection
+
+_FILE = click.Path(path_type=Path, dir_okay=False)
+
+
+@click.command()
+@click.option("--connector", "name", metavar="NAME", help="Connector to adopt.  [default: the only one]")
+@click.option(
+    "--file", type=_FILE, help="Read the connector from Connect's JSON or a KafkaConnector in YAML."
+)
+@click.option("--url", metavar="URL", help="Address of Kafka Connect.  [env var: OUTBOX_CONNECT_URL]")
+@click.option("--kafka", metavar="HOST:PORT", help="Address of Kafka.  [env var: OUTBOX_KAFKA_BOOTSTRAP]")
+@click.option(
+    "--kafka-config",
+    type=_FILE,
+    help="File with librdkafka properties, one key=value per line.  [env var: OUTBOX_KAFKA_CONFIG]",
+)
+@click.option("--table", metavar="SCHEMA.TABLE", help="Outbox table, if the connector captures several.")
+@click.option(
+    "--resolve",
+    metavar="PROPERTY=VALUE",
+    multiple=True,
+    help="Value of a property that is a reference. Repeatable.",
+)
+@click.option(
+    "--pipeline", metavar="NAME", default="", help="Name of the pipeline.  [default: the connector's]"
+)
+@click.option(
+    "--add-position", is_flag=True, help="Let apply add the column that relay and recover order by."
+)
+@click.option("--add-constraints", is_flag=True, help="Let apply add checks against undeliverable rows.")
+@click.option("--dry-run", is_flag=True, help="Print the file instead of writing it.")
+@pass_invocation
+def adopt(
+    invocation: Invocation,
+    /,
+    name: str | None,
+    file: Path | None,
+    url: str | None,
+    kafka: str | None,
+    kafka_config: Path | None,
+    table: str | None,
+    resolve: tuple[str, ...],
+    dry_run: bool,
+    **chosen: Any,
+) -> int:
+    """Write a definition file (-f FILE) for an outbox and a Debezium connector that exist already.
+
+    Changes nothing on any server, and never overwrites a file. Reports what stays the same for consumers,
+    what loses events today and how apply would correct it, and what merely differs from our defaults.
+
+    PostgreSQL is reached through $OUTBOX_PG_ADMIN, or libpq's PG* variables.
+    """
+    access = _access(without_password(url) or invocation.url, kafka, kafka_config)
+    operator = file is not None and configuration.is_resource(file)
+    choices = AdoptionChoices(
+        access.keys, managed_by=ManagedBy.OPERATOR if operator else ManagedBy.OUTBOXCTL, **chosen
+    )
+    with ConnectClient(access.connect) as client:
+        connector = _connector(client, name or invocation.connector, file, resolve)
+        with _session(connector, os.environ.get(ADMIN_VARIABLE, "")) as conn:
+            found = survey.with_topics(survey.read(conn, client, connector, table), access.kafka)
+            described = describe(found, choices, {**os.environ, **access.secrets})
+            with ConnectClient(described.definition.connect) as as_described:
+                result = report.build(conn, as_described, found, described)
+    if not dry_run:
+        starting_file.write(invocation.file, described.text)
+    if found.untrusted_owner:
+        output.warning(
+            f"outbox.owner trusts role {found.untrusted_owner}: its triggers may run with your rights"
+        )
+    for variable in access.secrets:
+        output.warning(f"the file holds no secret: export {variable} before you use it")
+    _print(invocation, result, described.text, written=not dry_run)
+    return ExitCode.OK
+
+
+def observed_definition(invocation: Invocation, *, reads_rows: bool) -> Definition:
+    """Describe the connector of --connector exactly as it is.
+
+    A command that `reads_rows` could run code of the table's owner, so it trusts no further role.
+    """
+    access = _access(invocation.url, None, None)
+    with ConnectClient(access.connect) as client:
+        connector = _connector(client, invocation.connector, None, ())
+        login = connectors_login(connector, os.environ)
+        if login:
+            output.progress(f"neither ${ADMIN_VARIABLE} nor $PGHOST is set: using the connector's own login")
+        admin = login or os.environ.get(ADMIN_VARIABLE, "")
+        with _session(connector, admin) as conn:
+            found = survey.read(conn, client, connector)
+    if reads_rows:
+        found = replace(found, untrusted_owner="")
+    environ = {**os.environ, **access.secrets, ADMIN_VARIABLE: admin}
+    return describe(found, AdoptionChoices(access.keys, correct=False), environ).definition
+
+
+def _access(url: str | None, kafka: str | None, properties: Path | None) -> ServerAccess:
+    url = url or os.environ.get("OUTBOX_CONNECT_URL")
+    if not url:
+        raise UsageError("the address of Kafka Connect is not known", remedy="give --url")
+    file = properties or os.environ.get("OUTBOX_KAFKA_CONFIG")
+    return server_access(url, kafka or os.environ.get("OUTBOX_KAFKA_BOOTSTRAP"), Path(file) if file else None)
+
+
+def _connector(
+    client: ConnectClient, name: str | None, file: Path | None, resolve: Sequence[str]
+) -> ExistingConnector:
+    resolved = {key: value for key, _, value in (entry.partition("=") for entry in resolve)}
+    if not all(resolved.values()):
+        raise UsageError("--resolve has no value", remedy="write --resolve PROPERTY=VALUE")
+    if file is not None:
+        return survey.existing_connector(*configuration.read_file(file, name), resolved)
+    names = (name,) if name else client.names()
+    if len(names) != 1:
+        problem = f"there are {len(names)} connectors"
+        raise UsageError(problem, where=client.where, remedy="give --connector NAME or --file FILE")
+    stored = client.stored_config(names[0])
+    if stored is None:
+        raise client.absent(names[0])
+    return survey.existing_connector(names[0], stored, resolved)
+
+
+def _session(connector: ExistingConnector, admin: str) -> Connection:
+    conn = postgres.connect(
+        Secret(admin), application_name="outboxctl", dbname=connector.config["database.dbname"]
+    )
+    postgres.administer(conn)
+    return conn
+
+
+def _print(invocation: Invocation, result: AdoptionReport, text: str, *, written: bool) -> None:
+    if invocation.json:
+        output.json_document(
+            {**asdict(result), "file": str(invocation.file), "written": written, "content": text}
+        )
+        return
+    unsafe = []
+    for risk in result.unsafe:
+        unsafe += [risk.cause, *(f"  apply: {change}" for change in risk.changes)]
+        unsafe += [f"  do: {risk.next_step}"] if risk.next_step else []
+    _print_part("same: nothing changes for consumers", result.same)
+    _print_part("unsafe: can lose events today", unsafe)
+    _print_part("different by taste: kept as it is, and plan does not mention it", result.different)
+    if result.limits:
+        _print_part("not available for this outbox", result.limits)
+    for line in [f"written: {invocation.file}"] if written else text.splitlines():
+        output.line(line)
+    if written:
+        output.progress("next: read it, then outboxctl plan and outboxctl apply")
+
+
+def _print_part(title: str, lines: Sequence[str]) -> None:
+    output.line(title)
+    for line in lines or ["nothing"]:
+        output.line(f"  {line}")
+    output.line()

@@ -1,0 +1,117 @@
+"""Compare the newest records of an outbox's topics, byte for byte, with those that the relay would write."""
+
+from __future__ import annotations
+
+import json
+import re
+import time
+from collections.abc import Iterable, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from datetime import UTC, datetime
+from typing import Final
+
+from psycopg import sql
+from psycopg.rows import args_row
+
+from outbox_connectors.connect_json import NoRecord
+from outbox_connectors.definition import Definition, Kafka
+from outbox_connectors.record import Row
+from outbox_connectors.router_records import RUN_ID
+from outbox_pipeline import sql as statements
+from outbox_pipeline.errors import UsageError
+from outbox_pipeline.servers.outbox_shape import Connection
+from outbox_pipeline.servers.row_format import RowFormat
+from outbox_pipeline.servers.topic_reader import Arrival, Reader
+
+PER_PARTITION: Final = 5
+MAX_RECORDS: Final = 100
+READ_SECONDS: Final = 10.0
+
+
+@dataclass(frozen=True, slots=True)
+class SampleComparison:
+    """How many records equal ours, and why the relay must not replace the connector; empty if it may."""
+
+    equal: int
+    problem: str = ""
+
+
+def declared_topics(definition: Definition) -> set[str]:
+    """Return the topics that a definition names."""
+    return {spec.name for spec in definition.kafka.aggregates.values()}
+
+
+def newest(kafka: Kafka, topics: Iterable[str]) -> list[Arrival]:
+    """Read the last events of each partition, the newest first. Joins no group. Raises Unreachable."""
+    found: list[Arrival] = []
+    with Reader(kafka) as reader:
+        reader.follow_last(re.compile("|".join(map(re.escape, topics))), PER_PARTITION)
+        deadline = time.monotonic() + READ_SECONDS
+        while len(found) < MAX_RECORDS and time.monotonic() < deadline and reader.behind():
+            more = reader.read(1.0)
+            if found and not more:
+                break  # only markers of transactions are left
+            found += more
+    events = [arrived for arrived in found if arrived.header("id")]
+    return sorted(events, key=_written_at, reverse=True)[:MAX_RECORDS]
+
+
+def compare(
+    conn: Connection, rows: RowFormat, sample: Sequence[Arrival], tables: Sequence[sql.Identifier]
+) -> SampleComparison:
+    """Compare records with the rows of the same ids in `tables`. Sets the session's time zone to UTC."""
+    by_id = _rows_of(conn, rows, sample, tables)
+    pairs = [(arrived, row) for arrived in sample if (row := by_id.get(arrived.header("id") or ""))]
+    if sample and not pairs and datetime.now(UTC) - _written_at(sample[0]) < rows.definition.outbox.keep:
+        return SampleComparison(
+            0,
+            f"none of the {len(sample)} newest records has a row in {rows.shape.table}: rows that an "
+            "application deletes at once can be published only by the connector",
+        )
+    for equal, (arrived, row) in enumerate(pairs):
+        if part := _differing_part(arrived, row, rows):
+            place = f"offset {arrived.offset} of {arrived.topic}, partition {arrived.partition}"
+            return SampleComparison(equal, f"the {part} of the record at {place} cannot be reproduced")
+    return SampleComparison(len(pairs))
+
+
+def _written_at(arrived: Arrival) -> datetime:
+    return arrived.written_at or datetime.now(UTC)
+
+
+def _rows_of(
+    conn: Connection, rows: RowFormat, sample: Sequence[Arrival], tables: Sequence[sql.Identifier]
+) -> dict[str, Row]:
+    ids = []
+    for arrived in sample:
+        with suppress(UsageError):
+            ids.append(rows.shape.parse_id((arrived.header("id") or "").replace("\0", "")))
+    wanted = {"ids": ids, "since": None, "aggregate_type": None, "aggregate_id": None}
+    query = sql.SQL(statements.get("replay_read_rows"))
+    conn.execute(statements.get("replay_set_session"))
+    with conn.cursor(row_factory=args_row(Row)) as cursor:
+        return {
+            row.id: row
+            for table in tables
+            for row in cursor.execute(query.format(**rows.places(table)), wanted)
+        }
+
+
+def _differing_part(arrived: Arrival, row: Row, rows: RowFormat) -> str:
+    try:
+        ours = rows.record(row)
+    except NoRecord:
+        return "content"
+    headers = [[one for one in found if one[0] != RUN_ID] for found in (ours.headers, arrived.headers)]
+    same_value = ours.value == arrived.value
+    if not same_value and rows.definition.record.expand_json:
+        with suppress(ValueError, RecursionError):  # Debezium's order of members can be arbitrary
+            same_value = json.loads(ours.value or "") == json.loads(arrived.value or "")
+    same = {
+        "topic": ours.topic == arrived.topic,
+        "key": ours.key == arrived.key,
+        "list of headers": headers[0] == headers[1],
+        "value": same_value,
+    }
+    return next((part for part, is_same in same.items() if not is_same), "")

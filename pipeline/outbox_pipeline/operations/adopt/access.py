@@ -1,0 +1,88 @@
+"""How to reach the servers before a definition file exists, and how that file will say it."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from pathlib import Path
+from urllib.parse import unquote, urlsplit
+
+from psycopg.conninfo import make_conninfo
+
+from outbox_connectors import client_properties, value_types
+from outbox_connectors.definition import Connect, ConnectAuth, Kafka, Secret, TopicSpec
+from outbox_connectors.masking import is_literal_secret
+from outbox_pipeline.errors import UsageError
+from outbox_pipeline.operations.adopt.definition_text import Tree, Variable
+from outbox_pipeline.operations.adopt.description import ADMIN_VARIABLE
+from outbox_pipeline.operations.adopt.survey import ANY_TOPIC, ExistingConnector
+
+
+@dataclass(frozen=True, slots=True)
+class ServerAccess:
+    """Settings for clients, the same as keys of a definition, and the variables that hold their secrets."""
+
+    connect: Connect
+    kafka: Kafka
+    keys: Tree
+    secrets: Mapping[str, str] = field(repr=False)
+
+
+def server_access(url: str, bootstrap: str | None, properties: Path | None) -> ServerAccess:
+    """Combine Connect's address, which may hold a login, with Kafka's address and client properties.
+
+    Without an address, Kafka is expected on Connect's host. Raises UsageError.
+    """
+    if remedy := value_types.is_base_url(url):
+        raise UsageError("the address of Kafka Connect is not usable", remedy=remedy)
+    parts = urlsplit(url.rstrip("/"))
+    address = parts._replace(netloc=parts.netloc.rpartition("@")[2]).geturl()
+    auth = ConnectAuth(unquote(parts.username or ""), Secret(unquote(parts.password or "")))
+    client = {
+        "bootstrap.servers": f"{parts.hostname}:9092",
+        **(_read_properties(properties) if properties else {}),
+    }
+    if bootstrap:
+        client["bootstrap.servers"] = bootstrap
+    if (found := client_properties.find_problem(client)) is not None:
+        raise UsageError(f"{found.key} {found.problem}", where=str(properties), remedy=found.remedy)
+    secrets: dict[str, str] = {}
+
+    def written(system: str, key: str, value: str) -> str | Variable:
+        if not is_literal_secret(key, value):
+            return value
+        name = re.sub(r"\W", "_", f"OUTBOX_{system}_{key}").upper()
+        secrets[name] = value
+        return Variable(name)
+
+    login = {"user": auth.user, "password": written("connect", "password", auth.password.value)}
+    keys = {
+        "kafka": {"client": {key: written("kafka", key, value) for key, value in client.items()}},
+        "connect": {"url": address, **({"auth": login} if auth.user else {})},
+    }
+    kafka = Kafka(client, ANY_TOPIC, TopicSpec(ANY_TOPIC, 1, 1, {}), {})
+    return ServerAccess(Connect(address, "", auth, {}), kafka, keys, secrets)
+
+
+def _read_properties(path: Path) -> dict[str, str]:
+    try:
+        lines = [line.strip() for line in path.read_text("utf-8").splitlines()]
+    except (OSError, UnicodeDecodeError):
+        raise UsageError("cannot be read as text", where=str(path)) from None
+    pairs = (line.partition("=") for line in lines if line and not line.startswith("#"))
+    return {key.strip(): value.strip() for key, _, value in pairs}
+
+
+def connectors_login(connector: ExistingConnector, environ: Mapping[str, str]) -> str:
+    """Return the connector's own login as a conninfo, if the environment does not name a PostgreSQL server.
+
+    Empty unless the connector holds its password as a literal, so that no password of this machine is sent to
+    a host that a configuration names.
+    """
+    view = connector.view
+    names = {"host": "hostname", "port": "port", "user": "user", "password": "password"}
+    login = {setting: view.get(f"database.{name}") for setting, name in names.items()}
+    if any(environ.get(name) for name in (ADMIN_VARIABLE, "PGHOST", "PGSERVICE")) or not all(login.values()):
+        return ""
+    return make_conninfo("", **login, sslmode=view.get("database.sslmode") or "prefer")

@@ -1,0 +1,133 @@
+"""Decide which properties of an existing connector `apply` should change. Pure.
+
+A property is corrected only if it can lose events, and only in a way that leaves the events' records as they
+are.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass
+from typing import Final
+
+from outbox_connectors import checks, profile
+from outbox_connectors.checks_values import EXPECTATIONS
+from outbox_connectors.config_view import passes_filters
+from outbox_connectors.definition import Definition, Encoding
+from outbox_connectors.findings import Finding, FindingKind
+from outbox_connectors.ownership import EXCLUDED, INCLUDED
+from outbox_connectors.record_format import BINARY_CONVERTERS, JSON_CONVERTER
+from outbox_pipeline.operations.adopt.survey import Survey
+from outbox_pipeline.servers.trust import SUFFIXES
+
+_DELEGATE: Final = "value.converter.delegate.converter.type"
+# By the code of a finding that loses events: the properties that end it.
+_SAFE_VALUES: Final[Mapping[str, Mapping[str, str]]] = {
+    **{expected.code: {expected.key: expected.good[0]} for expected in EXPECTATIONS},
+    "heartbeat-too-often": {"heartbeat.interval.ms": "10000"},
+    "offset-mismatch-strategy": {"offset.mismatch.strategy": "no_validation"},
+    "snapshot-mode": {"snapshot.mode": "no_data"},
+    "snapshot-threads": {"snapshot.max.threads": "1"},
+}
+
+
+@dataclass(frozen=True, slots=True)
+class Correction:
+    """How events get lost, and the properties that prevent it. None removes a property."""
+
+    code: str
+    cause: str
+    properties: Mapping[str, str | None]
+
+
+def findings(survey: Survey, config: Mapping[str, str]) -> list[Finding]:
+    """Check a configuration against the surveyed table and versions."""
+    return checks.check(
+        config,
+        debezium=survey.debezium,
+        postgres_major=survey.postgres_major,
+        table=survey.table,
+        own_format=True,
+    )
+
+
+def needed(survey: Survey, definition: Definition) -> list[Correction]:
+    """List the corrections of a connector. `definition` describes it as it is."""
+    found = [
+        Correction(finding.code, finding.cause, _SAFE_VALUES[finding.code])
+        for finding in findings(survey, survey.connector.config)
+        if finding.kind is FindingKind.LOSES_EVENTS and finding.code in _SAFE_VALUES
+    ]
+    if survey.connector.view.get("snapshot.mode") == "always":
+        cause = "snapshot.mode=always publishes every row again at each start, also at the one by apply"
+        found.append(Correction("snapshot-mode", cause, _SAFE_VALUES["snapshot-mode"]))
+    return [*found, *_own_tables(survey), *_messages(survey, definition)]
+
+
+def corrected(config: Mapping[str, str], corrections: list[Correction]) -> dict[str, str]:
+    """Return a configuration with corrections applied."""
+    changes = {key: value for one in corrections for key, value in one.properties.items()}
+    return {key: value for key, value in {**config, **changes}.items() if value is not None}
+
+
+def has_own_heartbeat(survey: Survey) -> bool:
+    """Tell whether the connector advances its slot by itself while the outbox is idle."""
+    return survey.connector.view.heartbeats and "heartbeat.action.query" in survey.connector.config
+
+
+def why_no_messages(survey: Survey, definition: Definition) -> str:
+    """Return why the connector must not be told to capture ticks and canaries; empty if it may."""
+    view, record = survey.connector.view, definition.record
+    if survey.debezium is None or survey.debezium < profile.OLDEST:
+        return f"Debezium is older than {profile.OLDEST}"
+    if view.get(INCLUDED) == _prefixes(survey, definition):
+        return ""  # it has been adopted before
+    if (
+        view.config.get(INCLUDED)
+        or view.config.get(EXCLUDED)
+        or definition.message_topic in survey.used_topics
+    ):
+        return "it is set up for logical messages of its own"
+    if len(view.names("transforms")) > 1:
+        return "a transformation besides the Event Router may fail on them"
+    if Encoding.OTHER in (record.key, record.value) or view.get("value.converter") == BINARY_CONVERTERS[2]:
+        return "its converter may fail on them"
+    return ""
+
+
+def _prefixes(survey: Survey, definition: Definition) -> str:
+    ticks = [] if has_own_heartbeat(survey) else [definition.heartbeat_prefix]
+    return ",".join(map(profile.pattern, (*ticks, definition.canary_prefix)))
+
+
+def _messages(survey: Survey, definition: Definition) -> Iterator[Correction]:
+    view = survey.connector.view
+    if why_no_messages(survey, definition) or view.get(INCLUDED):
+        return
+    properties = {INCLUDED: _prefixes(survey, definition)}
+    if view.get("value.converter") in BINARY_CONVERTERS and not view.get(_DELEGATE):
+        properties |= {_DELEGATE: JSON_CONVERTER, f"{_DELEGATE}.schemas.enable": "false"}
+    if has_own_heartbeat(survey):
+        cause = "a logical message of any role can stop the connector until its slot is lost"
+        yield Correction("foreign-messages", cause, properties)
+        return
+    cause = (
+        "while only other tables change, the slot does not advance, until it is lost or the disk is full; "
+        "after this change the ticks of outboxctl watch advance it"
+    )
+    yield Correction("no-heartbeat", cause, properties)
+
+
+def _own_tables(survey: Survey) -> Iterator[Correction]:
+    """Narrow a filter that would capture the tables that our commands create beside the outbox."""
+    view, publication = survey.connector.view, survey.publication
+    fixed = publication is not None and not publication.all_tables and not publication.schemas
+    if fixed and view.get("publication.autocreate.mode") != "filtered":
+        return
+    beside = [f"{survey.table_name}_{suffix}" for suffix in SUFFIXES if suffix != "default"]
+    if matched := [name for name in beside if passes_filters(view.config, name)]:
+        cause = f"the connector would also capture new tables such as {matched[0]}, and fail on their rows"
+        exact = ",".join(profile.pattern(str(table)) for table in survey.captured)
+        yield Correction(
+            "table-include-list", cause, {"table.include.list": exact, "table.exclude.list": None}
+        )

@@ -1,0 +1,76 @@
+"""Write the keys of an adopted pipeline as YAML with comments. Pure."""
+
+from __future__ import annotations
+
+import json
+import re
+import textwrap
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any, Final
+
+from outbox_connectors.starting_file import scalar
+from outbox_pipeline.operations.adopt.corrections import Correction
+
+Tree = dict[str, Any]
+
+_COMMENTS: Final = {
+    "pipeline": "Written by outboxctl adopt. Next: outboxctl plan, then outboxctl apply.",
+    "postgres.admin": "A libpq connection string. Empty: libpq's own PGHOST, PGUSER and so on.",
+    "postgres.connector": "Found: how Kafka Connect reaches the database.",
+    "postgres.restrict_messages": "Kept: every role may write logical messages. A very large one stops the "
+    "connector; true prevents that, but takes the right from other tools too.",
+    "outbox.owner": "Found: the table's owner. Naming it here trusts it: its triggers may run with the "
+    "rights of postgres.admin.",
+    "outbox.columns": "Found in the router's options; event_type and occurred_at by their usual names.",
+    "outbox.add_position": "relay, switch and recover need an order of the rows: a numeric id, or this "
+    "column. Adding it rewrites the table.",
+    "outbox.add_constraints": "Reject new rows that Kafka cannot store; such a row stops the connector.",
+    "record": "Found: the records that consumers receive today. apply refuses to change them.",
+    "kafka.aggregates": "Found: the topics that hold events.",
+    "connect.keep": "Kept as Connect stores them: left to a default, a literal secret, or a reference.",
+    "connect.config": "The connector's other properties, kept as they are unless marked as unsafe.",
+    "watch.ticker": "How often outboxctl watch sends a tick that advances the slot; off: it sends none.",
+}
+_VARIABLE_START: Final = re.compile(r"\$\{(?![A-Za-z0-9_.-]+:(?!-)[^}]*\})")
+
+
+@dataclass(frozen=True, slots=True)
+class Variable:
+    """A value that the file takes from the environment."""
+
+    name: str
+    default: str | None = None
+
+
+def write(tree: Tree, corrections: Sequence[Correction] = ()) -> str:
+    """Return the text of a definition file. A corrected property gets its reason as a comment."""
+    reasons = {
+        f"connect.config.{key}": f"Unsafe, apply corrects it: {one.cause}."
+        for one in corrections
+        for key in one.properties
+    }
+    sections = ("\n".join(_lines(key, value, (), _COMMENTS | reasons)) for key, value in tree.items())
+    return "\n\n".join(sections) + "\n"
+
+
+def _lines(key: str, value: Any, parents: tuple[str, ...], comments: Mapping[str, str]) -> Iterator[str]:
+    indent, path = "  " * len(parents), (*parents, key)
+    comment = "".join(char if char.isprintable() else " " for char in comments.get(".".join(path), ""))
+    yield from (f"{indent}# {line}" for line in textwrap.wrap(comment, 100))
+    if isinstance(value, dict) and value:
+        yield f"{indent}{scalar(key)}:"
+        for name, member in value.items():
+            yield from _lines(name, member, path, comments)
+    else:
+        yield f"{indent}{scalar(key)}: {_value(value)}"
+
+
+def _value(value: Any) -> str:
+    if isinstance(value, Variable):
+        return scalar(
+            f"${{{value.name}}}" if value.default is None else f"${{{value.name}:-{value.default}}}"
+        )
+    if isinstance(value, list):
+        return f"[{', '.join(map(_value, value))}]"
+    return scalar(_VARIABLE_START.sub("$${", value)) if isinstance(value, str) else json.dumps(value)

@@ -1,0 +1,142 @@
+"""Report what stays the same when a pipeline is adopted, what is unsafe, and what merely differs."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import dataclass
+
+from outbox_connectors import checks, profile
+from outbox_connectors.definition import Definition
+from outbox_connectors.findings import FindingKind, Severity
+from outbox_connectors.ownership import INCLUDED
+from outbox_connectors.record_format import headers_of
+from outbox_connectors.wire_form import deviations
+from outbox_pipeline import provision
+from outbox_pipeline.connect import offsets
+from outbox_pipeline.connect.client import ConnectClient
+from outbox_pipeline.errors import Refused
+from outbox_pipeline.ids import record_sample
+from outbox_pipeline.operations.adopt import corrections
+from outbox_pipeline.operations.adopt.description import Description
+from outbox_pipeline.operations.adopt.survey import Survey
+from outbox_pipeline.provision import event_topics, publications, tables
+from outbox_pipeline.servers import lsn, row_format, trust
+from outbox_pipeline.servers.outbox_shape import Connection, read_planned
+from outbox_pipeline.servers.plan import ObjectPlan, State
+
+_NOT_TASTE = (FindingKind.LOSES_EVENTS, FindingKind.STOPS, FindingKind.EXPOSES)
+
+
+@dataclass(frozen=True, slots=True)
+class Risk:
+    """A way to lose events: the changes with which `apply` ends it, or else what a person has to do."""
+
+    cause: str
+    changes: tuple[str, ...] = ()
+    next_step: str = ""
+
+
+@dataclass(frozen=True, slots=True)
+class AdoptionReport:
+    """The three parts of the report, and `limits`: the commands that cannot work here, with the reason."""
+
+    same: tuple[str, ...]
+    unsafe: tuple[Risk, ...]
+    different: tuple[str, ...]
+    limits: tuple[str, ...]
+
+
+def build(
+    conn: Connection, client: ConnectClient, survey: Survey, description: Description
+) -> AdoptionReport:
+    """Compare a description with the servers. The changes in the report are those that `plan` shows."""
+    definition, connector = description.definition, survey.connector
+    positions = offsets.read(conn, connector.config, lambda: client.offsets(connector.name))
+    left = corrections.findings(survey, corrections.corrected(connector.config, description.corrections))
+    lossy = [one for one in left if one.kind is FindingKind.LOSES_EVENTS and one.code != "no-row-trigger"]
+    lossy += checks.releases(debezium=survey.debezium, postgres_major=survey.postgres_major)
+    if positions.offset is not None:
+        lossy += [one for one in offsets.verdicts(positions) if one.severity is Severity.CRITICAL]
+    changes: dict[str, list[str]] = {}
+    unsafe = [Risk(one.cause, next_step=one.next_step) for one in lossy]
+    for planned in provision.compare(conn, client, definition).objects:
+        if planned.state is State.BLOCKED:
+            unsafe.append(Risk(f"{planned.kind} {planned.name} {planned.why}", next_step=planned.remedy))
+        else:
+            for cause, change in _changes(planned, description):
+                changes.setdefault(cause, []).append(change)
+    different = [
+        one.cause + (f" ({one.kind}: see outboxctl doctor)" if one.kind in _NOT_TASTE else "")
+        for one in left
+        if one.kind is not FindingKind.LOSES_EVENTS
+        and not one.code.startswith("contract-")
+        and not one.code.endswith("-converter")
+    ]
+    different += publications.surplus(survey.publication, definition) if survey.publication else ()
+    equal, limits = _limits(conn, survey, definition)
+    return AdoptionReport(
+        same=tuple(_same(survey, definition, positions, equal)),
+        unsafe=(*(Risk(cause, tuple(made)) for cause, made in changes.items()), *unsafe),
+        different=tuple(different),
+        limits=limits,
+    )
+
+
+def _changes(planned: ObjectPlan, description: Description) -> Iterator[tuple[str, str]]:
+    """Yield each change that `apply` would make to an object, after its reason."""
+    title = f"{planned.kind} {planned.name}"
+    causes = {key: one.cause for one in description.corrections for key in one.properties}
+    causes[f"trigger {tables.TRIGGER}"] = (
+        "rows written by one COPY share a position in the log, and a restart among them loses the rest"
+    )
+    if planned.state is State.MISSING:
+        for_ticks = planned.kind == event_topics.KIND and INCLUDED in causes
+        yield causes[INCLUDED] if for_ticks else "an object does not exist", f"{title}: create"
+        return
+    usual = (
+        "requested by an option of adopt" if planned.kind == tables.KIND else f"{title} is not as described"
+    )
+    for change in planned.changes:
+        yield causes.get(change.field, usual), f"{title}: {change.field}: {change.have} -> {change.want}"
+
+
+def _same(survey: Survey, definition: Definition, positions: offsets.Positions, equal: int) -> Iterator[str]:
+    record, outbox = definition.record, definition.outbox
+    if positions.slot is not None:
+        stored = positions.offset.resume_at if positions.offset else None
+        yield f"slot {positions.slot_name}, stored offset {lsn.text(stored) if stored else 'none'}"
+    yield f"topics {definition.kafka.topic}: {', '.join(topic.name for topic in survey.topics) or 'none yet'}"
+    yield f"key: column {outbox.column('aggregate_id')}, encoding {record.key}"
+    form = ", expanded" * record.expand_json + ", in an envelope" * bool(record.envelope)
+    yield f"value: column {outbox.column('payload')}, encoding {record.value}{form}"
+    names = ", ".join(("id", *(placed.name for placed in headers_of(definition))))
+    yield f"headers: {'four of Debezium, ' * record.context_headers}{names}"
+    if equal:
+        yield f"the {equal} newest records equal those that the relay would write"
+
+
+def _limits(conn: Connection, survey: Survey, definition: Definition) -> tuple[int, tuple[str, ...]]:
+    """Return how many records could be reproduced, and the commands that cannot work."""
+    equal, reasons = 0, [str(one) for one in deviations(profile.render_for_oldest(definition), definition)]
+    # Reading a table can run code of its owner, whom nobody has agreed to trust yet.
+    readable = not trust.find_untrusted_of_outbox(conn, survey.table_name)
+    try:
+        rows = row_format.read(conn, definition)
+        if readable and not reasons:
+            compared = record_sample.compare(
+                conn, rows, survey.sample, [tables.identifier(survey.table_name)]
+            )
+            equal, reasons = compared.equal, [compared.problem] if compared.problem else []
+    except Refused as error:
+        reasons.append(error.problem)
+    found = [f"relay, switch, replay, recover: {reason}" for reason in reasons]
+    columns = read_planned(conn, definition.outbox).columns
+    if "position" not in columns and not reasons:
+        found.append("relay, switch, recover: the rows have no order until you set outbox.add_position: true")
+    if "occurred_at" not in columns:
+        found.append(
+            "prune, --since: no column with the event's time was found; set outbox.columns.occurred_at"
+        )
+    if reason := corrections.why_no_messages(survey, definition):
+        found.append(f"ticks and canaries are not sent to this connector: {reason}")
+    return equal, tuple(found)

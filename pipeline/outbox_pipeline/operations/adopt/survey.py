@@ -1,0 +1,184 @@
+"""Read an existing connector with its table, publication, slot, topics and newest records."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from typing import Final
+
+from outbox_connectors.config_view import CapturedTable, View
+from outbox_connectors.definition import Kafka, TableName
+from outbox_connectors.masking import holds_reference, is_secret
+from outbox_connectors.profile import Version
+from outbox_connectors.record_format import COLUMN_OPTIONS
+from outbox_connectors.wire_form import topic_template
+from outbox_pipeline.connect.client import ConnectClient
+from outbox_pipeline.errors import Refused, UsageError
+from outbox_pipeline.ids import record_sample
+from outbox_pipeline.provision import captured_table, publications
+from outbox_pipeline.provision.publications import LivePublication
+from outbox_pipeline.servers import outbox_shape, slots, topics, trust
+from outbox_pipeline.servers.outbox_shape import Connection
+from outbox_pipeline.servers.postgres import server_major
+from outbox_pipeline.servers.topic_reader import Arrival, Reader, topic_pattern
+from outbox_pipeline.servers.topics import TopicState
+
+ANY_TOPIC: Final = "{aggregate_type}"
+_DEBEZIUM_DEFAULTS: Final = {
+    "database.port": "5432",
+    "slot.name": "debezium",
+    "publication.name": "dbz_publication",
+    "table.include.list": ".*",
+}
+_REQUIRED: Final = ("database.hostname", "database.dbname", "database.user", "topic.prefix")
+# Commands cannot work without knowing what a reference in one of these stands for.
+_RESOLVED: Final = (*_REQUIRED[1:], "slot.name", "publication.name", "table.include.list")
+
+
+@dataclass(frozen=True, slots=True)
+class ExistingConnector:
+    """A connector as Connect stores it, and `config` with Debezium's defaults and references filled in."""
+
+    name: str
+    stored: Mapping[str, str] = field(repr=False)
+    config: Mapping[str, str] = field(repr=False)
+
+    @property
+    def view(self) -> View:
+        """The configuration, for reading."""
+        return View(self.config, None, None, None)
+
+    @property
+    def topic(self) -> str:
+        """Its topics in the form of `kafka.topic`; any topic if the router alone does not tell."""
+        return topic_template(self.view, self.view.routers[0]) or ANY_TOPIC
+
+    @property
+    def columns(self) -> dict[str, str]:
+        """The columns that its router needs, by the contract's names."""
+        return {name: self.option(option) or default for name, (option, default) in COLUMN_OPTIONS.items()}
+
+    def option(self, name: str) -> str:
+        """Return an option of its Event Router; empty if it is absent."""
+        return self.view.get(f"transforms.{self.view.routers[0]}.{name}")
+
+
+@dataclass(frozen=True, slots=True)
+class Survey:
+    """What the servers show of an existing pipeline."""
+
+    connector: ExistingConnector
+    debezium: Version | None
+    postgres_major: int
+    table_name: TableName
+    table: CapturedTable
+    untrusted_owner: str  # the table's owner, unless it is trusted anyway
+    captured: Sequence[TableName]
+    publication: LivePublication | None
+    failover_slot: bool
+    used_topics: Sequence[str]  # all that the connector has written to, if the worker tracks that
+    topics: Sequence[TopicState] = ()  # those with events
+    sample: Sequence[Arrival] = ()
+
+
+def existing_connector(
+    name: str, stored: Mapping[str, str], resolved: Mapping[str, str]
+) -> ExistingConnector:
+    """Check that a configuration can be adopted. `resolved` says what its references stand for. Pure.
+
+    Raises Refused and UsageError.
+    """
+    where = f"connector {name}"
+    stored = {key: value for key, value in stored.items() if key != "name"}
+    for key in resolved:
+        if is_secret(key) or not holds_reference(stored.get(key, "")):
+            problem = f"--resolve {key}: this property is a secret, or is not a reference"
+            raise UsageError(problem, where=where, remedy="leave it out")
+    prefix = {"topic.prefix": stored.get("database.server.name", "")}  # its name before Debezium 2
+    found = ExistingConnector(name, stored, {**_DEBEZIUM_DEFAULTS, **prefix, **stored, **resolved})
+    for problem in _obstacles(found.view):
+        remedy = "outboxctl connectors status and validate work with any connector"
+        raise Refused(f"cannot be adopted: {problem}", where=where, remedy=remedy)
+    router = f"transforms.{found.view.routers[0]}."
+    if unknown := [key for key in found.view.references if key in _RESOLVED or key.startswith(router)]:
+        raise UsageError(
+            "only the Connect worker can resolve its references",
+            where=where,
+            remedy="say what they stand for: outboxctl adopt "
+            + " ".join(f"--resolve {key}=VALUE" for key in unknown),
+        )
+    return found
+
+
+def _obstacles(view: View) -> Iterator[str]:
+    if not view.get("connector.class").endswith("PostgresConnector"):
+        yield "it is not Debezium's connector for PostgreSQL"
+    if view.get("plugin.name") != "pgoutput":
+        yield "its plugin.name is not pgoutput"
+    if len(view.routers) != 1:
+        yield f"it has {len(view.routers)} Event Routers instead of one"
+    yield from (f"{key} is missing" for key in _REQUIRED if not view.config.get(key))
+
+
+def read(
+    conn: Connection, client: ConnectClient, connector: ExistingConnector, table: str | None = None
+) -> Survey:
+    """Read PostgreSQL's catalogs and Kafka Connect. `table` chooses among several outboxes.
+
+    Raises Refused unless there is exactly one outbox, and Unreachable.
+    """
+    config = connector.config
+    captured = captured_table.captured_by(conn, config)
+    name = _outbox_among(conn, connector, captured, table)
+    described = captured_table.describe(conn, name, config) or CapturedTable(())
+    quoted = outbox_shape.OutboxShape(name).places()["table"].as_string(conn)
+    slot = slots.read(conn, config["slot.name"])
+    return Survey(
+        connector=connector,
+        debezium=client.debezium_version(),
+        postgres_major=server_major(conn),
+        table_name=name,
+        table=replace(described, columns=tuple(outbox_shape.read_columns(conn, name).values())),
+        untrusted_owner=next((one.owner for one in trust.find_untrusted(conn, [quoted]) if not one.what), ""),
+        captured=captured,
+        publication=publications.read(conn, config["publication.name"]),
+        failover_slot=slot is not None and bool(slot.failover),
+        used_topics=client.used_topics(connector.name),
+    )
+
+
+def _outbox_among(
+    conn: Connection, connector: ExistingConnector, captured: Sequence[TableName], chosen: str | None
+) -> TableName:
+    needed, where = connector.columns.values(), f"connector {connector.name}"
+    found = [
+        table
+        for table in captured
+        if chosen in (None, str(table), table.name)
+        and outbox_shape.read_columns(conn, table).keys() >= set(needed)
+    ]
+    if not found:
+        raise Refused(
+            f"it captures no table {f'{chosen} ' if chosen else ''}with the columns {', '.join(needed)}",
+            where=where,
+            remedy=f"check that {conn.info.host}:{conn.info.port} is its server, and its table.include.list",
+        )
+    if len(found) > 1:
+        problem = f"it captures several outboxes: {', '.join(map(str, found))}"
+        raise Refused(problem, where=where, remedy="choose one: outboxctl adopt --table SCHEMA.TABLE")
+    return found[0]
+
+
+def with_topics(survey: Survey, kafka: Kafka) -> Survey:
+    """Add the topics that hold the connector's events, and their newest records. Raises Unreachable."""
+    template, prefix = survey.connector.topic, survey.connector.config["topic.prefix"]
+    with Reader(kafka) as reader:
+        names = reader.topics(topic_pattern(template))
+    if survey.used_topics or template == ANY_TOPIC:
+        names = [name for name in names if name in survey.used_topics]
+    no_events = {f"{prefix}.{name}" for name in ("message", "transaction", *survey.captured)}
+    names = [name for name in names if name not in no_events and not name.startswith("__")]
+    if not names:
+        return survey
+    found = [state for state in topics.inspect(kafka, names).values() if state is not None]
+    return replace(survey, topics=found, sample=record_sample.newest(kafka, names))

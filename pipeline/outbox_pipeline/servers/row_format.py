@@ -1,0 +1,60 @@
+"""Read the rows of an outbox and turn them into the records that its connector would write."""
+
+from __future__ import annotations
+
+import json
+from dataclasses import dataclass
+
+from psycopg import sql
+from uuid_utils import uuid7
+
+from outbox_connectors import router_records
+from outbox_connectors.definition import Definition, Payload
+from outbox_connectors.errors import Refused
+from outbox_connectors.record import Record, Row, row_record
+from outbox_connectors.router_records import RouterRecords
+from outbox_pipeline.servers import outbox_shape
+from outbox_pipeline.servers.outbox_shape import Connection, OutboxShape
+
+ONLY_THE_CONNECTOR = "nothing was changed; only the connector itself can publish events in this format"
+
+
+@dataclass(frozen=True, slots=True)
+class RowFormat:
+    """How the rows of one outbox are read and converted. Without `router` they follow the contract."""
+
+    definition: Definition
+    shape: OutboxShape
+    router: RouterRecords | None = None
+    texts: tuple[str, ...] = ()  # the columns that `router` needs; a row has their values in `headers`
+
+    def places(self, table: sql.Identifier | None = None) -> dict[str, sql.Composable]:
+        """Return the placeholders of statements that read rows, from the outbox or from its history."""
+        binary = self.definition.outbox.payload is Payload.BYTEA
+        return self.shape.places() | {
+            "rows": self.shape.rows(self.texts, table),
+            "payload_on_the_wire": sql.SQL("payload" if binary else "payload::text"),
+        }
+
+    def record(self, row: Row) -> Record:
+        """Build the record of a row. Raises NoRecord, but never for a row of the contract."""
+        if self.router is None:
+            return row_record(row, self.definition.kafka.topic_of(row.aggregate_type))
+        texts = dict(zip(self.texts, json.loads(row.headers or ""), strict=True))
+        return self.router.record(texts, row.payload)
+
+
+def read(conn: Connection, definition: Definition) -> RowFormat:
+    """Read the format of a definition's outbox from the catalogs; sends no query for the contract.
+
+    Raises Refused if its records cannot be reproduced byte for byte.
+    """
+    shape = outbox_shape.read(conn, definition.outbox)
+    if definition.follows_contract:
+        return RowFormat(definition, shape)
+    columns = shape.live or outbox_shape.read_columns(conn, shape.table)
+    for obstacle in router_records.obstacles(definition, columns):
+        problem = f"the connector's records cannot be reproduced: {obstacle}"
+        raise Refused(problem, where=f"table {shape.table}", remedy=ONLY_THE_CONNECTOR)
+    router = RouterRecords(definition, columns, str(uuid7()))
+    return RowFormat(definition, shape, router, router_records.used_columns(definition))

@@ -1,0 +1,10 @@
+-- Move dead letters back into an outbox with other columns, and notify the workers to read from the beginning.
+WITH gone AS (
+    DELETE FROM {dead_letter} WHERE id = ANY (%(ids)s::{id_type}[]) RETURNING original
+),
+back AS (
+    INSERT INTO {table} ({insertable_columns}) OVERRIDING SYSTEM VALUE
+    SELECT {original_values} FROM gone
+    RETURNING {id} AS id
+)
+SELECT id, pg_notify({channel_name}, 'behind') FROM back

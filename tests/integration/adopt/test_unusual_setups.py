@@ -1,0 +1,142 @@
+"""Existing pipelines that could be harmed: by a restart, by the relay, or against the will of an operator."""
+
+from __future__ import annotations
+
+import shlex
+from collections.abc import Callable
+from pathlib import Path
+
+import pytest
+
+from fixtures.existing_outbox import DEBEZIUM_DEFAULT, ExistingOutbox
+from fixtures.stack import Stack
+from outbox_connectors import strimzi
+from outbox_connectors.errors import ExitCode
+from outbox_pipeline.connect import configuration
+from support.waiting import until
+
+
+def test_looking_needs_only_name_and_address(
+    existing: ExistingOutbox, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    existing.start(DEBEZIUM_DEFAULT)
+    environ = existing.database.server.environ
+    for variable in set(environ) - {"PATH", "OUTBOX_KAFKA_BOOTSTRAP"}:
+        monkeypatch.delenv(variable)
+    look = ("--connector", existing.name, "--url", environ["OUTBOX_CONNECT_URL"])
+    before = existing.sql("SELECT count(*) FROM pg_class"), existing.client.config(existing.name)
+
+    status = existing.run(*look, "--json", "status", exits=None).document()
+    assert (status["slot"]["name"], status["severity"] == "critical") == (existing.name, False)
+    assert existing.name in existing.run(*look, "slots", exits=None).out
+    assert "RUNNING" in existing.run(*look, "connectors", "status").out
+    doctor = existing.run(*look, "doctor", exits=ExitCode.CRITICAL).out
+    assert "no-row-trigger" in doctor
+    assert "literal-secret" in doctor
+    assert "connector-" not in doctor
+    assert existing.run(*look, "--json", "audit").document()["delivered"] == len(existing.written)
+    assert "outboxctl adopt" in existing.run(*look, "apply", exits=ExitCode.USAGE).err
+
+    assert (existing.sql("SELECT count(*) FROM pg_class"), existing.client.config(existing.name)) == before
+    assert list(Path().iterdir()) == []
+
+
+def test_a_connector_that_drops_its_slot_is_not_restarted(existing: ExistingOutbox) -> None:
+    existing.start(DEBEZIUM_DEFAULT, {"slot.drop.on.stop": "true"})
+    existing.adopt("--add-position")
+    existing.run("connectors", "restart", exits=ExitCode.REFUSED)
+    step = existing.run("--json", "apply", exits=ExitCode.REFUSED).document()["error"]["remedy"]
+    with existing.writing():
+        existing.run(*shlex.split(step, comments=True)[1:])
+    existing.run("plan")
+    existing.assert_consumers_saw_no_difference()
+
+
+def test_the_relay_does_not_replace_a_connector_that_does_more(existing: ExistingOutbox) -> None:
+    existing.start(DEBEZIUM_DEFAULT, {"table.include.list": "public.outboxevent,public.heartbeat"})
+    existing.adopt("--add-position")
+    existing.run("relay", "--init", "--archive", "--shards", "1")
+
+    def refusal() -> str:
+        return existing.run("switch", "--to", "relay", exits=ExitCode.REFUSED).err
+
+    existing.edit("key: plain", "key: json_with_schema")  # a wrong guess about the worker's converter
+    assert "the key of the record at offset" in refusal()
+    existing.sql("DELETE FROM outboxevent")
+    assert "rows that an application deletes at once" in refusal()
+    existing.sql("CREATE TABLE heartbeat (id integer PRIMARY KEY)")
+    assert "it also captures public.heartbeat" in refusal()
+    existing.run("destroy", "--yes", exits=ExitCode.REFUSED)
+    existing.assert_consumers_saw_no_difference()
+
+
+def test_rows_without_a_record_become_dead_letters_and_come_back(existing: ExistingOutbox) -> None:
+    one_topic = {"transforms.outbox.route.topic.replacement": f"{existing.name}.events"}
+    existing.start(DEBEZIUM_DEFAULT, one_topic)
+    existing.adopt("--add-position", "--add-constraints")
+    existing.run("relay", "--init", "--archive", "--shards", "1")
+    assert (
+        existing.sql("SELECT convalidated FROM pg_constraint WHERE conname LIKE '%fits%'") == [(False,)] * 3
+    )
+    existing.run("switch", "--to", "relay")
+    relay = ("relay", "--mode", "archive", "--until-empty", "--workers", "1")
+
+    existing.sql("ALTER TABLE outboxevent ADD attempts integer DEFAULT 3, ADD note json DEFAULT '{ }'")
+    assert "run outboxctl relay --init --archive" in existing.run(*relay, exits=ExitCode.FAILED).err
+    existing.run("relay", "--init", "--archive")
+
+    existing.sql("INSERT INTO outboxevent VALUES (gen_random_uuid(), 'order', 'x', 'Placed', '[1]')")
+    row = existing.sql("SELECT outboxevent::text FROM outboxevent")
+    existing.write(5)
+    existing.run(*relay)
+    existing.await_delivery()
+    assert "cannot expand" in existing.run("dead-letters", "outbox", "list").out
+    existing.run("dead-letters", "outbox", "requeue", "--all")
+    assert existing.sql("SELECT outboxevent::text FROM outboxevent") == row
+
+
+def test_an_operator_keeps_its_connector(
+    own_roles: Callable[[Stack, str], None], existing: ExistingOutbox
+) -> None:
+    """Its table belongs to the application's role, and its password is a reference."""
+    server, role = existing.database.server, existing.name
+    own_roles(server, role)
+    own_roles(server, f"{role}_app")
+    existing.sql(f"CREATE ROLE {role} LOGIN SUPERUSER PASSWORD '{server.environ['OUTBOX_CDC_PASSWORD']}'")
+    login = {"database.user": role, "database.password": "${env:OUTBOX_CDC_PASSWORD}", "tasks.max": "1"}
+    existing.start(DEBEZIUM_DEFAULT, login)
+    existing.sql(f"CREATE ROLE {role}_app; ALTER TABLE outboxevent OWNER TO {role}_app")
+    before, file = existing.client.config(existing.name) or {}, Path("connector.yaml")
+    file.write_text(strimzi.as_yaml(strimzi.resource(existing.name, before, "connect")), "utf-8")
+    existing.run("connectors", "validate", "--file", str(file), exits=ExitCode.CRITICAL)
+
+    assert f"trusts role {role}_app" in existing.run("adopt", "--file", str(file)).err
+    applied = existing.run("apply", exits=ExitCode.DIFFERENT)
+    assert existing.client.config(existing.name) == before
+    assert "outboxctl render --format kafkaconnector" in applied.out
+    file.write_text(existing.run("render", "--format", "kafkaconnector").out, "utf-8")
+    existing.client.put_config(*configuration.read_file(file, None))  # as the operator would
+    until(lambda: existing.run("plan", exits=None).code == 0, "an empty plan", pause_seconds=1)
+    assert "an operator manages" in existing.run("switch", "--to", "relay", exits=ExitCode.REFUSED).err
+    existing.assert_consumers_saw_no_difference()
+
+
+def test_what_the_definition_cannot_say_is_kept_and_named(existing: ExistingOutbox) -> None:
+    extra = {
+        "transforms": "outbox,tag",
+        "transforms.tag.type": "org.apache.kafka.connect.transforms.InsertHeader",
+        "transforms.tag.header": "source",
+        "transforms.tag.value.literal": "shop",
+    }
+    existing.start(DEBEZIUM_DEFAULT, extra)
+    assert "transforms.tag.type" in existing.adopt()["limits"][0]
+    assert "exists already" in existing.run("adopt", "--connector", existing.name, exits=ExitCode.USAGE).err
+    assert "captures no canary" in existing.run("apply").out
+    existing.run("plan")
+    for command in (
+        ("relay", "--init"),
+        ("recover",),
+        ("replay", "--aggregate", "order", "1", "--reason", "x"),
+    ):
+        assert "transforms.tag.type" in existing.run(*command, exits=ExitCode.REFUSED).err
+    existing.assert_consumers_saw_no_difference()

@@ -1,0 +1,107 @@
+"""The keys for other people's outboxes: what they render and refuse. They change nothing else."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+
+import pytest
+
+from outbox_connectors import connect_json, kept_properties, strimzi
+from outbox_connectors.config_view import TableColumn
+from outbox_connectors.drift import drift
+from outbox_connectors.errors import DefinitionError, Failed, UsageError
+from outbox_connectors.loading import loads
+from outbox_connectors.profile import Version, render, render_for_oldest
+from outbox_connectors.router_records import RouterRecords, obstacles
+from outbox_connectors.wire_form import deviations
+from unit.connectors.definitions import FULL, MINIMAL, definition
+
+RENDERED = json.loads((Path(__file__).parent / "rendered.json").read_text("utf-8"))
+ADOPTED = definition("""
+connect:
+  adopted: true
+  keep: {database.password: secret, key.converter: absent, slot.name: "${file:/names:slot}"}
+  config: {transforms: router, transforms.router.type: io.debezium.transforms.outbox.EventRouter}
+""")
+COLUMNS = {
+    name: TableColumn(name, "text", True) for name in ("id", "aggregate_type", "aggregate_id", "payload")
+}
+
+
+@pytest.mark.parametrize("case", RENDERED)
+def test_a_definition_without_them_renders_every_byte_as_before(case: str) -> None:
+    name, debezium, major = case.split()
+    found = loads({"minimal": MINIMAL, "full": FULL}[name], source="", environ={})
+    config = render(found, debezium=Version.parse(debezium), postgres_major=int(major))
+    assert [f"{key}={value}" for key, value in config.items()] == RENDERED[case]
+
+
+def test_kept_properties_are_stored_as_they_were_and_read_as_what_they_stand_for() -> None:
+    rendered, keep = render_for_oldest(ADOPTED), ADOPTED.connect.keep
+    stored = kept_properties.to_store(rendered, keep, {"database.password": "literal"})
+    assert [stored.get(key) for key in keep] == ["literal", None, "${file:/names:slot}"]
+    assert kept_properties.effective(stored, keep) == rendered
+    assert kept_properties.effective({**stored, "key.converter": "Other"}, keep)["key.converter"] == "Other"
+    with pytest.raises(Failed, match="does not store it"):
+        kept_properties.to_store(rendered, keep, {})
+
+
+@pytest.mark.parametrize("key", ["errors.tolerance", "transforms.router.route.topic.replacement"])
+def test_a_default_that_an_adopted_connector_loses_is_drift(key: str) -> None:
+    rendered = render_for_oldest(ADOPTED)
+    assert (drift(ADOPTED, rendered, 18), deviations(rendered, ADOPTED)) == ((), ())
+    assert [(one.key, one.routes) for one in drift(ADOPTED, {**rendered, key: "all"}, 18)] == [(key, True)]
+
+
+@pytest.mark.parametrize(
+    ("text", "said"),
+    [
+        ("record: {key: avro}", "one of plain, json, json_with_schema, other"),
+        ("record: {expand_json: true}", "set record.value: json"),
+        ("record: {headers: ['type:header:name']}", "write column or column:name"),
+        ("connect: {keep: {slot.name: absent}}", "only to an adopted connector"),
+        ("connect: {adopted: true, keep: {database.password: hunter2}}", "write absent, secret or"),
+    ],
+)
+def test_a_wrong_value_gets_one_line(text: str, said: str) -> None:
+    with pytest.raises(DefinitionError, match=said) as refused:
+        definition(text)
+    assert "hunter2" not in str(refused.value)
+
+
+@pytest.mark.parametrize(
+    ("record", "named"),
+    [
+        ("{headers: [gone]}", "there is no column gone"),
+        ("{headers: [total]}", "column total is of type numeric(9,2)"),
+        ("{headers: [], value: json_with_schema, envelope: [id]}", "record.envelope with json_with_schema"),
+    ],
+)
+def test_a_format_that_cannot_be_reproduced_is_named(record: str, named: str) -> None:
+    columns = {**COLUMNS, "total": TableColumn("total", "numeric(9,2)", True)}
+    (found,) = obstacles(definition(f"record: {record}"), columns)
+    assert found.startswith(named)
+
+
+@pytest.mark.parametrize(
+    "payload",
+    ["[1]", '{"a": 18446744073709551616}', '{"a": [{"b": 1}, {"b": "x"}]}', '{"a":' * 5000, None],
+    ids=["array", "huge", "two types", "deep", "NULL with a default"],
+)
+def test_a_row_without_a_predictable_record_is_refused(payload: str | None) -> None:
+    expanded = definition("record: {headers: [], value: json, expand_json: true}")
+    router = RouterRecords(expanded, {**COLUMNS, "payload": TableColumn("payload", "text", True, "'{}'")}, "")
+    with pytest.raises(connect_json.NoRecord):
+        router.record({"id": "1", "aggregate_type": "order", "aggregate_id": "1"}, payload)
+
+
+def test_a_kafkaconnector_is_found_among_other_resources() -> None:
+    config = render_for_oldest(definition())
+    text = "---\n".join(
+        ["kind: Secret\n", *(strimzi.as_yaml(strimzi.resource(n, config, "c")) for n in "ab")]
+    )
+    assert strimzi.read_connector(text, "x.yaml", "b") == {"name": "b", "config": config}
+    for broken in (text, "", "{", "- 1"):
+        with pytest.raises(UsageError):
+            strimzi.read_connector(broken, "x.yaml", None)
