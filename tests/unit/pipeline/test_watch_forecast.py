@@ -9,14 +9,15 @@ from dataclasses import replace
 
 import pytest
 
+from outbox_pipeline.watch.estimates import checkpoints
 from outbox_pipeline.watch.estimates.forecast import (
     Rates,
-    checkpoints,
     earliest_seconds,
     expected_seconds,
     forecasts,
     rates_of,
 )
+from outbox_pipeline.watch.estimates.wal_pattern import WalPattern
 from outbox_pipeline.watch.facts import facts_of
 from outbox_pipeline.watch.past.history import BUCKET_SECONDS, DAY_SECONDS, Bucket, remember
 from outbox_pipeline.watch.past.points import Point
@@ -197,18 +198,16 @@ def test_no_wal_means_no_end_in_sight() -> None:
 
 def test_checkpoints_come_by_time_or_by_distance() -> None:
     # 1024 MiB / 1.9 = 539 MiB between checkpoints; 10 MiB are written since the last one.
-    slow = checkpoints(SERVER, 0.1 * MIB, None)
-    assert slow.first_start == pytest.approx(240)  # 300 s, of which 60 have passed
-    fast = checkpoints(SERVER, 10.0 * MIB, None)
-    assert fast.first_start == pytest.approx((1024 / 1.9 - 10) / 10)
-    assert fast.cycle == pytest.approx(1024 / 1.9 / 10)
+    assert checkpoints.next_start(SERVER, 0.1 * MIB) == pytest.approx(240)  # 300 s, of which 60 have passed
+    first = checkpoints.next_start(SERVER, 10.0 * MIB)
+    assert first == pytest.approx((1024 / 1.9 - 10) / 10)
+    second = checkpoints.end_after(first + 1, SERVER, WalPattern.of([10.0 * MIB], 1.0), 0.0)
+    assert second - first == pytest.approx(1024 / 1.9 / 10)
 
 
-def test_the_end_after_the_cap_is_passed_is_the_one_that_counts() -> None:
-    plan = checkpoints(SERVER, None, 20.0)
-    assert plan.end_after(0) == pytest.approx(260)
-    assert plan.end_after(260) == pytest.approx(260)
-    assert plan.end_after(261) == pytest.approx(560)
+@pytest.mark.parametrize(("passed", "end"), [(0, 260), (260, 260), (261, 560)])
+def test_the_end_after_the_cap_is_passed_is_the_one_that_counts(passed: float, end: float) -> None:
+    assert checkpoints.end_after(passed, SERVER, WalPattern.of([0.0], 1.0), 20.0) == pytest.approx(end)
 
 
 def still(seconds: int, rate: int, **changes: object) -> SecondsLeft:

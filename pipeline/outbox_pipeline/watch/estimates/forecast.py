@@ -1,14 +1,13 @@
 """How long until a slot is invalidated, and how long until the disk is full.
 
 Both happen after a known number of bytes of WAL has been written, so the question is how fast WAL
-will be written. The rate follows a daily pattern (nights, batches), so the last day is used:
+will be written. The rate follows patterns (nights, batches, full pages after each checkpoint):
 
-expected  replays the last day, beginning at the present time of day. With less than a day of history, the
-          present rate is assumed to continue, or that of the last half hour if it is higher: full pages
-          after a checkpoint and vacuum come in bursts, and between two bursts the present rate is too low.
-earliest  is the worst case seen so far: the shortest time in which that much WAL was written, measured in
-          steps of five minutes over the last day and of ten seconds over the last half hour.
-          A present rate far above every earlier one shortens both.
+expected  continues the bursts of the last half hour if they repeat, else replays the last day from the
+          present time of day. Without either, the present rate is assumed to continue, or that of the last
+          half hour if it is higher. A present rate far above every earlier one replaces the pattern.
+earliest  is the same with a margin, as long as the WAL follows the pattern. Otherwise it is the worst case
+          seen so far: the shortest time in which that much WAL was written in the last day or half hour.
 
 A slot is invalidated not when `safe_wal_size` reaches zero, but at the end of the next checkpoint
 after that (measured on PostgreSQL 13 to 18), so checkpoints are forecast too.
@@ -20,7 +19,10 @@ from bisect import bisect_right
 from collections.abc import Sequence
 from dataclasses import dataclass
 from itertools import pairwise
+from math import inf
 
+from outbox_pipeline.watch.estimates import checkpoints
+from outbox_pipeline.watch.estimates.wal_pattern import WalPattern, period_of
 from outbox_pipeline.watch.past.history import (
     BUCKET_SECONDS,
     BUCKETS,
@@ -36,6 +38,10 @@ from outbox_pipeline.watch.verdict import End, SecondsLeft
 RECENT_SECONDS = 120.0
 LATELY_SECONDS = 60.0  # a shorter history shows no pattern
 SURGE = 1.5  # a present rate this many times above every past rate replaces the forecast
+SIMILAR = 1.25  # the last half hour and the same time yesterday may differ by this factor
+# The margins of `earliest`: the shares of the bytes that are left, and of the time that a pattern gives.
+BYTES_MARGIN = 0.96
+TIME_MARGIN = 0.75
 HORIZON_DAYS = 400  # nothing that is further away is reported
 
 
@@ -103,90 +109,84 @@ def _profile(buckets: Sequence[Bucket]) -> list[float]:
     return [rates.get(number, mean) for number in range(buckets[0].number, buckets[-1].number + 1)]
 
 
+def _bursts(rates: Rates) -> WalPattern | None:
+    """Return the cycle that repeats in the last half hour; None if there is none, or the load has risen."""
+    period = period_of(rates.lately)
+    if period is None:
+        return None
+    recent = min(period, int(RECENT_SECONDS // COARSE_SECONDS))
+    if sum(rates.lately[-recent:]) > SURGE * sum(rates.lately[: 1 - period][-recent - 2 :]):
+        return None
+    cycles = len(rates.lately) // period
+    whole = rates.lately[-cycles * period :]
+    return WalPattern.of([sum(whole[step::period]) / cycles for step in range(period)], COARSE_SECONDS)
+
+
+def _day(rates: Rates) -> list[float]:
+    """Return the WAL of each five minutes of a day, from midnight UTC on; gaps get the mean."""
+    # The present five minutes are there twice; yesterday's are complete, and so come last.
+    watched = sorted(rates.buckets, key=lambda bucket: bucket.seconds)
+    known = {b.number % BUCKETS: b.bytes / b.seconds * BUCKET_SECONDS for b in watched}
+    mean = sum(known.values()) / len(known)
+    return [known.get(number, mean) for number in range(BUCKETS)]
+
+
+def _pattern(rates: Rates, now: float, headroom: float) -> tuple[WalPattern, bool]:
+    """Choose how the next `headroom` bytes will be written, and tell whether the WAL follows that now."""
+    bursts = _bursts(rates)
+    if not rates.whole_day:
+        return (bursts, True) if bursts else (WalPattern.of([rates.rate or 0.0], 1.0), False)
+    profile, recent = _day(rates), rates.recent or 0.0
+    day = WalPattern.of(profile, BUCKET_SECONDS, now % DAY_SECONDS)
+    if bursts is not None:
+        seconds = bursts.seconds_until(headroom) + KEPT_SECONDS
+        ratio = day.bytes_after(seconds) / bursts.bytes_after(seconds)
+        if ratio <= SIMILAR and (ratio >= 1 / SIMILAR or seconds <= 2 * KEPT_SECONDS):
+            return bursts, True
+    elif recent * BUCKET_SECONDS > SURGE * max(profile):
+        return WalPattern.of([recent], 1.0), False
+    as_yesterday = recent * KEPT_SECONDS <= SURGE * day.bytes_after(KEPT_SECONDS)
+    return day, as_yesterday and headroom > sum(rates.lately)
+
+
 def expected_seconds(rates: Rates, now: float, headroom: float) -> float | None:
     """Return in how many seconds `headroom` bytes will probably be written.
 
     None if that cannot be estimated or is more than HORIZON_DAYS away.
     """
-    if headroom <= 0:
-        return 0.0
-    if not rates.whole_day:
-        return _at_rate(headroom, rates.rate)
-    profile = _profile(rates.buckets)
-    today = int(now // BUCKET_SECONDS)
-    offset = today - rates.buckets[0].number  # the index of this time yesterday in the profile
-    replayed = _walk(profile, offset, headroom, (now % BUCKET_SECONDS) / BUCKET_SECONDS)
-    if (surge := _surge(rates, profile)) is not None:
-        return min(replayed or float("inf"), headroom / surge)
-    return replayed
+    seconds = _pattern(rates, now, headroom)[0].seconds_until(headroom)
+    return seconds if seconds <= HORIZON_DAYS * DAY_SECONDS else None
 
 
 def earliest_seconds(rates: Rates, now: float, headroom: float) -> float | None:
-    """Return in how many seconds `headroom` bytes could be written in the worst case.
-
-    The worst case is the fastest writing that the history shows.
-    """
+    """Return in how many seconds `headroom` bytes could be written in a bad case; None as above."""
     if headroom <= 0:
         return 0.0
-    candidates = [expected_seconds(rates, now, headroom)]
+    pattern, followed = _pattern(rates, now, headroom)
+    less = headroom * BYTES_MARGIN
+    seconds = pattern.seconds_until(headroom)
     if rates.buckets:
-        profile = _profile(rates.buckets)
-        candidates.append(_scaled(_worst(profile, headroom), BUCKET_SECONDS))
+        seconds = min(seconds, _worst(_profile(rates.buckets), less) * BUCKET_SECONDS)
     if not rates.whole_day or headroom <= sum(rates.lately):
-        candidates.append(_scaled(_worst(rates.lately, headroom), COARSE_SECONDS))
-    known = [candidate for candidate in candidates if candidate is not None]
-    return min(known) if known else None
+        seconds = min(seconds, _worst(rates.lately, less) * COARSE_SECONDS)
+    if followed:
+        early = pattern.seconds_until(less)
+        seconds = max(seconds * TIME_MARGIN, min(early * TIME_MARGIN, early - pattern.step_seconds))
+    return seconds if seconds <= HORIZON_DAYS * DAY_SECONDS else None
 
 
-def _scaled(steps: float | None, seconds: float) -> float | None:
-    return None if steps is None else steps * seconds
-
-
-def _at_rate(headroom: float, rate: float | None) -> float | None:
-    if not rate or headroom / rate > HORIZON_DAYS * DAY_SECONDS:
-        return None
-    return headroom / rate
-
-
-def _surge(rates: Rates, profile: Sequence[float]) -> float | None:
-    if rates.recent is None or rates.recent * BUCKET_SECONDS <= SURGE * max(profile):
-        return None
-    return rates.recent
-
-
-def _walk(profile: Sequence[float], offset: int, headroom: float, part: float) -> float | None:
-    """Return after how many seconds the daily profile, repeated from index `offset`, uses up the headroom."""
-    day = sum(profile)
-    if day <= 0:
-        return None
-    seconds = -part * BUCKET_SECONDS
-    headroom += profile[offset % len(profile)] * part
-    if headroom / day > HORIZON_DAYS:
-        return None
-    rounds = int(headroom // day)
-    seconds += rounds * len(profile) * BUCKET_SECONDS
-    headroom -= rounds * day
-    for step in range(len(profile) + 1):
-        written = profile[(offset + step) % len(profile)]
-        if written >= headroom:
-            return seconds + (headroom / written if written else 0.0) * BUCKET_SECONDS
-        headroom -= written
-        seconds += BUCKET_SECONDS
-    return seconds
-
-
-def _worst(profile: Sequence[float], headroom: float) -> float | None:
+def _worst(profile: Sequence[float], headroom: float) -> float:
     """Return the length of the shortest window in which `headroom` bytes were written.
 
     It is counted in steps of the profile, which is treated as a cycle.
     """
     day = sum(profile)
-    if day <= 0 or headroom / day > HORIZON_DAYS:
-        return None
+    if day <= 0:
+        return inf
     rounds = int(headroom // day)
     rest = headroom - rounds * day
     count = len(profile)
-    shortest = float(count)
+    shortest = float(count) if rest else 0.0
     end, written = 0, 0.0
     for start in range(count):
         while written < rest and end - start < count:
@@ -199,54 +199,6 @@ def _worst(profile: Sequence[float], headroom: float) -> float | None:
         written -= profile[start % count] if end > start else 0.0
         end = max(end, start + 1)
     return rounds * count + shortest
-
-
-@dataclass(frozen=True, slots=True)
-class Checkpoints:
-    """When checkpoints start and how long they take, in seconds from now."""
-
-    first_start: float
-    cycle: float
-    duration: float
-
-    def end_after(self, seconds: float) -> float:
-        """Return the end of the first checkpoint that ends at `seconds` or later.
-
-        Both times are in seconds from now.
-        """
-        end = self.first_start + self.duration
-        if end >= seconds or self.cycle <= 0:
-            return end
-        missing = (seconds - end) / self.cycle
-        return end + self.cycle * (int(missing) + (missing > int(missing)))
-
-
-def checkpoints(server: ServerSample, rate: float | None, observed_duration: float | None) -> Checkpoints:
-    """Forecast checkpoints: by time, or by WAL written since the last one, whichever comes first.
-
-    The distance in WAL is max_wal_size / (1 + checkpoint_completion_target) (measured with a max_wal_size of
-    200 MB: 120-140 MB on PostgreSQL 13, 100-120 MB on 18). Without an observed duration, a checkpoint is
-    assumed to take no time.
-    """
-    settings = server.settings
-    distance = settings.max_wal_bytes / (1.0 + settings.checkpoint_completion_target)
-    by_time = max(0.0, settings.checkpoint_timeout - (server.clock - server.checkpoint_at))
-    start, cycle = by_time, settings.checkpoint_timeout
-    if rate:
-        since = max(0, server.wal_position - server.redo_position)
-        start = min(start, max(0.0, distance - since) / rate)
-        cycle = min(cycle, distance / rate)
-    return Checkpoints(first_start=start, cycle=max(cycle, 1.0), duration=observed_duration or 0.0)
-
-
-def observed_checkpoint_seconds(points: Sequence[Point], server: ServerSample) -> float | None:
-    """Return how long the last checkpoint took; None unless it ended between two points."""
-    known = [p for p in points if p.redo is not None]
-    for before, after in zip(reversed(known[:-1]), reversed(known[1:]), strict=False):
-        if before.redo != after.redo and after.redo == server.redo_position:
-            skew = known[-1].at - server.clock
-            return max(0.0, (before.at + after.at) / 2 - skew - server.checkpoint_at)
-    return None
 
 
 def forecasts(
@@ -280,18 +232,21 @@ def forecasts(
 def _invalidation(rates: Rates, points: Sequence[Point], server: ServerSample, safe: int) -> SecondsLeft:
     """Forecast the end of the first checkpoint after max_slot_wal_keep_size is exceeded.
 
-    A checkpoint may be running already and end at any moment. So the earliest time is when the limit is
-    exceeded or, if that is later, when the next checkpoint starts.
+    Until one has been seen to end, a running checkpoint is assumed to end at any moment. A CHECKPOINT command
+    or a restart is not foreseen.
     """
-    ahead = checkpoints(server, rates.recent, observed_checkpoint_seconds(points, server))
-    passed = earliest_seconds(rates, server.clock, float(safe))
-    probably = expected_seconds(rates, server.clock, float(safe))
-    earliest = passed
-    if passed is not None and passed < ahead.first_start:
-        earliest = ahead.first_start if rates.recent else passed
-    expected = ahead.end_after(probably) if probably is not None else None
-    if earliest is not None and expected is not None:
-        earliest = min(earliest, expected)
+    pattern, followed = _pattern(rates, server.clock, float(safe))
+    duration = checkpoints.observed_duration(points, server)
+    earliest = earliest_seconds(rates, server.clock, float(safe))
+    expected = expected_seconds(rates, server.clock, float(safe))
+    if earliest is not None and rates.recent:
+        passed = pattern.seconds_until(safe * BYTES_MARGIN) - pattern.step_seconds if followed else earliest
+        ended = checkpoints.earliest_end_after(passed - COARSE_SECONDS, server, pattern, duration)
+        started = checkpoints.end_after(0.0, server, pattern, 0.0)
+        earliest = max(earliest, started * BYTES_MARGIN, min(ended * TIME_MARGIN, ended - COARSE_SECONDS))
+    if expected is not None:
+        expected = checkpoints.end_after(expected, server, pattern, duration or 0.0)
+        earliest = earliest and min(earliest, expected)
     return SecondsLeft(
         end=End.INVALIDATION, earliest=earliest, expected=expected, history_seconds=rates.seconds
     )
@@ -303,8 +258,8 @@ def _idle_timeout(server: ServerSample, slot: Slot, rates: Rates) -> SecondsLeft
     if timeout <= 0 or slot.active or slot.synced or slot.inactive_seconds is None:
         return None
     passed = max(0.0, timeout - slot.inactive_seconds)
-    ahead = checkpoints(server, rates.recent, None)
-    return SecondsLeft(End.INVALIDATION, passed, ahead.end_after(passed), rates.seconds)
+    expected = checkpoints.end_after(passed, server, WalPattern.of([rates.recent or 0.0], 1.0), 0.0)
+    return SecondsLeft(End.INVALIDATION, passed, expected, rates.seconds)
 
 
 def recyclable(postgres: PostgresSample) -> int:
@@ -316,17 +271,3 @@ def recyclable(postgres: PostgresSample) -> int:
     oldest = min([server.redo_position, *starts])
     needed = max(server.wal_position - oldest, server.settings.wal_keep_bytes)
     return max(0, server.wal_dir_bytes - needed)
-
-
-__all__ = [
-    "BUCKETS",
-    "Checkpoints",
-    "Rates",
-    "checkpoints",
-    "earliest_seconds",
-    "expected_seconds",
-    "forecasts",
-    "observed_checkpoint_seconds",
-    "rates_of",
-    "recyclable",
-]

@@ -6,7 +6,7 @@ from outbox_connectors.findings import Finding, Severity
 from outbox_pipeline.servers import lsn
 from outbox_pipeline.servers.positions import APPLY, RECOVER, PositionCode
 from outbox_pipeline.servers.shell_commands import psql
-from outbox_pipeline.watch.estimates.forecast import checkpoints
+from outbox_pipeline.watch.estimates import checkpoints
 from outbox_pipeline.watch.facts import Facts
 from outbox_pipeline.watch.rules.formatting import duration, size
 from outbox_pipeline.watch.rules.quoting import identifier, quoted, table
@@ -83,7 +83,7 @@ def rescue_window(facts: Facts) -> Finding | None:
     if postgres.server.in_recovery:
         return None
     settings = postgres.server.settings
-    ahead = checkpoints(postgres.server, facts.wal_rate, None)
+    due = checkpoints.next_start(postgres.server, facts.wal_rate)
     needed = (facts.retained or 0) * 2
     cap = quoted(f"{max(1, -(-needed // (1024 * 1024)))}MB")
     raise_cap = psql(f"ALTER SYSTEM SET max_slot_wal_keep_size = {cap}")
@@ -92,13 +92,13 @@ def rescue_window(facts: Facts) -> Finding | None:
         VerdictKey.RESCUE_WINDOW,
         Severity.CRITICAL,
         f"slot {slot.name} is {_beyond(slot)}past what {limit} ({size(allowed)}) allows; it is lost at the "
-        f"end of the next checkpoint, {_due(ahead.first_start)}, and can be saved until then",
+        f"end of the next checkpoint, {_due(due)}, and can be saved until then",
         f"{raise_cap} -c 'SELECT pg_reload_conf()'  # look at the free disk space first, and do not run "
         f"CHECKPOINT",
         evidence={
             "safe_wal_size": slot.safe_wal_bytes,
             "retained": facts.retained,
-            "next_checkpoint": ahead.first_start,
+            "next_checkpoint": due,
         },
     )
 

@@ -1,0 +1,71 @@
+"""The WAL that will be written from now on, as a pattern that repeats. Pure."""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from collections.abc import Sequence
+from dataclasses import dataclass
+from functools import lru_cache
+from itertools import accumulate, pairwise
+from math import inf, sqrt
+from operator import mul
+from typing import Self
+
+CORRELATION = 0.8  # a history repeats if it correlates this well with itself one period earlier
+SHORTEST_OVERLAP = 9  # steps; fewer may correlate by chance
+
+
+@dataclass(frozen=True, slots=True)
+class WalPattern:
+    """A cycle of equally long steps. `totals` are the bytes written before each step, and in all of them."""
+
+    totals: tuple[float, ...]
+    step_seconds: float
+    elapsed: float = 0.0  # seconds of the cycle that have passed
+
+    @classmethod
+    def of(cls, steps: Sequence[float], step_seconds: float, elapsed: float = 0.0) -> Self:
+        """Build a pattern from the bytes of each step."""
+        return cls((0.0, *accumulate(steps)), step_seconds, elapsed)
+
+    def bytes_after(self, seconds: float) -> float:
+        """Return how much is written in the next `seconds`."""
+        return self._written(self.elapsed + seconds) - self._written(self.elapsed)
+
+    def seconds_until(self, amount: float) -> float:
+        """Return in how many seconds `amount` bytes will have been written; infinite if nothing is."""
+        if amount <= 0:
+            return 0.0
+        if self.totals[-1] <= 0:
+            return inf
+        cycles, rest = divmod(self._written(self.elapsed) + amount, self.totals[-1])
+        step = max(0, bisect_left(self.totals, rest) - 1)
+        part = (rest - self.totals[step]) / (self.totals[step + 1] - self.totals[step]) if rest else 0.0
+        return (cycles * (len(self.totals) - 1) + step + part) * self.step_seconds - self.elapsed
+
+    def _written(self, seconds: float) -> float:
+        steps, part = divmod(seconds / self.step_seconds, 1)
+        cycles, step = divmod(int(steps), len(self.totals) - 1)
+        return (
+            cycles * self.totals[-1] + self.totals[step] + part * (self.totals[step + 1] - self.totals[step])
+        )
+
+
+@lru_cache(maxsize=1)  # `slots` asks for each slot of a server
+def period_of(steps: tuple[float, ...]) -> int | None:
+    """Return after how many steps a history repeats, if it has done so at least twice; otherwise None."""
+    smooth = [before + after for before, after in pairwise(steps)]  # a burst may be split between two steps
+    mean = sum(smooth) / max(1, len(smooth))
+    swings = [value - mean for value in smooth]
+    best, period, diverged = CORRELATION, None, False
+    for lag in range(1, min(len(steps) // 2, len(swings) - SHORTEST_OVERLAP) + 1):
+        found = _correlation(swings[lag:], swings[:-lag])
+        diverged = diverged or found < 0  # before that, it only resembles itself because the lag is small
+        if diverged and found > best:
+            best, period = found, lag
+    return period
+
+
+def _correlation(one: Sequence[float], other: Sequence[float]) -> float:
+    scale = sqrt(sum(map(mul, one, one)) * sum(map(mul, other, other)))
+    return float(sum(map(mul, one, other)) / scale) if scale else 0.0
