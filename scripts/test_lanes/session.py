@@ -39,13 +39,13 @@ class Session:
 
     def run(self, lanes: Sequence[Lane]) -> int:
         """Run the lanes, repeat failed tests that may be unsteady, print the result, return the exit code."""
-        ends = run_lanes(lanes, self.place, limit_seconds=LANE_SECONDS, say=self.say, show=self._show)
+        ends = run_lanes(lanes, self.place, limit_seconds=LANE_SECONDS, say=self.say, show=self._finish)
         again = to_repeat(ends)
-        repeats: dict[str, Outcome] = {}
-        if again:
-            self.servers.down(*(lane.name for lane in lanes))
-            repeats = self._repeat(again)
-        return self._close(ends, judge(ends, repeats))
+        return self._close(ends, judge(ends, self._repeat(again) if again else {}))
+
+    def _finish(self, end: LaneEnd) -> None:
+        self._show(end)
+        self.servers.down(end.name)  # idle servers take CPU time from the lanes that still run
 
     def _repeat(self, tests: Sequence[Case]) -> dict[str, Outcome]:
         self.say(f"\n== once more, alone: {len(tests)}")

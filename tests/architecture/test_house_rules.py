@@ -5,6 +5,7 @@ from __future__ import annotations
 import ast
 import re
 import subprocess
+from functools import cache
 from pathlib import Path
 
 import pytest
@@ -25,6 +26,12 @@ def tracked(*patterns: str) -> list[Path]:
     return [ROOT / name for name in sorted(set(names.splitlines())) if (ROOT / name).is_file()]
 
 
+@cache
+def nodes_of(path: Path) -> tuple[ast.AST, ...]:
+    """Parse a file once and list its nodes, the module first."""
+    return tuple(ast.walk(ast.parse(path.read_text("utf-8"))))
+
+
 PYTHON = tracked("*.py")
 
 
@@ -32,7 +39,7 @@ PYTHON = tracked("*.py")
 def test_file_and_functions_are_short(path: Path) -> None:
     text = path.read_text("utf-8")
     assert text.count("\n") <= 600, "split the file: it holds two ideas"
-    for node in ast.walk(ast.parse(text)):
+    for node in nodes_of(path):
         if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef):
             length = (node.end_lineno or node.lineno) - node.lineno + 1
             assert length <= 60, f"{node.name} has {length} lines"
@@ -47,7 +54,7 @@ def _loaded_names(package: Path) -> set[str]:
     """Collect every literal name that the package's code asks its SQL loader for."""
     names: set[str] = set()
     for path in package.rglob("*.py"):
-        for call in ast.walk(ast.parse(path.read_text("utf-8"))):
+        for call in nodes_of(path):
             if not (isinstance(call, ast.Call) and call.args):
                 continue
             function, first = call.func, call.args[0]
@@ -65,7 +72,7 @@ def test_sql_files_and_their_users_agree(name: str) -> None:
     strings = {
         node.value
         for path in PACKAGES[name].rglob("*.py")
-        for node in ast.walk(ast.parse(path.read_text("utf-8")))
+        for node in nodes_of(path)
         if isinstance(node, ast.Constant) and isinstance(node.value, str)
     }
     assert files - strings == set(), "statements that nobody uses"
@@ -85,7 +92,7 @@ def test_no_sql_in_python() -> None:
         f"{path.relative_to(ROOT)}:{call.lineno}"
         for package in PACKAGES.values()
         for path in package.rglob("*.py")
-        for call in ast.walk(ast.parse(path.read_text("utf-8")))
+        for call in nodes_of(path)
         if isinstance(call, ast.Call)
         and isinstance(call.func, ast.Attribute)
         and call.func.attr in {"execute", "executemany", "copy"}
@@ -101,7 +108,7 @@ def test_every_public_function_is_described() -> None:
         f"{path.relative_to(ROOT)}:{node.lineno} {node.name}"
         for package in PACKAGES.values()
         for path in package.rglob("*.py")
-        for node in ast.parse(path.read_text("utf-8")).body
+        for node in ast.iter_child_nodes(nodes_of(path)[0])
         if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef | ast.ClassDef)
         and not node.name.startswith("_")
         and ast.get_docstring(node) is None
@@ -136,7 +143,7 @@ def test_fixture_names_are_unique() -> None:
     """The plug-ins of tests/fixtures share one namespace: the last one of two would replace the first."""
     places: dict[str, list[str]] = {}
     for path in sorted((ROOT / "tests" / "fixtures").glob("*.py")):
-        for node in ast.parse(path.read_text("utf-8")).body:
+        for node in ast.iter_child_nodes(nodes_of(path)[0]):
             if isinstance(node, ast.FunctionDef) and any(
                 "fixture" in ast.unparse(d) for d in node.decorator_list
             ):

@@ -7,6 +7,8 @@ import sys
 import zipfile
 from pathlib import Path
 
+import pytest
+
 ROOT = Path(__file__).parents[2]
 
 
@@ -43,6 +45,7 @@ def test_help_imports_no_command() -> None:
     assert loaded & {"psycopg", "requests", "yaml", "rich", "confluent_kafka"} == set()
 
 
+@pytest.mark.slow
 def test_wheel_installs_exactly_three_packages(tmp_path: Path) -> None:
     """A fourth top level would land in the import path of everybody who installs us."""
     command = [

@@ -10,6 +10,8 @@ import pytest
 
 from fixtures.server_markers import SERVERS, marked_servers, servers_of
 
+pytestmark = pytest.mark.slow
+
 ROOT = Path(__file__).parents[2]
 WITHOUT_SERVERS = ("tests/unit/", "tests/architecture/")
 # Modules that start stacks of their own: by fixtures.stack.run, scripts/stack or scripts/demo.

@@ -66,6 +66,7 @@ except Failed as error:
         ("killed,cannot", 1, 2),
     ],
 )
+@pytest.mark.slow
 def test_a_restarted_process_may_find_a_server_unreachable(
     tmp_path: Path, ends: str, code: int, begun: int
 ) -> None:
@@ -97,6 +98,7 @@ print("stopped" if time.monotonic() - started < 30.0 else "killed at the end of 
 """
 
 
+@pytest.mark.slow
 def test_a_process_that_has_just_been_forked_stops_at_a_signal() -> None:
     done = subprocess.run(
         [sys.executable, "-c", SLOW_START], capture_output=True, text=True, timeout=120, check=False

@@ -41,6 +41,7 @@ def notes(before: Sample, after: Sample) -> str:
     return "; ".join(found)
 
 
+@pytest.mark.slow
 def test_ten_thousand_samples_stay_small_and_cover_a_day() -> None:
     history = History()
     for number in range(10_000):

@@ -191,7 +191,10 @@ def test_every_key_has_an_alert_or_is_fine() -> None:
 
 @needs_promtool
 @pytest.mark.parametrize("file", FILES)
-def test_promtool_agrees_with_the_rules(file: str) -> None:
+@pytest.mark.slow
+def test_promtool_agrees_with_the_rules(file: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    # On a busy machine the threads of Go's garbage collector wait for each other at ten times the CPU time.
+    monkeypatch.setenv("GOMAXPROCS", "1")
     for command in (["check", "rules", file], ["test", "rules", file.replace(".yml", "_test.yml")]):
         done = subprocess.run(
             [str(PROMTOOL), *command], cwd=FOLDER, capture_output=True, text=True, check=False

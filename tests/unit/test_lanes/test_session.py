@@ -73,7 +73,7 @@ def test_all_passed(tmp_path: Path) -> None:
     assert done.code == 0
     assert done.output.endswith("== all passed")
     assert done.output.count("1 passed") == 2
-    assert done.servers.asked == []
+    assert sorted(done.servers.asked) == ["down integration", "down unit"]
 
 
 def test_one_that_fails_the_first_time_only_is_unsteady(tmp_path: Path) -> None:
@@ -85,7 +85,8 @@ def test_one_that_fails_the_first_time_only_is_unsteady(tmp_path: Path) -> None:
     )
     assert "log: " in closing
     assert "1 failed, 1 passed" in done.output
-    assert done.servers.asked == ["down integration", "down unit", f"fresh {AGAIN}", f"down {AGAIN}"]
+    assert sorted(done.servers.asked[:2]) == ["down integration", "down unit"]
+    assert done.servers.asked[2:] == [f"fresh {AGAIN}", f"down {AGAIN}"]
 
 
 def test_one_that_always_fails_is_red(tmp_path: Path) -> None:
@@ -99,7 +100,7 @@ def test_a_unit_test_gets_no_second_run(tmp_path: Path) -> None:
     done = run(tmp_path, unit__once=ONCE)
     assert done.code == 1
     assert "unsteady" not in done.output
-    assert done.servers.asked == []
+    assert done.servers.asked == ["down unit"]
 
 
 def test_three_unsteady_tests_are_red(tmp_path: Path) -> None:
