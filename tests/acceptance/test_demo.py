@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 
 from fixtures.stack import Stack
+from support.waiting import PATIENCE_SECONDS
 
 ROOT = Path(__file__).parents[2]
 ORDERS = 1000
@@ -24,7 +25,7 @@ def demo(stack: Stack, *options: str) -> subprocess.CompletedProcess[str]:
         env=os.environ,
         capture_output=True,
         text=True,
-        timeout=280,
+        timeout=3 * PATIENCE_SECONDS,
         check=False,
     )
 

@@ -14,6 +14,8 @@ from pathlib import Path
 
 import pytest
 
+from support.waiting import PATIENCE_SECONDS
+
 ROOT = Path(__file__).parents[2]
 READMES = [
     "README.md",
@@ -73,7 +75,7 @@ def test_commands_run_as_written(shell_environment: dict[str, str]) -> None:
         stdin=subprocess.DEVNULL,
         capture_output=True,
         text=True,
-        timeout=280,
+        timeout=3 * PATIENCE_SECONDS,
         check=False,
     )
     assert run.returncode == 0, f"{run.stdout[-1500:]}\n{run.stderr[-3000:]}"

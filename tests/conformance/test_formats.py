@@ -49,7 +49,8 @@ FORMATS: dict[str, tuple[str, str, dict[str, Any]]] = {
 }
 DOCUMENTS = [
     None, "null", '"text"', "1.50", "{}", ' {"leading": "blank"}', '{"b": 1, "a": 2, "b": 3}',
-    r'{"text": "é \u2028 😀 \" \\ / \n \t \b \u001f \u007f", "😀": "", " ": {"a": {}}}', '{"": 1}', '{"": null}',
+    r'{"text": "é \u2028 😀 \" \\ / \n \t \b \u001f \u007f", "😀": "", " ": {"a": {}}}',
+    '{"": 1}', '{"": null}',
     '{"none": null, "empty": [], "inner": {"none": null}, "holes": [null, 1], "yes": [true, false]}',
     '{"a": 10.10, "b": 1.0, "c": 0.001, "d": 0.00099, "e": 10000000.0, "f": 12345678.9, "g": -0.0, "h": 1e3}',
     '{"int": 2147483647, "long": 2147483648, "least": -9223372036854775808}',

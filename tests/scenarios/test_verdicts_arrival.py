@@ -20,7 +20,6 @@ from fixtures.pipeline_under_watch import QUICK, Scene, applied
 from fixtures.stack import Stack
 from outbox_connectors.findings import Severity
 from outbox_pipeline import outbox
-from outbox_pipeline.watch.past.history import History
 from outbox_pipeline.watch.verdict import Verdict, VerdictKey
 from support.kafka_admin import administrator
 from support.waiting import until
@@ -42,8 +41,7 @@ def pipeline(stack: Stack, tmp_path_factory: pytest.TempPathFactory) -> Iterator
 def scene(pipeline: Scene, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Scene]:
     monkeypatch.chdir(tmp_path)  # `register` keeps the configuration that it replaces in this folder
     pipeline.thresholds = QUICK
-    pipeline.history = History()
-    pipeline.critical.clear()
+    pipeline.begin_test()
     yield pipeline
     pipeline.forget()
 

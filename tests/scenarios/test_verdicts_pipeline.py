@@ -291,6 +291,7 @@ def test_restored_from_an_older_copy(scene: Scene) -> None:
     verdict = scene.expect(VerdictKey.OFFSET_AHEAD_OF_SLOT)
     assert "restored" in verdict.cause
     assert scene.await_status(VerdictKey.OFFSET_AHEAD_OF_SLOT)["exit"] == 5  # which remembers it
+    _let_the_log_pass_the_stored_offset(scene)
 
 
 def _log_end(scene: Scene) -> int:
@@ -313,7 +314,7 @@ def _write_log(scene: Scene, upto: int) -> None:
             conn.execute("INSERT INTO elsewhere SELECT repeat('x', 1000) FROM generate_series(1, 1000)")
 
 
-def test_a_restored_log_that_has_passed_the_stored_offset(scene: Scene) -> None:
+def _let_the_log_pass_the_stored_offset(scene: Scene) -> None:
     """Nothing is ahead any more, and what was written up to the offset would be skipped all the same."""
     offset = _stored(scene)
     assert offset is not None

@@ -53,7 +53,10 @@ def test_a_connector_that_drops_its_slot_is_not_restarted(existing: ExistingOutb
 
 
 def test_the_relay_does_not_replace_a_connector_that_does_more(existing: ExistingOutbox) -> None:
-    existing.start(DEBEZIUM_DEFAULT, {"table.include.list": "public.outboxevent,public.heartbeat"})
+    existing.start(
+        DEBEZIUM_DEFAULT,
+        {"table.include.list": "public.outboxevent,public.heartbeat", "errors.tolerance": "all"},
+    )
     existing.adopt("--add-position")
     existing.run("relay", "--init", "--archive", "--shards", "1")
 
@@ -68,6 +71,9 @@ def test_the_relay_does_not_replace_a_connector_that_does_more(existing: Existin
     assert "it also captures public.heartbeat" in refusal()
     existing.run("destroy", "--yes", exits=ExitCode.REFUSED)
     existing.assert_consumers_saw_no_difference()
+
+    (tolerance,) = (one for one in existing.adopt("--dry-run")["unsafe"] if "tolerance" in one["cause"])
+    assert tolerance["changes"] == [], "without it, the first row of the other table would fail the task"
 
 
 def test_rows_without_a_record_become_dead_letters_and_come_back(existing: ExistingOutbox) -> None:

@@ -58,6 +58,9 @@ def needed(survey: Survey, definition: Definition) -> list[Correction]:
         for finding in findings(survey, survey.connector.config)
         if finding.kind is FindingKind.LOSES_EVENTS and finding.code in _SAFE_VALUES
     ]
+    if len(survey.captured) > 1 and not survey.connector.option("predicate"):
+        # It may run only because it drops the rows of the other tables, on which its router fails.
+        found = [one for one in found if one.code != "errors-tolerance"]
     if survey.connector.view.get("snapshot.mode") == "always":
         cause = "snapshot.mode=always publishes every row again at each start, also at the one by apply"
         found.append(Correction("snapshot-mode", cause, _SAFE_VALUES["snapshot-mode"]))

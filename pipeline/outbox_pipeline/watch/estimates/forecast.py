@@ -240,7 +240,7 @@ def _invalidation(rates: Rates, points: Sequence[Point], server: ServerSample, s
     earliest = earliest_seconds(rates, server.clock, float(safe))
     expected = expected_seconds(rates, server.clock, float(safe))
     if earliest is not None and rates.recent:
-        passed = pattern.seconds_until(safe * BYTES_MARGIN) - pattern.step_seconds if followed else earliest
+        passed = pattern.seconds_until(safe * BYTES_MARGIN) - COARSE_SECONDS if followed else earliest
         ended = checkpoints.earliest_end_after(passed - COARSE_SECONDS, server, pattern, duration)
         started = checkpoints.end_after(0.0, server, pattern, 0.0)
         earliest = max(earliest, started * BYTES_MARGIN, min(ended * TIME_MARGIN, ended - COARSE_SECONDS))
