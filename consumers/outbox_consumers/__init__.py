@@ -11,6 +11,7 @@ from outbox_consumers.event import Event
 from outbox_consumers.failures.dead_letter import DeadLetterLimit
 from outbox_consumers.handlers.retry import RetryStrategy
 from outbox_consumers.inbox.claims import claim, claim_async
+from outbox_consumers.records.record_layout import RecordLayout
 
 __all__ = [
     "Consumer",
@@ -18,6 +19,7 @@ __all__ = [
     "DurableInbox",
     "Event",
     "Job",
+    "RecordLayout",
     "Reject",
     "RetryStrategy",
     "Skip",

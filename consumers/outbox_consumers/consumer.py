@@ -50,6 +50,7 @@ from outbox_consumers.loop.event_reader import EventReader
 from outbox_consumers.loop.group_member import GroupMember
 from outbox_consumers.loop.kafka_settings import Start, checked, connection_settings, poll_budget
 from outbox_consumers.loop.loop import Loop, LoopSettings
+from outbox_consumers.loop.mapped_reader import MappedReader
 from outbox_consumers.loop.outage import Clock
 from outbox_consumers.loop.topic_retention import retentions
 from outbox_consumers.loop.transaction import EventTransaction, Stores
@@ -59,6 +60,8 @@ from outbox_consumers.loop.unscoped_ids import ScopedClaims, checked_topics
 from outbox_consumers.processes.counters import ConsumerCounters
 from outbox_consumers.processes.fleet import Address, Fleet, Role, fill
 from outbox_consumers.processes.health import Health, MonitoredConsumer, ProcessState
+from outbox_consumers.records.record_layout import RecordLayout, foreign_layout
+from outbox_consumers.records.subscription import Subscription
 
 log = logging.getLogger("outbox_consumers")
 
@@ -91,6 +94,8 @@ class Consumer:
     copy is sent to the topic `dead_letter`, if one is set. `unknown` says what happens to events whose type
     has no handler, and `stale` what happens to events so old that the inbox no longer remembers their ids.
 
+    `record` describes the records of another outbox: a RecordLayout, or the name of a ready-made one
+    ("debezium", "cloudevents-binary", "cloudevents-structured"). If only two headers have other names,
     `type_header` and `id_header` name the headers that contain an event's type and id. `untyped` says what
     happens to records without a type. With "stop", such a record ends the consumer if no record since its
     start had a type; otherwise it is treated as `unknown` says.
@@ -131,6 +136,7 @@ class Consumer:
         unknown: Unknown = "skip",
         stale: Stale = "dead_letter",
         untyped: Untyped = "stop",
+        record: RecordLayout | str = "outbox",
         type_header: str = TYPE_HEADER,
         id_header: str = ID_HEADER,
         id_scope: str | Mapping[str, str] | None = None,
@@ -157,6 +163,12 @@ class Consumer:
         self._loop_settings = LoopSettings(batch_size, poll_budget(self._settings), retry or RetryStrategy())
         self._routes = Routes(unknown, stale, untyped)
         self._naming = IdentityRules(id_header, type_header, {} if id_scope is None else id_scope)
+        self._layout = foreign_layout(record)
+        if self._layout is not None and not self._naming.is_usual:
+            raise UsageError(
+                "record= cannot be combined with id_header= or type_header=",
+                remedy='name the headers in the RecordLayout: id="header:NAME", type="header:NAME"',
+            )
         self._unscoped_ids = checked_topics(unscoped_ids)
         self._commit_timeout = commit_timeout
         self._limit = dead_letter_limit or DeadLetterLimit()
@@ -330,6 +342,8 @@ class Consumer:
         return GroupMember(self._settings, self.topics, self.counters, self._commit_timeout, self._clock.now)
 
     def _reader(self, routes: Routes) -> EventReader:
+        if self._layout is not None:
+            return MappedReader(routes, self._naming, self.counters, self._layout)
         return EventReader(routes, self._naming, self.counters)
 
     def _claims(self, database: Database, reader: EventReader) -> ScopedClaims:
@@ -350,7 +364,8 @@ class Consumer:
         counters, clock = self.counters, self._clock
         routes = self._traced_routes()
         reader = self._reader(routes)
-        stores = Stores(self._claims(database, reader), letters, Parked(name, table), window)
+        parked = Parked(name, table, self._naming, self._layout)
+        stores = Stores(self._claims(database, reader), letters, parked, window)
         transaction = EventTransaction(session, stores, reader, counters)
         unparker = Unparker(session, stores, routes, counters, self._loop_settings.retry, clock.random)
         return Loop(
@@ -399,6 +414,11 @@ class Consumer:
         Raises RefusedWindow for a `keep` that is shorter, Unreachable if no broker answers.
         """
         return retention.window_of(retentions(self._settings, self.topics), keep)
+
+    def subscription(self) -> Subscription:
+        """Return which records leave an id in the inbox. Without handlers (see `batches`) all types do."""
+        types = frozenset(self._routes.by_type if self._routes.fallback is None else ())
+        return Subscription(self.topics, types, self._naming, self._layout, self._unscoped_ids or ())
 
     @property
     def dsn(self) -> Secret:

@@ -34,7 +34,7 @@ _NOT_READ: Final[Any] = object()
 def about(event: Event, attempt: int | None = None) -> dict[str, object]:
     """Return the `extra` fields of a log line about an event: its identity, its position, its attempt."""
     topic, partition, offset = event.position
-    key = event.message.key()
+    key = event.raw_key
     return {
         "event_id": str(event.id),
         "event_type": (event.raw_type or b"").decode(errors="backslashreplace"),
@@ -147,7 +147,7 @@ class Event:
     @property
     def type(self) -> str:
         """What happened, for example `OrderPlaced`. Empty for a record without a type."""
-        return _decoded("the event type", self.raw_type) or ""
+        return decoded_text("the event type", self.raw_type) or ""
 
     @property
     def raw_type(self) -> bytes | None:
@@ -163,6 +163,11 @@ class Event:
             return int(text) if text else 1
         except ValueError:
             raise UnreadablePayload(f"header event_version is not a number: {text!r}") from None
+
+    @property
+    def raw_key(self) -> bytes | None:
+        """The key as bytes; None for a record without a key."""
+        return self.message.key()
 
     @property
     def key(self) -> str:
@@ -263,10 +268,11 @@ class Event:
         return header_value(self.record_headers, name, expected_at)
 
     def _text(self, name: str, expected_at: int) -> str | None:
-        return _decoded(f"header {name}", self._header(name, expected_at))
+        return decoded_text(f"header {name}", self._header(name, expected_at))
 
 
-def _decoded(what: str, value: bytes | None) -> str | None:
+def decoded_text(what: str, value: bytes | None) -> str | None:
+    """Decode a field of a record. Raises UnreadablePayload if it is not UTF-8."""
     try:
         return None if value is None else value.decode()
     except UnicodeDecodeError:

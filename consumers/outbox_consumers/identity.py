@@ -61,9 +61,10 @@ class IdentityRules:
         """Whether id and type are read from the headers that our outbox's records use."""
         return self.id_header == ID_HEADER and self.type_header == TYPE_HEADER
 
-    def scope_of(self, topic: str) -> str:
-        """Return the scope of a topic's ids."""
-        return self.scope if isinstance(self.scope, str) else self.scope.get(topic, topic)
+    def scope_of(self, topic: str, source: bytes | None = None) -> str:
+        """Return the scope of a topic's ids. A `source` that the record names takes the topic's place."""
+        given = self.scope if isinstance(self.scope, str) else self.scope.get(topic, "")
+        return f"{given}/{source.hex()}" if source else given or topic
 
 
 USUAL: Final = IdentityRules()
@@ -81,19 +82,27 @@ class Identity:
 def identify(headers: Headers, position: tuple[str, int, int], naming: IdentityRules) -> Identity:
     """Return the id of a record. Never raises, whatever the headers contain."""
     text = header_value(headers, naming.id_header, 0)
+    return identity_of(text, naming.scope_of(position[0]), headers, position)
+
+
+def identity_of(text: bytes | None, scope: str, headers: Headers, position: tuple[str, int, int]) -> Identity:
+    """Return the id of a record in which `text` was found as the id. Never raises."""
     if text is None or says_nothing(text):
         return Identity(_dead_letter_id(headers) or position_id(*position), own=False)
     packed = packed_uuid(text)
     if packed:
         return Identity(packed, own=True)
-    scope = naming.scope_of(position[0])
     return Identity(_dead_letter_id(headers) or scoped_id(scope, text), own=True, text=text)
 
 
 def type_of(headers: Headers, naming: IdentityRules) -> bytes | None:
     """Return the type as the bytes of the record; None for a record without a type."""
-    kind = header_value(headers, naming.type_header, 1)
-    return kind if kind and kind.strip(_BLANK) else None
+    return unless_blank(header_value(headers, naming.type_header, 1))
+
+
+def unless_blank(text: bytes | None) -> bytes | None:
+    """Return the text; None if it is empty or blank."""
+    return text if text and text.strip(_BLANK) else None
 
 
 def packed_uuid(text: bytes) -> bytes:

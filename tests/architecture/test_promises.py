@@ -44,6 +44,7 @@ CONSUMER_NAMES = [
     "DurableInbox",
     "Event",
     "Job",
+    "RecordLayout",
     "Reject",
     "RetryStrategy",
     "Skip",

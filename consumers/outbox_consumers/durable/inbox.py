@@ -51,6 +51,8 @@ from outbox_consumers.inbox.claims import DEFAULT_TABLE, claim, cursor_of
 from outbox_consumers.loop.kafka_settings import Start
 from outbox_consumers.loop.outage import Clock
 from outbox_consumers.processes.fleet import Address, Fleet, Role
+from outbox_consumers.records.record_layout import RecordLayout, foreign_layout
+from outbox_consumers.records.subscription import Subscription
 
 H = TypeVar("H", bound=Handler | AsyncHandler)
 U = TypeVar("U", bound=Upcast)
@@ -81,8 +83,8 @@ class DurableInbox:
     `put` notifies the workers with NOTIFY. PostgreSQL serializes commits that contain one, so on a busy
     database `notify=False` may be better: then a job waits up to a second.
 
-    `untyped`, `type_header`, `id_header`, `id_scope` and `unscoped_ids` apply to events from Kafka, as for
-    `Consumer`. Without `kafka` and `topics` the inbox is a job queue: see `put`.
+    `record`, `untyped`, `type_header`, `id_header`, `id_scope` and `unscoped_ids` apply to events from Kafka,
+    as for `Consumer`. Without `kafka` and `topics` the inbox is a job queue: see `put`.
     """
 
     def __init__(
@@ -99,6 +101,7 @@ class DurableInbox:
         unknown: Unknown = "skip",
         stale: Stale = "dead_letter",
         untyped: Untyped = "stop",
+        record: RecordLayout | str = "outbox",
         type_header: str = TYPE_HEADER,
         id_header: str = ID_HEADER,
         id_scope: str | Mapping[str, str] | None = None,
@@ -124,6 +127,7 @@ class DurableInbox:
         self._grace = grace
         self._keep = keep
         self._database = Database(Secret(dsn), name, table, lock_timeout, idle_timeout=0)
+        self._layout = foreign_layout(record)
         self._routes = Routes()
         self._writer = JobWriter(name, table, notify)
         self._time = Clock(time.monotonic, time.sleep, random.random)
@@ -136,6 +140,7 @@ class DurableInbox:
                 name, kafka=kafka or {}, topics=topics, dsn=dsn, table=table, batch_size=batch_size,
                 start=start, unknown=unknown, stale=stale, untyped=untyped, type_header=type_header,
                 id_header=id_header, id_scope=id_scope, unscoped_ids=unscoped_ids, lock_timeout=lock_timeout,
+                record=record,
             )  # fmt: skip
 
     def __repr__(self) -> str:
@@ -306,9 +311,8 @@ class DurableInbox:
         worker.run(self._stop.is_set)
 
     def _new_worker(self, name: str, kill: bool) -> JobWorker:
-        settings = WorkerSettings(
-            located(self._database), Lease(self._lease, self._grace, kill), self._retry, self._keep
-        )
+        lease = Lease(self._lease, self._grace, kill)
+        settings = WorkerSettings(located(self._database), lease, self._retry, self._keep, self._layout)
         return JobWorker(name, settings, self._traced_routes(), self.counters, self._time)
 
     def _traced_routes(self) -> Routes:
@@ -336,6 +340,12 @@ class DurableInbox:
         """Return how long the inbox must remember events, as Consumer.window does; without topics, `keep`."""
         return keep if self._receiver is None else self._receiver.window(keep)
 
+    def subscription(self) -> Subscription:
+        """Return which records the inbox receives. Raises UsageError if it has no topics."""
+        if self._receiver is None:
+            raise UsageError(f"{self!r} has no topics", remedy="name an application that reads from Kafka")
+        return self._receiver.subscription()
+
     @property
     def dsn(self) -> Secret:
         """The connection string of the database."""
@@ -357,7 +367,9 @@ class DurableInbox:
     ) -> list[DeadJob]:
         """List dead jobs in the order in which they died."""
         wanted = DeadLetterFilter(consumer=self.name, event_type=event_type, limit=limit)
-        return [dead_jobs.dead_job(found) for found in dead_jobs.find(conn, wanted, self._table)]
+        return [
+            dead_jobs.dead_job(found, self._layout) for found in dead_jobs.find(conn, wanted, self._table)
+        ]
 
     def redrive(self, conn: psycopg.Connection[Any], jobs: Sequence[DeadJob]) -> int:
         """Make dead jobs ready again, with all attempts, in the caller's transaction; return their number."""

@@ -19,6 +19,7 @@ from outbox_consumers.event import Event
 from outbox_consumers.failures.dead_letter import FailureHistory, event_of, row
 from outbox_consumers.inbox import job_tables
 from outbox_consumers.inbox.claims import PackedIds, cursor_of
+from outbox_consumers.records.record_layout import RecordLayout
 
 PRIORITIES: Final = range(-32768, 32768)  # smallint
 _LONGEST_QUEUE: Final = 256  # bytes; an index entry may have 2,700, a key may be longer
@@ -87,9 +88,9 @@ class LeasedJob:
     event: Event
 
 
-def leased_job(found: dict[str, Any]) -> LeasedJob:
+def leased_job(found: dict[str, Any], layout: RecordLayout | None) -> LeasedJob:
     """Build a LeasedJob from a row."""
-    event = event_of(found)
+    event = event_of(found, layout)
     event._attempt = found["attempts"] + 1
     return LeasedJob(
         found["position"], found["taken"], found["attempts"], found["suspect"], found["priority"], event
@@ -98,7 +99,7 @@ def leased_job(found: dict[str, Any]) -> LeasedJob:
 
 def queue_of(event: Event) -> bytes | None:
     """Return the name of an event's queue, made of its topic and key; None without a key."""
-    key = event.message.key()
+    key = event.raw_key
     if not key:
         return None
     queue = (event.message.topic() or "").encode() + b"\0" + key

@@ -19,6 +19,7 @@ from outbox_consumers.durable.jobs import LeasedJob, leased_job
 from outbox_consumers.durable.key_order import KeyQueues
 from outbox_consumers.inbox import job_tables
 from outbox_consumers.inbox.claims import cursor_of
+from outbox_consumers.records.record_layout import RecordLayout
 
 ACTIVATE_AT_ONCE: Final = 1000
 PURGE_AT_ONCE: Final = 1000
@@ -31,7 +32,8 @@ class JobQueue:
     even when the table has a million rows.
     """
 
-    def __init__(self, consumer: str, table: str, keep: float) -> None:
+    def __init__(self, consumer: str, table: str, keep: float, layout: RecordLayout | None = None) -> None:
+        self._layout = layout
         self._consumer = consumer
         self._keep = keep
         self._lock_sorting = job_tables.compose("durable_lock_sorting", table)
@@ -60,7 +62,8 @@ class JobQueue:
         cursor = psycopg.Cursor(conn, row_factory=dict_row)
         values = {"consumer": self._consumer, "worker": worker, "limit": limit}
         cursor.execute(self._take, values, prepare=False)
-        return sorted((leased_job(found) for found in cursor), key=lambda job: (-job.priority, job.position))
+        jobs = (leased_job(found, self._layout) for found in cursor)
+        return sorted(jobs, key=lambda job: (-job.priority, job.position))
 
     def finish(self, conn: psycopg.Connection[Any], worker: int, jobs: Sequence[LeasedJob]) -> int:
         """End handled jobs; return how many of them this worker still held."""

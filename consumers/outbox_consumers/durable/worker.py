@@ -38,6 +38,7 @@ from outbox_consumers.handlers.session import Database, Status
 from outbox_consumers.inbox import job_tables
 from outbox_consumers.inbox.claims import cursor_of
 from outbox_consumers.loop.outage import Clock
+from outbox_consumers.records.record_layout import RecordLayout
 
 log = logging.getLogger("outbox_consumers")
 
@@ -58,6 +59,7 @@ class WorkerSettings:
     lease: Lease
     retry: RetryStrategy
     keep: float  # seconds for which done jobs are kept
+    layout: RecordLayout | None
 
 
 class JobWorker:
@@ -73,7 +75,7 @@ class JobWorker:
         self._counters = counters
         self._time = time
         self._session = WorkerSession(database)
-        self._queue = JobQueue(database.consumer, database.table, settings.keep)
+        self._queue = JobQueue(database.consumer, database.table, settings.keep, settings.layout)
         self._jobs = JobsInProgress()
         self.renewal = LeaseRenewal(database, settings.lease, self._jobs, self._queue, counters, time.now)
         self._register_statement = job_tables.compose("durable_register", database.table)

@@ -14,6 +14,7 @@ from outbox_consumers.event import Event
 from outbox_consumers.failures.dead_letter import DeadLetterFilter, event_of, values_of
 from outbox_consumers.inbox import job_tables
 from outbox_consumers.inbox.claims import cursor_of
+from outbox_consumers.records.record_layout import RecordLayout
 
 
 @dataclass(frozen=True, slots=True)
@@ -28,11 +29,11 @@ class DeadJob:
     error: str
 
 
-def dead_job(found: dict[str, Any]) -> DeadJob:
+def dead_job(found: dict[str, Any], layout: RecordLayout | None) -> DeadJob:
     """Build a DeadJob from a row."""
     return DeadJob(
         found["position"],
-        event_of(found),
+        event_of(found, layout),
         found["attempts"],
         found["first_failed_at"],
         found["last_failed_at"],

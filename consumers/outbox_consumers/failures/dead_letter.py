@@ -24,10 +24,13 @@ from outbox_consumers import sql
 from outbox_consumers.errors import TooManyDeadLetters
 from outbox_consumers.event import Event, about
 from outbox_consumers.processes.counters import ConsumerCounters
+from outbox_consumers.records.mapped_event import MappedEvent
+from outbox_consumers.records.record_layout import RecordLayout
 
 log = logging.getLogger("outbox_consumers")
 
 MAX_ERROR_CHARACTERS: Final = 8192
+_RECORD_KEY: Final = "outbox_record_key"
 
 
 @dataclass(frozen=True, slots=True)
@@ -153,8 +156,15 @@ class DeadLetters:
 
 
 def row(consumer: str, event: Event, history: FailureHistory, error: str) -> dict[str, object]:
-    """Return the column values that store an event, with key and payload unchanged."""
+    """Return the column values that store an event, from which `message_of` restores its record.
+
+    The column `key` holds the event's key, by which rows are ordered and found. If the record has another key
+    (see RecordLayout), that one is stored as a last header.
+    """
     topic, partition, offset = event.position
+    key, headers = event.raw_key, event.record_headers
+    if key != event.message.key() or (headers and headers[-1][0] == _RECORD_KEY):
+        headers = [*headers, (_RECORD_KEY, event.message.key())]
     return {
         "consumer": consumer,
         "event_id": event.id,
@@ -162,9 +172,9 @@ def row(consumer: str, event: Event, history: FailureHistory, error: str) -> dic
         "topic": topic,
         "partition": partition,
         "offset": offset,
-        "key": event.message.key(),
+        "key": key,
         "payload": event.message.value(),
-        "headers": Jsonb([[name, _json(value)] for name, value in event.record_headers]),
+        "headers": Jsonb([[name, _json(value)] for name, value in headers]),
         "attempts": history.attempts,
         "first_failed_at": history.since or datetime.now(UTC),
         "error": storable(error),
@@ -177,19 +187,22 @@ def storable(error: str) -> str:
     return text.encode("utf-8", "backslashreplace").decode()
 
 
-def event_of(found: dict[str, Any]) -> Event:
+def event_of(found: dict[str, Any], layout: RecordLayout | None = None) -> Event:
     """Restore the event that is stored in a row, with the id and the type of the row."""
     identifier = found["event_id"]
     packed = identifier.bytes if isinstance(identifier, UUID) else bytes(identifier)
-    return Event.kept(message_of(found), packed, found["event_type"])
+    if layout is None or not found["topic"]:  # a job that `put` added has no topic, and our own layout
+        return Event.kept(message_of(found), packed, found["event_type"])
+    event = MappedEvent(message_of(found), layout)
+    event.restore(packed, found["event_type"], found["key"])
+    return event
 
 
 def message_of(found: dict[str, Any]) -> Message:
     """Restore the Kafka record that is stored in a row."""
     headers: Headers = [(name, _bytes(value)) for name, value in found["headers"]]
-    return Message(
-        found["topic"], found["partition"], found["offset"], found["key"], found["payload"], headers
-    )
+    key: Any = headers.pop()[1] if headers and headers[-1][0] == _RECORD_KEY else found["key"]
+    return Message(found["topic"], found["partition"], found["offset"], key, found["payload"], headers)
 
 
 def describe(error: BaseException) -> str:

@@ -17,6 +17,10 @@ from psycopg.rows import dict_row
 from outbox_consumers import sql
 from outbox_consumers.event import Event
 from outbox_consumers.failures.dead_letter import NO_FAILURES, FailureHistory, describe, event_of, row
+from outbox_consumers.identity import IdentityRules
+from outbox_consumers.inbox.claims import claim
+from outbox_consumers.records.mapped_event import MappedEvent, read_event
+from outbox_consumers.records.record_layout import RecordLayout
 
 _LONGEST_QUEUE: Final = 2000  # bytes; an index entry holds 2,700 at most, a key may be longer
 
@@ -36,7 +40,7 @@ def queue_of(event: Event) -> bytes:
 
     `redrive_dead_letters.sql` forms the same names.
     """
-    key = event.message.key()
+    key = event.raw_key
     if key is None:
         return event.packed_id
     queue = (event.message.topic() or "").encode() + b"\0" + key
@@ -50,10 +54,13 @@ class Parked:
     the only consequence is that this process parks an event which it could have handled.
     """
 
-    def __init__(self, consumer: str, table: str) -> None:
+    def __init__(self, consumer: str, table: str, naming: IdentityRules, layout: RecordLayout | None) -> None:
         parked = sql.parked(table)
         self.queues: set[bytes] = set()
         self._consumer = consumer
+        self._table = table
+        self._naming = naming
+        self._layout = layout
         self._park = sql.compose("park_event", parked=parked)
         self._queues = sql.compose("parked_queues", parked=parked)
         self._take = sql.compose("take_parked", parked=parked)
@@ -96,10 +103,26 @@ class Parked:
         found = cursor.execute(self._take, {"consumer": self._consumer}).fetchone()
         if found is None:
             return None
-        event = event_of(found)
+        event = event_of(found, self._layout)
         event._attempt = found["attempts"] + 1
         history = FailureHistory(found["attempts"], 0, found["first_failed_at"])
         return ParkedEvent(found["position"], event, found["queue"], history)
+
+    def identified(self, conn: psycopg.Connection[Any], stored: Event) -> Event | None:
+        """Return the event to handle for a stored one; None if it turns out to be a duplicate.
+
+        A record that was stored without a type is read again, since layout or decoder may have been repaired.
+        If that yields another id, it is claimed in the caller's transaction. Raises the error of a record
+        that still cannot be read.
+        """
+        if stored.raw_type is not None:
+            return stored
+        event = read_event(stored.message, self._naming, self._layout)
+        if isinstance(event, MappedEvent) and event.error is not None:
+            raise event.error
+        event._attempt = stored.attempt
+        is_new = event.id == stored.id or claim(conn, self._consumer, [event.id], table=self._table)
+        return event if is_new else None
 
     def remove(self, cursor: psycopg.Cursor[Any], parked: ParkedEvent) -> bool:
         """Delete an event from its queue, in the caller's transaction. Return False if it was not there."""

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Callable, Iterable, Sequence
-from typing import Any, Final, Protocol, TypeVar
+from typing import Any, Final, Protocol, TypeVar, overload
 from uuid import UUID
 
 import psycopg
@@ -20,7 +20,9 @@ from psycopg.rows import tuple_row
 from outbox_consumers import sql
 from outbox_consumers.errors import InboxUnusable, UsageError
 from outbox_consumers.event import Event
-from outbox_consumers.identity import packed_uuid, says_nothing, scoped_id, unscoped_id
+from outbox_consumers.identity import IdentityRules, packed_uuid, says_nothing, scoped_id, unscoped_id
+from outbox_consumers.records.mapped_event import as_message, read_event
+from outbox_consumers.records.record_layout import RecordLayout, foreign_layout
 
 DEFAULT_TABLE: Final = "inbox"
 _UUID_OID: Final = 2950
@@ -58,14 +60,29 @@ def cursor_of(conn: psycopg.Connection[Any]) -> psycopg.Cursor[tuple[Any, ...]]:
     return cursor
 
 
+@overload
+def claim(
+    conn: psycopg.Connection[Any], consumer: str, ids: Iterable[Id], *, scope: str = ..., table: str = ...
+) -> set[Id]: ...
+@overload
 def claim(
     conn: psycopg.Connection[Any],
     consumer: str,
-    ids: Iterable[Id],
+    ids: Iterable[object],
     *,
+    record: RecordLayout | str,
+    scope: str = ...,
+    table: str = ...,
+) -> list[Event]: ...
+def claim(
+    conn: psycopg.Connection[Any],
+    consumer: str,
+    ids: Iterable[Any],
+    *,
+    record: RecordLayout | str | None = None,
     scope: str = "",
     table: str = DEFAULT_TABLE,
-) -> set[Id]:
+) -> set[Any] | list[Event]:
     """Mark events as handled by `consumer` and return those that were not handled before.
 
     Works on the caller's connection inside the caller's transaction and never commits: do the work of the
@@ -76,10 +93,18 @@ def claim(
     An id that is not a UUID is unique only within its source. `scope` names that source; `Consumer` uses the
     name of the topic. Without a scope it is stored as a UUIDv5 of its text alone.
 
+    With `record`, a RecordLayout or its name, `ids` are records of confluent-kafka or aiokafka. They are
+    identified as `Consumer` does it, and the result is the list of their new events, in order. A malformed
+    record is among them, and its `data` raises Reject; other errors of a decoder are raised before any claim.
+
     Raises UsageError outside a transaction, for another driver's connection, and for an id that identifies
     nothing (empty, blank, `null`, the nil UUID). Raises InboxUnusable without an inbox table.
     """
     _check_transaction(conn, psycopg.Connection)
+    if record is not None:
+        events = _events(ids, record, scope)
+        fresh = claim(conn, consumer, [event.id for event in events], table=table)
+        return first_occurrences(events, {one.bytes for one in fresh})
     wanted = _by_packed_id(ids, scope)
     if not wanted:
         return set()
@@ -90,16 +115,40 @@ def claim(
         raise inbox_missing(table) from None
 
 
+@overload
 async def claim_async(
     conn: psycopg.AsyncConnection[Any],
     consumer: str,
     ids: Iterable[Id],
     *,
+    scope: str = ...,
+    table: str = ...,
+) -> set[Id]: ...
+@overload
+async def claim_async(
+    conn: psycopg.AsyncConnection[Any],
+    consumer: str,
+    ids: Iterable[object],
+    *,
+    record: RecordLayout | str,
+    scope: str = ...,
+    table: str = ...,
+) -> list[Event]: ...
+async def claim_async(
+    conn: psycopg.AsyncConnection[Any],
+    consumer: str,
+    ids: Iterable[Any],
+    *,
+    record: RecordLayout | str | None = None,
     scope: str = "",
     table: str = DEFAULT_TABLE,
-) -> set[Id]:
+) -> set[Any] | list[Event]:
     """Do what `claim` does, on an asynchronous connection."""
     _check_transaction(conn, psycopg.AsyncConnection)
+    if record is not None:
+        events = _events(ids, record, scope)
+        fresh = await claim_async(conn, consumer, [event.id for event in events], table=table)
+        return first_occurrences(events, {one.bytes for one in fresh})
     wanted = _by_packed_id(ids, scope)
     if not wanted:
         return set()
@@ -120,6 +169,11 @@ def inbox_missing(table: str) -> InboxUnusable:
 def _claim(consumer: str, table: str, ids: Sequence[bytes]) -> tuple[bytes, dict[str, object]]:
     statement = sql.compose("claim", inbox=sql.table(table))
     return statement, {"consumer": consumer, "ids": PackedIds.of(ids)}
+
+
+def _events(records: Iterable[object], record: RecordLayout | str, scope: str) -> list[Event]:
+    naming, layout = IdentityRules(scope=scope or {}), foreign_layout(record)
+    return [read_event(as_message(one), naming, layout) for one in records]
 
 
 def _by_packed_id(ids: Iterable[Id], scope: str) -> dict[bytes, Id]:

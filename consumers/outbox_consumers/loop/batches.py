@@ -100,7 +100,7 @@ class Batches:
             messages = self._gather()
             if not messages:
                 continue
-            events = [self._reader.event(message) for message in messages]
+            events = self._events(messages)
             for _ in range(MAX_YIELDS):
                 batch = Batch(events, self._session, self._claims, self._counters)
                 yield batch
@@ -113,6 +113,13 @@ class Batches:
                 )
             if batch.done:
                 self._source.store({partition_of(message): message for message in messages}.values())
+
+    def _events(self, messages: Sequence[Message]) -> list[Event]:
+        try:
+            return [self._reader.event(message) for message in messages]
+        except BaseException:  # of a decoder; the next fetch would continue behind these records
+            self._broken = True
+            raise
 
     def _gather(self) -> list[Message]:
         """Fetch a batch; with `wait`, wait for more records to fill it."""

@@ -69,6 +69,8 @@ class EventReader:
         self._naming = naming
         self._counters = counters
         self._window = _ABOVE_NIL
+        self._id_location = f"header {naming.id_header}"
+        self._type_location = f"header {naming.type_header}"
 
     def forget_below(self, window: bytes) -> None:
         """Set the id below which the inbox remembers nothing."""
@@ -117,13 +119,16 @@ class EventReader:
     def event(self, message: Message) -> Event:
         """Create the event of a record of any type, and report a missing or decreasing id."""
         event = Event.of(message, self._naming)
+        self._note_id(event)
+        return event
+
+    def _note_id(self, event: Event) -> None:
         text = getattr(event, "id_text", b"")
         if text:
             self.seen.derived = True
             self._note_number(event, text)
         elif not event.has_own_id:
             self._note_missing_id(event)
-        return event
 
     def count_skipped(self, batch: RecordBatch) -> None:
         """Count the records of a finished batch that have no handler, and separately those without a type."""
@@ -170,7 +175,7 @@ class EventReader:
             event._route = route
             if event.packed_id >= self._window or self._keep_stale(event):
                 events.append(event)
-        if kind is not None or headers is None or _is_internal(message, headers):
+        if kind is not None or headers is None or is_internal(message, headers):
             return None
         return message if self._routes.stops_untyped else None
 
@@ -181,13 +186,17 @@ class EventReader:
             return
         names = [name for name, _ in read_headers(untyped) or []]
         likely = [name for name in dict.fromkeys(names) if _may_be_type(name)]
-        named = repr(likely[0]) if len(likely) == 1 else "..."
         raise UntypedRecords(
-            f"no record so far has an event type: {_place(untyped)} has no header "
-            f"{self._naming.type_header}, {_listed(names)}",
-            remedy=f"name the header that carries it, Consumer(..., type_header={named}), "
+            f"no record so far has an event type: {_place(untyped)} has no "
+            f"{self._type_location}, {_listed(names)}",
+            remedy=f"{self._type_remedy(likely[0] if len(likely) == 1 else None)}, "
             'or set untyped="skip" or "dead_letter" if these records are not events for it',
         )
+
+    def _type_remedy(self, header: str | None) -> str:
+        if header:
+            return f"name the header that carries it, Consumer(..., type_header={header!r})"
+        return "say where it is, Consumer(..., type_header=...) or Consumer(..., record=...)"
 
     def _note_untyped(self, message: Message, headers: Headers) -> None:
         topic = message.topic() or ""
@@ -195,16 +204,15 @@ class EventReader:
             return
         self.seen.untyped_topics.add(topic)
         names = _listed([name for name, _ in headers])
-        header = self._naming.type_header
-        log.warning("%s has no event type (header %s), %s", _place(message), header, names)
+        log.warning("%s has no event type (%s), %s", _place(message), self._type_location, names)
 
     def _note_missing_id(self, event: Event) -> None:
         if not self._counters.without_id:
             log.warning(
-                "%r has no id (header %s): a second delivery by Kafka is recognised, "
+                "%r has no id (%s): a second delivery by Kafka is recognised, "
                 "but not a second record of its producer",
                 event,
-                self._naming.id_header,
+                self._id_location,
                 extra=about(event),
             )
         self._counters.without_id += 1
@@ -232,7 +240,7 @@ class EventReader:
             )  # fmt: skip
 
 
-def _is_internal(message: Message, headers: Headers) -> bool:
+def is_internal(message: Message, headers: Headers) -> bool:
     """Return whether a record without a type is certainly not an event.
 
     That is so for records of internal topics (`__...`), such as Debezium's heartbeats; for Debezium's logical

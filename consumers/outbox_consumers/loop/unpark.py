@@ -10,7 +10,7 @@ from typing import Any
 import psycopg
 
 from outbox_consumers.errors import Reject, Skip, SwallowedDatabaseError
-from outbox_consumers.event import about
+from outbox_consumers.event import Event, about
 from outbox_consumers.failures.classification import Failure, FailureKind, classify, unless_fatal
 from outbox_consumers.failures.dead_letter import FailureHistory, describe
 from outbox_consumers.failures.destination import Destination, destination
@@ -60,14 +60,9 @@ class Unparker:
             if parked is None:
                 self._session.rollback()
                 return False
-            route = self._route(parked)
-            try:
-                route.call(conn, parked.event)
-            except Skip as skip:
-                if self._session.status() == Status.INERROR:
-                    raise SwallowedDatabaseError(
-                        "a handler caught a database error and raised Skip"
-                    ) from skip
+            event = self._parked.identified(conn, parked.event)
+            if event is not None:
+                self._call_handler(conn, event)
             if self._session.status() == Status.INTRANS:
                 self._parked.remove(cursor, parked)
                 self._parked.read_queues(cursor)
@@ -82,19 +77,29 @@ class Unparker:
             self._resolve(parked, failure)
             return True
         self._counters.unparked += 1
+        if event is None:
+            self._counters.duplicates += 1
+            return True
         self._counters.processed += 1
-        self._counters.latencies.note((parked.event,), time.time())
+        self._counters.latencies.note((event,), time.time())
         self._dead_letters.note_handled(1)
         return True
 
-    def _route(self, parked: ParkedEvent) -> Route:
-        kind = parked.event.raw_type
+    def _call_handler(self, conn: psycopg.Connection[Any], event: Event) -> None:
+        try:
+            self._route(event).call(conn, event)
+        except Skip as skip:
+            if self._session.status() == Status.INERROR:
+                raise SwallowedDatabaseError("a handler caught a database error and raised Skip") from skip
+
+    def _route(self, event: Event) -> Route:
+        kind = event.raw_type
         if kind is None:
             raise Reject("the record names no event type that can be read")
         route = self._routes.find(kind)
         if route is None:
             raise Reject("no handler for this event type any more")
-        parked.event._route = route
+        event._route = route
         return route
 
     def _resolve(self, parked: ParkedEvent, failure: Failure) -> None:

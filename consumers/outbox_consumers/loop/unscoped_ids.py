@@ -7,7 +7,6 @@ consumer stops at such an id.
 
 from __future__ import annotations
 
-import re
 from collections.abc import Sequence
 from typing import Any
 
@@ -19,6 +18,7 @@ from outbox_consumers.event import Event
 from outbox_consumers.identity import unscoped_id
 from outbox_consumers.inbox.claims import Claims, PackedIds
 from outbox_consumers.loop.event_reader import RecordsSeen
+from outbox_consumers.records.subscription import includes_topic
 
 
 def checked_topics(topics: Sequence[str] | None) -> tuple[str, ...] | None:
@@ -84,11 +84,7 @@ class ScopedClaims:
         """Return whether an earlier version may have stored the id of this event."""
         if not getattr(event, "id_text", b""):
             return False
-        topic = event.position[0]
-        return self._topics is None or any(
-            re.search(name, topic) is not None if name.startswith("^") else name == topic
-            for name in self._topics
-        )
+        return self._topics is None or includes_topic(self._topics, event.position[0])
 
 
 def _undeclared(event: Event) -> UndeclaredIds:

@@ -15,8 +15,6 @@ from typing import Final, Protocol
 from confluent_kafka import TIMESTAMP_NOT_AVAILABLE, Message
 from prometheus_client.core import HistogramMetricFamily
 
-from outbox_consumers.errors import UnreadablePayload
-
 BOUNDS: Final = (0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0, 60.0, 300.0, 1800.0, 7200.0)
 # Events measured in each batch, evenly spread. Reading the header takes as long as calling a handler.
 SAMPLED: Final = 16
@@ -80,6 +78,6 @@ def _occurred_at(event: TimedEvent) -> float | None:
     """Return the writer's time in epoch seconds; None if the record has no time with a time zone."""
     try:
         found = event.occurred_at
-    except UnreadablePayload:
+    except Exception:  # also of an application's decoder: the event is committed and must not fail now
         return None
     return None if found is None or found.tzinfo is None else found.timestamp()

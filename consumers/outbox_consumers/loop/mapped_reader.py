@@ -1,0 +1,102 @@
+"""Turn records into events as a RecordLayout describes them."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Final
+
+from confluent_kafka import Message
+
+from outbox_consumers.errors import Reject
+from outbox_consumers.event import Event
+from outbox_consumers.handlers.routes import Route, Routes
+from outbox_consumers.identity import IdentityRules
+from outbox_consumers.loop.event_reader import EventReader, RecordBatch, is_internal
+from outbox_consumers.processes.counters import ConsumerCounters
+from outbox_consumers.records.mapped_event import MappedEvent, read_event
+from outbox_consumers.records.record_layout import RecordLayout
+
+# `data` raises the error of a record that could not be read. A Reject makes it a dead letter; any other error
+# holds its partition, and the next attempt reads the record again.
+_RAISE_ERROR: Final = Route("", lambda conn, event: event.data)
+
+
+class MappedReader(EventReader):
+    """Reads the records of one run of a consumer that has a RecordLayout."""
+
+    def __init__(
+        self, routes: Routes, naming: IdentityRules, counters: ConsumerCounters, layout: RecordLayout
+    ) -> None:
+        super().__init__(routes, naming, counters)
+        self._layout = layout
+        self._id_location, self._type_location = layout.where("id"), layout.where("type")
+        if layout.locations["type"][1:] and self._type_location.endswith(" or topic"):
+            self._type_location += " with a handler of that name"
+        self._untyped: set[int] = set()  # id() of the records without a type in the last batch
+
+    def read(self, messages: Sequence[Message]) -> RecordBatch:
+        """Create the events of the records that have a handler or cannot be read.
+
+        Raises UntypedRecords when none of the records so far has had a type.
+        """
+        events: list[Event] = []
+        suspect: Message | None = None
+        self._untyped.clear()
+        for place, event in enumerate(self._identified(messages)):
+            event._place, event._route = place, self._route(event)
+            if event._route is not None:
+                if event.error is None:
+                    self._note_id(event)
+                if event.packed_id >= self._window or self._keep_stale(event):
+                    events.append(event)
+            elif suspect is None and self._must_not_skip(event):
+                suspect = event.message
+        if not self.seen.typed:
+            self._require_types(events, suspect)
+        return RecordBatch(messages, events)
+
+    def event(self, message: Message) -> Event:
+        """Create the event of a record of any type. Raises what `read_event` raises."""
+        event = read_event(message, self._naming, self._layout)
+        self._note_id(event)
+        return event
+
+    def _identified(self, messages: Sequence[Message]) -> list[MappedEvent]:
+        """Read records until a decoder fails; each further call might wait for the same time-out."""
+        events = [MappedEvent(message, self._layout) for message in messages]
+        error: Exception | None = None
+        for event in events:
+            if error is None:
+                event.identify(self._naming)
+                error = None if isinstance(event.error, Reject) else event.error
+            else:
+                event.fail(error)
+        return events
+
+    def _route(self, event: MappedEvent) -> Route | None:
+        if event.error is not None:
+            return _RAISE_ERROR
+        if self._has_type(event):
+            self.seen.typed = True
+            return self._routes.find(event.raw_type)
+        self._untyped.add(id(event.message))
+        self._note_untyped(event.message, event.record_headers)
+        return self._routes.untyped
+
+    def _has_type(self, event: Event) -> bool:
+        """Return whether a record has a type. A topic that replaces a missing type needs a handler."""
+        kind = event.raw_type
+        if kind is None or kind in self._routes.by_type:
+            return kind is not None
+        return len(self._layout.locations["type"]) == 1 or kind != event.position[0].encode()
+
+    def _must_not_skip(self, event: Event) -> bool:
+        untyped = self._routes.stops_untyped and self._is_untyped(event.message)
+        return untyped and not is_internal(event.message, event.record_headers)
+
+    def _is_untyped(self, message: Message) -> bool:
+        return id(message) in self._untyped
+
+    def _type_remedy(self, header: str | None) -> str:
+        location = repr(f"header:{header}") if header else "..."
+        return f"say where it is, with type={location} in the RecordLayout"

@@ -1,0 +1,183 @@
+"""Read the fields of one record as its layout describes them."""
+
+from __future__ import annotations
+
+import json
+from base64 import b64decode
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from datetime import UTC, datetime, timedelta
+from decimal import Decimal
+from typing import Any, Final
+from uuid import UUID
+
+from confluent_kafka import Message
+from confluent_kafka.serialization import Deserializer, SerializationContext, SerializationError
+
+from outbox_connectors.record_headers import Headers, header_value, read_headers
+from outbox_consumers.errors import UnreadablePayload
+from outbox_consumers.records.record_layout import Decoder, FieldLocation, RecordLayout
+
+_EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
+_MOST_SECONDS: Final = 10**11  # the year 5138; as milliseconds it is 1973
+# What decoders raise for malformed bytes. fastavro raises IndexError for an unknown branch of a union.
+_MALFORMED: Final = (ValueError, EOFError, IndexError, OverflowError, RecursionError, SerializationError)
+
+
+class RecordFields:
+    """The fields of a record. Key and value are decoded on demand.
+
+    Methods raise UnreadablePayload for malformed content, and any other error of the layout's decoders.
+    """
+
+    __slots__ = ("_decoded", "_layout", "_message")
+
+    def __init__(self, message: Message, layout: RecordLayout) -> None:
+        self._message = message
+        self._layout = layout
+        self._decoded: dict[str, Any] = {}
+
+    def headers(self) -> Headers:
+        """Return the headers of the record."""
+        headers = read_headers(self._message)
+        if headers is None:
+            raise UnreadablePayload("the headers of the record cannot be read: the name of one is not UTF-8")
+        return headers
+
+    def text(self, name: str) -> bytes | None:
+        """Return a field as the bytes of its text; None if the record does not have it."""
+        for location in self._layout.locations[name]:
+            text = _as_text(self._find(location), location)
+            if text:
+                return text
+        return None
+
+    def data(self) -> Any:
+        """Return the payload; None if the record does not have one."""
+        layout = self._layout
+        for location in layout.locations["data"]:
+            found = self._find(location)
+            if isinstance(found, str) and layout.value_encoding == "connect_json":
+                return _parsed(found, f"the string in {location}")
+            if found is not None:
+                del self._decoded["value"]  # the caller may change it, which must not change other fields
+                return found
+        return None
+
+    def _find(self, location: FieldLocation) -> Any:
+        match location.part:
+            case "header":
+                value = header_value(self.headers(), location.argument, 0)
+                return _unquoted(value) if self._layout.header_encoding == "connect_json" else value
+            case "constant":
+                return location.argument
+            case "topic":
+                return _matched(self._message.topic() or "", location.argument or "*")
+            case "base64":
+                return _from_base64(self._member("value", location.members), location)
+            case part:
+                return self._member(part, location.members)
+
+    def _member(self, part: str, members: Sequence[str]) -> Any:
+        if part not in self._decoded:
+            self._decoded[part] = self._key() if part == "key" else self._value()
+        found = self._decoded[part]
+        for name in members:
+            if isinstance(found, str | bytes):
+                found = _parsed(found, f"the text in the {part} that should have the member {name}")
+            if found is None or isinstance(found, list | str | int | float):
+                return None
+            found = found.get(name) if isinstance(found, Mapping) else getattr(found, name, None)
+        return found
+
+    def _key(self) -> Any:
+        key, layout = self._message.key(), self._layout
+        if key is not None and layout.decode_key is not None:
+            return self._decode(layout.decode_key, key, "key")
+        return _unquoted(key) if layout.key_encoding == "connect_json" else key
+
+    def _value(self) -> Any:
+        value, layout = self._message.value(), self._layout
+        if value is not None and layout.decode is not None:
+            return self._decode(layout.decode, value, "value")
+        if value is None or layout.value_encoding == "bytes":
+            return value
+        parsed = _parsed(value, "the value")
+        return (
+            parsed["payload"] if layout.value_encoding == "connect_json" and _has_schema(parsed) else parsed
+        )
+
+    def _decode(self, decode: Decoder, raw: bytes, part: str) -> Any:
+        try:
+            if isinstance(decode, Deserializer):
+                return decode(raw, SerializationContext(self._message.topic() or "", part, self.headers()))
+            return decode(raw)
+        except _MALFORMED as error:
+            raise UnreadablePayload(
+                f"the {part} cannot be decoded: {type(error).__name__}: {error}"
+            ) from None
+
+
+def parse_time(text: bytes) -> datetime | None:
+    """Parse ISO 8601 (UTC unless it says otherwise) or a number since 1970; None for anything else.
+
+    The unit of a number, from seconds to nanoseconds, is derived from its size.
+    """
+    with suppress(ValueError, ArithmeticError):
+        if not text.replace(b".", b"", 1).isdigit():
+            found = datetime.fromisoformat(text.decode().upper())
+            return found.astimezone(UTC) if found.tzinfo else found.replace(tzinfo=UTC)
+        number = Decimal(text.decode())
+        for per_second in (1, 10**3, 10**6, 10**9):
+            if number < _MOST_SECONDS * per_second:
+                return _EPOCH + timedelta(microseconds=int(number * 10**6 / per_second))
+    return None
+
+
+def _parsed(text: str | bytes, what: str) -> Any:
+    try:
+        return json.loads(text)
+    except (ValueError, RecursionError) as error:
+        raise UnreadablePayload(f"{what} is not JSON: {error}") from None
+
+
+def _has_schema(parsed: object) -> bool:
+    """Return whether JsonConverter has written this with schemas.enable=true."""
+    if not isinstance(parsed, dict) or parsed.keys() != {"schema", "payload"}:
+        return False
+    return parsed["schema"] is None or (isinstance(parsed["schema"], dict) and "type" in parsed["schema"])
+
+
+def _unquoted(raw: bytes | None) -> Any:
+    """Remove the quotes and the schema that JsonConverter adds; return any other text unchanged."""
+    if raw is None or raw[:1] not in (b'"', b"{"):
+        return raw
+    try:
+        parsed = json.loads(raw)
+    except (ValueError, RecursionError):
+        return raw
+    if _has_schema(parsed):
+        return parsed["payload"]
+    return parsed if isinstance(parsed, str) else raw
+
+
+def _matched(topic: str, pattern: str) -> str | None:
+    prefix, _, suffix = pattern.partition("*")
+    if not (topic.startswith(prefix) and topic.endswith(suffix)):
+        return None
+    return topic[len(prefix) : len(topic) - len(suffix)]
+
+
+def _from_base64(found: Any, location: FieldLocation) -> bytes | None:
+    try:
+        return None if found is None else b64decode(found, validate=True)
+    except (ValueError, TypeError):
+        raise UnreadablePayload(f"{location} is not Base64") from None
+
+
+def _as_text(found: object, location: FieldLocation) -> bytes | None:
+    if found is None or isinstance(found, bytes):
+        return found
+    if isinstance(found, bool) or not isinstance(found, str | int | float | Decimal | UUID | datetime):
+        raise UnreadablePayload(f"{location} is a {type(found).__name__}, neither a text nor a number")
+    return str(found).encode("utf-8", "surrogatepass")

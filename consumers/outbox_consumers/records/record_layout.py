@@ -1,0 +1,158 @@
+"""Describe where the fields of an event are in a Kafka record. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from typing import Any, Final, Literal, TypeAlias, get_args
+
+from outbox_consumers.errors import UsageError
+
+Locations: TypeAlias = str | Sequence[str] | None
+TextEncoding: TypeAlias = Literal["text", "connect_json"]
+ValueEncoding: TypeAlias = Literal["json", "connect_json", "bytes"]
+Decoder: TypeAlias = Callable[..., Any]
+
+# The parts of a record that each field may be read from. A topic or a constant would give all events one id.
+_ANYWHERE: Final = ("header", "value", "key", "topic", "constant")
+_PARTS: Final[Mapping[str, tuple[str, ...]]] = {
+    "id": ("header", "value", "key"),
+    "source": _ANYWHERE,
+    "type": _ANYWHERE,
+    "version": _ANYWHERE,
+    "key": _ANYWHERE,
+    "occurred_at": _ANYWHERE,
+    "data": ("value", "base64"),
+}
+_SYNTAX: Final[Mapping[str, str]] = {
+    "header": "header:NAME",
+    "value": "value, value:MEMBER",
+    "base64": "base64, base64:MEMBER",
+    "key": "key, key:MEMBER",
+    "topic": "topic, topic:PREFIX*SUFFIX",
+    "constant": "constant:TEXT",
+}
+
+
+@dataclass(frozen=True, slots=True)
+class FieldLocation:
+    """A location such as `value:meta.id`: a part of the record, the text after the colon, its members."""
+
+    part: str
+    argument: str
+    members: tuple[str, ...]
+
+    def __str__(self) -> str:
+        return f"{self.part}:{self.argument}" if self.argument else self.part
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class RecordLayout:
+    """Where the fields of an event are in a record, and how they are encoded. The defaults are our outbox's.
+
+        RecordLayout(id="value:meta.id", type="header:eventType", data="value:payload")
+
+    A location is `header:NAME`, `value`, `value:MEMBER`, `key`, `key:MEMBER`, `topic`, `topic:PREFIX*SUFFIX`
+    (what the star matches) or `constant:TEXT`. Nested members are written `a.b`, or `/a/b` if a name contains
+    a dot. Of several locations the first one that the record has is used; None means nowhere. `data` may also
+    be `base64:MEMBER`, for bytes in a member of the value. `source` is the scope of ids that are not UUIDs.
+
+    The encoding "connect_json" reads what Kafka Connect's StringConverter and JsonConverter write: text with
+    or without quotes, JSON also inside a JSON string, with or without a `schema` around it.
+
+    `decode` and `decode_key` replace the encoding: a function of bytes, or a deserializer of confluent-kafka.
+    If it raises Reject or an error of malformed input (such as ValueError, EOFError, SerializationError), the
+    record becomes a dead letter. After any other error, such as an unreachable registry, it is tried again.
+
+    Raises UsageError for an unknown location or encoding.
+    """
+
+    id: Locations = "header:id"
+    source: Locations = None
+    type: Locations = "header:event_type"
+    version: Locations = "header:event_version"
+    key: Locations = "key"
+    occurred_at: Locations = "header:occurred_at"
+    data: Locations = "value"
+    header_encoding: TextEncoding = "text"
+    key_encoding: TextEncoding = "text"
+    value_encoding: ValueEncoding = "json"
+    decode: Decoder | None = None
+    decode_key: Decoder | None = None
+    locations: Mapping[str, tuple[FieldLocation, ...]] = field(init=False, repr=False, compare=False)
+
+    def __post_init__(self) -> None:
+        _check_choice("header_encoding", self.header_encoding, get_args(TextEncoding))
+        _check_choice("key_encoding", self.key_encoding, get_args(TextEncoding))
+        _check_choice("value_encoding", self.value_encoding, get_args(ValueEncoding))
+        for name in ("decode", "decode_key"):
+            if getattr(self, name) is not None and not callable(getattr(self, name)):
+                raise UsageError(f"{name} is not a function", remedy="pass a function that takes bytes")
+        parsed = {name: _locations(name, getattr(self, name)) for name in _PARTS}
+        object.__setattr__(self, "locations", parsed)
+
+    @staticmethod
+    def named(name: str, **changes: Any) -> RecordLayout:
+        """Return a ready-made layout, with `changes` to its fields. Raises UsageError for an unknown name.
+
+        The names are "outbox", "debezium", "cloudevents-binary" and "cloudevents-structured".
+        """
+        _check_choice("record", name, tuple(_NAMED))
+        return replace(_NAMED[name], **changes) if changes else _NAMED[name]
+
+    def where(self, name: str) -> str:
+        """Format the locations of a field for a message."""
+        return " or ".join(map(str, self.locations[name])) or "no location"
+
+
+def foreign_layout(record: RecordLayout | str) -> RecordLayout | None:
+    """Return the layout that `record=` names; None for our outbox's, which is read by faster code."""
+    layout = record if isinstance(record, RecordLayout) else RecordLayout.named(record)
+    return None if layout == _NAMED["outbox"] else layout
+
+
+def _check_choice(name: str, given: object, choices: tuple[str, ...]) -> None:
+    if given not in choices:
+        raise UsageError(f"{name}={given!r} is not known", remedy=f"use one of {', '.join(choices)}")
+
+
+def _locations(name: str, given: object) -> tuple[FieldLocation, ...]:
+    if given is None:
+        return ()
+    return tuple(_location(name, one) for one in (given if isinstance(given, list | tuple) else [given]))
+
+
+def _location(name: str, given: object) -> FieldLocation:
+    part, colon, argument = str(given).partition(":")
+    incomplete = not argument and (colon or part in ("header", "constant"))
+    if part not in _PARTS[name] or incomplete or (part == "topic" and colon and argument.count("*") != 1):
+        raise UsageError(
+            f"{name}={given!r} is not a location for this field",
+            where="RecordLayout",
+            remedy=f"write one of {', '.join(_SYNTAX[part] for part in _PARTS[name])}",
+        )
+    members = argument[1:].split("/") if argument.startswith("/") else argument.split(".")
+    return FieldLocation(part, argument, tuple(members) if argument else ())
+
+
+_NAMED: Final[Mapping[str, RecordLayout]] = {
+    "outbox": RecordLayout(),
+    # The Event Router writes a type only if table.fields.additional.placement asks for it.
+    "debezium": RecordLayout(
+        type=("header:eventType", "header:type", "header:event_type", "topic"),
+        header_encoding="connect_json",
+        key_encoding="connect_json",
+        value_encoding="connect_json",
+    ),
+    # The two content modes of the Kafka protocol binding for CloudEvents 1.0.
+    "cloudevents-binary": RecordLayout(
+        id="header:ce_id", source="header:ce_source", type="header:ce_type", occurred_at="header:ce_time"
+    ),
+    "cloudevents-structured": RecordLayout(
+        id="value:id",
+        source="value:source",
+        type="value:type",
+        occurred_at="value:time",
+        data=("value:data", "base64:data_base64"),
+    ),
+}

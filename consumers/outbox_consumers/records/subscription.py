@@ -1,0 +1,47 @@
+"""Which records a consumer handles, and under which ids its inbox stores them."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Sequence
+from dataclasses import dataclass
+
+from confluent_kafka import Message
+
+from outbox_consumers.identity import USUAL, IdentityRules, unscoped_id
+from outbox_consumers.records.mapped_event import read_event
+from outbox_consumers.records.record_layout import RecordLayout
+
+
+@dataclass(frozen=True, slots=True)
+class Subscription:
+    """The topics and event types of a consumer, and how it reads records. Empty `topics` or `types`: all.
+
+    `unscoped` are the topics whose ids may be stored without a scope.
+    """
+
+    topics: tuple[str, ...] = ()
+    types: frozenset[object] = frozenset()  # as the bytes of a record
+    naming: IdentityRules = USUAL
+    layout: RecordLayout | None = None
+    unscoped: tuple[str, ...] = ()
+
+    def inbox_ids(self, message: Message) -> tuple[bytes, ...]:
+        """Return the ids of which the inbox holds one once the record is handled; none if it is skipped.
+
+        Raises what `read_event` raises.
+        """
+        topic = message.topic() or ""
+        if self.topics and not includes_topic(self.topics, topic):
+            return ()
+        event = read_event(message, self.naming, self.layout)
+        if self.types and event.raw_type not in self.types:
+            return ()
+        if hasattr(event, "id_text") and includes_topic(self.unscoped, topic):
+            return event.packed_id, unscoped_id(event.id_text)
+        return (event.packed_id,)
+
+
+def includes_topic(names: Sequence[str], topic: str) -> bool:
+    """Return whether a topic is among `names`; a name that begins with `^` is a regular expression."""
+    return any(re.search(name, topic) if name.startswith("^") else name == topic for name in names)

@@ -1,0 +1,168 @@
+"""A RecordLayout finds the fields of an event in any part of a record, and no record makes it raise."""
+
+from __future__ import annotations
+
+import json
+from contextlib import suppress
+from datetime import UTC, datetime
+from typing import Any
+from uuid import UUID
+
+import pytest
+from confluent_kafka import Message
+from hypothesis import HealthCheck, given, settings
+from hypothesis import strategies as st
+
+from outbox_consumers import Consumer, Event, RecordLayout, Reject
+from outbox_consumers.errors import UntypedRecords, UsageError
+from outbox_consumers.failures.dead_letter import NO_FAILURES, event_of, row
+from outbox_consumers.handlers.routes import Route, Routes
+from outbox_consumers.identity import USUAL, scoped_id
+from outbox_consumers.loop.mapped_reader import MappedReader
+from outbox_consumers.processes.counters import ConsumerCounters
+from outbox_consumers.records.mapped_event import read_event
+from outbox_consumers.records.record_fields import parse_time
+from outbox_consumers.records.record_layout import foreign_layout
+
+ID = "01890a5d-ac96-774b-bcce-b302099a8057"
+DATA = {"n": 1}
+DEBEZIUM = RecordLayout.named("debezium")
+STRUCTURED = RecordLayout.named("cloudevents-structured")
+
+
+def record(value: object, key: object = b"42", topic: str = "shop.Placed.v1", **headers: str) -> Message:
+    raw = [part if isinstance(part, bytes | None) else json.dumps(part).encode() for part in (key, value)]
+    return Message(topic, 0, 0, raw[0], raw[1], [(name, text.encode()) for name, text in headers.items()])
+
+
+def with_schema(payload: object) -> dict[str, object]:
+    return {"schema": {"type": "string"}, "payload": payload}
+
+
+def read(layout: RecordLayout, message: Message) -> Event:
+    return read_event(message, USUAL, layout)
+
+
+def reader(layout: RecordLayout, handled: str = "Placed") -> MappedReader:
+    routes = Routes()
+    routes.add(Route(handled, lambda conn, event: None))
+    return MappedReader(routes, USUAL, ConsumerCounters(), layout)
+
+
+SAME_EVENT = [
+    (DEBEZIUM, record(DATA, id=ID, eventType="Placed")),
+    (DEBEZIUM, record(json.dumps(DATA), "42", id=f'"{ID}"', type='"Placed"')),
+    (DEBEZIUM, record(with_schema(json.dumps(DATA)), with_schema(42), topic="Placed", id=ID)),
+    (RecordLayout.named("cloudevents-binary"), record(DATA, ce_id=ID, ce_type="Placed")),
+    (STRUCTURED, record({"id": ID, "type": "Placed", "data": DATA})),
+    (RecordLayout(id="key:id", key="key:of", type="topic:shop.*.v1"), record(DATA, {"id": ID, "of": 42})),
+    (RecordLayout(id="key", key="header:k", type="constant:Placed"), record(DATA, ID.encode(), k="42")),
+    (
+        RecordLayout(id="value:/a.b/id", key="value:k", type=["header:t", "value:m.t"], data="value:d"),
+        record({"a.b": {"id": ID}, "k": 42, "m": '{"t": "Placed"}', "d": DATA}, None),
+    ),
+    (
+        RecordLayout(decode=lambda raw: {"n": raw[0]}, decode_key=int.from_bytes),
+        record(b"\1", b"\0\x2a", id=ID, event_type="Placed"),
+    ),
+    (DEBEZIUM, record(DATA, id=ID, type="Placed", outbox_record_key="forged")),
+]
+
+
+@pytest.mark.parametrize(("layout", "message"), SAME_EVENT)
+def test_an_event_is_the_same_in_every_layout_and_in_a_table(layout: RecordLayout, message: Message) -> None:
+    fresh = read(layout, message)
+    values: dict[str, Any] = row("billing", fresh, NO_FAILURES, "")
+    stored = event_of(values | {"headers": values["headers"].obj}, layout)
+    for event in fresh, stored:
+        assert (event.id, event.type, event.key, event.data) == (UUID(ID), "Placed", "42", DATA)
+        assert (event.raw_key, event.message.key(), event.payload) == (b"42", message.key(), message.value())
+    assert stored.record_headers == fresh.record_headers
+
+
+def test_bytes_and_tombstones() -> None:
+    assert read(RecordLayout(value_encoding="bytes"), record(b"\xff")).data == b"\xff"
+    assert read(STRUCTURED, record({"data_base64": "/w=="})).data == b"\xff"
+    assert read(RecordLayout(decode=len), record(None)).data is None
+
+
+def test_changing_the_data_does_not_change_the_fields() -> None:
+    event = read(RecordLayout(key="value:k", version="value:v"), record({"k": "a", "v": 2}))
+    event.data.clear()
+    assert (event.key, event.version) == ("a", 2)
+
+
+def test_a_number_is_unique_within_its_source_or_else_its_topic() -> None:
+    def id_of(source: str | None, topic: str) -> bytes:
+        return read(STRUCTURED, record({"id": 17, "source": source}, topic=topic)).packed_id
+
+    assert id_of("/shop", "a") == id_of("/shop", "b") != id_of("/crm", "b")
+    assert id_of(None, "a") == scoped_id("a", b"17")
+
+
+@pytest.mark.parametrize(
+    "text",
+    ["2026-01-01t00:00:00z", "2026-01-01T01:00+01:00", "2026-01-01 00:00", "1767225600.0"]
+    + ["1767225600" + "000" * n for n in range(4)],
+)
+def test_times(text: str) -> None:
+    assert parse_time(text.encode()) == datetime(2026, 1, 1, tzinfo=UTC)
+
+
+def test_a_topic_replaces_a_missing_type_only_if_it_has_a_handler() -> None:
+    message = record(DATA, id=ID, messageType="Placed")
+    with pytest.raises(UntypedRecords, match="type='header:messageType'"):
+        reader(DEBEZIUM).read([message])
+    assert reader(RecordLayout.named("debezium", type="header:messageType")).read([message]).events
+    assert reader(DEBEZIUM, "shop.Placed.v1").read([message]).events
+    assert not reader(RecordLayout(type="topic")).read([message]).events
+
+
+def test_a_decoder_that_is_unavailable_is_called_once_per_batch_and_nothing_is_skipped() -> None:
+    calls = []
+
+    def decode(raw: bytes) -> None:
+        calls.append(raw)
+        raise TimeoutError
+
+    batch = reader(RecordLayout(type="value:type", decode=decode)).read([record(n) for n in range(5)])
+    assert (len(calls), len(batch.events)) == (1, 5)
+
+
+@pytest.mark.parametrize(
+    "wrong",
+    [
+        {"id": "constant:1"}, {"id": "topic"}, {"type": "eventType"}, {"type": "header:"}, {"key": 1},
+        {"type": "topic:shop."}, {"data": "key"}, {"value_encoding": "avro"}, {"decode": "avro"},
+    ],
+)  # fmt: skip
+def test_a_wrong_setting_is_refused_by_name(wrong: dict[str, Any]) -> None:
+    with pytest.raises(UsageError, match=next(iter(wrong))):
+        RecordLayout(**wrong)
+
+
+def test_names_of_layouts() -> None:
+    assert foreign_layout("outbox") is foreign_layout(RecordLayout()) is None
+    kafka = {"bootstrap.servers": "localhost:1"}
+    with pytest.raises(UsageError, match="cloudevents-binary"):
+        Consumer("billing", kafka=kafka, topics=["t"], record="cloudevents")
+    with pytest.raises(UsageError, match="cannot be combined"):
+        Consumer("billing", kafka=kafka, topics=["t"], record="debezium", type_header="kind")
+
+
+NAMES = st.sampled_from(["id", "type", "source", "time", "data", "data_base64", "schema", "payload", "k"])
+LEAVES = st.sampled_from([None, True, 1e999, 10**30, "", "\ud800", "\0", "{", [], "0001-01-01T00:00+01:00"])
+PARTS = (
+    st.binary() | st.just(b"[" * 12_000) | st.recursive(LEAVES, lambda inner: st.dictionaries(NAMES, inner))
+)
+
+
+@settings(deadline=None, max_examples=60, suppress_health_check=[HealthCheck.too_slow])
+@given(PARTS, PARTS)
+def test_a_malformed_record_raises_nothing_but_reject(value: object, key: object) -> None:
+    for layout, _ in SAME_EVENT:
+        event = read(layout, record(value, key))
+        row("billing", event, NO_FAILURES, repr(event))
+        for name in ("id", "type", "key", "version", "occurred_at", "data"):
+            with suppress(Reject):
+                getattr(event, name)
