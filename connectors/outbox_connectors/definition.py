@@ -127,6 +127,7 @@ class Kafka:
     topic: str  # template with {aggregate_type}
     defaults: TopicSpec  # name is the template
     aggregates: Mapping[str, TopicSpec]  # by aggregate type, defaults already applied
+    only_aggregates: bool = False  # other topics that the template matches belong to others
 
     def topic_of(self, aggregate_type: str) -> str:
         """Return the name of the topic for events of this aggregate type."""

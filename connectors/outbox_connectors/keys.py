@@ -122,6 +122,8 @@ KEYS: Final = (
     Key("kafka.aggregates", types.TOPICS, "",
         "Aggregate types whose topics `outboxctl apply` creates before their first event."),
     *_topic("kafka.aggregates.*", "<kafka.defaults.partitions>", "<kafka.defaults.replication_factor>"),
+    Key("kafka.only_aggregates", types.FLAG, "false",
+        "kafka.aggregates names every aggregate type; other topics that kafka.topic matches are not shown."),
 
     Key("connect", types.SECTION, "", "Kafka Connect and the connector."),
     Key("connect.url", types.URL, "http://connect:8083", "REST address, including a path prefix."),

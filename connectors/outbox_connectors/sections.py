@@ -135,7 +135,12 @@ def _kafka(section: Section) -> Kafka:
             problem = f"and {twin} give topics that Kafka cannot tell apart"
             raise section.key_fault("aggregates", name, problem, "use either '.' or '_' in both")
         aggregates[name] = _topic(part, topic, defaults)
-    return Kafka(client=client, topic=template, defaults=defaults, aggregates=aggregates)
+    only = section.flag("only_aggregates")
+    if only and not aggregates:
+        raise section.fault("only_aggregates", "leaves no topic", "name the types in kafka.aggregates")
+    return Kafka(
+        client=client, topic=template, defaults=defaults, aggregates=aggregates, only_aggregates=only
+    )
 
 
 def _topic(section: Section, name: str, defaults: TopicSpec | None = None) -> TopicSpec:

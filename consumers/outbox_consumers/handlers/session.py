@@ -173,15 +173,20 @@ def located(database: Database) -> Database:
     session = ConsumerSession(database)
     try:
         session.open()
-        wanted = {"table": sql.table(database.table).as_string(None)}
-        found = cursor_of(session.connection()).execute(sql.get("find_schema"), wanted).fetchone()
+        return replace(database, table=qualified(session.connection(), database.table))
     except psycopg.OperationalError as error:
         raise _unreachable(error) from error
     finally:
         session.close()
-    if found is None or "." in found[0]:
-        return database
-    return replace(database, table=f"{found[0]}.{database.table}")
+
+
+def qualified(conn: psycopg.Connection[Any], table: str) -> str:
+    """Add the schema in which a session finds a table; the name stays as it is if there is no such table."""
+    if "." in table:
+        return table
+    wanted = {"table": sql.table(table).as_string(None)}
+    found = cursor_of(conn).execute(sql.get("find_schema"), wanted).fetchone()
+    return table if found is None or "." in found[0] else f"{found[0]}.{table}"
 
 
 def _unreachable(error: psycopg.OperationalError) -> Unreachable:

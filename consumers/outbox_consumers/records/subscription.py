@@ -29,13 +29,13 @@ class Subscription:
     def inbox_ids(self, message: Message) -> tuple[bytes, ...]:
         """Return the ids of which the inbox holds one once the record is handled; none if it is skipped.
 
-        Raises what `read_event` raises.
+        A record whose type cannot be found is never skipped. Raises what `read_event` raises.
         """
         topic = message.topic() or ""
         if self.topics and not includes_topic(self.topics, topic):
             return ()
         event = read_event(message, self.naming, self.layout)
-        if self.types and event.raw_type not in self.types:
+        if self.types and event.raw_type is not None and event.raw_type not in self.types:
             return ()
         if hasattr(event, "id_text") and includes_topic(self.unscoped, topic):
             return event.packed_id, unscoped_id(event.id_text)

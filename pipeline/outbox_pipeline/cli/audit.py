@@ -3,14 +3,16 @@
 from __future__ import annotations
 
 from contextlib import ExitStack
+from typing import Any
 
 import click
-import psycopg
 from psycopg import sql
-from psycopg.rows import TupleRow
 
-from outbox_connectors.definition import Secret, TableName
+from outbox_connectors.definition import TableName
+from outbox_connectors.errors import UsageError
+from outbox_consumers.handlers.session import qualified
 from outbox_pipeline.cli import Invocation, output, pass_invocation
+from outbox_pipeline.cli.audited_consumer import AuditedConsumer, audited_consumer
 from outbox_pipeline.cli.moments import moment
 from outbox_pipeline.operations import audit
 from outbox_pipeline.servers import postgres, trust
@@ -20,31 +22,49 @@ SHOWN = 20
 
 @click.command("audit")
 @click.option("--since", metavar="TIME", help="Only events that occurred at or after this time (ISO 8601).")
-@click.option("--inbox", "dsn", metavar="DSN", help="Also compare the inbox in this database.")
+@click.option(
+    "--inbox",
+    "reference",
+    metavar="MODULE:APP|DSN",
+    help="Also compare an inbox: that of this application, for the topics and types it handles, "
+    "or the one in this database.",
+)
 @click.option(
     "--inbox-table",
-    default="inbox",
-    show_default=True,
-    help="Name of the inbox table, with or without a schema.",
+    help="Name of the inbox table, with or without a schema.  [default: inbox]",
 )
 @click.option(
     "--consumer", metavar="NAME", help="With --inbox: compare only the ids that this consumer has applied."
+)
+@click.option(
+    "--topic",
+    "topics",
+    multiple=True,
+    metavar="NAME",
+    help="With --inbox: a topic that the consumer reads, or a pattern that begins with ^. Repeatable.",
+)
+@click.option(
+    "--type",
+    "types",
+    multiple=True,
+    metavar="TYPE",
+    help="With --inbox: an event type that the consumer handles. Repeatable.",
+)
+@click.option(
+    "--id-scope",
+    metavar="NAME",
+    help="With --inbox: the scope of ids that are not UUIDs; '' for none.  [default: the topic]",
 )
 @click.option(
     "--settle",
     type=click.FloatRange(min=0),
     default=10.0,
     show_default=True,
-    help="Seconds to wait for missing events before they are reported.",
+    help="Seconds to wait for missing or unapplied events before they are reported.",
 )
 @pass_invocation
 def audit_(
-    invocation: Invocation,
-    since: str | None,
-    dsn: str | None,
-    inbox_table: str,
-    consumer: str | None,
-    settle: float,
+    invocation: Invocation, since: str | None, reference: str | None, settle: float, **of_inbox: Any
 ) -> int:
     """Compare the ids of outbox, topics and inbox. Writes only to the table OUTBOX_gap.
 
@@ -55,15 +75,14 @@ def audit_(
     Exits 5 when an event is missing in the topics or, with --inbox, was delivered but not applied. Suitable
     for a cron job: its memory use does not grow with the number of events.
     """
+    if reference is None and any(of_inbox.values()):
+        raise UsageError("the options that describe a consumer need --inbox", remedy="add --inbox DSN")
+    consumer = None if reference is None else audited_consumer(reference, **of_inbox)
     definition = invocation.definition()
     begin = None if since is None else moment(since)
     with ExitStack() as opened:
         conn = opened.enter_context(postgres.as_admin(definition, "outboxctl audit"))
-        inbox = None
-        if dsn is not None:
-            schema, _, name = inbox_table.rpartition(".")
-            table = TableName(schema or "public", name)
-            inbox = audit.InboxTable(opened.enter_context(_inbox_session(dsn, table)), table, consumer)
+        inbox = None if consumer is None else _open_inbox(consumer, opened)
         report = audit.audit(
             conn, definition, since=begin, inbox=inbox, settle_seconds=settle, say=output.progress
         )
@@ -71,27 +90,35 @@ def audit_(
         output.json_document(report.document())
     else:
         _show(report)
+    _note_left_out(report)
     return report.exit_code
 
 
-def _inbox_session(dsn: str, table: TableName) -> psycopg.Connection[TupleRow]:
+def _open_inbox(consumer: AuditedConsumer, opened: ExitStack) -> audit.InboxTable:
     """Open a session that uses only PostgreSQL's own functions. Raises Refused for an untrusted inbox."""
-    conn = postgres.connect(Secret(dsn), application_name="outboxctl audit")
-    try:
-        postgres.administer(conn)
-        trust.refuse_first(
-            trust.find_untrusted(conn, [sql.Identifier(table.schema, table.name).as_string(None)])
+    conn = opened.enter_context(postgres.connect(consumer.dsn, application_name="outboxctl audit"))
+    schema, _, name = qualified(conn, consumer.table).rpartition(".")
+    table = TableName(schema or "public", name)
+    postgres.administer(conn)
+    trust.refuse_first(trust.find_untrusted(conn, [sql.Identifier(table.schema, name).as_string(None)]))
+    return audit.InboxTable(conn, table, consumer.name, consumer.inbox_ids)
+
+
+def _note_left_out(report: audit.AuditReport) -> None:
+    if others := report.other_topics:
+        more = f" and {len(others) - SHOWN:,} more" if len(others) > SHOWN else ""
+        output.progress(
+            f"left out {', '.join(others[:SHOWN])}{more}: neither a row nor kafka.aggregates has their type"
         )
-    except BaseException:
-        conn.close()
-        raise
-    return conn
+    if report.ignored and report.ignored == report.delivered:
+        output.warning("the consumer handles none of the delivered events: check its topics and types")
 
 
 def _show(report: audit.AuditReport) -> None:
     applied = (
         "" if report.applied is None else f"applied {report.applied:,}  unapplied {report.unapplied:,}  "
     )
+    applied += f"ignored {report.ignored:,}  " if report.ignored else ""
     output.line(
         f"written {report.written:,}  delivered {report.delivered:,}  {applied}missing {report.missing:,}  "
         f"duplicated {report.duplicated:,}  unexpected {report.unexpected:,}{meanwhile(report)}"

@@ -72,6 +72,8 @@ def tail(
 
 
 def _pattern(definition: Definition, topics: tuple[str, ...], aggregates: tuple[str, ...]) -> re.Pattern[str]:
+    if definition.kafka.only_aggregates and not topics:
+        aggregates = aggregates or tuple(definition.kafka.aggregates)
     names = [*topics, *(definition.kafka.topic_of(aggregate) for aggregate in aggregates)]
     if names:
         return re.compile("|".join(map(re.escape, names)))

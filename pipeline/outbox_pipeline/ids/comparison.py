@@ -19,7 +19,9 @@ from psycopg.rows import TupleRow
 
 from outbox_connectors.definition import Definition
 from outbox_pipeline.ids import in_tables
+from outbox_pipeline.ids.in_inbox import ExpectedEvents
 from outbox_pipeline.ids.in_topics import Topics
+from outbox_pipeline.ids.own_topics import OwnTopics
 from outbox_pipeline.ids.spool import Spool, temporary_spool
 from outbox_pipeline.servers.outbox_shape import OutboxShape
 
@@ -64,7 +66,7 @@ def missing_ids(ids: set[bytes], chunks: Iterator[list[bytes]]) -> set[bytes]:
 
 
 def missing_in_topics(
-    definition: Definition, shape: OutboxShape, ids: set[bytes], oldest: datetime
+    definition: Definition, shape: OutboxShape, ids: set[bytes], oldest: datetime, own: OwnTopics | None
 ) -> set[bytes]:
     """Return those of `ids` that are in no topic. Stops once all are found.
 
@@ -72,7 +74,7 @@ def missing_in_topics(
     """
     missing = ids
     for begin in (oldest - CLOCK_TOLERANCE, None):
-        with Topics(definition, shape, begin=begin) as topics:
+        with Topics(definition, shape, begin=begin, own=own) as topics:
             missing = missing_ids(missing, topics.to_the_end())
         if not missing:
             break
@@ -97,7 +99,7 @@ def spooled_rows(
 class SpooledTopics:
     """The ids of a pipeline's records, spooled by `read_on`. Use it as a context manager.
 
-    `begin` and `since` limit the records as in `Topics`.
+    The arguments are those of `Topics`.
     """
 
     def __init__(
@@ -107,10 +109,14 @@ class SpooledTopics:
         *,
         begin: datetime | None = None,
         since: datetime | None = None,
+        own: OwnTopics | None,
+        expected: ExpectedEvents | None = None,
     ) -> None:
         with ExitStack() as opened:
             self.ids = opened.enter_context(temporary_spool())
-            self.topics = opened.enter_context(Topics(definition, shape, begin=begin, since=since))
+            self.topics = opened.enter_context(
+                Topics(definition, shape, begin=begin, since=since, own=own, expected=expected)
+            )
             self._opened = opened.pop_all()
 
     def __enter__(self) -> Self:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import time
 from binascii import unhexlify
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Container, Iterable, Iterator
 from datetime import datetime
 from typing import Any, Final, Self
 
@@ -23,6 +23,8 @@ from outbox_connectors.profile import render_for_oldest
 from outbox_connectors.record import HEADERS
 from outbox_connectors.record_headers import Headers, read_headers
 from outbox_pipeline.errors import AccessDenied, Unreachable
+from outbox_pipeline.ids.in_inbox import ExpectedEvents
+from outbox_pipeline.ids.own_topics import OwnTopics
 from outbox_pipeline.ids.record_id import HeaderNames, occurred_before, packed_id
 from outbox_pipeline.servers import time_limits, topic_reader
 from outbox_pipeline.servers.kafka import (
@@ -41,7 +43,7 @@ class Topics:
     """A reader of every event topic of a pipeline. Joins no group and commits nothing.
 
     Starts at the first record whose timestamp is `begin` or later, and leaves out events that occurred before
-    `since`. Use it as a context manager.
+    `since` and topics that are not `own`. Adds the records to `expected`. Use it as a context manager.
     """
 
     def __init__(
@@ -51,7 +53,11 @@ class Topics:
         *,
         begin: datetime | None = None,
         since: datetime | None = None,
+        own: OwnTopics | None = None,
+        expected: ExpectedEvents | None = None,
     ) -> None:
+        self._own, self._expected = own, expected
+        self._assigned = False
         self._servers = f"Kafka at {definition.kafka.client.get('bootstrap.servers', '')}"
         self._since = b"" if since is None else since.strftime("%Y-%m-%dT%H:%M:%S.%fZ").encode()
         self._names = HeaderNames.of(render_for_oldest(definition), shape)
@@ -89,10 +95,14 @@ class Topics:
         """Close the connections."""
         self._consumer.close()
 
+    def _event_topics(self, names: Iterable[str]) -> set[str]:
+        pattern = topic_reader.topic_pattern(self._definition.kafka.topic)
+        matching = set(filter(pattern.fullmatch, names)) - _internal_topics(self._definition)
+        again, self._assigned = self._assigned, True
+        return matching if self._own is None else self._own.among(matching, again=again)
+
     def _assign(self) -> None:
         """Assign every partition of every topic, at the next offset to read."""
-        pattern = topic_reader.topic_pattern(self._definition.kafka.topic)
-        own = _own_topics(self._definition)
         try:
             known = [TopicPartition(*at) for at in self._next]
             for part in self._consumer.position(known) if known else []:
@@ -102,9 +112,8 @@ class Topics:
             start = OFFSET_BEGINNING if self._begin is None else int(self._begin.timestamp() * 1000)
             fresh = [
                 TopicPartition(name, number, start)
-                for name, topic in found.items()
-                if pattern.fullmatch(name) and name not in own
-                for number in topic.partitions
+                for name in self._event_topics(found)
+                for number in found[name].partitions
                 if (name, number) not in self._next
             ]
             if self._begin is not None and fresh:
@@ -138,7 +147,7 @@ class Topics:
         last_answer = clock()
         while len(self._ended) < len(self._next):
             messages = self._take(0.2)
-            yield self._ids(messages)
+            yield self._noted_ids(messages)
             self._compare_positions()
             if messages:
                 last_answer = clock()
@@ -166,14 +175,21 @@ class Topics:
             raise unreachable(self._servers, self._reasons or [error.args[0]]) from error
         return False
 
-    def more(self, seconds: float) -> list[bytes]:
-        """Read the ids of records that are available or arrive within `seconds`."""
-        return self._ids(self._take(seconds))
+    def more(self, seconds: float, awaited: Container[bytes] = ()) -> list[bytes]:
+        """Read the ids of records that arrive within `seconds`. Only the `awaited` ones become expected."""
+        return self._noted_ids(self._take(seconds), awaited)
 
     def _take(self, seconds: float) -> list[Message]:
         first = self._consumer.poll(seconds)
         # consume() would wait for the full number; with time-out 0 it returns what has been fetched already.
         return [] if first is None else [first, *self._consumer.consume(BATCH, 0)]
+
+    def _noted_ids(self, messages: list[Message], only: Container[bytes] | None = None) -> list[bytes]:
+        if self._expected is None:
+            return self._ids(messages)
+        records = [(message, one) for message in messages for one in self._ids([message])]
+        self._expected.add([record for record in records if only is None or record[1] in only])
+        return [one for _, one in records]
 
     def _ids(self, messages: list[Message]) -> list[bytes]:
         """Read the ids of records; a record of another producer has none."""
@@ -224,6 +240,6 @@ class Topics:
             raise kind(f"Kafka denies access: {error.str()}", where=self._servers)
 
 
-def _own_topics(definition: Definition) -> set[str]:
+def _internal_topics(definition: Definition) -> set[str]:
     """Return the pipeline's topics that hold no events, although the template may match them."""
     return {definition.message_topic, f"{definition.pipeline}.relay"}

@@ -18,6 +18,7 @@ from psycopg.rows import TupleRow
 from outbox_connectors.definition import Definition
 from outbox_pipeline import sql as statements
 from outbox_pipeline.errors import Refused
+from outbox_pipeline.ids import own_topics
 from outbox_pipeline.ids.comparison import SpooledTopics, compare, spooled_rows
 from outbox_pipeline.ids.relay_names import relay_names
 from outbox_pipeline.servers import outbox_shape, slots, trust
@@ -167,7 +168,10 @@ def published(conn: Connection, definition: Definition) -> int:
     outbox = definition.outbox.table
     table = sql.Identifier(outbox.schema, outbox.name)
     shape = outbox_shape.read(conn, definition.outbox)
-    with spooled_rows(conn, shape, [table]) as rows, SpooledTopics(definition, shape) as records:
+    with (
+        spooled_rows(conn, shape, [table]) as rows,
+        SpooledTopics(definition, shape, own=own_topics.for_proof(conn, definition, shape)) as records,
+    ):
         records.read_on()
         return sum(len(part.published) for part in compare(rows, records.ids))
 

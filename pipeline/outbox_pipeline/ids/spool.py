@@ -58,13 +58,16 @@ class Spool:
         self._files[number].write(buffer)
         buffer.clear()
 
-    def buckets(self) -> Iterator[list[bytes]]:
-        """Yield the ids of each bucket, in the order in which they were added. More can be added later."""
+    def buckets(self, width: int = ID_BYTES) -> Iterator[list[bytes]]:
+        """Yield the ids of each bucket, in the order in which they were added. More can be added later.
+
+        `width` is the size of an entry, if data was appended to each id.
+        """
         for number, file in enumerate(self._files):
             self._flush(number, self._buffers[number])
             file.seek(0)
             data = file.read()
-            yield [data[at : at + ID_BYTES] for at in range(0, len(data), ID_BYTES)]
+            yield [data[at : at + width] for at in range(0, len(data), width)]
 
 
 @contextmanager

@@ -20,6 +20,8 @@ from outbox_connectors.definition import Definition, TableName
 from outbox_pipeline.ids import gap_table, in_tables
 from outbox_pipeline.ids.comparison import CLOCK_TOLERANCE, SpooledTopics, compare, spooled_rows
 from outbox_pipeline.ids.gap_table import AuditedMoment
+from outbox_pipeline.ids.in_inbox import ExpectedEvents, InboxIds, expected_events
+from outbox_pipeline.ids.own_topics import OwnTopics
 from outbox_pipeline.ids.spool import Spool, temporary_spool
 from outbox_pipeline.operations.audit_report import MAX_LISTED, AuditReport
 from outbox_pipeline.provision.tables import identifier
@@ -42,6 +44,7 @@ class InboxTable:
     conn: Connection
     table: TableName
     consumer: str | None = None
+    inbox_ids: InboxIds = lambda message, outbox_id: (outbox_id,)
 
 
 def audit(
@@ -75,24 +78,24 @@ def audit(
     if live.history:
         tables.append(names.qualified(names.history))
     rows_kept = live.history or not live.settings
-    with ExitStack() as opened:
-        rows = opened.enter_context(spooled_rows(conn, shape, tables, since=since))
+    knows_topics = rows_kept or definition.kafka.only_aggregates
+    own = OwnTopics(conn, definition, shape, tables) if knows_topics else None
+    with spooled_rows(conn, shape, tables, since=since) as rows, ExitStack() as opened:
         say(f"{rows.count:,} rows read")
-        begins = [None] if since is None else [since - CLOCK_TOLERANCE, None]
-        for begin in begins:
-            records = opened.enter_context(SpooledTopics(definition, shape, begin=begin, since=since))
-            say(f"{records.read_on():,} records read")
-            applied = None
-            if inbox is not None:
-                applied = opened.enter_context(temporary_spool())
-                in_tables.read_applied(inbox.conn, identifier(inbox.table), inbox.consumer, applied)
-                say(f"{applied.count:,} applied ids read")
-            report = _report(rows, records.ids, applied, rows_kept=rows_kept)
+        for begin in [None] if since is None else [since - CLOCK_TOLERANCE, None]:
+            opened.close()
+            expected = opened.enter_context(expected_events(inbox.inbox_ids)) if inbox else None
+            records = SpooledTopics(definition, shape, begin=begin, since=since, own=own, expected=expected)
+            say(f"{opened.enter_context(records).read_on():,} records read")
+            report = _report(rows, records.ids, rows_kept=rows_kept)
             if not report.missing:
                 break
-        deadline = clock() + settle_seconds
+        deadline, awaited = clock() + settle_seconds, set(report.missing_ids)
         while report.missing and clock() < deadline:
-            report.move_to_delivered(records.topics.more(POLL_SECONDS))
+            report.move_to_delivered(records.topics.more(POLL_SECONDS, awaited))
+        if inbox and expected:
+            _count_applied(report, inbox, expected, lambda: clock() >= deadline)
+    report.other_topics = tuple(sorted(own.others)) if own else ()
     _count_written_meanwhile(conn, shape, tables, since, report)
     report.id_kind, report.texts = shape.id_kind, _texts(conn, shape, report)
     if not report.missing:
@@ -139,9 +142,21 @@ def _count_written_meanwhile(
         report.written_meanwhile(len(found))
 
 
-def _report(rows: Spool, records: Spool, applied: Spool | None, *, rows_kept: bool) -> AuditReport:
+def _count_applied(
+    report: AuditReport, inbox: InboxTable, expected: ExpectedEvents, late: Callable[[], bool]
+) -> None:
+    """Read the inbox until it holds every expected event or `late` is true."""
+    while True:
+        with temporary_spool() as stored:
+            in_tables.read_applied(inbox.conn, identifier(inbox.table), inbox.consumer, stored)
+            report.count_applied(expected.compare(stored))
+        if not report.unapplied or late():
+            return
+        time.sleep(POLL_SECONDS)
+
+
+def _report(rows: Spool, records: Spool, *, rows_kept: bool) -> AuditReport:
     report = AuditReport()
-    done = applied.buckets() if applied is not None else None
     for part in compare(rows, records):
-        report.add(part, next(done) if done is not None else None, rows_kept=rows_kept)
+        report.add(part, rows_kept=rows_kept)
     return report

@@ -31,6 +31,7 @@ class AuditReport:
     unapplied_ids: list[bytes] = field(default_factory=list)
     unexpected_ids: list[bytes] = field(default_factory=list)
     gaps: tuple[Gap, ...] = ()  # gaps that are still open after the audit
+    other_topics: tuple[str, ...] = ()  # match the template, but were left out
     id_kind: IdKind = IdKind.UUID
     texts: Mapping[bytes, str] = field(default_factory=dict)  # of listed ids that cannot be converted back
 
@@ -38,6 +39,11 @@ class AuditReport:
     def exit_code(self) -> ExitCode:
         """Return CRITICAL if an event was not delivered or not applied, otherwise OK."""
         return ExitCode.CRITICAL if self.missing or self.unapplied else ExitCode.OK
+
+    @property
+    def ignored(self) -> int:
+        """The number of delivered events of topics or types that the audited consumer does not handle."""
+        return 0 if self.applied is None else self.delivered - self.applied - self.unapplied
 
     def id_text(self, one: bytes) -> str:
         """Format an id as its column holds it."""
@@ -56,11 +62,13 @@ class AuditReport:
             "duplicated": self.duplicated,
             "unexpected": self.unexpected,
             "written_meanwhile": self.meanwhile,
+            "ignored": self.ignored,
+            "other_topics": list(self.other_topics),
             "gaps": [gap.document() for gap in self.gaps],
         }
 
-    def add(self, part: ComparedIds, applied: Iterable[bytes] | None, *, rows_kept: bool) -> None:
-        """Add the counts of one bucket of ids; `applied` is the same bucket of the inbox's ids.
+    def add(self, part: ComparedIds, *, rows_kept: bool) -> None:
+        """Add the counts of one bucket of ids.
 
         `rows_kept` means that published rows stay in a table, so a record without a row is unexpected.
         """
@@ -75,10 +83,12 @@ class AuditReport:
             unexpected = records - part.rows
             self.unexpected += len(unexpected)
             self.unexpected_ids += sorted(unexpected)[: MAX_REMEMBERED - len(self.unexpected_ids)]
-        if applied is not None:
-            done = set(applied)
-            self.applied = (self.applied or 0) + len(done)
-            unapplied = records - done
+
+    def count_applied(self, parts: Iterable[tuple[set[bytes], set[bytes]]]) -> None:
+        """Replace the counts of the inbox by those of these buckets of applied and unapplied ids."""
+        self.applied, self.unapplied, self.unapplied_ids = 0, 0, []
+        for applied, unapplied in parts:
+            self.applied += len(applied)
             self.unapplied += len(unapplied)
             self.unapplied_ids += sorted(unapplied)[: MAX_REMEMBERED - len(self.unapplied_ids)]
 

@@ -22,7 +22,7 @@ from outbox_connectors.definition import Definition
 from outbox_pipeline import sql as statements
 from outbox_pipeline.connect import message_check
 from outbox_pipeline.errors import Refused
-from outbox_pipeline.ids import publisher
+from outbox_pipeline.ids import own_topics, publisher
 from outbox_pipeline.ids.comparison import missing_in_topics
 from outbox_pipeline.ids.in_tables import PAGES
 from outbox_pipeline.ids.publisher import Publisher
@@ -92,7 +92,8 @@ def prune(
     shape = outbox_shape.read(conn, definition.outbox)
     shape.require("outboxctl prune", "id", "occurred_at")
     before = now - definition.outbox.keep
-    run = _Run(conn, definition, relay_names(definition), shape, before, dry_run, say, PruneResult())
+    own = own_topics.for_proof(conn, definition, shape)
+    run = _Run(conn, definition, relay_names(definition), shape, own, before, dry_run, say, PruneResult())
     live = schema.read(conn, run.names)
     current = publisher.read_current(conn, definition)
     relayed = current is Publisher.RELAY or (current is None and live.settings)
@@ -122,6 +123,7 @@ class _Run:
     definition: Definition
     names: RelayNames
     shape: OutboxShape
+    own: own_topics.OwnTopics | None
     before: datetime
     dry_run: bool
     say: Say
@@ -216,7 +218,7 @@ def _prune_outbox(run: _Run) -> None:
             _drop(run, name, size)
         elif end is None:  # a plain table or the default partition
             for ids, oldest, pages in run.old(name, run.occurred_at):
-                unproven = missing_in_topics(run.definition, run.shape, ids, oldest)
+                unproven = missing_in_topics(run.definition, run.shape, ids, oldest, run.own)
                 run.done.unproven += len(unproven)
                 _delete(run, name, ids - unproven, pages)
     done = run.done
@@ -246,7 +248,7 @@ def _drop(run: _Run, name: str, size: int) -> None:
     table = {"partition": run.names.qualified(name)}
     count = _count(run.conn, table)
     for ids, oldest, _ in run.old(name, run.occurred_at):
-        unproven = missing_in_topics(run.definition, run.shape, ids, oldest)
+        unproven = missing_in_topics(run.definition, run.shape, ids, oldest, run.own)
         if unproven:
             run.done.unproven += len(unproven)
             run.say(f"{name} is kept: {len(unproven):,} of its rows are in no topic")

@@ -31,7 +31,7 @@ from outbox_pipeline.connect.answers import SourceOffset
 from outbox_pipeline.connect.client import ConnectClient
 from outbox_pipeline.connect.detaching import detach
 from outbox_pipeline.errors import Refused
-from outbox_pipeline.ids import gap_table, publisher
+from outbox_pipeline.ids import gap_table, own_topics, publisher
 from outbox_pipeline.ids.comparison import ComparedIds, SpooledTopics, compare, spooled_rows
 from outbox_pipeline.ids.gaps import EVENTS_MISSING, Gap, described
 from outbox_pipeline.ids.publisher import Publisher
@@ -337,7 +337,7 @@ def undelivered_ids(
     shape = outbox_shape.read(conn, definition.outbox)
     with (
         spooled_rows(conn, shape, [table], since=since, until=until) as rows,
-        SpooledTopics(definition, shape) as records,
+        SpooledTopics(definition, shape, own=own_topics.for_proof(conn, definition, shape)) as records,
     ):
         records.read_on()
         missing = [one for part in compare(rows, records.ids) for one in part.missing]

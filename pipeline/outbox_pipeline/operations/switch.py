@@ -31,7 +31,7 @@ from outbox_pipeline.connect import message_check, wire_guard
 from outbox_pipeline.connect.client import ConnectClient
 from outbox_pipeline.connect.detaching import detach
 from outbox_pipeline.errors import Failed, Refused
-from outbox_pipeline.ids import gap_table, publisher
+from outbox_pipeline.ids import gap_table, own_topics, publisher
 from outbox_pipeline.ids.comparison import SpooledTopics, compare, spooled_rows
 from outbox_pipeline.ids.publisher import Publisher
 from outbox_pipeline.operations import connector_start, cutover
@@ -178,7 +178,9 @@ def _drop_slot(conn: Connection, definition: Definition) -> None:
 
 
 def _spooled(relayed: _RelayedOutbox) -> SpooledTopics:
-    return SpooledTopics(relayed.definition, outbox_shape.read(relayed.conn, relayed.definition.outbox))
+    conn, definition = relayed.conn, relayed.definition
+    shape = outbox_shape.read(conn, definition.outbox)
+    return SpooledTopics(definition, shape, own=own_topics.for_proof(conn, definition, shape))
 
 
 def _archive_published(relayed: _RelayedOutbox, records: SpooledTopics) -> int:

@@ -189,7 +189,15 @@ class Sampler:
             foreign=self._why_foreign(connect),
             **self._drift(connect, seen),
         )
-        return replace(sample, proof=self._prove(sample, deadline))
+        return replace(sample, proof=self._prove(sample, deadline), kafka=self._own_topics(kafka))
+
+    def _own_topics(self, kafka: KafkaSample | Unseen | None) -> KafkaSample | Unseen | None:
+        """Apply kafka.only_aggregates. The proof needs all topics, since a row may have any type."""
+        if not (
+            self._definition and self._definition.kafka.only_aggregates and isinstance(kafka, KafkaSample)
+        ):
+            return kafka
+        return replace(kafka, ends={at: end for at, end in kafka.ends.items() if at[0] in self._names.topics})
 
     def _prove(self, sample: Sample, deadline: Deadline) -> ArrivalProof | None:
         """Search for rows in Kafka; a search that takes too long continues during the next sample."""

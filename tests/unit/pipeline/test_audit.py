@@ -31,7 +31,8 @@ def test_every_id_comes_back_and_equal_ids_meet_in_one_bucket(tmp_path: Path) ->
 
 def test_report() -> None:
     report = AuditReport()
-    report.add(ComparedIds(set(ids(1, 2, 3)), ids(2, 3, 3, 9)), ids(2), rows_kept=True)
+    report.add(ComparedIds(set(ids(1, 2, 3)), ids(2, 3, 3, 9)), rows_kept=True)
+    report.count_applied([(set(ids(2)), set(ids(3, 9)))])
     assert (report.written, report.delivered, report.applied) == (3, 3, 1)
     assert (report.missing, report.duplicated, report.unexpected, report.unapplied) == (1, 1, 1, 2)
     assert report.missing_ids == ids(1)
@@ -42,7 +43,7 @@ def test_report() -> None:
 
 def test_rows_that_were_deleted_after_delivery_are_not_unexpected() -> None:
     report = AuditReport()
-    report.add(ComparedIds(set(), ids(1, 2)), None, rows_kept=False)
+    report.add(ComparedIds(set(), ids(1, 2)), rows_kept=False)
     assert report.unexpected == 0
     assert report.applied is None
     assert report.exit_code is ExitCode.OK
@@ -50,7 +51,7 @@ def test_rows_that_were_deleted_after_delivery_are_not_unexpected() -> None:
 
 def test_lists_end_and_counts_do_not() -> None:
     report = AuditReport()
-    report.add(ComparedIds(set(ids(*range(MAX_LISTED + 5))), []), None, rows_kept=True)
+    report.add(ComparedIds(set(ids(*range(MAX_LISTED + 5))), []), rows_kept=True)
     assert report.missing == MAX_LISTED + 5
     assert len(report.document()["missing"]) == MAX_LISTED
 

@@ -1,0 +1,89 @@
+"""The consumer whose inbox `outboxctl audit` compares: taken from its application, or from options."""
+
+from __future__ import annotations
+
+import re
+import sys
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import Final
+
+from confluent_kafka import Message
+
+from outbox_connectors.definition import Secret
+from outbox_connectors.errors import Failed, UsageError
+from outbox_consumers import RecordLayout, application
+from outbox_consumers.failures.dead_letter import describe
+from outbox_consumers.inbox.claims import DEFAULT_TABLE
+from outbox_consumers.records.subscription import Subscription
+
+_REFERENCE: Final = re.compile(r"[\w.]+:[\w.]+")  # a connection string has "=" or "://"
+# Without the application, id and type are looked for in the headers that are commonly used for them.
+_COMMON_HEADERS: Final = RecordLayout(
+    type=("header:event_type", "header:eventType", "header:type", "header:ce_type"),
+    header_encoding="connect_json",
+)
+
+
+@dataclass(frozen=True, slots=True)
+class AuditedConsumer:
+    """Where the inbox is, and which events it has to hold. Without a `name` any consumer's claim counts."""
+
+    dsn: Secret
+    table: str
+    name: str | None
+    subscription: Subscription
+
+    def inbox_ids(self, message: Message, outbox_id: bytes) -> Sequence[bytes]:
+        """Return the ids of which the inbox has to hold one. Raises Failed if the decoder fails."""
+        try:
+            ids = self.subscription.inbox_ids(message)
+        except Exception as error:
+            raise Failed(
+                f"the application cannot decode it: {describe(error)}",
+                where=f"record {message.topic()}/{message.partition()}/{message.offset()}",
+                remedy="run the audit where the application's decoder works",
+            ) from error
+        return (*ids, outbox_id) if ids and outbox_id not in ids else ids
+
+
+def audited_consumer(
+    inbox: str,
+    *,
+    inbox_table: str | None,
+    consumer: str | None,
+    topics: tuple[str, ...],
+    types: tuple[str, ...],
+    id_scope: str | None,
+) -> AuditedConsumer:
+    """Resolve `--inbox`; the other options override what an application says. Raises UsageError."""
+    found = _named(inbox)
+    reads = found.subscription
+    kinds = frozenset(kind.encode(errors="surrogateescape") for kind in types)
+    reads = replace(reads, topics=topics or reads.topics, types=kinds or reads.types)
+    if id_scope:
+        reads = replace(reads, naming=replace(reads.naming, scope=id_scope))
+    elif id_scope is not None:
+        reads = replace(reads, unscoped=("^",))
+    for topic in reads.topics:
+        _check_pattern(topic)
+    return AuditedConsumer(found.dsn, inbox_table or found.table, consumer or found.name, reads)
+
+
+def _named(inbox: str) -> AuditedConsumer:
+    if not _REFERENCE.fullmatch(inbox):
+        return AuditedConsumer(Secret(inbox), DEFAULT_TABLE, None, Subscription(layout=_COMMON_HEADERS))
+    sys.path.insert(0, str(Path.cwd()))
+    app = application.load(inbox)
+    return AuditedConsumer(app.dsn, app.table, app.name, app.subscription())
+
+
+def _check_pattern(topic: str) -> None:
+    try:
+        re.compile(topic)
+    except re.error as error:
+        raise UsageError(
+            f"topic {topic!r} is neither a name nor a regular expression: {error}",
+            remedy="write --topic orders, or --topic '^shop[.]'",
+        ) from None

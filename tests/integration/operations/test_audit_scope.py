@@ -1,0 +1,111 @@
+"""Commands keep to the pipeline's own topics, and an audit to the events that a consumer handles."""
+
+from __future__ import annotations
+
+import json
+import sys
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+
+from fixtures.consumer import Bench, RecordHeaders, create_topic, make_bench, running
+from fixtures.provision import NewSite, Pipeline
+from fixtures.stack import Stack
+from outbox_connectors.errors import ExitCode
+from outbox_consumers import claim
+from support.waiting import PATIENCE_SECONDS, until
+
+IDS = {"uuid": "00000000-0000-4000-8000-00000000000{}", "bigint": "{}", "text": "event/{}"}
+
+
+class Shop:
+    """An application's own outbox, published by the test, and a neighbour's topic `invoice`."""
+
+    def __init__(self, pipeline: Pipeline, bench: Bench, id_type: str) -> None:
+        self.pipeline, self.bench, self.id = pipeline, bench, IDS[id_type].format
+        self.topic_of = pipeline.site.definition.kafka.topic_of
+        bench.run(
+            f"CREATE TABLE events (id {id_type} PRIMARY KEY, aggregate_type text, aggregate_id text,"
+            " type text, payload jsonb, occurred_at timestamptz DEFAULT now() - interval '30 days')"
+        )
+        for kind in "payment", "invoice":
+            create_topic(bench.server, self.topic_of(kind))
+
+    def write(self, number: int, kind: str, event_type: str = "Placed", *, lost: bool = False) -> None:
+        insert = "INSERT INTO events VALUES (%s, %s, 'k', %s) RETURNING id"
+        self.bench.query(insert, self.id(number), kind, event_type)
+        if not lost:
+            self.publish(number, kind, event_type)
+
+    def publish(self, number: int, kind: str, event_type: str = "Placed") -> None:
+        headers: RecordHeaders = [("id", self.id(number)), ("eventType", event_type)]
+        self.bench.producer.produce(self.topic_of(kind), b'{"n": 1}', b"k", headers=headers)
+        self.bench.flush()
+
+    def audit(self, *options: str) -> dict[str, Any]:
+        answer = self.pipeline.run("--json", "audit", "--settle", "0", *options)
+        assert answer.out, answer.err
+        return answer.document() | {"code": answer.code}
+
+
+@pytest.fixture
+def shop(request: pytest.FixtureRequest, broker: Stack, new_site: NewSite, tmp_path: Path) -> Shop:
+    site = new_site(broker, outbox={"table": "public.events", "columns": {"event_type": "type"}})
+    bench = make_bench(broker, site.database, site.definition.kafka.topic_of("order"), 1)
+    return Shop(Pipeline(site, tmp_path), bench, getattr(request, "param", "bigint"))
+
+
+@pytest.mark.parametrize("shop", IDS, indirect=True)
+def test_only_what_a_consumer_handles_can_be_unapplied(shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:
+    bench = shop.bench
+    shop.write(1, "order")
+    shop.write(2, "order", "Viewed")
+    shop.write(3, "payment")
+    shop.publish(4, "invoice")
+    with running(bench.applying(record="debezium", topics=[bench.topic, shop.topic_of("invoice")])) as app:
+        until(lambda: app.counters.processed == 2)
+    monkeypatch.setitem(sys.modules, "audited", SimpleNamespace(app=app))
+    found = shop.audit("--inbox", "audited:app")
+    assert [found[name] for name in ("code", "applied", "ignored", "unexpected")] == [0, 1, 2, 0]
+    shop.write(5, "order")
+    for inbox in ["audited:app"], [bench.dsn, "--topic", "^.*[.]order$", "--type", "Placed"]:
+        found = shop.audit("--inbox", *inbox)
+        assert (found["code"], found["unapplied"]) == (ExitCode.CRITICAL, [shop.id(5)])
+
+
+def test_the_scope_of_ids_and_wrong_options(shop: Shop) -> None:
+    shop.write(1, "order")
+    inbox = ("--inbox", shop.bench.dsn)
+    for scope in "shop", "":
+        with shop.bench.database.connect() as conn, conn.transaction():
+            claim(conn, f"of {scope}", ["1"], scope=scope)
+        assert shop.audit(*inbox, "--consumer", f"of {scope}", "--id-scope", scope)["applied"] == 1
+    assert shop.audit(*inbox)["unapplied"] == ["1"]
+    assert "handles none" in shop.pipeline.run("audit", *inbox, "--type", "Plaecd").err
+    for wrong in ("--type", "Placed"), (*inbox, "--topic", "^("), ("--inbox", "nowhere:app"):
+        answer = shop.pipeline.run("audit", *wrong)
+        assert (answer.code, answer.err.count("\n")) == (ExitCode.USAGE, 1)
+
+
+def test_a_neighbours_equal_id_does_not_hide_a_lost_event(shop: Shop) -> None:
+    shop.write(1, "payment")
+    shop.write(2, "order", lost=True)
+    shop.publish(2, "invoice")
+    found = shop.audit()
+    assert (found["missing"], found["other_topics"]) == (["2"], [shop.topic_of("invoice")])
+    shop.pipeline.sql("SELECT pg_create_logical_replication_slot({slot}, 'pgoutput')")
+    pruned = shop.pipeline.run("--json", "prune", "--dry-run").document()
+    assert (pruned["rows"], pruned["unproven"]) == (1, 1)
+
+
+def test_only_aggregates_hides_a_neighbours_topics(shop: Shop) -> None:
+    shop.publish(1, "invoice")
+    shop.write(2, "order")
+    pipeline = shop.pipeline.changed(kafka={"only_aggregates": True})
+    tailed = pipeline.run("--json", "tail", "--from-beginning", "--max=1", f"--timeout={PATIENCE_SECONDS}")
+    assert json.loads(tailed.out)["id"] == "2"
+    assert "invoice" not in tailed.err
+    topics = until(lambda: pipeline.run("--json", "status").document()["topics"])
+    assert [topic["name"] for topic in topics] == [shop.bench.topic]
