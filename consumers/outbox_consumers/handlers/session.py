@@ -26,6 +26,7 @@ from outbox_consumers.errors import (
     UsageError,
 )
 from outbox_consumers.handlers.connection import HandlerConnection, HandlerCursor, transaction_ended
+from outbox_consumers.inbox import row_security
 from outbox_consumers.inbox.claims import cursor_of, inbox_missing
 
 log = logging.getLogger("outbox_consumers")
@@ -246,7 +247,8 @@ def conninfo_of(dsn: Secret) -> dict[str, Any]:
 def _check(conn: psycopg.Connection[Any], database: Database) -> None:
     cursor = psycopg.Cursor(conn, row_factory=dict_row)
     tables = [part.as_string(None) for part in sql.tables(database.table).values()]
-    found = cursor.execute(sql.get("check_server"), {"inbox": tables[0], "tables": tables}).fetchone()
+    names = {"inbox": tables[0], "tables": tables, "journal": sql.journal(database.table).as_string(None)}
+    found = cursor.execute(sql.get("check_server"), names).fetchone()
     assert found is not None
     if found["standby"] or found["read_only"]:
         raise ReadOnlyDatabase(
@@ -255,6 +257,8 @@ def _check(conn: psycopg.Connection[Any], database: Database) -> None:
             remedy="add target_session_attrs=read-write to the dsn, or name the primary",
         )
     _check_inbox(found, database.table)
+    if found["row_security"]:
+        row_security.check_consumer(conn, database.table, database.consumer)
     if found["synchronous_commit"] in ("off", "local"):
         log.warning("synchronous_commit is %s here; this session uses on", found["synchronous_commit"])
         found["synchronous_commit"] = "on"
@@ -274,7 +278,8 @@ def _check_inbox(found: dict[str, Any], table: str) -> None:
         )
     if found["refused"]:
         raise InboxUnusable(
-            f"missing rights on {_unquoted(found['refused'])}: SELECT, INSERT, UPDATE and DELETE are needed",
+            f"missing rights on {_unquoted(found['refused'])}: SELECT, INSERT, UPDATE and DELETE are needed"
+            " (on the journal SELECT and INSERT)",
             remedy="run outboxctl inbox init --grant <this role>",
         )
 

@@ -47,11 +47,17 @@ def steps(
             Step("rights", f"of {role} on {table}", _filled("grant_inbox", parts | {"role": sql.role(role)}))
             for role in roles
         ),
+        *(Step("rights", f"of {role} on {table}_journal", _journal_rights(table, role)) for role in roles),
     )
 
 
 def _filled(name: str, parts: Mapping[str, Composable]) -> str:
     return sql.compose(name, **parts).decode()
+
+
+def _journal_rights(table: str, role: str) -> str:
+    parts = {"journal": sql.journal(table), "role": sql.role(role)}
+    return f"{_filled('revoke_journal_changes', parts).rstrip()};\n{_filled('grant_journal', parts)}"
 
 
 def _default(table: str) -> str:

@@ -17,7 +17,8 @@ SELECT pg_is_in_recovery() AS standby,
            WHERE NOT (
                has_table_privilege(to_regclass(name), 'SELECT')
                AND has_table_privilege(to_regclass(name), 'INSERT')
-               AND has_table_privilege(to_regclass(name), 'UPDATE')
-               AND has_table_privilege(to_regclass(name), 'DELETE')
+               AND (name = %(journal)s OR has_table_privilege(to_regclass(name), 'UPDATE'))
+               AND (name = %(journal)s OR has_table_privilege(to_regclass(name), 'DELETE'))
            )
-       ) AS refused
+       ) AS refused,
+       row_security_active(to_regclass(%(inbox)s)::oid) AS row_security

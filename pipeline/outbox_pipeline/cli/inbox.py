@@ -16,7 +16,7 @@ import psycopg
 from outbox_connectors import quantities
 from outbox_connectors.errors import Failed, UsageError
 from outbox_consumers import application, durable
-from outbox_consumers.inbox import retention, schema
+from outbox_consumers.inbox import retention, row_security, schema
 from outbox_consumers.inbox.claims import DEFAULT_TABLE, inbox_missing
 from outbox_pipeline.cli import Invocation, consumer_database, output, pass_invocation
 from outbox_pipeline.cli.confirmation import confirm
@@ -45,6 +45,13 @@ def inbox() -> None:
     metavar="ROLE",
     help="Grant this role the privileges that a consumer needs. Repeatable.",
 )
+@click.option(
+    "--consumer",
+    "consumers",
+    multiple=True,
+    metavar="NAME",
+    help="Restrict the roles of --grant to the rows of this consumer. Repeatable.",
+)
 @click.option("--durable", "with_jobs", is_flag=True, help="Also create the tables of a DurableInbox.")
 @click.option("--dry-run", is_flag=True, help="Show what would be done and change nothing.")
 @click.option("--sql", "as_sql", is_flag=True, help="Print the SQL statements instead of running them.")
@@ -54,19 +61,28 @@ def init(
     dsn: str,
     table: str,
     roles: tuple[str, ...],
+    consumers: tuple[str, ...],
     with_jobs: bool,
     dry_run: bool,
     as_sql: bool,
 ) -> None:
     """Create the inbox table in the consumer's database. Running the command again changes nothing."""
+    if consumers and not roles:
+        raise UsageError("--consumer restricts a role, but none is named", remedy="add --grant ROLE")
     todo = schema.steps(table, roles) + (durable.steps(table, roles) if with_jobs else ())
     if as_sql:
-        _show_sql(invocation, todo)
+        _show_sql(invocation, todo + row_security.steps(table, roles, consumers, jobs=with_jobs))
         return
     with _session(dsn, "init", table) as conn:
         missing = schema.missing(conn, table) + durable.missing(conn, table)
-        if not dry_run:
-            _apply(conn, todo)
+        todo += row_security.steps(
+            table, roles, consumers, jobs=with_jobs or not durable.missing(conn, table)
+        )
+        with conn.transaction():
+            if not dry_run:
+                _apply(conn, todo)
+            if consumers:
+                row_security.check_roles(conn, table, roles)
     _show(invocation, todo, missing, dry_run)
 
 

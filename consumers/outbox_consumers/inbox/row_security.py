@@ -1,0 +1,80 @@
+"""Restrict roles that share an inbox to the rows of their own consumers.
+
+Every table gets one permissive policy for all roles, and a restrictive one for each restricted role. A row
+has to pass both kinds (PostgreSQL docs, CREATE POLICY), so other roles keep the rights that they had.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Iterator, Sequence
+from typing import Any, Final
+from uuid import uuid4
+
+import psycopg
+from psycopg import errors
+from psycopg.sql import SQL, Composable, Identifier, Literal
+
+from outbox_consumers import sql
+from outbox_consumers.errors import InboxUnusable, UsageError
+from outbox_consumers.inbox.claims import claim, cursor_of
+from outbox_consumers.inbox.schema import Step
+
+_SUFFIXES: Final = ("", "_dead_letter", "_parked", "_journal", "_member", "_attempt")
+_JOB_SUFFIXES: Final = ("_job", "_worker")
+
+
+def steps(table: str, roles: Sequence[str], consumers: Sequence[str], *, jobs: bool) -> tuple[Step, ...]:
+    """List the steps that restrict each role to `consumers`, replacing its earlier restriction."""
+    if not consumers:
+        return ()
+    names = SQL(", ").join(map(Literal, consumers))
+    found: list[Step] = []
+    for suffix in _SUFFIXES + (_JOB_SUFFIXES if jobs else ()):
+        name = table + suffix
+        create = "create_journal_policy" if suffix == "_journal" else "create_consumer_policy"
+        statements = [*_replace_policy("create_open_policy", name, "outbox_all_roles")]
+        for role in roles:
+            statements += _replace_policy(
+                create, name, _policy_of(role), role=sql.role(role), consumers=names
+            )
+        statements.append(sql.compose("enable_row_security", table=sql.table(name)))
+        found.append(Step("policies", f"on {name}", b";\n".join(map(bytes.rstrip, statements)).decode()))
+    return tuple(found)
+
+
+def check_roles(conn: psycopg.Connection[Any], table: str, roles: Sequence[str]) -> None:
+    """Raise UsageError for a role that policies on the inbox do not restrict."""
+    values = {"roles": list(roles), "table": sql.table(table).as_string(None)}
+    found = cursor_of(conn).execute(sql.get("find_unrestrictable_roles"), values).fetchone()
+    if found:
+        raise UsageError(
+            f"role {found[0]} cannot be restricted: it has BYPASSRLS or the rights of the owner of {table}",
+            remedy="run the consumer with a role of its own",
+        )
+
+
+def check_consumer(conn: psycopg.Connection[Any], table: str, consumer: str) -> None:
+    """Raise InboxUnusable if the session may not claim events for this consumer. Leaves nothing behind."""
+    cursor = cursor_of(conn)
+    cursor.execute("BEGIN")
+    try:
+        claim(conn, consumer, [uuid4()], table=table)
+    except errors.InsufficientPrivilege:
+        raise InboxUnusable(
+            f"this role may not use {table} as the consumer {consumer!r}",
+            remedy="use that consumer's role, or run outboxctl inbox init --grant <this role> "
+            "with one --consumer for each of the role's consumers",
+        ) from None
+    finally:
+        cursor.execute("ROLLBACK")
+
+
+def _replace_policy(create: str, table: str, policy: str, **parts: Composable) -> Iterator[bytes]:
+    for statement in ("drop_policy", create):
+        yield sql.compose(statement, table=sql.table(table), policy=Identifier(policy), **parts)
+
+
+def _policy_of(role: str) -> str:
+    """Name a role's policy. The hash keeps names distinct when PostgreSQL cuts them to 63 bytes."""
+    return f"outbox_{hashlib.sha256(role.encode()).hexdigest()[:8]}_{role}"

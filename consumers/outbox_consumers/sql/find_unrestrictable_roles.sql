@@ -1,0 +1,6 @@
+-- Find those of the roles to which row-level security on a table does not apply, or who can turn it off.
+SELECT r.rolname::text
+FROM pg_roles AS r, pg_class AS c
+WHERE r.rolname = ANY(%(roles)s::name[]) AND c.oid = to_regclass(%(table)s)::oid
+  AND (r.rolbypassrls OR pg_has_role(r.oid, c.relowner, 'MEMBER'))
+ORDER BY 1
