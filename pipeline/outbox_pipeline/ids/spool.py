@@ -7,7 +7,7 @@ from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from types import TracebackType
-from typing import BinaryIO, Final, Self
+from typing import Final, Self
 
 BUCKETS: Final = 128
 ID_BYTES: Final = 16
@@ -21,9 +21,8 @@ class Spool:
         folder.mkdir()
         self.count = 0
         self._buffers = [bytearray() for _ in range(BUCKETS)]
-        self._files: list[BinaryIO] = [
-            (folder / f"{number}").open("w+b", buffering=0) for number in range(BUCKETS)
-        ]
+        # Opened only while in use: an audit has six spools, and a process may be limited to 256 files.
+        self._files = [folder / f"{number}" for number in range(BUCKETS)]
 
     def __enter__(self) -> Self:
         return self
@@ -32,7 +31,7 @@ class Spool:
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
         for file in self._files:
-            file.close()
+            file.unlink(missing_ok=True)
 
     def add(self, ids: Iterable[bytes]) -> None:
         """Add ids of 16 bytes each. The last byte of a UUID is random in every version in use."""
@@ -55,7 +54,8 @@ class Spool:
             self._flush(bucket, buffer)
 
     def _flush(self, number: int, buffer: bytearray) -> None:
-        self._files[number].write(buffer)
+        with self._files[number].open("ab") as file:
+            file.write(buffer)
         buffer.clear()
 
     def buckets(self, width: int = ID_BYTES) -> Iterator[list[bytes]]:
@@ -64,9 +64,7 @@ class Spool:
         `width` is the size of an entry, if data was appended to each id.
         """
         for number, file in enumerate(self._files):
-            self._flush(number, self._buffers[number])
-            file.seek(0)
-            data = file.read()
+            data = (file.read_bytes() if file.exists() else b"") + self._buffers[number]
             yield [data[at : at + width] for at in range(0, len(data), width)]
 
 

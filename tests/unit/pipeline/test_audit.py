@@ -75,3 +75,11 @@ def test_chunks_are_read_only_until_every_id_is_found() -> None:
     assert missing_ids(set(ids(1, 2)), chunks) == set()
     assert list(chunks) == [ids(3)]
     assert missing_ids(set(ids(1, 2)), iter([ids(2, 8)])) == set(ids(1))
+
+
+def test_a_bucket_that_is_partly_on_disk_keeps_its_order() -> None:
+    some = ids(*range(0, 256 * 9000, 256))
+    with temporary_spool() as spool:
+        for at in range(0, len(some), 1000):
+            spool.add(some[at : at + 1000])
+        assert next(spool.buckets()) == some
