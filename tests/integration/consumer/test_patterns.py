@@ -5,6 +5,8 @@ from __future__ import annotations
 import re
 import time
 
+import pytest
+
 from fixtures.consumer import Bench, RecordHeaders, create_topic, running
 from support.waiting import until
 
@@ -25,3 +27,12 @@ def test_a_topic_that_appears_later_is_read_within_seconds(bench: Bench) -> None
         until(lambda: app.counters.processed == 2)
     assert time.monotonic() - started < 60
     assert sorted(bench.effects()) == [1, 2]
+
+
+def test_a_pattern_that_matches_nothing_yet_finds_its_first_topic(
+    bench: Bench, caplog: pytest.LogCaptureFixture
+) -> None:
+    with running(bench.applying(topics=[f"^{bench.topic}[.]"])) as app:
+        until(lambda: any(record.levelname != "INFO" for record in caplog.records), "the warning")
+        send(bench, create_topic(bench.server, f"{bench.topic}.first"), 1)
+        until(lambda: app.counters.processed == 1)  # gives up before librdkafka's default of five minutes

@@ -178,6 +178,7 @@ def test_a_connector_of_another_slot_is_not_taken_over(pipeline: Pipeline) -> No
             {"database.password": "${env:NOBODY_SET_THIS}"},
             "the worker cannot resolve ${env:NOBODY_SET_THIS} and sends it literally",
         ),
+        ({"database.user": "${secretsmanager:prod/outbox:user}"}, "the value of database.user"),
         ({"database.port": "1"}, "refused"),
         ({"transforms.outbox.type": "org.example.Nothing"}, "transforms.outbox.type"),
     ],

@@ -82,3 +82,18 @@ def test_callbacks_never_raise_into_the_client(caplog: pytest.LogCaptureFixture)
 def test_the_budget_is_a_third_of_the_poll_interval() -> None:
     assert poll_budget({}) == 100
     assert poll_budget({"max.poll.interval.ms": "6000"}) == 2
+
+
+@pytest.mark.parametrize(
+    ("given", "remedy"),
+    [
+        ({"sasl_mechanism": "PLAIN"}, "security.protocol"),
+        ({"security_protocol": "SASL_SSL"}, "sasl.mechanism"),
+    ],
+)
+def test_a_login_that_cannot_work_is_refused_with_the_property_to_set(
+    given: dict[str, str], remedy: str
+) -> None:
+    with pytest.raises(UsageError, match=remedy) as caught:
+        complete(sasl_username="u", sasl_password="S3CRET-9", **given)
+    assert "S3CRET-9" not in str(caught.value)
