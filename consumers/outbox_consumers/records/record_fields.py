@@ -12,7 +12,7 @@ from typing import Any, Final
 from uuid import UUID
 
 from confluent_kafka import Message
-from confluent_kafka.serialization import Deserializer, SerializationContext, SerializationError
+from confluent_kafka.serialization import Deserializer, MessageField, SerializationContext, SerializationError
 
 from outbox_connectors.record_headers import Headers, header_value, read_headers
 from outbox_consumers.errors import UnreadablePayload
@@ -110,7 +110,8 @@ class RecordFields:
     def _decode(self, decode: Decoder, raw: bytes, part: str) -> Any:
         try:
             if isinstance(decode, Deserializer):
-                return decode(raw, SerializationContext(self._message.topic() or "", part, self.headers()))
+                topic = self._message.topic() or ""
+                return decode(raw, SerializationContext(topic, MessageField(part), self.headers()))
             return decode(raw)
         except _MALFORMED as error:
             raise UnreadablePayload(

@@ -64,7 +64,7 @@ SHOWN = 20
 )
 @pass_invocation
 def audit_(
-    invocation: Invocation, since: str | None, reference: str | None, settle: float, **of_inbox: Any
+    invocation: Invocation, /, since: str | None, reference: str | None, settle: float, **of_inbox: Any
 ) -> int:
     """Compare the ids of outbox, topics and inbox. Writes only to the table OUTBOX_gap.
 

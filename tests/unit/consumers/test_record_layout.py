@@ -151,7 +151,9 @@ def test_names_of_layouts() -> None:
 
 
 NAMES = st.sampled_from(["id", "type", "source", "time", "data", "data_base64", "schema", "payload", "k"])
-LEAVES = st.sampled_from([None, True, 1e999, 10**30, "", "\ud800", "\0", "{", [], "0001-01-01T00:00+01:00"])
+LEAVES: st.SearchStrategy[object] = st.sampled_from(
+    [None, True, 1e999, 10**30, "", "\ud800", "\0", "{", [], "0001-01-01T00:00+01:00"]
+)
 PARTS = (
     st.binary() | st.just(b"[" * 12_000) | st.recursive(LEAVES, lambda inner: st.dictionaries(NAMES, inner))
 )
