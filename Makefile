@@ -2,14 +2,14 @@
 .DEFAULT_GOAL := help
 STACK ?= local
 
-.PHONY: help install demo check test test-matrix lint bench compose-test soak clean
+.PHONY: help install demo check test test-matrix lint bench compose-test soak lock pin-images sbom clean
 
 help: ## list the targets
 	@grep -hE '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | awk -F ':.*## ' '{printf "  %-14s %s\n", $$1, $$2}'
 
 install: .venv/installed ## create .venv with pinned versions and outboxctl
 
-.venv/installed: pyproject.toml constraints.txt scripts/install
+.venv/installed: pyproject.toml constraints-hashed.txt scripts/install
 	@scripts/install
 
 demo: install ## 10,000 orders through the whole pipeline, processes killed meanwhile, event ids compared (STACK=local|compose)
@@ -35,6 +35,15 @@ compose-test: install ## Docker Compose: up, send, check the effects, down (skip
 
 soak: install ## the long form of tests: kills for ten minutes, a queue of 24 hours, a million jobs
 	@scripts/soak
+
+lock: ## complete constraints.txt after a change of dependencies, and write their hashes
+	@scripts/lock
+
+pin-images: install ## write the present digest of each image into compose.yaml and Dockerfile (needs their registries)
+	@.venv/bin/python scripts/supply_chain/image_digests.py compose.yaml Dockerfile
+
+sbom: install ## dist/sbom.cdx.json: the Python packages of an installation, as CycloneDX
+	@scripts/sbom
 
 clean: ## stop the local stacks and remove everything that they and make created
 	@scripts/clean

@@ -16,37 +16,66 @@
 #                              its stored configuration holds only the reference
 #   OUTBOX_APP_PASSWORD        the roles of the two applications
 #
-# The passwords have defaults for the demo only; elsewhere set your own before the first `up`, because
-# PostgreSQL keeps those with which its volume was created.
+# A password that is not set is generated at the first `up`; PostgreSQL keeps those with which its volume was
+# created. To read one: docker compose exec postgres cat /passwords/postgres/password
 name: outbox
 
 x-logging: &logging
   driver: json-file
   options: {max-size: 10m, max-file: "3"}
 
-# Our own services: non-root, read-only root file system, no capabilities.
+# Every service runs without root and without capabilities, and cannot gain either.
+x-unprivileged: &unprivileged
+  cap_drop: [ALL]
+  security_opt: ["no-new-privileges:true"]
+  pids_limit: 2048
+
+# Our own services.
 x-outbox: &outbox
+  <<: *unprivileged
   image: outbox-pipeline:0.1.0
   build: .
   init: true
   read_only: true
-  cap_drop: [ALL]
-  security_opt: ["no-new-privileges:true"]
+  healthcheck: {disable: true}
   mem_limit: 256m
   logging: *logging
   volumes:
-    - ./connectors/outbox.yaml:/app/connectors/outbox.yaml:ro
+    - &definition ./connectors/outbox.yaml:/app/connectors/outbox.yaml:ro
+    - password-app:/passwords/app:ro
 
 # The connection of our services to the shop's database, as the shop's role.
 x-shop: &shop
   PGHOST: postgres
   PGDATABASE: shop
   PGUSER: shop_app
-  PGPASSWORD: ${OUTBOX_APP_PASSWORD:-demo-app}
+  PGPASSFILE: /passwords/app/pgpass
 
 services:
+  # Writes each password to a volume of its own, which only the services that need it mount.
+  passwords:
+    <<: *outbox
+    command: [python, /app/write_passwords.py, /passwords]
+    network_mode: none
+    environment:
+      OUTBOX_POSTGRES_PASSWORD: ${OUTBOX_POSTGRES_PASSWORD:-}
+      OUTBOX_CDC_PASSWORD: ${OUTBOX_CDC_PASSWORD:-}
+      OUTBOX_APP_PASSWORD: ${OUTBOX_APP_PASSWORD:-}
+    volumes:
+      - ./compose/write_passwords.py:/app/write_passwords.py:ro
+      - password-postgres:/passwords/postgres
+      - password-cdc:/passwords/cdc
+      - password-app:/passwords/app
+    restart: "no"
+
   postgres:
+    <<: *unprivileged
     image: postgres:18
+    user: postgres
+    read_only: true
+    tmpfs: [/tmp, "/var/run/postgresql:mode=1777"]
+    depends_on:
+      passwords: {condition: service_completed_successfully}
     command:
       - postgres
       - -cwal_level=logical
@@ -54,13 +83,14 @@ services:
       - -cmax_slot_wal_keep_size=4GB
     environment:
       POSTGRES_DB: shop
-      POSTGRES_PASSWORD: ${OUTBOX_POSTGRES_PASSWORD:-demo-postgres}
-      OUTBOX_APP_PASSWORD: ${OUTBOX_APP_PASSWORD:-demo-app}
+      POSTGRES_PASSWORD_FILE: /passwords/postgres/password
     ports:
       - 127.0.0.1:${OUTBOX_POSTGRES_PORT:-25432}:5432
     volumes:
       - postgres:/var/lib/postgresql
       - ./compose/initdb:/docker-entrypoint-initdb.d:ro
+      - password-postgres:/passwords/postgres:ro
+      - password-app:/passwords/app:ro
     healthcheck:
       # Over TCP: during its first initialization the server listens on the Unix socket only.
       test: [CMD, pg_isready, --quiet, --host=127.0.0.1, --username=postgres, --dbname=shop]
@@ -75,6 +105,8 @@ services:
     logging: *logging
 
   kafka:
+    <<: *unprivileged
+    # Not read-only: the image writes its configuration next to its programs at each start.
     image: apache/kafka:4.3.1
     environment:
       CLUSTER_ID: b3V0Ym94LXBpcGVsaW5lLQ
@@ -125,7 +157,12 @@ services:
     logging: *logging
 
   connect:
+    <<: *unprivileged
     image: quay.io/debezium/connect:3.7.0.Final
+    read_only: true
+    entrypoint: &with-cdc-password
+      [bash, -c, 'OUTBOX_CDC_PASSWORD="$$(cat /passwords/cdc/password)" exec "$$@"', bash]
+    command: [/docker-entrypoint.sh, start]
     depends_on:
       postgres: {condition: service_healthy}
       kafka: {condition: service_healthy}
@@ -151,14 +188,14 @@ services:
       CONNECT_CONFIG_PROVIDERS_ENV_PARAM_ALLOWLIST_PATTERN: OUTBOX_.*
       CONNECT_CONFIG_PROVIDERS_FILE_CLASS: org.apache.kafka.common.config.provider.FileConfigProvider
       CONNECT_CONFIG_PROVIDERS_FILE_PARAM_ALLOWED_PATHS: /run/secrets
-      OUTBOX_CDC_PASSWORD: ${OUTBOX_CDC_PASSWORD:-demo-cdc}
       HEAP_OPTS: -Xms256m -Xmx256m
     ports:
       - 127.0.0.1:${OUTBOX_CONNECT_PORT:-28083}:8083
     volumes:
       - ./compose/secrets:/run/secrets:ro
-    # The image's volumes. Connect keeps its state in Kafka.
-    tmpfs: [/kafka/config, /kafka/data, "/kafka/logs:size=64m"]
+      - password-cdc:/passwords/cdc:ro
+    # The image's volumes. Connect keeps its state in Kafka. Compression libraries are loaded from /tmp.
+    tmpfs: [/kafka/config, /kafka/data, "/kafka/logs:size=64m", "/tmp:exec,size=64m"]
     healthcheck:
       # Returns 200 once the worker has joined its group and read its topics.
       test: [CMD, curl, --fail, --silent, --output, /dev/null, "http://localhost:8083/health"]
@@ -174,14 +211,18 @@ services:
   # Creates what connectors/outbox.yaml defines and verifies the delivery to Kafka. Idempotent.
   provision:
     <<: *outbox
+    entrypoint: *with-cdc-password
     command: [outboxctl, -f, connectors/outbox.yaml, apply]
     depends_on:
       connect: {condition: service_healthy}
     environment:
       <<: *shop
       PGUSER: postgres
-      PGPASSWORD: ${OUTBOX_POSTGRES_PASSWORD:-demo-postgres}
-      OUTBOX_CDC_PASSWORD: ${OUTBOX_CDC_PASSWORD:-demo-cdc}
+      PGPASSFILE: /passwords/postgres/pgpass
+    volumes:
+      - *definition
+      - password-postgres:/passwords/postgres:ro
+      - password-cdc:/passwords/cdc:ro
     restart: "no"
 
   # Advances the slot while the outbox is idle, and monitors the pipeline: http://127.0.0.1:29187/ is a
@@ -195,14 +236,11 @@ services:
       provision: {condition: service_completed_successfully}
     environment:
       <<: *shop
+      OUTBOX_HEALTH_URL: http://127.0.0.1:9187/healthz
     ports:
       - 127.0.0.1:${OUTBOX_WATCH_PORT:-29187}:9187
     healthcheck:
-      test:
-        - CMD
-        - python
-        - -c
-        - import urllib.request; urllib.request.urlopen("http://127.0.0.1:9187/healthz", timeout=4)
+      # The test is the image's HEALTHCHECK.
       interval: 10s
       timeout: 5s
       start_period: 30s
@@ -211,6 +249,8 @@ services:
 
   # Prometheus with the alert rules, Grafana with the dashboard (http://127.0.0.1:23000/).
   prometheus:
+    <<: *unprivileged
+    read_only: true
     image: prom/prometheus:v3.5.0
     profiles: [observability]
     depends_on:
@@ -226,12 +266,16 @@ services:
     restart: unless-stopped
 
   grafana:
+    <<: *unprivileged
     image: grafana/grafana:12.2.0
     profiles: [observability]
     depends_on: [prometheus]
     environment:
       GF_AUTH_ANONYMOUS_ENABLED: "true"
       GF_AUTH_ANONYMOUS_ORG_ROLE: Viewer
+      # Turns off every login with a password, so that admin/admin does not work.
+      GF_AUTH_BASIC_ENABLED: "false"
+      GF_AUTH_DISABLE_LOGIN_FORM: "true"
       GF_ANALYTICS_REPORTING_ENABLED: "false"
       GF_ANALYTICS_CHECK_FOR_UPDATES: "false"
     ports:
@@ -267,10 +311,13 @@ services:
       PGHOST: postgres
       PGDATABASE: billing
       PGUSER: billing_app
-      PGPASSWORD: ${OUTBOX_APP_PASSWORD:-demo-app}
+      PGPASSFILE: /passwords/app/pgpass
     restart: unless-stopped
 
 volumes:
   prometheus:
   postgres:
   kafka:
+  password-postgres:
+  password-cdc:
+  password-app:

@@ -1,7 +1,6 @@
 -- Creates what must exist before `outboxctl apply`: two databases and the roles of their applications.
 -- The image's entrypoint runs it once, when the data volume is empty.
--- \getenv keeps the password out of every command line.
-\getenv app_password OUTBOX_APP_PASSWORD
+\set app_password `cat /passwords/app/password`
 SET log_min_error_statement = 'panic';
 
 CREATE ROLE shop_app LOGIN PASSWORD :'app_password';

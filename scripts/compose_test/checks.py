@@ -11,7 +11,6 @@ from compose_test.project import CheckFailed, Container, Project
 
 INVOICES = 20
 WAIT_SECONDS = 240.0
-OUR_SERVICES = ("watch", "shop", "billing")  # long-running services of our own image
 
 
 def require(condition: bool, problem: str) -> None:
@@ -37,16 +36,16 @@ def provision_succeeded(containers: Mapping[str, Container]) -> str:
 
 
 def not_root(project: Project, containers: Mapping[str, Container]) -> str:
-    """Check that our services run as a non-root user without capabilities."""
-    for service in OUR_SERVICES:
-        if service not in containers:
+    """Check that all services run as a non-root user without capabilities."""
+    for service, each in containers.items():
+        if each.state != "running":
             continue
         user = project.run_in(service, "id", "-u").strip()
         require(user not in ("", "0"), f"{service} runs as root")
         status = project.run_in(service, "cat", "/proc/1/status")
-        capabilities = next(line.split()[1] for line in status.splitlines() if line.startswith("CapEff:"))
+        capabilities = next(line.split()[1] for line in status.splitlines() if line.startswith("CapBnd:"))
         require(int(capabilities, 16) == 0, f"{service} has capabilities: {capabilities}")
-    return "our containers run as a non-root user without capabilities"
+    return "all containers run as a non-root user without capabilities"
 
 
 def no_password_is_readable(project: Project) -> str:
@@ -62,9 +61,9 @@ def no_password_is_readable(project: Project) -> str:
         "a log": project.compose("logs", "--no-color"),
         "a command line": project.compose("top"),
     }
-    for variable, password in project.passwords.items():
+    for name, password in project.passwords().items():
         for source, text in texts.items():
-            require(password not in text, f"{variable} is readable in {source}")
+            require(password not in text, f"the password of {name} is readable in {source}")
     return f"no password in connector {names}, in logs or on a command line"
 
 

@@ -16,7 +16,7 @@ from typing import Any
 
 ROOT = Path(__file__).resolve().parents[2]
 PORTS = ("OUTBOX_POSTGRES_PORT", "OUTBOX_KAFKA_PORT", "OUTBOX_CONNECT_PORT", "OUTBOX_WATCH_PORT")
-PASSWORDS = ("OUTBOX_POSTGRES_PASSWORD", "OUTBOX_CDC_PASSWORD", "OUTBOX_APP_PASSWORD")
+PASSWORDS = {"postgres": "postgres", "cdc": "connect", "app": "watch"}  # and a service that mounts each
 DEMO = "demo"  # the profile with the sample shop and its billing
 
 
@@ -49,11 +49,11 @@ class Project:
 
     def __init__(self, name: str) -> None:
         self.name = name
-        self.passwords = {variable: secrets.token_hex(16) for variable in PASSWORDS}
+        given = {"OUTBOX_APP_PASSWORD": f"{secrets.token_hex(16)}: '$x\\"}  # the others are generated
         variables = port_variables((ROOT / "compose.yaml").read_text("utf-8"))
         self.ports = dict(zip(variables, _free_ports(len(variables)), strict=True))
         ports = {variable: str(port) for variable, port in self.ports.items()}
-        self._environ: Mapping[str, str] = {**os.environ, **self.passwords, **ports}
+        self._environ: Mapping[str, str] = {**os.environ, **given, **ports}
 
     def compose(self, *words: str, seconds: float = 120, check: bool = True, demo: bool = True) -> str:
         """Run one `docker compose` command and return its stdout. Raises CheckFailed."""
@@ -77,6 +77,13 @@ class Project:
     def run_in(self, service: str, *command: str, seconds: float = 90) -> str:
         """Run a command in the running container of a service."""
         return self.compose("exec", "--no-TTY", service, *command, seconds=seconds)
+
+    def passwords(self) -> dict[str, str]:
+        """Read the passwords of the running project."""
+        return {
+            name: self.run_in(service, "cat", f"/passwords/{name}/password")
+            for name, service in PASSWORDS.items()
+        }
 
     def containers(self) -> dict[str, Container]:
         """List the project's containers by service."""

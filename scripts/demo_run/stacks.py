@@ -218,7 +218,6 @@ class ComposeStack(DemoStack):
     def _environment(self) -> dict[str, str]:
         """Read the published ports and the passwords from Compose."""
         services: dict[str, Any] = json.loads(self._output("config", "--format", "json"))["services"]
-        settings = services["postgres"]["environment"]
         host, _, port = self._output("port", "postgres", "5432").strip().rpartition(":")
         connect = self._output("port", "connect", "8083").strip()
         listeners = str(services["kafka"]["environment"]["KAFKA_ADVERTISED_LISTENERS"])
@@ -227,12 +226,15 @@ class ComposeStack(DemoStack):
             "PGHOST": host,
             "PGPORT": port,
             "PGUSER": "postgres",
-            "PGPASSWORD": settings["POSTGRES_PASSWORD"],
+            "PGPASSWORD": self._password("postgres"),
             "PGDATABASE": "shop",
             "OUTBOX_KAFKA_BOOTSTRAP": outside.removeprefix("OUTSIDE://"),
             "OUTBOX_CONNECT_URL": f"http://{connect}",
-            "OUTBOX_APP_PASSWORD": settings["OUTBOX_APP_PASSWORD"],
+            "OUTBOX_APP_PASSWORD": self._password("app"),
         }
+
+    def _password(self, name: str) -> str:
+        return self._output("exec", "--no-TTY", "postgres", "cat", f"/passwords/{name}/password")
 
     def _output(self, *arguments: str) -> str:
         command = ["docker", "compose", "--profile", "demo", *arguments]

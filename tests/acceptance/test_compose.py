@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 import subprocess
+import sys
 from pathlib import Path
 from typing import Any
 
@@ -16,7 +17,6 @@ ROOT = Path(__file__).parents[2]
 TEXT = (ROOT / "compose.yaml").read_text("utf-8")
 COMPOSE: dict[str, Any] = yaml.safe_load(TEXT)
 SERVICES: dict[str, dict[str, Any]] = COMPOSE["services"]
-OURS = sorted(name for name, service in SERVICES.items() if "build" in service)
 DOCKERFILE = (ROOT / "Dockerfile").read_text("utf-8")
 
 
@@ -38,12 +38,12 @@ def test_every_port_can_be_chosen() -> None:
 
 @pytest.mark.parametrize("name", SERVICES)
 def test_every_image_has_a_version(name: str) -> None:
-    _, _, tag = SERVICES[name]["image"].rpartition(":")
+    _, _, tag = SERVICES[name]["image"].partition("@")[0].rpartition(":")
     assert re.search(r"\d", tag), f"{name} takes whatever {SERVICES[name]['image']} is today"
 
 
 def test_the_base_image_has_a_version_and_needs_no_frontend() -> None:
-    bases = re.findall(r"^FROM (\S+)", DOCKERFILE, re.M)
+    bases = re.findall(r"^FROM ([^\s@]+)", DOCKERFILE, re.M)
     assert set(bases) == {"python:3.13-slim"}
     assert "# syntax=" not in DOCKERFILE, "that line asks a registry for a frontend at each build"
 
@@ -51,16 +51,35 @@ def test_the_base_image_has_a_version_and_needs_no_frontend() -> None:
 def test_versions_are_those_of_the_local_stack() -> None:
     pom = (ROOT / "connectors" / "runtime" / "pom.xml").read_text("utf-8")
     for service, version in ("kafka", "4.3.1"), ("connect", "3.7.0.Final"):
-        assert SERVICES[service]["image"].endswith(f":{version}")
+        assert SERVICES[service]["image"].partition("@")[0].endswith(f":{version}")
         assert f">{version}<" in pom, "compose.yaml and the local stack run different versions"
 
 
-def test_passwords_come_from_the_environment_with_demo_defaults() -> None:
+def test_no_password_has_a_default() -> None:
     for name, service in SERVICES.items():
         for variable, value in service.get("environment", {}).items():
-            if "PASSWORD" in variable:
-                pattern = r"\$\{OUTBOX_(POSTGRES|CDC|APP)_PASSWORD:-demo-(postgres|cdc|app)\}"
-                assert re.fullmatch(pattern, str(value)), f"{name}: {variable} holds {value}"
+            if "PASSWORD" in variable and not variable.endswith("_FILE"):
+                assert (name, value) == ("passwords", f"${{{variable}:-}}")
+
+
+def test_the_superusers_password_is_out_of_the_reach_of_connect_and_the_applications() -> None:
+    readers = {name for name, service in SERVICES.items() if "password-postgres:" in str(service["volumes"])}
+    assert readers == {"passwords", "postgres", "provision"}
+
+
+def test_passwords_are_generated_once_unless_they_are_given(tmp_path: Path) -> None:
+    def written(**given: str) -> list[str]:
+        subprocess.run(
+            [sys.executable, ROOT / "compose" / "write_passwords.py", tmp_path], env=given, check=True
+        )
+        return [path.read_text() for path in sorted(tmp_path.glob("*/password"))]
+
+    for name in "app", "cdc":
+        (tmp_path / name).mkdir()
+    app, cdc = written()
+    assert app != cdc
+    assert written(OUTBOX_APP_PASSWORD="a:b", OUTBOX_CDC_PASSWORD="") == ["a:b", cdc]
+    assert (tmp_path / "app" / "pgpass").read_text() == "*:*:*:*:a\\:b\n"
 
 
 def test_no_password_on_a_command_line() -> None:
@@ -85,10 +104,10 @@ def test_memory_and_logs_are_bounded(name: str) -> None:
     assert SERVICES[name]["logging"]["options"].keys() >= {"max-size", "max-file"}
 
 
-@pytest.mark.parametrize("name", OURS)
-def test_our_services_can_write_nothing_and_gain_nothing(name: str) -> None:
+@pytest.mark.parametrize("name", SERVICES)
+def test_services_can_write_nothing_and_gain_nothing(name: str) -> None:
     service = SERVICES[name]
-    assert service["read_only"] is True
+    assert service.get("read_only") is True or name in ("kafka", "grafana")
     assert service["cap_drop"] == ["ALL"]
     assert service["security_opt"] == ["no-new-privileges:true"]
     assert re.search(r"^USER \d+$", DOCKERFILE, re.M), "a number, so that it can be seen not to be root"
