@@ -14,6 +14,7 @@ from uuid import UUID
 
 from confluent_kafka import Message
 
+from outbox_connectors.escaping import excerpt
 from outbox_connectors.record import time_text
 from outbox_connectors.record_headers import Headers, header_value, read_headers
 from outbox_consumers.errors import UnreadablePayload
@@ -29,6 +30,7 @@ from outbox_consumers.identity import (
 
 # Means that the reader has not stored the type in the event, because the record has our outbox's layout.
 _NOT_READ: Final[Any] = object()
+_SHOWN_TYPE_BYTES: Final = 300
 
 
 def about(event: Event, attempt: int | None = None) -> dict[str, object]:
@@ -37,8 +39,8 @@ def about(event: Event, attempt: int | None = None) -> dict[str, object]:
     key = event.message.key()
     return {
         "event_id": str(event.id),
-        "event_type": (event.raw_type or b"").decode(errors="backslashreplace"),
-        "aggregate": None if key is None else key.decode(errors="backslashreplace"),
+        "event_type": excerpt((event.raw_type or b"").decode(errors="backslashreplace")),
+        "aggregate": None if key is None else excerpt(key.decode(errors="backslashreplace")),
         "attempt": event.attempt if attempt is None else attempt,
         "topic": topic,
         "partition": partition,
@@ -120,7 +122,7 @@ class Event:
 
     def __repr__(self) -> str:
         topic, partition, offset = self.position
-        kind = (self.raw_type or b"").decode(errors="backslashreplace")
+        kind = excerpt((self.raw_type or b"").decode(errors="backslashreplace"), _SHOWN_TYPE_BYTES)
         return f"<Event {kind} {self.id} {topic}/{partition}/{offset}>"
 
     @property

@@ -28,5 +28,5 @@ class JsonLines(logging.Formatter):
         }
         document |= {name: value for name, value in vars(record).items() if name not in _OWN}
         if record.exc_info:
-            document["exception"] = self.formatException(record.exc_info)
+            document["exception"] = record.exc_text or self.formatException(record.exc_info)
         return json.dumps(document, default=str)

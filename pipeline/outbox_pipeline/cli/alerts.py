@@ -26,5 +26,5 @@ def alerts(invocation: Invocation, postgres_exporter: bool) -> int:
     if invocation.json:
         output.json_document({"file": file, "rules": text})
     else:
-        output.line(text.rstrip("\n"))
+        output.lines(text.rstrip("\n"))
     return ExitCode.OK

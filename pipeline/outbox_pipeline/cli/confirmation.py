@@ -7,6 +7,7 @@ import sys
 import click
 
 from outbox_connectors.errors import UsageError
+from outbox_connectors.escaping import escaped
 from outbox_pipeline.cli import Invocation
 
 
@@ -22,4 +23,4 @@ def confirm(invocation: Invocation, question: str, what: str) -> bool:
             f"{what} asks for confirmation, which needs a terminal and is not possible with --json",
             remedy="add --yes",
         )
-    return click.confirm(question, err=True)
+    return click.confirm(escaped(question), err=True)

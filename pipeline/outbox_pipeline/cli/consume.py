@@ -10,6 +10,7 @@ import click
 
 from outbox_consumers import Consumer, application
 from outbox_consumers.processes.json_log import JsonLines
+from outbox_consumers.processes.log_filter import escape_log_record
 from outbox_pipeline.cli import Invocation, output, pass_invocation
 from outbox_pipeline.cli.listening import listen_address
 
@@ -66,6 +67,7 @@ def consume(
 
 def _log(level: str, form: str) -> None:
     handler = logging.StreamHandler(sys.stderr)
+    handler.addFilter(escape_log_record)  # also for what the application logs
     text = logging.Formatter("%(asctime)s %(process)d %(levelname)-7s %(message)s")
     handler.setFormatter(JsonLines() if form == "json" else text)
     logging.basicConfig(level=level.upper(), handlers=[handler])

@@ -44,9 +44,10 @@ def doctor(invocation: Invocation, everything: bool) -> int:
 
 
 def _print(found: Finding) -> None:
-    severity = click.style(found.severity.ljust(8), fg=_COLOURS[found.severity])
     kind = f" ({found.kind.replace('_', ' ')})" if found.kind is not None else ""
-    output.line(f"{severity}  {found.code}{kind}: {found.cause}")
+    output.labelled(
+        found.severity.ljust(8), f"  {found.code}{kind}: {found.cause}", colour=_COLOURS[found.severity]
+    )
     if found.next_step:
         output.line(f"{'':8}  do: {found.next_step}")
     output.line(f"{'':8}  source: {found.source}")

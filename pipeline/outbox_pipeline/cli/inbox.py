@@ -287,7 +287,7 @@ def _show_sql(invocation: Invocation, todo: tuple[schema.Step, ...]) -> None:
         output.json_document({"statements": [step.statement for step in todo]})
         return
     for step in todo:
-        output.line(step.statement.rstrip() + ";")
+        output.lines(step.statement.rstrip() + ";")
 
 
 def _show(

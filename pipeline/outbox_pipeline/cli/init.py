@@ -26,7 +26,7 @@ def init(invocation: Invocation, pipeline: str, database: str | None, dry_run: b
         document = {"file": str(invocation.file), "pipeline": pipeline, "written": not dry_run}
         output.json_document({**document, "content": content})
     elif dry_run:
-        output.line(content.rstrip("\n"))
+        output.lines(content.rstrip("\n"))
     else:
         output.line(f"written: {invocation.file}")
         output.progress("next: read it, then outboxctl plan and outboxctl apply")

@@ -2,19 +2,18 @@
 
 from __future__ import annotations
 
-import json
 import os
 import time
 from contextlib import nullcontext
 from datetime import timedelta
 from functools import partial
 
-import click
 from rich.console import Console
 from rich.live import Live
 
 from outbox_connectors import quantities
 from outbox_connectors.errors import ExitCode, Failed, UsageError
+from outbox_connectors.escaping import excerpt, json_text
 from outbox_connectors.signals import Stopping
 from outbox_pipeline.cli import Invocation, output
 from outbox_pipeline.operations import maintenance
@@ -118,9 +117,9 @@ class _Lines:
 
     def _write(self, answer: Assessment, line: str) -> None:
         if self._json:
-            found = document.status(answer.facts, answer.verdict)
-            line = json.dumps(found, default=str, ensure_ascii=False)
-        click.echo(line)
+            output.line(json_text(document.status(answer.facts, answer.verdict)))
+        else:
+            output.line(excerpt(line))
         if reader_gone() and not self._reader_gone:
             self._reader_gone = True
             output.progress("stdout was closed by its reader; the watch continues until SIGTERM or Ctrl-C")

@@ -15,7 +15,7 @@ from outbox_connectors.errors import UsageError
 from outbox_pipeline.cli import Invocation, output, pass_invocation
 from outbox_pipeline.cli.confirmation import confirm
 from outbox_pipeline.relay import dead_letters
-from outbox_pipeline.servers import postgres, topic_reader
+from outbox_pipeline.servers import postgres
 
 _id = click.option("--id", "event_id", type=click.UUID, help="Only this event.")
 _key = click.option("--key", metavar="TEXT", help="Only events of this aggregate id.")
@@ -47,12 +47,12 @@ def list_(invocation: Invocation, event_id: UUID | None, key: str | None) -> Non
 def _row(letter: dict[str, Any]) -> list[str]:
     return [
         f"{letter['failed_at']:%Y-%m-%d %H:%M:%S}",
-        topic_reader.escaped(letter["aggregate_type"] or "-"),
-        topic_reader.escaped(letter["aggregate_id"] or "-"),
+        letter["aggregate_type"] or "-",
+        letter["aggregate_id"] or "-",
         letter["id"],
         str(letter["attempts"]),
         "yes" if letter["blocks"] else "no",
-        topic_reader.escaped(letter["cause"]),
+        letter["cause"],
     ]
 
 

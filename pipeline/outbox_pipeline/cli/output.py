@@ -1,8 +1,10 @@
-"""Print the output of `outboxctl`: results on stdout, progress and hints on stderr."""
+"""Print the output of `outboxctl`: results on stdout, progress and hints on stderr.
+
+All text is escaped here, so a caller may pass on what others have written. Messages are also cut at 8 kB.
+"""
 
 from __future__ import annotations
 
-import json
 import os
 import shutil
 import sys
@@ -11,31 +13,44 @@ from typing import Any
 
 import click
 
+from outbox_connectors.escaping import escaped, excerpt, json_text
+
 
 def json_document(document: Mapping[str, Any] | Sequence[Any]) -> None:
     """Print one JSON document on stdout."""
-    click.echo(json.dumps(document, indent=2, ensure_ascii=False, default=str))
+    click.echo(json_text(document, indent=2))
 
 
 def line(text: str = "") -> None:
     """Print one line of a result on stdout."""
-    click.echo(text)
+    click.echo(escaped(text))
+
+
+def lines(text: str) -> None:
+    """Print a result of several lines that this program has composed, such as SQL or YAML."""
+    for one in text.split("\n"):
+        line(one)
+
+
+def labelled(label: str, text: str, *, colour: str, bold: bool | None = None) -> None:
+    """Print one line of a result that begins with a coloured label."""
+    click.echo(click.style(escaped(label), fg=colour, bold=bold) + excerpt(text))
 
 
 def progress(text: str) -> None:
     """Print progress on stderr."""
-    click.echo(text, err=True)
+    click.echo(excerpt(text), err=True)
 
 
 def warning(text: str) -> None:
     """Print a warning on stderr. The command continues."""
-    click.echo(click.style("warning: ", fg="yellow") + text, err=True)
+    click.echo(click.style("warning: ", fg="yellow") + excerpt(text), err=True)
 
 
 def error(text: str) -> None:
     """Print an error on stderr, in one line."""
     one_line = " ".join(text.split())
-    click.echo(click.style("error: ", fg="red") + one_line, err=True)
+    click.echo(click.style("error: ", fg="red") + excerpt(one_line), err=True)
 
 
 def width() -> int | None:
@@ -47,6 +62,7 @@ def width() -> int | None:
 
 def table(rows: Sequence[Sequence[str]], header: Sequence[str]) -> None:
     """Print rows under a header, columns aligned, on stdout."""
+    rows = [[excerpt(cell) for cell in row] for row in rows]
     widths = [max(len(row[i]) for row in [header, *rows]) for i in range(len(header))]
     style = click.style if sys.stdout.isatty() else (lambda text, **_: text)
     click.echo(style("  ".join(h.ljust(w) for h, w in zip(header, widths, strict=True)).rstrip(), bold=True))

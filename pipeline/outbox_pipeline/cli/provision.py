@@ -259,8 +259,8 @@ def _print_reasons(invocation: Invocation, definition: Definition, version: Vers
 def _print_plan(found: Plan) -> None:
     width = max(len(planned.kind) for planned in found.objects)
     for planned in found.objects:
-        state = click.style(planned.state.ljust(9), fg=_COLOURS[planned.state])
-        output.line(f"{state}  {planned.kind.ljust(width)}  {planned.name}")
+        title = f"  {planned.kind.ljust(width)}  {planned.name}"
+        output.labelled(planned.state.ljust(9), title, colour=_COLOURS[planned.state])
         for text in _details(planned):
             output.line(f"{'':9}    {text}")
     for planned in found.objects:
@@ -287,4 +287,4 @@ def _print_sql(found: Plan, verifier: bool) -> None:
         if planned.state is State.BLOCKED:
             output.line(f"-- {planned.kind} {planned.name} is blocked: {planned.why}; {planned.remedy}")
         elif planned.sql:
-            output.line(text_of(planned.sql) if verifier else planned.statement)
+            output.lines(text_of(planned.sql) if verifier else planned.statement)

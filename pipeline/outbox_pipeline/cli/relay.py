@@ -148,5 +148,5 @@ def _init(invocation: Invocation, shards: int | None, *, notify: bool, archive: 
         state = planned.state if dry_run else "present"
         output.line(f"{planned.kind} {planned.name}: {state}{': ' + planned.why if planned.why else ''}")
         if dry_run and planned.state is not State.PRESENT and planned.statement:
-            output.line("  " + planned.statement.replace("\n", "\n  "))
+            output.lines("  " + planned.statement.replace("\n", "\n  "))
     return found.exit_code if dry_run else ExitCode.OK

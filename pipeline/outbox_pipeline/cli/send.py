@@ -121,7 +121,7 @@ def _send_elsewhere(
         return ExitCode.OK
     output.progress("nothing was written; the row would be" if dry_run else f"written to {shape.table}")
     for name, value in shown.items():
-        output.line(f"{name}: {'(null)' if value is None else topic_reader.escaped(str(value))}")
+        output.line(f"{name}: {'(null)' if value is None else value}")
     return ExitCode.OK
 
 
@@ -194,9 +194,9 @@ def _show(invocation: Invocation, definition: Definition, event: Event, dry_run:
         return
     output.progress("nothing was written; the record would be")
     for name, value in ("topic", topic), ("key", shown["key"]), ("value", shown["value"]):
-        output.line(f"{name}: {'(null)' if value is None else topic_reader.escaped(str(value))}")
+        output.line(f"{name}: {'(null)' if value is None else value}")
     for name, raw in record.headers:
-        output.line(f"header {name}: {'(null)' if raw is None else topic_reader.escaped(raw.decode())}")
+        output.line(f"header {name}: {'(null)' if raw is None else raw.decode()}")
 
 
 def _payload(argument: str | None, tombstone: bool, kind: Payload) -> JsonText | bytes | None:

@@ -83,10 +83,8 @@ def _rows(answer: Assessment) -> dict[str, Any]:
 
 def _print(answer: Assessment, evidence: bool) -> None:
     verdict = answer.verdict
-    key = click.style(
-        f"{verdict.severity.value}: {verdict.key.value}", fg=COLOURS[verdict.severity], bold=True
-    )
-    output.line(f"{key}: {verdict.cause}")
+    key = f"{verdict.severity.value}: {verdict.key.value}"
+    output.labelled(key, f": {verdict.cause}", colour=COLOURS[verdict.severity], bold=True)
     if verdict.next_step:
         output.line(f"  do: {verdict.next_step}")
     for found in verdict.findings:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import os
 import re
 import time
@@ -15,6 +14,7 @@ from typing import Final
 from outbox_connectors import checks
 from outbox_connectors.checks import CapturedTable
 from outbox_connectors.definition import Definition
+from outbox_connectors.escaping import json_text
 from outbox_connectors.findings import Finding, Severity
 from outbox_connectors.masking import HIDDEN
 from outbox_connectors.profile import Version
@@ -164,7 +164,7 @@ def save_copy(folder: Path, name: str, config: Mapping[str, str], now: datetime)
     document = {"name": name, "config": {key: value for key, value in config.items() if key != "name"}}
     try:
         with open(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "w", encoding="utf-8") as file:
-            file.write(json.dumps(document, indent=2, ensure_ascii=False) + "\n")
+            file.write(json_text(document, indent=2) + "\n")
     except OSError as error:
         raise Failed(
             f"the current configuration cannot be saved: {error.strerror}",

@@ -28,6 +28,7 @@ from confluent_kafka import (
 )
 
 from outbox_connectors.definition import Kafka
+from outbox_connectors.escaping import escaped, json_text
 from outbox_connectors.record import HEADERS
 from outbox_connectors.record_headers import read_headers
 from outbox_pipeline.errors import AccessDenied, Unreachable
@@ -100,15 +101,6 @@ def text(raw: bytes | None) -> str | None:
     return None if raw is None else raw.decode("utf-8", "backslashreplace")
 
 
-def escaped(line: str) -> str:
-    """Escape characters that a terminal would interpret or hide: control, bidirectional, line separators."""
-    return "".join(char if char.isprintable() else _escaped_character(char) for char in line)
-
-
-def _escaped_character(char: str) -> str:
-    return char.encode("unicode_escape").decode()
-
-
 def document(arrived: Arrival) -> dict[str, Any]:
     """Convert an arrival to a JSON document; a payload that is JSON becomes a part of it, not a string."""
     shown: dict[str, Any] = {
@@ -127,17 +119,8 @@ def document(arrived: Arrival) -> dict[str, Any]:
 
 
 def document_line(arrived: Arrival) -> str:
-    """Format the document as one line of UTF-8.
-
-    Non-ASCII characters are written unescaped, unless the JSON contains a lone surrogate, which UTF-8 cannot
-    encode: then the whole line is escaped.
-    """
-    line = json.dumps(document(arrived), ensure_ascii=False)
-    try:
-        line.encode()
-    except UnicodeEncodeError:
-        return json.dumps(document(arrived))
-    return line
+    """Format the document as one line that is safe to print on a terminal."""
+    return json_text(document(arrived))
 
 
 def _payload(value: bytes | None) -> Any:

@@ -11,6 +11,7 @@ from dataclasses import dataclass, replace
 from typing import Any
 from urllib.parse import urlsplit
 
+from outbox_connectors.escaping import escaped, excerpt
 from outbox_connectors.findings import Severity
 from outbox_pipeline.errors import Failed, UsageError
 from outbox_pipeline.watch.verdict import Verdict, VerdictKey
@@ -103,8 +104,9 @@ def text(notice: Notice, pipeline: str) -> str:
     """Write the notification for people, in one or two lines."""
     verdict = notice.now
     again = "still " if notice.repeated else ""
-    first = f"[{verdict.severity.value}] pipeline {pipeline}: {again}{verdict.key.value}: {verdict.cause}"
-    return f"{first}\nNext: {verdict.next_step}" if verdict.next_step else first
+    first = f"[{verdict.severity.value}] pipeline {pipeline}: {again}{verdict.key.value}: "
+    first += excerpt(verdict.cause)
+    return f"{first}\nNext: {escaped(verdict.next_step)}" if verdict.next_step else first
 
 
 def run_command(command: str, content: Mapping[str, Any]) -> None:

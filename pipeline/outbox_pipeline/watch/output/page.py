@@ -6,10 +6,11 @@ place; without them the browser reloads it.
 
 from __future__ import annotations
 
+import html
 from collections.abc import Sequence
 from datetime import UTC, datetime
-from html import escape
 
+from outbox_connectors.escaping import escaped
 from outbox_connectors.findings import Severity
 from outbox_pipeline.watch.assess import Assessment
 from outbox_pipeline.watch.long_running import VerdictChange
@@ -127,7 +128,7 @@ def page(answer: Assessment | None, changes: Sequence[VerdictChange]) -> str:
     return (
         '<!doctype html><html lang="en"><head><meta charset="utf-8">'
         '<meta name="viewport" content="width=device-width,initial-scale=1">'
-        f"<title>{escape(title)}</title><style>{_STYLE}</style>"
+        f"<title>{_html_text(title)}</title><style>{_STYLE}</style>"
         f'<noscript><meta http-equiv="refresh" content="{REFRESH_SECONDS}"></noscript>'
         '<link rel="icon" href="data:,"></head>'
         f'<body><main aria-live="polite">{fragment(answer, changes)}</main>'
@@ -142,7 +143,7 @@ def fragment(answer: Assessment | None, changes: Sequence[VerdictChange]) -> str
             '<div class="verdict warning"><strong>waiting</strong><p>No sample has been taken yet.</p></div>'
         )
     verdict, facts = answer.verdict, answer.facts
-    parts = [f"<h1>Pipeline {escape(facts.names.pipeline)}</h1>"]
+    parts = [f"<h1>Pipeline {_html_text(facts.names.pipeline)}</h1>"]
     left = [_verdict(verdict)]
     left.append(_list("Also", [f"{f.severity}: {f.code}: {f.cause}" for f in verdict.findings]))
     left.append(_list("Not seen", [f"{u.source}: {u.reason}" for u in verdict.unseen]))
@@ -158,7 +159,7 @@ def fragment(answer: Assessment | None, changes: Sequence[VerdictChange]) -> str
 
 
 def _verdict(verdict: Verdict) -> str:
-    step = f"<p>Next: <code>{escape(verdict.next_step)}</code></p>" if verdict.next_step else ""
+    step = f"<p>Next: <code>{_html_text(verdict.next_step)}</code></p>" if verdict.next_step else ""
     left = verdict.seconds_left
     words = ""
     if left is not None and left.expected is not None and verdict.severity is not Severity.OK:
@@ -167,15 +168,15 @@ def _verdict(verdict: Verdict) -> str:
         words = f"<p><b>{what} in {first} to {duration(left.expected)}</b></p>"
     return (
         f'<div class="verdict {verdict.severity.value}" role="status">'
-        f"<strong>{escape(verdict.key.value)}</strong>"
-        f"{words}<p>{escape(verdict.cause)}</p>{step}</div>"
+        f"<strong>{_html_text(verdict.key.value)}</strong>"
+        f"{words}<p>{_html_text(verdict.cause)}</p>{step}</div>"
     )
 
 
 def _list(title: str, lines: Sequence[str]) -> str:
     if not lines:
         return ""
-    return f"<h2>{title}</h2><ul>{''.join(f'<li>{escape(line)}</li>' for line in lines)}</ul>"
+    return f"<h2>{title}</h2><ul>{''.join(f'<li>{_html_text(line)}</li>' for line in lines)}</ul>"
 
 
 def _changes(changes: Sequence[VerdictChange]) -> str:
@@ -207,7 +208,7 @@ def picture(found: Sequence[Stage], verdict: Verdict) -> str:
     label = ", then ".join(f"{s.kind} {s.name} {s.state}".strip() for s in found)
     return (
         f'<svg viewBox="0 0 {WIDTH} {y + 4}" role="img" '
-        f'aria-label="Pipeline: {escape(label, quote=True)}">'
+        f'aria-label="Pipeline: {_html_text(label)}">'
         f"{''.join(shapes)}</svg>"
     )
 
@@ -215,12 +216,12 @@ def picture(found: Sequence[Stage], verdict: Verdict) -> str:
 def _box(stage: Stage, y: int, tone: Severity | None) -> str:
     name = f"{stage.kind} {stage.name}"
     return (
-        f"<g><title>{escape(name)}: {escape(stage.state)} {escape(stage.numbers)}</title>"
+        f"<g><title>{_html_text(name)}: {_html_text(stage.state)} {_html_text(stage.numbers)}</title>"
         f'<rect class="{tone.value if tone else ""}" x="4" y="{y}" '
         f'width="{WIDTH - 8}" height="{BOX_HEIGHT}" rx="8"/>'
-        f'<text x="18" y="{y + 24}" class="name">{escape(_cut(name, 40))}</text>'
-        f'<text x="18" y="{y + 44}">{escape(_cut(stage.state or "there", 42))}</text>'
-        f'<text class="soft" x="18" y="{y + 63}">{escape(_cut(stage.numbers, 54))}</text></g>'
+        f'<text x="18" y="{y + 24}" class="name">{_html_text(_cut(name, 40))}</text>'
+        f'<text x="18" y="{y + 44}">{_html_text(_cut(stage.state or "there", 42))}</text>'
+        f'<text class="soft" x="18" y="{y + 63}">{_html_text(_cut(stage.numbers, 54))}</text></g>'
     )
 
 
@@ -230,3 +231,7 @@ def _arrow(x: float, top: int, bottom: int) -> str:
 
 def _cut(text: str, length: int) -> str:
     return text if len(text) <= length else text[: length - 1] + "…"
+
+
+def _html_text(text: str) -> str:
+    return html.escape(escaped(text))

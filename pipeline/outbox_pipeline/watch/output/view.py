@@ -10,6 +10,7 @@ from rich.console import Group, RenderableType
 from rich.table import Table
 from rich.text import Text
 
+from outbox_connectors.escaping import escaped, excerpt
 from outbox_connectors.findings import Severity
 from outbox_pipeline.watch.assess import Assessment
 from outbox_pipeline.watch.long_running import VerdictChange
@@ -50,10 +51,12 @@ def screen(answer: Assessment, changes: Sequence[VerdictChange], width: int) -> 
     """Draw the whole screen. It is meant for 80 columns and still works at 40."""
     facts, verdict = answer.facts, answer.verdict
     parts: list[RenderableType] = [_verdict(verdict)]
-    parts += [Text(f"not seen: {unseen.source}: {unseen.reason}", "yellow") for unseen in verdict.unseen]
-    parts += [Text(f"note: {note}", "dim") for note in verdict.notes]
+    parts += [
+        Text(excerpt(f"not seen: {unseen.source}: {unseen.reason}"), "yellow") for unseen in verdict.unseen
+    ]
+    parts += [Text(f"note: {excerpt(note)}", "dim") for note in verdict.notes]
     drawn = stages.lines(facts, width)
-    parts += [Text(), *(Text(line, no_wrap=True, overflow="ellipsis") for line in drawn), Text()]
+    parts += [Text(), *(Text(excerpt(line), no_wrap=True, overflow="ellipsis") for line in drawn), Text()]
     parts.append(_curves(answer, max(8, min(CURVE, width - 40))))
     if changes:
         parts += [Text(), Text("changes", "bold")]
@@ -63,11 +66,11 @@ def screen(answer: Assessment, changes: Sequence[VerdictChange], width: int) -> 
 
 def _verdict(verdict: Verdict) -> Text:
     text = Text(f"{verdict.severity.value}: {verdict.key.value}", STYLES[verdict.severity])
-    text.append(f": {verdict.cause}", "default")
+    text.append(f": {excerpt(verdict.cause)}", "default")
     if verdict.next_step:
-        text.append(f"\n  do: {verdict.next_step}", "default")
+        text.append(f"\n  do: {escaped(verdict.next_step)}", "default")
     for found in verdict.findings:
-        text.append(f"\n  also {found.severity}: {found.code}: {found.cause}", "dim")
+        text.append(f"\n  also {found.severity}: {found.code}: {excerpt(found.cause)}", "dim")
     return text
 
 
