@@ -195,6 +195,7 @@ services:
       provision: {condition: service_completed_successfully}
     environment:
       <<: *shop
+      OUTBOX_ALLOWED_HOSTS: watch  # the name that Prometheus uses
     ports:
       - 127.0.0.1:${OUTBOX_WATCH_PORT:-29187}:9187
     healthcheck:

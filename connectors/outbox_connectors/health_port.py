@@ -6,8 +6,7 @@ import json
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import asdict
-from http.server import BaseHTTPRequestHandler
-from threading import Thread
+from http import HTTPStatus
 from typing import Any, Protocol
 
 from prometheus_client.core import Metric
@@ -15,7 +14,7 @@ from prometheus_client.exposition import CONTENT_TYPE_LATEST, generate_latest
 from prometheus_client.registry import Collector, CollectorRegistry
 
 from outbox_connectors.errors import Unreachable
-from outbox_connectors.http_port import REQUEST_SECONDS, HttpPort
+from outbox_connectors.http_port import JSON, PLAIN, HttpPort, Reply
 
 
 class Monitored(Protocol):
@@ -47,40 +46,20 @@ def serving(shown: Monitored, host: str, port: int) -> Iterator[int]:
     registry = CollectorRegistry()
     registry.register(_Metrics(shown))
 
-    class Answer(BaseHTTPRequestHandler):
-        timeout = REQUEST_SECONDS
-
-        def do_GET(self) -> None:
-            if self.path == "/metrics":
-                self._send(200, CONTENT_TYPE_LATEST, generate_latest(registry))
-            elif self.path in ("/", "/health", "/healthz"):
-                health = shown.health()
-                body = json.dumps(asdict(health))
-                self._send(200 if health.healthy else 503, "application/json", body.encode())
-            else:
-                self._send(404, "text/plain", b"try /health or /metrics\n")
-
-        def _send(self, status: int, kind: str, body: bytes) -> None:
-            self.send_response(status)
-            self.send_header("Content-Type", kind)
-            self.send_header("Content-Length", str(len(body)))
-            self.end_headers()
-            self.wfile.write(body)
-
-        def log_message(self, format: str, *arguments: Any) -> None:
-            """Log nothing: probes come every few seconds."""
+    def reply(path: str) -> Reply:
+        if path == "/metrics":
+            return Reply(HTTPStatus.OK, CONTENT_TYPE_LATEST, generate_latest(registry))
+        if path not in ("/", "/health", "/healthz"):
+            return Reply(HTTPStatus.NOT_FOUND, PLAIN, b"try /health or /metrics\n")
+        health = shown.health()
+        status = HTTPStatus.OK if health.healthy else HTTPStatus.SERVICE_UNAVAILABLE
+        return Reply(status, JSON, json.dumps(asdict(health)).encode())
 
     try:
-        server = HttpPort((host, port), Answer)
+        server = HttpPort(host, port, reply)
     except OSError as error:
         raise Unreachable(
             f"cannot listen on {host}:{port}: {error.strerror}", remedy="choose another --listen"
         ) from None
-    thread = Thread(target=server.serve_forever, kwargs={"poll_interval": 0.1}, daemon=True)
-    thread.start()
-    try:
-        yield int(server.server_address[1])
-    finally:
-        server.shutdown()
-        server.server_close()
-        thread.join()
+    with server:
+        yield server.port

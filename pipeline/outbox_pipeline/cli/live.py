@@ -14,6 +14,7 @@ from rich.live import Live
 from outbox_connectors import quantities
 from outbox_connectors.errors import ExitCode, Failed, UsageError
 from outbox_connectors.escaping import excerpt, json_text
+from outbox_connectors.http_port import listen_address
 from outbox_connectors.signals import Stopping
 from outbox_pipeline.cli import Invocation, output
 from outbox_pipeline.operations import maintenance
@@ -21,7 +22,6 @@ from outbox_pipeline.standard_output import reader_gone
 from outbox_pipeline.watch.assess import Assessment
 from outbox_pipeline.watch.live import RunningWatch, WatchOptions
 from outbox_pipeline.watch.output import document, notify, view
-from outbox_pipeline.watch.output.serve import address
 from outbox_pipeline.watch.past import history
 
 STATUS_LINE_SECONDS = 60.0  # without a change a log line with the status is written this often
@@ -45,7 +45,7 @@ def run(
     """Run the watch until SIGTERM or Ctrl-C."""
     definition = invocation.definition()
     if serve:
-        address(serve)
+        listen_address(serve, "--serve")
     options = WatchOptions(
         interval_seconds=interval_seconds,
         serve=serve,

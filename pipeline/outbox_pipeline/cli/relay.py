@@ -7,10 +7,10 @@ from threading import Event
 import click
 
 from outbox_connectors.errors import ExitCode, UsageError
+from outbox_connectors.http_port import listen_address
 from outbox_connectors.signals import Stopping
 from outbox_pipeline import relay
 from outbox_pipeline.cli import Invocation, output, pass_invocation
-from outbox_pipeline.cli.listening import listen_address
 from outbox_pipeline.connect import wire_guard
 from outbox_pipeline.relay import schema
 from outbox_pipeline.relay.names import DEFAULT_SHARDS, MAX_SHARDS, relay_names

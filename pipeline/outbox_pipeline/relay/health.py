@@ -11,6 +11,7 @@ from typing import Final
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
 
 from outbox_connectors.health_port import serving
+from outbox_connectors.http_port import base_url
 from outbox_pipeline.relay.counters import RelayCounters
 
 # A worker's loop starts again every few seconds at the latest; a batch of large rows takes longer.
@@ -115,5 +116,5 @@ def serving_relay(
         yield
         return
     with serving(shown, *listen) as port:
-        say(f"serving http://{listen[0]}:{port}/health and /metrics")
+        say(f"serving {base_url(listen[0], port)}health and /metrics")
         yield

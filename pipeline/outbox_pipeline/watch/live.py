@@ -13,6 +13,7 @@ import psycopg
 from psycopg.rows import TupleRow
 
 from outbox_connectors.definition import Definition
+from outbox_connectors.http_port import listen_address
 from outbox_pipeline.connect import failed_tasks
 from outbox_pipeline.connect.client import ConnectClient
 from outbox_pipeline.connect.message_check import MessageCheck
@@ -32,7 +33,7 @@ from outbox_pipeline.watch.gap_memory import GapMemory, StoredGaps
 from outbox_pipeline.watch.long_running import WatchCounts, WatchState
 from outbox_pipeline.watch.output import document, notify
 from outbox_pipeline.watch.output.notify import Notice, NotificationState
-from outbox_pipeline.watch.output.serve import StatusPages, StatusServer, address
+from outbox_pipeline.watch.output.serve import StatusPages, StatusServer
 from outbox_pipeline.watch.past import history
 from outbox_pipeline.watch.sampling import APPLICATION_NAME, LONGEST_SECONDS, TICKER_NAME, Sampler
 from outbox_pipeline.watch.sources.sample import PostgresSample, Sample
@@ -118,7 +119,9 @@ class RunningWatch:
                 site = StatusPages(
                     self.state, self.counts, 3 * self._options.interval_seconds + LONGEST_SECONDS
                 )
-                server = stack.enter_context(StatusServer(site, *address(self._options.serve)))
+                server = stack.enter_context(
+                    StatusServer(site, *listen_address(self._options.serve, "--serve"))
+                )
                 self.url = server.url
                 self._report(f"serving {server.url}")
             if self._options.observe:

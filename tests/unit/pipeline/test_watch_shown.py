@@ -14,13 +14,14 @@ from html.parser import HTMLParser
 import pytest
 from rich.console import Console
 
+from outbox_connectors.http_port import listen_address
 from outbox_pipeline.errors import Failed, UsageError
 from outbox_pipeline.watch.actions.latency import LatencyProbe
 from outbox_pipeline.watch.assess import Assessment, verdict_of
 from outbox_pipeline.watch.facts import facts_of
 from outbox_pipeline.watch.long_running import WatchState
 from outbox_pipeline.watch.output import document, page, stages, view
-from outbox_pipeline.watch.output.serve import StatusPages, StatusServer, address
+from outbox_pipeline.watch.output.serve import StatusPages, StatusServer
 from outbox_pipeline.watch.past import history
 from outbox_pipeline.watch.past.points import Point, point_of
 from outbox_pipeline.watch.rules import formatting
@@ -240,13 +241,13 @@ def test_a_port_that_is_taken_is_one_line() -> None:
 @pytest.mark.parametrize("text", ["9187", "host:", "host:x", "host:70000"])
 def test_a_wrong_address_is_refused(text: str) -> None:
     with pytest.raises(UsageError, match="HOST:PORT"):
-        address(text)
+        listen_address(text)
 
 
 def test_addresses() -> None:
-    assert address("127.0.0.1:9187") == ("127.0.0.1", 9187)
-    assert address("[::1]:80") == ("::1", 80)
-    assert address(":80") == ("0.0.0.0", 80)
+    assert listen_address("127.0.0.1:9187") == ("127.0.0.1", 9187)
+    assert listen_address("[::1]:80") == ("::1", 80)
+    assert listen_address(":80") == ("127.0.0.1", 80)
 
 
 def test_a_keeper_counts_changes_and_keeps_few() -> None:

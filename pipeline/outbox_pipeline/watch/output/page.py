@@ -7,8 +7,10 @@ place; without them the browser reloads it.
 from __future__ import annotations
 
 import html
+from base64 import b64encode
 from collections.abc import Sequence
 from datetime import UTC, datetime
+from hashlib import sha256
 
 from outbox_connectors.escaping import escaped
 from outbox_connectors.findings import Severity
@@ -108,7 +110,7 @@ time,footer{color:var(--soft);font-size:.875rem}
 .ok{--tone:var(--ok)}.warning{--tone:var(--warning)}.critical{--tone:var(--critical)}
 """
 
-_SCRIPT = """
+_SCRIPT_TEMPLATE = """
 (function(){var seconds=%d;
 async function renew(){try{
  var answer=await fetch('fragment',{cache:'no-store'});
@@ -120,6 +122,20 @@ async function renew(){try{
 setTimeout(renew,seconds*1000);}
 setTimeout(renew,seconds*1000);})();
 """
+_SCRIPT = _SCRIPT_TEMPLATE % REFRESH_SECONDS
+
+
+def _hash_source(text: str) -> str:
+    return f"'sha256-{b64encode(sha256(text.encode()).digest()).decode()}'"
+
+
+# For the Content-Security-Policy: a browser applies this style and runs this script, and no others.
+ALLOWS = (
+    f"style-src {_hash_source(_STYLE)}",
+    f"script-src {_hash_source(_SCRIPT)}",
+    "connect-src 'self'",
+    "img-src data:",
+)
 
 
 def page(answer: Assessment | None, changes: Sequence[VerdictChange]) -> str:
@@ -132,7 +148,7 @@ def page(answer: Assessment | None, changes: Sequence[VerdictChange]) -> str:
         f'<noscript><meta http-equiv="refresh" content="{REFRESH_SECONDS}"></noscript>'
         '<link rel="icon" href="data:,"></head>'
         f'<body><main aria-live="polite">{fragment(answer, changes)}</main>'
-        f"<script>{_SCRIPT % REFRESH_SECONDS}</script></body></html>"
+        f"<script>{_SCRIPT}</script></body></html>"
     )
 
 

@@ -1,0 +1,42 @@
+"""Read from a socket within limits for the whole message.
+
+A socket's time-out applies to each read, so a peer that sends a byte now and then never reaches it.
+"""
+
+from __future__ import annotations
+
+import io
+import socket
+import time
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from _typeshed import WriteableBuffer
+
+
+class DeadlineReader(io.RawIOBase):
+    """Raises TimeoutError after `seconds`, and ConnectionAbortedError after more than `max_bytes`."""
+
+    def __init__(self, connection: socket.socket, seconds: float, max_bytes: int) -> None:
+        self._connection = connection
+        self._stream = connection.makefile("rb", buffering=0)  # keeps the socket open
+        self._deadline = time.monotonic() + seconds
+        self._bytes_left = max_bytes
+
+    def readable(self) -> bool:
+        return True
+
+    def readinto(self, buffer: WriteableBuffer, /) -> int:
+        seconds_left = self._deadline - time.monotonic()
+        if seconds_left <= 0:
+            raise TimeoutError("timed out")
+        self._connection.settimeout(seconds_left)
+        count = self._stream.readinto(buffer) or 0
+        self._bytes_left -= count
+        if self._bytes_left < 0:
+            raise ConnectionAbortedError("the message is too long")
+        return count
+
+    def close(self) -> None:
+        self._stream.close()
+        super().close()
