@@ -10,7 +10,7 @@ from typing import Any
 # An exception of these packages says only that a socket failed; the exception that wraps it names the host.
 _SOCKET_PACKAGES = ("java.net.", "java.io.", "java.nio.", "javax.net.")
 # Debezium prints its whole offset, which `connectors offsets show` shows in a readable form.
-_OFFSET = re.compile(r"PostgresOffsetContext \[.*\], but")
+_OFFSET = re.compile(r"PostgresOffsetContext \[.{0,2000}\], but")
 _PASSWORD = re.compile(r"(password|secret|token)=[^&;,\s]+", re.IGNORECASE)
 
 

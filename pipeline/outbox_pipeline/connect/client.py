@@ -8,7 +8,8 @@ text contains a credential.
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
 from types import TracebackType
 from typing import Self
 from urllib.parse import quote
@@ -25,7 +26,7 @@ from outbox_pipeline.connect.answers import (
     TaskStatus,
 )
 from outbox_pipeline.connect.configuration import explained
-from outbox_pipeline.connect.transport import HttpAnswer, Transport, growing_delays
+from outbox_pipeline.connect.transport import HttpAnswer, NotKafkaConnect, Transport, growing_delays
 from outbox_pipeline.errors import Failed
 from outbox_pipeline.servers import time_limits
 
@@ -83,26 +84,33 @@ class ConnectClient:
 
     def worker(self) -> ConnectWorker:
         """Read the version and the Kafka cluster of the worker that answers."""
-        return answers.worker(self._http.send("GET", "/").body)
+        answer = self._http.send("GET", "/")
+        with self._parsing("its version"):
+            return answers.worker(answer.body)
 
     def plugins(self) -> tuple[Plugin, ...]:
         """List every class that the worker can load: connectors, transformations, predicates, converters."""
         answer = self._http.send("GET", "/connector-plugins", params={"connectorsOnly": "false"})
-        return tuple(answers.plugin(entry) for entry in answer.body)
+        with self._parsing("the list of plug-ins"):
+            return tuple(answers.plugin(entry) for entry in answer.body)
 
     def debezium_version(self) -> Version | None:
         """Return the newest version of Debezium's PostgreSQL connector on the worker, or None."""
         versions = (p.version for p in self.plugins() if p.class_name == DEBEZIUM_POSTGRES and p.version)
-        return max((Version.parse(text) for text in versions), default=None)
+        with self._parsing("the version of Debezium"):
+            return max((Version.parse(text) for text in versions), default=None)
 
     def names(self) -> tuple[str, ...]:
         """Return the names of the connectors, in alphabetical order."""
-        return tuple(sorted(self._http.send("GET", "/connectors").body))
+        answer = self._http.send("GET", "/connectors")
+        with self._parsing("the list of connectors"):
+            return tuple(sorted(map(str, answer.body)))
 
     def statuses(self) -> tuple[ConnectorStatus, ...]:
         """Read the state of every connector, in alphabetical order, with one request."""
         body = self._http.send("GET", "/connectors", params={"expand": "status"}).body
-        return tuple(answers.status(body[name]["status"]) for name in sorted(body))
+        with self._parsing("the list of connectors"):
+            return tuple(answers.status(body[name]["status"]) for name in sorted(body))
 
     # One connector
 
@@ -111,7 +119,8 @@ class ConnectClient:
         answer = self._http.send("GET", f"{_path(name)}/config")
         if answer.status == 404:
             return None
-        return {str(key): "" if value is None else str(value) for key, value in answer.body.items()}
+        with self._parsing(f"the configuration of {name}"):
+            return {str(key): "" if value is None else str(value) for key, value in answer.body.items()}
 
     def create(self, name: str, config: Mapping[str, str], initial_state: str = "RUNNING") -> None:
         """Create a connector in `initial_state` (RUNNING, PAUSED, STOPPED; Kafka 3.7 and later).
@@ -157,7 +166,8 @@ class ConnectClient:
             raise
         if answer.status >= 400:
             return (FieldError("connector.class", answer.message),)
-        found = answers.field_errors(answer.body)
+        with self._parsing("the result of a validation"):
+            found = answers.field_errors(answer.body)
         return tuple(FieldError(one.field, explained(one.message, config)) for one in found)
 
     def status(self, name: str) -> ConnectorStatus | None:
@@ -169,7 +179,8 @@ class ConnectClient:
         while True:
             answer = self._http.send("GET", f"{_path(name)}/status")
             if answer.status != 404:
-                return answers.status(answer.body)
+                with self._parsing(f"the status of {name}"):
+                    return answers.status(answer.body)
             if self.config(name) is None:
                 return None
             if self._clock() >= deadline:
@@ -223,7 +234,8 @@ class ConnectClient:
         answer = self._http.send("GET", f"{_path(name)}/offsets")
         if answer.status >= 400:
             return None
-        return answers.source_offset(answer.body, config.get("topic.prefix", ""))
+        with self._parsing(f"the offsets of {name}"):
+            return answers.source_offset(answer.body, config.get("topic.prefix", ""))
 
     def set_offset(self, name: str, lsn: int) -> None:
         """Store `lsn` as the position from which a STOPPED connector resumes.
@@ -240,6 +252,18 @@ class ConnectClient:
     def reset_offsets(self, name: str) -> None:
         """Delete the stored offset of a connector. Raises Failed unless it is STOPPED."""
         self._change_offsets(name, "DELETE", None)
+
+    @contextmanager
+    def _parsing(self, what: str) -> Iterator[None]:
+        """Turn the errors of reading JSON of another structure into NotKafkaConnect."""
+        try:
+            yield
+        except (LookupError, TypeError, AttributeError, ValueError, OverflowError, RecursionError) as error:
+            raise NotKafkaConnect(
+                f"sends {what} in a form that Kafka Connect does not use",
+                where=self.where,
+                remedy="check connect.url, and any proxy in front of the worker",
+            ) from error
 
     # Waiting
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import itertools
+import json
 import os
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
@@ -14,6 +15,7 @@ from requests.auth import AuthBase, HTTPBasicAuth
 
 from outbox_connectors import backoff
 from outbox_connectors.definition import Connect, ConnectAuth
+from outbox_pipeline.connect.answer_limits import TimedSession, limited_content
 from outbox_pipeline.errors import AccessDenied, DefinitionError, Failed, LoginFailed, Unreachable
 from outbox_pipeline.servers import time_limits
 
@@ -77,7 +79,7 @@ class Transport:
         self.where = f"Kafka Connect at {self.url}"
         self.clock, self.sleep = clock, sleep
         self._timeout, self._patience = timeout, patience
-        self._session = requests.Session()
+        self._session = TimedSession()
         self._session.auth = _authentication(connect.auth, split.username, split.password)
         self._verify: bool | str = _file("ca_file", connect.auth.ca_file) or True
         certificate = _file("cert_file", connect.auth.cert_file)
@@ -125,10 +127,12 @@ class Transport:
                 params=params,
                 timeout=(min(time_limits.CONNECT_TCP, timeout), timeout),
                 allow_redirects=False,
+                stream=True,
                 # Set for each request: REQUESTS_CA_BUNDLE overrides the session's value.
                 verify=self._verify,
                 headers={"Accept": "application/json"},
             )
+            content = limited_content(response)
         except requests.exceptions.SSLError as error:
             raise self._unreachable(
                 f"TLS failed: {_reason(error)}",
@@ -142,20 +146,22 @@ class Transport:
         except requests.exceptions.RequestException as error:
             problem = f"does not answer: {_reason(error)}"
             raise self._unreachable(problem, "check connect.url and that the worker runs") from error
-        return self._read(method, path, response)
+        return self._read(method, path, response, content)
 
-    def _read(self, method: str, path: str, response: requests.Response) -> HttpAnswer:
+    def _read(self, method: str, path: str, response: requests.Response, content: bytes | None) -> HttpAnswer:
         if response.status_code in (401, 403):
             rejection = LoginFailed if response.status_code == 401 else AccessDenied
             problem = f"denies access ({response.status_code})"
             raise rejection(problem, where=self.where, remedy="check connect.auth")
         if 300 <= response.status_code < 400:
             raise self._unreachable("redirects elsewhere", "put the final address into connect.url")
-        if not response.content:
+        if content is None:
+            raise self._foreign(method, path, response, "a body that is too large to read")
+        if not content:
             return HttpAnswer(response.status_code, None)
         try:
-            body = response.json()
-        except requests.exceptions.JSONDecodeError as error:
+            body = json.loads(content)
+        except (ValueError, RecursionError) as error:
             kind = response.headers.get("Content-Type", "no type").partition(";")[0]
             raise self._foreign(method, path, response, f"{kind}, not with JSON") from error
         if not isinstance(body, dict | list):
