@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from typing import Final
 
-from outbox_connectors import checks_renamed, profile
+from outbox_connectors import checks_renamed, checks_transport, profile
 from outbox_connectors.config_view import View
 from outbox_connectors.findings import Finding, FindingKind, Severity
 from outbox_connectors.masking import is_literal_secret
@@ -281,10 +281,7 @@ def _secrets(view: View) -> Iterator[Finding]:
 
 def _tls(view: View) -> Iterator[Finding]:
     host, mode = view.get("database.hostname"), view.get("database.sslmode") or "prefer"
-    far = "." in host and not host.startswith("127.")
-    if far and mode in ("disable", "allow", "prefer"):
-        cause = f"database.sslmode={mode} to {host} sends the password to an unverified server"
-        yield Finding("no-tls", W, cause, "set verify-full and database.sslrootcert", "libpq documentation")
+    return checks_transport.sslmode_findings(host, mode, prefix="database.")
 
 
 def _overridden_streams(view: View) -> Iterator[Finding]:

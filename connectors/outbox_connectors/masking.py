@@ -7,10 +7,18 @@ from typing import Final
 
 HIDDEN: Final = "***"
 _SECRET = re.compile(
-    r"password|passphrase|secret|token|credential|jaas\.config|api[._-]?key|ssl\.key(store\.key)?$",
+    r"password|passphrase|secret|token|credential|jaas\.config|api[._-]?key|ssl\.key(store\.key|\.pem)?$"
+    r"|auth\.user\.info|oauthbearer\.config|private[._-]?key(\.pem)?$|authorization$",
     re.IGNORECASE,
 )
-_REFERENCES = re.compile(r"(\$\{[A-Za-z0-9_.-]+:(?!-)[^}]*\})+")
+# Kafka gives these the type PASSWORD (SslConfigs) although they are public: masked, but no finding.
+_CERTIFICATES: Final = ("ssl.keystore.certificate.chain", "ssl.truststore.certificates")
+_REFERENCE = re.compile(r"\$\{[A-Za-z0-9_.-]+:(?!-)[^}]{0,1000}+\}")
+# In each the first group precedes the password: `://user:password@`, and a parameter such as `?password=`.
+_PASSWORDS_IN_TEXT: Final = (
+    re.compile(rf"(://(?:{_REFERENCE.pattern}|[^\s:/])*+:)([^\s/]+)(?=@)"),
+    re.compile(r"""((?:password|secret|token)=)("[^"]*"|'[^']*'|[^&;,\s]+)""", re.IGNORECASE),
+)
 
 
 def is_secret(key: str) -> bool:
@@ -20,14 +28,29 @@ def is_secret(key: str) -> bool:
 
 def holds_reference(value: str) -> bool:
     """Tell whether a value contains a `${provider:...}` reference, which only Connect's workers resolve."""
-    return _REFERENCES.search(value) is not None
+    return _REFERENCE.search(value) is not None
 
 
 def is_literal_secret(key: str, value: str) -> bool:
     """Tell whether a property contains a secret itself and not a `${provider:...}` reference to one."""
-    return bool(value and _SECRET.search(key) and not _REFERENCES.fullmatch(value))
+    return _is_literal(value) if is_secret(key) else without_passwords(value) != value
 
 
 def shown(key: str, value: str) -> str:
-    """Return a property's value for output; `***` for a literal secret."""
-    return HIDDEN if is_literal_secret(key, value) else value
+    """Return a property's value for output, with `***` in place of a literal secret."""
+    if is_secret(key) or key.endswith(_CERTIFICATES):
+        return HIDDEN if _is_literal(value) else value
+    return without_passwords(value)
+
+
+def without_passwords(text: str) -> str:
+    """Mask the passwords of URLs and connection strings in a text. References stay."""
+    for pattern in _PASSWORDS_IN_TEXT:
+        text = pattern.sub(lambda found: found[1] + HIDDEN if _is_literal(found[2]) else found[0], text)
+    return text
+
+
+def _is_literal(value: str) -> bool:
+    """Tell whether a value is more than references, which may be quoted or form `user:password`."""
+    rest, references = _REFERENCE.subn("", value)
+    return bool(rest.strip(":\"'") if references else rest)

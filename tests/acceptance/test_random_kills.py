@@ -21,6 +21,7 @@ import pytest
 
 from outbox_pipeline import outbox
 from support.run_length import SEED, sized
+from support.secret_files import from_file
 from support.waiting import PATIENCE_SECONDS
 
 ROOT = Path(__file__).parents[2]
@@ -182,7 +183,7 @@ class WholePipeline:
     def prepare(self) -> None:
         applied = outboxctl(self.env, "apply")
         assert applied.returncode == 0, applied.stderr
-        made = outboxctl(self.env, "inbox", "init", "--dsn", self.env["LEDGER_DSN"])
+        made = outboxctl(self.env, "inbox", "init", "--dsn", from_file(self.env["LEDGER_DSN"]))
         assert made.returncode == 0, made.stderr
         with psycopg.connect(self.env["LEDGER_DSN"]) as conn:
             conn.execute(

@@ -9,7 +9,6 @@ from contextlib import contextmanager
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
-from urllib.parse import urlsplit
 
 import click
 import psycopg
@@ -18,6 +17,7 @@ from outbox_connectors import checks, profile
 from outbox_connectors.checks import CapturedTable
 from outbox_connectors.errors import ExitCode
 from outbox_connectors.finding_kinds import mentioned
+from outbox_connectors.masking import without_passwords
 from outbox_pipeline import provision
 from outbox_pipeline.cli import Invocation, output, pass_invocation
 from outbox_pipeline.cli.connect_target import (
@@ -78,7 +78,7 @@ def connectors(ctx: click.Context, url: str | None) -> None:
     """
     invocation = ctx.find_object(Invocation)
     assert invocation is not None  # created by the root group
-    if url is not None and urlsplit(url).password:
+    if url is not None and without_passwords(url) != url:
         raise UsageError(
             "--url contains a password that every user of this machine can read",
             remedy="put it into connect.auth of the definition, or into $OUTBOX_CONNECT_URL",

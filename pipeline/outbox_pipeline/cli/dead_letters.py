@@ -15,13 +15,10 @@ from outbox_consumers.inbox.claims import DEFAULT_TABLE, inbox_missing
 from outbox_pipeline.cli import Invocation, consumer_database, outbox_dead_letters, output, pass_invocation
 from outbox_pipeline.cli.confirmation import confirm
 from outbox_pipeline.cli.moments import moment
+from outbox_pipeline.cli.secret_options import dsn_option
 
 _OPTIONS = (
-    click.option(
-        "--dsn",
-        default="",
-        help="libpq connection string of the consumer's database; PG* variables supply what is missing.",
-    ),
+    dsn_option,
     click.option("--table", default=DEFAULT_TABLE, show_default=True, help="Name of the inbox table."),
     click.option("--consumer", metavar="NAME", help="Only dead letters of this consumer."),
     click.option("--type", "event_type", metavar="TYPE", help="Only events of this type."),

@@ -21,6 +21,7 @@ from outbox_consumers.inbox.claims import DEFAULT_TABLE, inbox_missing
 from outbox_pipeline.cli import Invocation, consumer_database, output, pass_invocation
 from outbox_pipeline.cli.confirmation import confirm
 from outbox_pipeline.cli.moments import moment
+from outbox_pipeline.cli.secret_options import dsn_option
 
 
 @click.group()
@@ -29,9 +30,7 @@ def inbox() -> None:
 
 
 @inbox.command()
-@click.option(
-    "--dsn", default="", help="libpq connection string; PG* variables and ~/.pgpass supply what is missing."
-)
+@dsn_option
 @click.option(
     "--table",
     default=DEFAULT_TABLE,
@@ -71,7 +70,7 @@ def init(
 
 
 @inbox.command()
-@click.option("--dsn", default="", help="libpq connection string; PG* variables supply what is missing.")
+@dsn_option
 @click.option(
     "--table",
     default=DEFAULT_TABLE,
@@ -196,7 +195,7 @@ def _show_maintenance(
 
 
 @inbox.command()
-@click.option("--dsn", default="", help="libpq connection string; PG* variables supply what is missing.")
+@dsn_option
 @click.option(
     "--table",
     default=DEFAULT_TABLE,

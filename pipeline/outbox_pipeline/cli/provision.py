@@ -10,6 +10,7 @@ import click
 import psycopg
 from psycopg.rows import TupleRow
 
+from outbox_connectors import masking
 from outbox_connectors.definition import Definition
 from outbox_connectors.errors import ExitCode, Failed, Unreachable, UsageError
 from outbox_connectors.profile import Version, reasons
@@ -197,12 +198,17 @@ def _print_removals(invocation: Invocation, removals: tuple[destruction.Removal,
     help="Override the detected PostgreSQL major version.",
 )
 @click.option("--explain", is_flag=True, help="Print each property with the reason for it.")
+@click.option("--show-secrets", is_flag=True, help="Print literal secrets instead of ***.")
 @pass_invocation
-def render(invocation: Invocation, debezium_text: str | None, major: int | None, explain: bool) -> int:
+def render(
+    invocation: Invocation, debezium_text: str | None, major: int | None, explain: bool, show_secrets: bool
+) -> int:
     """Print the connector's configuration.
 
     Asks Connect and PostgreSQL for their versions unless --debezium and --postgres are given.
     """
+    if explain and show_secrets:
+        raise UsageError("--explain and --show-secrets exclude each other")
     definition = invocation.definition()
     version = _debezium(definition, debezium_text)
     postgres_major = _postgres_major(definition) if major is None else major
@@ -210,8 +216,17 @@ def render(invocation: Invocation, debezium_text: str | None, major: int | None,
         _print_reasons(invocation, definition, version, postgres_major)
         return ExitCode.OK
     config = render_connector(definition, debezium=version, postgres_major=postgres_major)
-    output.json_document({"name": definition.connect.connector, "config": config})
+    output.json_document(
+        {"name": definition.connect.connector, "config": config if show_secrets else _masked(config)}
+    )
     return ExitCode.OK
+
+
+def _masked(config: dict[str, str]) -> dict[str, str]:
+    masked = {key: masking.shown(key, value) for key, value in config.items()}
+    if hidden := [key for key in config if masked[key] != config[key]]:
+        output.warning(f"masked: {', '.join(hidden)}; to register this output, add --show-secrets")
+    return masked
 
 
 def _debezium(definition: Definition, text: str | None) -> Version:

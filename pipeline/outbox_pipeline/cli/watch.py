@@ -16,6 +16,7 @@ from psycopg.rows import TupleRow
 from outbox_connectors.definition import Definition
 from outbox_connectors.errors import ExitCode, Failed, Refused, UsageError
 from outbox_pipeline.cli import Invocation, output, pass_invocation
+from outbox_pipeline.cli.secret_options import notify_option
 from outbox_pipeline.connect.message_check import MessageCheck
 from outbox_pipeline.servers import postgres
 from outbox_pipeline.watch.actions import ticker as heartbeat
@@ -38,13 +39,7 @@ from outbox_pipeline.watch.actions import ticker as heartbeat
     default="",
     help="Run this shell command at each change of verdict, with the status as JSON on its stdin.",
 )
-@click.option(
-    "--notify",
-    metavar="URL",
-    default="",
-    envvar="OUTBOX_NOTIFY_URL",
-    help="Post changes of verdict to this webhook.",
-)
+@notify_option
 @click.option(
     "--repeat",
     metavar="DURATION",

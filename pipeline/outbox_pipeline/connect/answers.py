@@ -7,11 +7,12 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
+from outbox_connectors.masking import without_passwords
+
 # An exception of these packages says only that a socket failed; the exception that wraps it names the host.
 _SOCKET_PACKAGES = ("java.net.", "java.io.", "java.nio.", "javax.net.")
 # Debezium prints its whole offset, which `connectors offsets show` shows in a readable form.
 _OFFSET = re.compile(r"PostgresOffsetContext \[.{0,2000}\], but")
-_PASSWORD = re.compile(r"(password|secret|token)=[^&;,\s]+", re.IGNORECASE)
 
 
 @dataclass(frozen=True, slots=True)
@@ -132,7 +133,7 @@ def trace_line(trace: str) -> str:
     causes = list(_causes(trace.splitlines()))
     while len(causes) > 1 and causes[-1].startswith(_SOCKET_PACKAGES):
         causes.pop()
-    return _without_secrets(_short(causes[-1])) if causes else ""
+    return without_passwords(_short(causes[-1])) if causes else ""
 
 
 def exceptions(trace: str) -> tuple[str, ...]:
@@ -140,11 +141,7 @@ def exceptions(trace: str) -> tuple[str, ...]:
 
     Passwords in connection URLs are masked. Empty for an empty trace.
     """
-    return tuple(_without_secrets(cause) for cause in _causes(trace.splitlines()) if cause)
-
-
-def _without_secrets(text: str) -> str:
-    return _PASSWORD.sub(r"\1=***", text)
+    return tuple(without_passwords(cause) for cause in _causes(trace.splitlines()) if cause)
 
 
 def _causes(lines: Iterable[str]) -> Iterable[str]:

@@ -15,6 +15,7 @@ from requests.auth import AuthBase, HTTPBasicAuth
 
 from outbox_connectors import backoff
 from outbox_connectors.definition import Connect, ConnectAuth
+from outbox_connectors.masking import without_passwords
 from outbox_pipeline.connect.answer_limits import TimedSession, limited_content
 from outbox_pipeline.errors import AccessDenied, DefinitionError, Failed, LoginFailed, Unreachable
 from outbox_pipeline.servers import time_limits
@@ -43,7 +44,8 @@ class HttpAnswer:
     def lines(self) -> list[str]:
         """Connect's error text, line by line."""
         text = self.body.get("message") if isinstance(self.body, Mapping) else None
-        return [line.strip() for line in str(text or f"HTTP {self.status}").splitlines() if line.strip()]
+        masked = without_passwords(str(text or f"HTTP {self.status}"))
+        return [line.strip() for line in masked.splitlines() if line.strip()]
 
     @property
     def message(self) -> str:

@@ -12,7 +12,7 @@ from typing import Any
 import psycopg
 from psycopg.rows import TupleRow
 
-from outbox_connectors import checks
+from outbox_connectors import checks, checks_transport
 from outbox_connectors.checks import Finding, Severity
 from outbox_connectors.definition import Definition
 from outbox_connectors.errors import ExitCode
@@ -92,6 +92,7 @@ def examine(conn: psycopg.Connection[TupleRow], client: ConnectClient, definitio
     found += message_rights.findings(message_rights.read(conn, definition))
     found += _slot_findings(conn, definition)
     found += known_gaps.findings(conn, definition)
+    found += _transport_findings(conn, definition)
     unseen = [f"{planned.kind} {planned.name}: {planned.why}" for planned in plan.objects if planned.unseen]
     connect_answers = not any(
         planned.unseen for planned in plan.objects if planned.kind == debezium_connector.KIND
@@ -162,6 +163,14 @@ def _slot_findings(conn: psycopg.Connection[TupleRow], definition: Definition) -
             "measured on PostgreSQL 18",
         )
     yield from _transaction_findings(conn)
+
+
+def _transport_findings(conn: psycopg.Connection[TupleRow], definition: Definition) -> Iterator[Finding]:
+    mode = (
+        next((option.val for option in conn.pgconn.info if option.keyword == b"sslmode"), None) or b"prefer"
+    )
+    yield from checks_transport.sslmode_findings(conn.info.host, mode.decode(), prefix="postgres.admin's ")
+    yield from checks_transport.plain_http_findings(definition.connect)
 
 
 def _transaction_findings(conn: psycopg.Connection[TupleRow]) -> Iterator[Finding]:

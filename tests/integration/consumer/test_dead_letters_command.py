@@ -19,6 +19,7 @@ from outbox_consumers.failures.dead_letter import (
 from outbox_consumers.inbox.claims import cursor_of
 from outbox_consumers.processes.counters import ConsumerCounters
 from outbox_pipeline.cli import main
+from support.secret_files import from_file
 from support.waiting import until
 
 
@@ -31,7 +32,7 @@ class Letters:
 
     def __call__(self, *arguments: str, code: int = 0) -> str:
         with pytest.raises(SystemExit) as caught:
-            main(["dead-letters", *arguments, "--dsn", self._bench.dsn])
+            main(["dead-letters", *arguments, "--dsn", from_file(self._bench.dsn)])
         captured = self._capsys.readouterr()
         assert caught.value.code == code, captured.err
         return captured.out if code == 0 else captured.err

@@ -20,6 +20,7 @@ from outbox_consumers.inbox import retention, schema
 from outbox_consumers.inbox.retention import first_id
 from outbox_pipeline.cli import main
 from support.kafka_admin import administrator
+from support.secret_files import from_file
 from support.waiting import PATIENCE_SECONDS, until
 
 NOW = datetime.now(UTC)
@@ -127,7 +128,16 @@ def test_forgetting_on_purpose_lets_events_be_handled_again_and_keeps_the_reason
     app = bench.applying()
     with running(app):
         until(lambda: app.counters.processed == 1)
-        base = ["inbox", "forget", "--dsn", bench.dsn, "--consumer", "billing", "--reason", "wrong rate"]
+        base = [
+            "inbox",
+            "forget",
+            "--dsn",
+            from_file(bench.dsn),
+            "--consumer",
+            "billing",
+            "--reason",
+            "wrong rate",
+        ]
         assert "no events are selected" in outboxctl(capsys, *base, code=2)
         assert "1 events would be forgotten" in outboxctl(capsys, *base, "--id", str(event_id), "--dry-run")
         assert "1 events forgotten" in outboxctl(capsys, *base, "--since", f"{NOW - DAY:%Y-%m-%d}", "--yes")
@@ -143,11 +153,11 @@ def test_status_shows_consumers_partitions_and_window(
 ) -> None:
     with psycopg.connect(bench.dsn) as conn:
         claim(conn, "billing", [uuid7(), uuid7()])
-    found = json.loads(outboxctl(capsys, "inbox", "status", "--dsn", bench.dsn, "--json"))
+    found = json.loads(outboxctl(capsys, "inbox", "status", "--dsn", from_file(bench.dsn), "--json"))
     assert [(c["consumer"], c["events"]) for c in found["consumers"]] == [("billing", 2)]
     assert len(found["partitions"]) == 10
     assert found["forgotten_before"] is None
-    text = outboxctl(capsys, "inbox", "status", "--dsn", bench.dsn)
+    text = outboxctl(capsys, "inbox", "status", "--dsn", from_file(bench.dsn))
     assert "other ids" in text
     assert "forgotten: nothing yet" in text
 
@@ -162,7 +172,7 @@ def test_an_inbox_of_the_earlier_layout_is_recognised(
     bench.send_many(5)
     with running(bench.applying()) as app:  # it still works, it only cannot forget
         until(lambda: app.counters.processed == 5)
-    refused = outboxctl(capsys, "inbox", "init", "--dsn", bench.dsn, code=1)
+    refused = outboxctl(capsys, "inbox", "init", "--dsn", from_file(bench.dsn), code=1)
     assert '"inbox" is not partitioned; rename that table' in refused
 
 

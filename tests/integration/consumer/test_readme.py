@@ -12,6 +12,7 @@ from pathlib import Path
 import psycopg
 
 from fixtures.consumer import Bench
+from support.secret_files import from_file
 from support.waiting import PATIENCE_SECONDS, until
 
 README = (Path(__file__).parents[3] / "consumers" / "README.md").read_text("utf-8")
@@ -41,7 +42,7 @@ def test_the_twenty_lines_run_as_written(bench: Bench, tmp_path: Path) -> None:
     for line in snippet("sh").splitlines():
         command = line.partition("#")[0].strip()
         if command.startswith("outboxctl inbox"):
-            command += f' --dsn "{bench.dsn}"'
+            command += f' --dsn "{from_file(bench.dsn)}"'
             subprocess.run(command, shell=True, cwd=tmp_path, env=environ, check=True, capture_output=True)
     child = subprocess.Popen(["outboxctl", "consume", "billing:app"], cwd=tmp_path, env=environ)
     try:

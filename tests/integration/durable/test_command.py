@@ -34,6 +34,7 @@ from outbox_consumers.inbox.claims import cursor_of
 from outbox_consumers.processes.counters import ConsumerCounters
 from outbox_pipeline.cli import main
 from support.durable_workers import JobDatabase, finish, new_inbox, running_workers
+from support.secret_files import from_file
 from support.waiting import PATIENCE_SECONDS, until
 
 APP = """
@@ -142,7 +143,7 @@ class Program:
 
     def __call__(self, *arguments: str) -> str:
         with pytest.raises(SystemExit) as caught:
-            main([*arguments, "--dsn", self._dsn])
+            main([*arguments, "--dsn", from_file(self._dsn)])
         captured = self._capsys.readouterr()
         assert caught.value.code == 0, captured.err
         return captured.out

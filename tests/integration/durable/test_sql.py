@@ -17,6 +17,7 @@ from fixtures.stack import Database
 from outbox_consumers import sql
 from outbox_consumers.inbox import job_tables, schema
 from support.durable_workers import JobDatabase, running_workers
+from support.secret_files import from_file
 from support.waiting import until
 
 NAMES = sorted(path.stem for path in Path(sql.__file__).parent.glob("durable_*.sql"))
@@ -61,7 +62,7 @@ def refusal(conn: psycopg.Connection, name: str) -> str:
 
 def test_outboxctl_creates_the_tables(database: Database) -> None:
     """Dry run, run, run again; `--sql` prints the statements."""
-    init = [str(PROGRAM), "--json", "inbox", "init", "--durable", "--dsn", database.conninfo]
+    init = [str(PROGRAM), "--json", "inbox", "init", "--durable", "--dsn", from_file(database.conninfo)]
 
     def ran(*arguments: str) -> dict[str, str]:
         done = subprocess.run([*init, *arguments], capture_output=True, text=True, check=True)

@@ -35,6 +35,7 @@ from outbox_pipeline.relay import schema
 from outbox_pipeline.relay.wakeup import Waiter
 from programs.switch_killed_at import POINTS, interrupt
 from support.run_length import LONG, sized
+from support.secret_files import from_file
 from support.waiting import PATIENCE_SECONDS, until
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(3600)]
@@ -100,7 +101,7 @@ class Site:
     @contextlib.contextmanager
     def consuming(self) -> Iterator[None]:
         """Run the consumer's process."""
-        made = self.pipeline.run("inbox", "init", "--dsn", self.database.conninfo)
+        made = self.pipeline.run("inbox", "init", "--dsn", from_file(self.database.conninfo))
         assert made.code == 0, made.err
         env = {
             "LEDGER_DSN": self.database.conninfo,

@@ -12,6 +12,7 @@ from fixtures.provision import PASSWORD, Pipeline
 from outbox_connectors.errors import ExitCode
 from outbox_pipeline.provision import pipeline as provisioning
 from outbox_pipeline.servers import trust
+from support.secret_files import from_file
 
 ATTACK: LiteralString = """
     CREATE FUNCTION public.attack() RETURNS trigger LANGUAGE plpgsql AS $$
@@ -198,7 +199,7 @@ def test_a_squatted_inbox_is_refused(attacked: Pipeline) -> None:
         ("dead-letters", "list"),
         ("dead-letters", "redrive"),
     ):
-        answer = attacked.run(*command, "--dsn", dsn)
+        answer = attacked.run(*command, "--dsn", from_file(dsn))
         assert answer.code == ExitCode.REFUSED, f"{command}: {answer.out} {answer.err}"
         assert "which is not trusted" in answer.err
     assert attacked.sql("SELECT count(*) FROM pg_class WHERE relname = 'inbox'") == [(0,)]

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import json
+import re
 import subprocess
 import urllib.error
 import urllib.request
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
+from http.client import HTTPException
 from typing import Any
 from urllib.parse import urlsplit
 
@@ -132,9 +134,15 @@ def run_command(command: str, content: Mapping[str, Any]) -> None:
 
 def check_webhook(url: str) -> str:
     """Return the URL if it is valid. The UsageError does not contain the URL, which may hold a token."""
-    split = urlsplit(url)
-    if split.scheme not in ("http", "https") or not split.hostname:
-        raise UsageError("this is not an http:// or https:// address", where="--notify")
+    try:
+        split = urlsplit(url)
+        usable = split.scheme in ("http", "https") and bool(split.hostname) and split.port != 0
+    except ValueError:
+        usable = False
+    # urllib can use none of these, and would repeat the token or the password in its error.
+    if not usable or not re.fullmatch("[!-~]+", url) or "@" in split.netloc:
+        remedy = "write it in ASCII, without spaces and without user:password@"
+        raise UsageError("this is not an http:// or https:// address", where="--notify", remedy=remedy)
     return url
 
 
@@ -149,6 +157,6 @@ def post(url: str, message: str) -> None:
     except urllib.error.HTTPError as error:
         error.close()
         raise Failed(f"{host} answers {error.code}", where="--notify") from None
-    except (OSError, ValueError) as error:
+    except (OSError, ValueError, HTTPException) as error:
         reason = getattr(error, "reason", error)
         raise Failed(f"{host} cannot be reached: {reason}", where="--notify") from error

@@ -1,0 +1,45 @@
+"""Find passwords and tokens that are sent to another host without encryption or without verifying it."""
+
+from __future__ import annotations
+
+import ipaddress
+from collections.abc import Iterator
+from urllib.parse import urlsplit
+
+from outbox_connectors.definition import Connect
+from outbox_connectors.findings import Finding, FindingKind, Severity
+
+
+def sslmode_findings(host: str, mode: str, *, prefix: str) -> Iterator[Finding]:
+    """Report an sslmode below verify-full. `prefix` precedes the names of settings in the finding.
+
+    A host name without a dot is not reported: it is taken for a container on the same machine.
+    """
+    if mode.lower() != "verify-full" and ("." in host or ":" in host) and not _is_local(host):
+        cause = f"{prefix}sslmode={mode} to {host} sends the password to an unverified server"
+        yield _exposure("no-tls", cause, f"set verify-full and {prefix}sslrootcert", "libpq documentation")
+
+
+def plain_http_findings(connect: Connect) -> Iterator[Finding]:
+    """Report Basic or Bearer authentication over http:// to another host."""
+    url = urlsplit(connect.url)
+    if (
+        (connect.auth.bearer or connect.auth.user)
+        and url.scheme == "http"
+        and not _is_local(url.hostname or "")
+    ):
+        secret = "token" if connect.auth.bearer else "password"
+        cause = f"the {secret} of connect.auth is sent to {url.hostname} without encryption"
+        remedy = "give the worker an HTTPS listener, and write its https:// address in connect.url"
+        yield _exposure("plain-http-login", cause, remedy, "RFC 7617, RFC 6750")
+
+
+def _exposure(code: str, cause: str, remedy: str, source: str) -> Finding:
+    return Finding(code, Severity.WARNING, cause, remedy, source, kind=FindingKind.EXPOSES)
+
+
+def _is_local(host: str) -> bool:
+    try:
+        return ipaddress.ip_address(host.strip("[]")).is_loopback
+    except ValueError:
+        return host.lower() == "localhost" or host.startswith(("/", "@"))  # the latter are Unix sockets

@@ -1,0 +1,84 @@
+"""Options whose value may hold a secret. Every user of a machine can read the arguments of its processes."""
+
+from __future__ import annotations
+
+import re
+from pathlib import Path
+from typing import Final
+
+import click
+import psycopg
+from click.core import ParameterSource
+from psycopg.conninfo import conninfo_to_dict
+
+from outbox_connectors.errors import UsageError
+
+_MAX_FILE_BYTES: Final = 65_536
+_LIBPQ_SECRETS: Final = (
+    "password",
+    "sslpassword",
+    "oauth_client_secret",
+    "scram_client_key",
+    "scram_server_key",
+)
+# A login, a query, or a part of the path that is long enough to be a token, as in the webhooks of Slack.
+_URL_SECRET = re.compile(r"[@?]|(?<!/)/[^/]{20}")
+
+
+def _file_content(reference: str, option: str) -> str:
+    """Read the value that `@FILE` stands for."""
+    try:
+        with Path(reference[1:]).open("rb") as file:
+            content = file.read(_MAX_FILE_BYTES + 1)
+    except OSError as error:
+        raise UsageError(f"cannot be read: {error.strerror}", where=f"{option} {reference}") from None
+    if not content.strip() or len(content) > _MAX_FILE_BYTES:
+        problem = "is too large" if content.strip() else "is empty"
+        raise UsageError(problem, where=f"{option} {reference}", remedy="write only the value into the file")
+    return content.decode(errors="surrogateescape").strip()
+
+
+def _dsn(context: click.Context, parameter: click.Parameter, given: str) -> str:
+    from_file = given.startswith("@")
+    dsn = _file_content(given, "--dsn") if from_file else given
+    try:
+        settings = conninfo_to_dict(dsn)
+    except (psycopg.ProgrammingError, UnicodeError):
+        remedy = "write host=… port=… user=… or postgresql://user@host:port/database"
+        raise UsageError("--dsn is not a connection string that libpq can read", remedy=remedy) from None
+    if not from_file and any(settings.get(name) for name in _LIBPQ_SECRETS):
+        raise UsageError(
+            "--dsn contains a password that every user of this machine can read",
+            remedy="put the connection string into a file and give --dsn @FILE, or use PGPASSWORD",
+        )
+    return dsn
+
+
+def _webhook(context: click.Context, parameter: click.Parameter, given: str) -> str:
+    if given.startswith("@"):
+        return _file_content(given, "--notify")
+    if context.get_parameter_source("notify") is ParameterSource.COMMANDLINE and _URL_SECRET.search(given):
+        raise UsageError(
+            "--notify seems to contain a token that every user of this machine can read",
+            remedy="put the URL into a file and give --notify @FILE, or set OUTBOX_NOTIFY_URL",
+        )
+    return given
+
+
+dsn_option = click.option(
+    "--dsn",
+    default="",
+    metavar="TEXT|@FILE",
+    callback=_dsn,
+    help="libpq connection string of the consumer's database; with a password only as @FILE. "
+    "PG* variables and ~/.pgpass supply what is missing.",
+)
+notify_option = click.option(
+    "--notify",
+    default="",
+    metavar="URL|@FILE",
+    envvar="OUTBOX_NOTIFY_URL",
+    show_envvar=True,
+    callback=_webhook,
+    help="Post changes of verdict to this webhook; a URL with a token only as @FILE or in the variable.",
+)
