@@ -31,6 +31,7 @@ from outbox_pipeline import sql
 from outbox_pipeline.connect.client import ConnectClient, SourceOffset
 from outbox_pipeline.errors import Refused
 from outbox_pipeline.servers import lsn
+from outbox_pipeline.servers.shell_commands import shell_word
 
 
 @dataclass(frozen=True, slots=True)
@@ -137,7 +138,7 @@ def remedy(name: str, offset: SourceOffset, *, stopped: bool) -> str:
     position = step_back(offset)
     if position is None:
         return "--force skips this check"
-    command = "outboxctl connectors"
+    command, name = "outboxctl connectors", shell_word(name)
     back = f"{command} offsets set {lsn.text(position)} {name} --yes && {command} resume {name}"
     if stopped:
         return f"{back}  # resumes one byte earlier, where no record begins: nothing is skipped or repeated"

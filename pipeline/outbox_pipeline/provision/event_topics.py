@@ -16,6 +16,7 @@ from outbox_pipeline.errors import Failed
 from outbox_pipeline.servers import time_limits, topics
 from outbox_pipeline.servers.kafka import administrator
 from outbox_pipeline.servers.plan import FieldChange, ObjectPlan, State, blocked
+from outbox_pipeline.servers.shell_commands import shell_word
 from outbox_pipeline.servers.topics import TopicState
 
 KIND = "topic"
@@ -71,7 +72,8 @@ def plan(live: TopicState | None, spec: TopicSpec, *, add_partitions: bool = Fal
             KIND,
             spec.name,
             f"{first.field} is {first.have}, and {first.want} could delete or refuse events",
-            f"kafka-configs.sh --alter --topic {spec.name} --add-config {first.field}={first.want}, "
+            f"kafka-configs.sh --alter --topic {spec.name} "
+            f"--add-config {shell_word(f'{first.field}={first.want}')}, "
             f"or write {first.have} in the definition",
             changes=changes,
         )

@@ -265,7 +265,7 @@ def _columns(live: LiveTable, outbox: Outbox) -> Iterator[tuple[FieldChange, str
         if column["not_null"] and column["default"] is None and not column["identity"]:
             yield (
                 FieldChange(f"column {name}", "NOT NULL without default", "absent or nullable"),
-                f"ALTER TABLE {table} ALTER COLUMN {name} DROP NOT NULL",
+                f"ALTER TABLE {table} ALTER COLUMN {_quoted(name)} DROP NOT NULL",
             )
 
 

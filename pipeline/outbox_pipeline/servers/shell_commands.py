@@ -2,9 +2,29 @@
 
 from __future__ import annotations
 
+import shlex
+
+from psycopg.conninfo import make_conninfo
+
+
+def shell_word(text: str) -> str:
+    """Quote a text as one word of a command line.
+
+    Control characters cannot be printed, so a text with one takes the form $'...' of bash, zsh and POSIX 2024.
+    It contains no quote, so an older shell still reads one word and executes nothing in it.
+    """
+    if text.isprintable():
+        return text if shlex.quote(text) == text else "'" + text.replace("'", r"'\''") + "'"
+    return "$'" + "".join(_octal_if_special(byte) for byte in text.encode(errors="replace")) + "'"
+
+
+def _octal_if_special(byte: int) -> str:
+    return chr(byte) if 0x20 <= byte < 0x7F and byte not in b"'\\" else f"\\{byte:03o}"
+
 
 def psql(statement: str, database: str = "") -> str:
     """Return the psql command line that runs a statement, quoted for a shell."""
-    shell = statement.replace("'", "'\\''")
-    where = f" -d {database}" if database else ""
-    return f"psql{where} -c '{shell}'"
+    if "=" in database or "://" in database:  # psql would take the name for a connection string
+        database = make_conninfo(dbname=database)
+    where = f" -d {shell_word(database)}" if database else ""
+    return f"psql{where} -c {shell_word(statement)}"

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from outbox_connectors.findings import Finding, Severity
+from outbox_pipeline.servers.shell_commands import shell_word
 from outbox_pipeline.watch.facts import Facts, GroupFacts, StuckPartition
 from outbox_pipeline.watch.rules.formatting import count, duration
 from outbox_pipeline.watch.verdict import VerdictKey
@@ -90,8 +91,9 @@ def _blocked(facts: Facts, behind: list[GroupFacts]) -> Finding | None:
 
 def _look_at_record(facts: Facts, stuck: StuckPartition) -> str:
     """Return a command that shows the record. It only reads, and joins none of the application's groups."""
+    servers = shell_word(facts.names.kafka_servers or "localhost:9092")
     return (
-        f"kafka-console-consumer.sh --bootstrap-server {facts.names.kafka_servers or 'localhost:9092'} "
+        f"kafka-console-consumer.sh --bootstrap-server {servers} "
         f"--topic {stuck.topic} --partition {stuck.number} --offset {stuck.committed} --max-messages 1 "
         "--property print.key=true --property print.headers=true  # the record; the consumer's log says why "
         "it fails, and the consumer's retry limit decides when it becomes a dead letter"

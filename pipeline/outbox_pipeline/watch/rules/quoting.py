@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+from psycopg import sql
+
 
 def quoted(text: str) -> str:
     """Quote a value for a SQL statement that a person will paste."""
-    return "'" + text.replace("'", "''") + "'"
+    return sql.Literal(text).as_string(None).strip()
 
 
 def identifier(name: str) -> str:

@@ -15,7 +15,7 @@ from dataclasses import dataclass
 from enum import StrEnum
 
 from outbox_pipeline.servers.positions import APPLY, RECOVER
-from outbox_pipeline.servers.shell_commands import psql
+from outbox_pipeline.servers.shell_commands import psql, shell_word
 from outbox_pipeline.watch.rules.quoting import identifier, table
 from outbox_pipeline.watch.sources.sample import WatchedNames
 
@@ -199,7 +199,7 @@ def _column_list(names: WatchedNames) -> tuple[str, str]:
 
 def _set_password(context: FailureContext) -> str:
     return (
-        psql(rf"\password {context.names.connector_user}")
+        psql(rf"\password {identifier(context.names.connector_user)}")
         + f" && {APPLY}  # type the password that the worker reads for database.password"
     )
 
@@ -215,7 +215,7 @@ def _topic_right(exceptions: Sequence[str], context: FailureContext) -> tuple[st
     known = [name.strip() for name in found[1].split(",")] if found else []
     topics = known or list(names.topics)
     which = f"topic {topics[0]}" if len(topics) == 1 else f"one of the topics {', '.join(topics)}"
-    options = " ".join(f"--topic {_quoted(topic)}" for topic in topics) or "--topic ${TOPIC:?set it}"
+    options = " ".join(f"--topic {shell_word(topic)}" for topic in topics) or "--topic ${TOPIC:?set it}"
     return (
         f"the user of the connector's producer may not write to {which}",
         _grant(context, f"{_WRITE} {options}"),
@@ -227,12 +227,8 @@ def _grant(context: FailureContext, right: str) -> str:
     user = (
         '"User:${CONNECT_USER:?set it to the user that the producer logs in as, see the log of the broker}"'
     )
-    servers = context.names.kafka_servers or "localhost:9092"
+    servers = shell_word(context.names.kafka_servers or "localhost:9092")
     return f"kafka-acls.sh --bootstrap-server {servers} --add --allow-principal {user} {right} && {RESTART}"
-
-
-def _quoted(topic: str) -> str:
-    return topic if re.fullmatch(r"[\w.-]+", topic) else "'" + topic.replace("'", "'\\''") + "'"
 
 
 def _limit_was_lowered(exceptions: Sequence[str]) -> bool:
