@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+import heapq
+from collections.abc import Iterator, Sequence
+from dataclasses import replace
+from datetime import timedelta
 from typing import Any, Final
 
 import psycopg
 
 from outbox_consumers.failures import dead_jobs, dead_letter
-from outbox_consumers.failures.dead_letter import DeadLetterFilter
+from outbox_consumers.failures.dead_letter import DeadLetterFilter, ListCursor
 from outbox_consumers.inbox import job_tables
 
 EVENT: Final = "event"
@@ -16,12 +19,36 @@ JOB: Final = "job"
 
 
 def find(conn: psycopg.Connection[Any], wanted: DeadLetterFilter, table: str) -> list[dict[str, Any]]:
-    """Read dead letters and dead jobs, the oldest first; `kind` tells them apart."""
-    found = [{"kind": EVENT} | letter for letter in dead_letter.find(conn, wanted, table)]
+    """List dead letters and dead jobs without payloads and headers, the oldest first.
+
+    `kind` tells them apart, and `cursor` continues the list after an entry.
+    """
+    letters = [{"kind": EVENT} | one for one in dead_letter.find(conn, wanted, table, whole=False)]
+    jobs = []
     if not job_tables.missing(conn, table):
-        found += [{"kind": JOB} | job for job in dead_jobs.find(conn, wanted, table)]
-        found.sort(key=lambda one: one["last_failed_at"])
-    return found[: wanted.limit]
+        jobs = [{"kind": JOB} | one for one in dead_jobs.find(conn, wanted, table, whole=False)]
+    found = list(heapq.merge(letters, jobs, key=lambda one: one["last_failed_at"]))[: wanted.limit]
+    cursor = wanted.after
+    for one in found:
+        one["cursor"] = cursor = _after(one, cursor)
+    return found
+
+
+def _after(entry: dict[str, Any], before: ListCursor) -> ListCursor:
+    if entry["kind"] == EVENT:
+        return replace(before, letter=entry["position"])
+    microseconds = (entry["last_failed_at"] - dead_jobs.EPOCH) // timedelta(microseconds=1)
+    return ListCursor(before.letter, entry["position"], microseconds)
+
+
+def read_whole(
+    conn: psycopg.Connection[Any], found: Sequence[dict[str, Any]], table: str
+) -> Iterator[dict[str, Any]]:
+    """Read listed entries completely, one at a time. Leaves out those that are gone meanwhile."""
+    for entry in found:
+        read = dead_letter.find if entry["kind"] == EVENT else dead_jobs.find
+        for whole in read(conn, DeadLetterFilter(position=entry["position"]), table):
+            yield entry | whole
 
 
 def redrive(

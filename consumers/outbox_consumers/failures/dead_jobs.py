@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass
-from datetime import datetime
-from typing import Any
+from datetime import UTC, datetime, timedelta
+from typing import Any, Final
 
 import psycopg
 from psycopg.rows import dict_row
@@ -14,6 +14,8 @@ from outbox_consumers.event import Event
 from outbox_consumers.failures.dead_letter import DeadLetterFilter, event_of, values_of
 from outbox_consumers.inbox import job_tables
 from outbox_consumers.inbox.claims import cursor_of
+
+EPOCH: Final = datetime.fromtimestamp(0, UTC)
 
 
 @dataclass(frozen=True, slots=True)
@@ -40,10 +42,14 @@ def dead_job(found: dict[str, Any]) -> DeadJob:
     )
 
 
-def find(conn: psycopg.Connection[Any], wanted: DeadLetterFilter, table: str) -> list[dict[str, Any]]:
+def find(
+    conn: psycopg.Connection[Any], wanted: DeadLetterFilter, table: str, *, whole: bool = True
+) -> list[dict[str, Any]]:
     """Read dead jobs in the order in which they died, with the same columns as dead letters."""
     cursor = psycopg.Cursor(conn, row_factory=dict_row)
-    return cursor.execute(job_tables.compose("durable_list_dead", table), values_of(wanted)).fetchall()
+    after_time = EPOCH + timedelta(microseconds=wanted.after.job_microseconds)
+    values = values_of(wanted) | {"whole": whole, "after": wanted.after.job, "after_time": after_time}
+    return cursor.execute(job_tables.compose("durable_list_dead", table), values, prepare=False).fetchall()
 
 
 def redrive(conn: psycopg.Connection[Any], positions: Sequence[int], table: str, rate: float = 0) -> int:

@@ -9,7 +9,7 @@ from __future__ import annotations
 import logging
 from base64 import b64decode, b64encode
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from typing import Any, Final, Protocol
 from uuid import UUID
@@ -218,6 +218,18 @@ def _bytes(value: object) -> bytes | None:
 
 
 @dataclass(frozen=True, slots=True)
+class ListCursor:
+    """Where a list continues: after this dead letter, and after this dead job, which died at that time."""
+
+    letter: int = 0
+    job: int = 0
+    job_microseconds: int = 0  # since 1970
+
+    def __str__(self) -> str:
+        return f"{self.letter}-{self.job}-{self.job_microseconds}"
+
+
+@dataclass(frozen=True, slots=True)
 class DeadLetterFilter:
     """The conditions that select dead letters. None: no condition. `error` is a part of the error text."""
 
@@ -228,13 +240,18 @@ class DeadLetterFilter:
     since: datetime | None = None
     error: str | None = None
     limit: int | None = None
+    after: ListCursor = field(default_factory=ListCursor)
+    position: int | None = None
 
 
-def find(conn: psycopg.Connection[Any], wanted: DeadLetterFilter, table: str) -> list[dict[str, Any]]:
-    """Read the selected dead letters, oldest first."""
+def find(
+    conn: psycopg.Connection[Any], wanted: DeadLetterFilter, table: str, *, whole: bool = True
+) -> list[dict[str, Any]]:
+    """Read the selected dead letters, oldest first; payloads and headers only if `whole`."""
     cursor = psycopg.Cursor(conn, row_factory=dict_row)
     statement = sql.compose("list_dead_letters", dead_letter=sql.dead_letter(table))
-    return cursor.execute(statement, values_of(wanted)).fetchall()
+    values = values_of(wanted) | {"whole": whole, "after": wanted.after.letter}
+    return cursor.execute(statement, values, prepare=False).fetchall()
 
 
 def values_of(wanted: DeadLetterFilter) -> dict[str, object]:
@@ -247,6 +264,7 @@ def values_of(wanted: DeadLetterFilter) -> dict[str, object]:
         "since": wanted.since,
         "error": wanted.error,
         "limit": wanted.limit,
+        "position": wanted.position,
     }
 
 

@@ -1,5 +1,9 @@
--- List dead jobs in the order in which they died. A filter that is NULL matches all.
-SELECT position, consumer, event_id, event_type, topic, partition, "offset", key, payload, headers, attempts,
+-- List dead jobs in the order in which they died. A filter that is NULL matches all. Only whole ones have payload, headers, and all of a long key or type.
+SELECT position, consumer, event_id, topic, partition, "offset", attempts,
+       CASE WHEN %(whole)s THEN event_type ELSE substring(event_type FOR 2000) END AS event_type,
+       CASE WHEN %(whole)s THEN key ELSE substring(key FOR 2000) END AS key,
+       CASE WHEN %(whole)s THEN payload END AS payload,
+       CASE WHEN %(whole)s THEN headers END AS headers,
        created_at AS first_failed_at, ended_at AS last_failed_at, COALESCE(error, '') AS error
 FROM {job}
 WHERE state = 'dead'
@@ -9,5 +13,7 @@ WHERE state = 'dead'
   AND (%(event_id)s::uuid IS NULL OR event_id = %(event_id)s)
   AND (%(since)s::timestamptz IS NULL OR ended_at >= %(since)s)
   AND (%(error)s::text IS NULL OR position(%(error)s IN error) > 0)
+  AND (%(position)s::bigint IS NULL OR position = %(position)s)
+  AND (ended_at, position) > (%(after_time)s, %(after)s)
 ORDER BY ended_at, position
 LIMIT %(limit)s

@@ -1,5 +1,9 @@
--- List dead letters, oldest first. A filter that is NULL matches all.
-SELECT position, consumer, event_id, event_type, topic, partition, "offset", key, payload, headers, attempts,
+-- List dead letters, oldest first. A filter that is NULL matches all. Only whole ones have payload, headers, and all of a long key or type.
+SELECT position, consumer, event_id, topic, partition, "offset", attempts,
+       CASE WHEN %(whole)s THEN event_type ELSE substring(event_type FOR 2000) END AS event_type,
+       CASE WHEN %(whole)s THEN key ELSE substring(key FOR 2000) END AS key,
+       CASE WHEN %(whole)s THEN payload END AS payload,
+       CASE WHEN %(whole)s THEN headers END AS headers,
        first_failed_at, last_failed_at, error
 FROM {dead_letter}
 WHERE (%(consumer)s::text IS NULL OR consumer = %(consumer)s)
@@ -8,5 +12,7 @@ WHERE (%(consumer)s::text IS NULL OR consumer = %(consumer)s)
   AND (%(event_id)s::uuid IS NULL OR event_id = %(event_id)s)
   AND (%(since)s::timestamptz IS NULL OR last_failed_at >= %(since)s)
   AND (%(error)s::text IS NULL OR position(%(error)s IN error) > 0)
+  AND (%(position)s::bigint IS NULL OR position = %(position)s)
+  AND position > %(after)s
 ORDER BY position
 LIMIT %(limit)s

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import functools
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
+from dataclasses import replace
 from typing import Any
 
 import click
@@ -12,7 +13,14 @@ import psycopg
 from outbox_connectors.errors import Failed
 from outbox_consumers.failures import administration, dead_letter
 from outbox_consumers.inbox.claims import DEFAULT_TABLE, inbox_missing
-from outbox_pipeline.cli import Invocation, consumer_database, outbox_dead_letters, output, pass_invocation
+from outbox_pipeline.cli import (
+    Invocation,
+    consumer_database,
+    outbox_dead_letters,
+    output,
+    paging,
+    pass_invocation,
+)
 from outbox_pipeline.cli.confirmation import confirm
 from outbox_pipeline.cli.moments import moment
 from outbox_pipeline.cli.secret_options import dsn_option
@@ -27,8 +35,13 @@ _OPTIONS = (
     click.option("--error", metavar="TEXT", help="Only dead letters whose error contains this text."),
     click.option("--since", metavar="TIME", help="Only events that failed at or after this time (ISO 8601)."),
     click.option(
-        "--max", "limit", type=click.IntRange(min=1), metavar="N", help="Maximum number of dead letters."
+        "--max",
+        "limit",
+        type=click.IntRange(min=1),
+        metavar="N",
+        help=f"Maximum number of dead letters. [default: {paging.PAGE_SIZE} for list and show, otherwise all]",
     ),
+    paging.after_option,
 )
 
 
@@ -45,6 +58,7 @@ def _filters(command: Callable[..., None]) -> Callable[..., None]:
         error: str | None,
         since: str | None,
         limit: int | None,
+        after: str | None,
         **kwargs: Any,
     ) -> None:
         wanted = dead_letter.DeadLetterFilter(
@@ -55,6 +69,7 @@ def _filters(command: Callable[..., None]) -> Callable[..., None]:
             moment(since) if since else None,
             error,
             limit,
+            dead_letter.ListCursor(*paging.cursor_numbers(after or "0-0-0", 3)),
         )
         command(*args, wanted=wanted, **kwargs)
 
@@ -75,15 +90,22 @@ dead_letters.add_command(outbox_dead_letters.outbox)
 @_filters
 @pass_invocation
 def list_(invocation: Invocation, dsn: str, table: str, wanted: dead_letter.DeadLetterFilter) -> None:
-    """List dead letters and dead jobs, oldest first."""
+    """List dead letters and dead jobs, oldest first. Reads no payloads."""
     with _session(dsn, "list", table) as conn:
-        found = _find(conn, wanted, table)
+        paging.print_page(
+            lambda limit: _find(conn, replace(wanted, limit=limit), table),
+            lambda found: _print_list(invocation, found),
+            wanted.limit,
+        )
+
+
+def _print_list(invocation: Invocation, found: list[dict[str, Any]]) -> None:
     if invocation.json:
         output.json_document([_summary(letter) for letter in found])
         return
     rows = [
-        [f"{x['last_failed_at']:%Y-%m-%d %H:%M:%S}", x["kind"], x["consumer"], x["event_type"],
-         _text(x["key"]) or "-", str(x["event_id"]), str(x["attempts"]), _short(x["error"])]
+        [f"{x['last_failed_at']:%Y-%m-%d %H:%M:%S}", x["kind"], x["consumer"], _short(x["event_type"]),
+         _short(_text(x["key"]) or "-"), str(x["event_id"]), str(x["attempts"]), _short(x["error"])]
         for x in found
     ]  # fmt: skip
     output.table(rows, ["FAILED", "KIND", "CONSUMER", "TYPE", "KEY", "ID", "TRIES", "ERROR"])
@@ -95,9 +117,16 @@ def list_(invocation: Invocation, dsn: str, table: str, wanted: dead_letter.Dead
 def show(invocation: Invocation, dsn: str, table: str, wanted: dead_letter.DeadLetterFilter) -> None:
     """Show dead letters completely: record, error, headers and payload."""
     with _session(dsn, "show", table) as conn:
-        found = _find(conn, wanted, table)
+        paging.print_page(
+            lambda limit: _find(conn, replace(wanted, limit=limit), table),
+            lambda found: _print_whole(invocation, administration.read_whole(conn, found, table)),
+            wanted.limit,
+        )
+
+
+def _print_whole(invocation: Invocation, found: Iterable[dict[str, Any]]) -> None:
     if invocation.json:
-        output.json_document([_whole(letter) for letter in found])
+        output.json_array(map(_whole, found))
         return
     for letter in found:
         for name, value in _whole(letter).items():
@@ -199,6 +228,7 @@ def _whole(letter: dict[str, Any]) -> dict[str, Any]:
         "first_failed_at": letter["first_failed_at"].isoformat(),
         "last_failed_at": letter["last_failed_at"].isoformat(),
         "error": letter["error"],
+        "cursor": str(letter["cursor"]),
         "headers": letter["headers"],
         "payload": _text(letter["payload"]),
     }

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import contextmanager
+from functools import partial
 from typing import Any
 from uuid import UUID
 
@@ -12,7 +13,7 @@ import psycopg
 from psycopg.rows import TupleRow
 
 from outbox_connectors.errors import UsageError
-from outbox_pipeline.cli import Invocation, output, pass_invocation
+from outbox_pipeline.cli import Invocation, output, paging, pass_invocation
 from outbox_pipeline.cli.confirmation import confirm
 from outbox_pipeline.relay import dead_letters
 from outbox_pipeline.servers import postgres
@@ -31,11 +32,32 @@ def outbox() -> None:
 @outbox.command("list")
 @_id
 @_key
+@click.option(
+    "--max",
+    "size",
+    type=click.IntRange(min=1),
+    default=paging.PAGE_SIZE,
+    show_default=True,
+    metavar="N",
+    help="Maximum number of dead letters.",
+)
+@paging.after_option
 @pass_invocation
-def list_(invocation: Invocation, event_id: UUID | None, key: str | None) -> None:
+def list_(
+    invocation: Invocation, event_id: UUID | None, key: str | None, size: int, after: str | None
+) -> None:
     """List dead letters with their causes, oldest failure first."""
+    cursor = paging.cursor_numbers(after or "0-0", 2)
     with _session(invocation) as conn:
-        found = dead_letters.find(conn, invocation.definition(), event_id=event_id, aggregate_id=key)
+        find = partial(dead_letters.find, conn, invocation.definition(), event_id=event_id, aggregate_id=key)
+        paging.print_page(
+            lambda limit: find(limit=limit, after=cursor, sizes=invocation.json),
+            lambda found: _print_list(invocation, found),
+            size,
+        )
+
+
+def _print_list(invocation: Invocation, found: list[dict[str, Any]]) -> None:
     if invocation.json:
         output.json_document(found)
         return

@@ -8,7 +8,8 @@ from __future__ import annotations
 import os
 import shutil
 import sys
-from collections.abc import Mapping, Sequence
+import textwrap
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
 import click
@@ -19,6 +20,15 @@ from outbox_connectors.escaping import escaped, excerpt, json_text
 def json_document(document: Mapping[str, Any] | Sequence[Any]) -> None:
     """Print one JSON document on stdout."""
     click.echo(json_text(document, indent=2))
+
+
+def json_array(documents: Iterable[Mapping[str, Any]]) -> None:
+    """Print one JSON array on stdout, with only one of its members in memory at a time."""
+    opening = "["
+    for document in documents:
+        click.echo(f"{opening}\n{textwrap.indent(json_text(document, indent=2), '  ')}", nl=False)
+        opening = ","
+    click.echo("[]" if opening == "[" else "\n]")
 
 
 def line(text: str = "") -> None:

@@ -25,10 +25,17 @@ def find(
     *,
     event_id: UUID | None = None,
     aggregate_id: str | None = None,
-    limit: int = 1000,
+    limit: int | None = None,
+    after: Sequence[int] = (0, 0),
+    sizes: bool = False,
 ) -> list[dict[str, Any]]:
-    """List dead letters, oldest failure first. Raises Failed if the outbox is not set up for a relay."""
-    values = {"id": event_id, "aggregate_id": aggregate_id, "limit": limit}
+    """List dead letters, oldest failure first. Raises Failed if the outbox is not set up for a relay.
+
+    `after` holds the numbers of an entry's `cursor`. `payload_bytes` is None without `sizes`, and
+    `occurred_at` is None for a time that Python cannot represent.
+    """
+    values = {"id": event_id, "aggregate_id": aggregate_id, "limit": limit, "sizes": sizes}
+    values["after_time"], values["after"] = after
     with conn.cursor(row_factory=dict_row) as cursor:
         return cursor.execute(_statement(conn, definition, "relay_list_dead_letters"), values).fetchall()
 

@@ -1,8 +1,16 @@
--- List the rows that can never be published, oldest first.
+-- List the rows that can never be published, oldest first, long texts cut. The server reads payloads only to measure them, and only on request.
 SELECT
-    id::text, aggregate_type, aggregate_id, event_type, octet_length({payload_on_the_wire}) AS payload_bytes,
-    occurred_at, failed_at, attempts, blocks, cause
-FROM {dead_letter}
-WHERE (%(id)s::uuid IS NULL OR id = %(id)s) AND (%(aggregate_id)s::text IS NULL OR aggregate_id = %(aggregate_id)s)
+    id::text, substring(aggregate_type FOR 2000) AS aggregate_type, substring(aggregate_id FOR 2000) AS aggregate_id,
+    substring(event_type FOR 2000) AS event_type,
+    CASE WHEN %(sizes)s THEN octet_length({payload_on_the_wire}) END AS payload_bytes,
+    CASE WHEN occurred_at BETWEEN '0001-01-03' AND '9999-12-30' THEN occurred_at END AS occurred_at,
+    failed_at, attempts, blocks, substring(cause FOR 8000) AS cause, microseconds || '-' || position AS cursor
+FROM (
+    SELECT *
+    FROM {dead_letter}, LATERAL (SELECT (extract(epoch FROM failed_at) * 1000000)::bigint AS microseconds) AS failed
+    WHERE (%(id)s::uuid IS NULL OR id = %(id)s) AND (%(aggregate_id)s::text IS NULL OR aggregate_id = %(aggregate_id)s)
+      AND (microseconds, position) > (%(after_time)s, %(after)s)
+    ORDER BY failed_at, position
+    LIMIT %(limit)s
+) AS page
 ORDER BY failed_at, position
-LIMIT %(limit)s
