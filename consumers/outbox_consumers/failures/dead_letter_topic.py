@@ -20,6 +20,9 @@ from outbox_consumers.failures.dead_letter import MAX_ERROR_CHARACTERS, FailureH
 from outbox_consumers.identity import DEAD_LETTER_ID_HEADER
 
 DELIVERY_SECONDS: Final = 5.0
+OMITTED_HEADER: Final = "outbox_record_omitted"
+_TOO_LARGE: Final = (KafkaError.MSG_SIZE_TOO_LARGE, KafkaError.RECORD_LIST_TOO_LARGE)
+_SHORT_HEADER_BYTES: Final = 250
 _PREFIX: Final = "kafka_dlt-"
 _ATTEMPTS: Final = "retry_topic-attempts"
 
@@ -37,7 +40,23 @@ class DeadLetterTopic:
         self._producer: Producer | None = None
 
     def send(self, event: Event, history: FailureHistory, error: BaseException) -> None:
-        """Send a copy and wait until the brokers acknowledge it. Raises NotDelivered if they do not."""
+        """Send a copy and wait until the brokers acknowledge it. Raises NotDelivered if they do not.
+
+        A copy that is too large would never be accepted, and its partition would wait forever. It is sent
+        again without the content of the original record, and marked by the header OMITTED_HEADER.
+        """
+        headers = dead_letter_headers(event, history, error, self._group)
+        problem = self._deliver(event.message.value(), event.message.key(), headers)
+        if problem is not None and problem.code() in _TOO_LARGE:
+            own: Headers = [
+                (name, value and value[:_SHORT_HEADER_BYTES]) for name, value in headers if _is_own(name)
+            ]
+            problem = self._deliver(b"", str(event.id).encode(), [*own, (OMITTED_HEADER, b"too large")])
+        if problem is not None:
+            raise NotDelivered(f"topic {self._topic} did not take a dead letter: {problem.str()}")
+
+    def _deliver(self, value: bytes | None, key: bytes | None, headers: Headers) -> KafkaError | None:
+        """Send a record; return why it was refused, or None once it is acknowledged."""
         if self._producer is None:
             guarantees = {"enable.idempotence": True, "message.timeout.ms": int(DELIVERY_SECONDS * 1000)}
             self._producer = Producer({**self._connection, **guarantees})
@@ -46,23 +65,22 @@ class DeadLetterTopic:
         def delivered(problem: KafkaError | None, _: Message) -> None:
             results.append(problem)
 
-        message = event.message
         try:
-            self._producer.produce(
-                self._topic,
-                message.value(),
-                message.key(),
-                headers=dead_letter_headers(event, history, error, self._group),
-                on_delivery=delivered,
-            )
+            self._producer.produce(self._topic, value, key, headers=headers, on_delivery=delivered)
             self._producer.flush(DELIVERY_SECONDS + 1)
         except (KafkaException, BufferError, SystemError) as problem:
+            if isinstance(problem, KafkaException) and problem.args[0].code() in _TOO_LARGE:
+                return KafkaError(KafkaError.MSG_SIZE_TOO_LARGE)
             # The client raises SystemError when a fatal error meets a delivery callback.
             self._producer = None
             raise NotDelivered(f"topic {self._topic} did not take a dead letter: {problem}") from problem
-        if not results or results[0] is not None:
-            problem_text = results[0].str() if results and results[0] else "no answer"
-            raise NotDelivered(f"topic {self._topic} did not take a dead letter: {problem_text}")
+        if not results:
+            raise NotDelivered(f"topic {self._topic} did not take a dead letter: no answer")
+        return results[0]
+
+
+def _is_own(header: str) -> bool:
+    return header.startswith(_PREFIX) or header in (_ATTEMPTS, DEAD_LETTER_ID_HEADER)
 
 
 def dead_letter_headers(event: Event, history: FailureHistory, error: BaseException, group: str) -> Headers:
@@ -87,5 +105,5 @@ def dead_letter_headers(event: Event, history: FailureHistory, error: BaseExcept
         _ATTEMPTS: struct.pack("!i", history.attempts),
         DEAD_LETTER_ID_HEADER: str(event.id).encode(),
     }
-    kept = [pair for pair in event.record_headers if not (pair[0].startswith(_PREFIX) or pair[0] in others)]
+    kept = [pair for pair in event.record_headers if not _is_own(pair[0])]
     return [*kept, *((_PREFIX + name, value) for name, value in own.items()), *others.items()]

@@ -16,7 +16,14 @@ from psycopg.rows import dict_row
 
 from outbox_consumers import sql
 from outbox_consumers.event import Event
-from outbox_consumers.failures.dead_letter import NO_FAILURES, FailureHistory, describe, event_of, row
+from outbox_consumers.failures.dead_letter import (
+    NO_FAILURES,
+    FailureHistory,
+    describe,
+    event_of,
+    row,
+    storable,
+)
 
 _LONGEST_QUEUE: Final = 2000  # bytes; an index entry holds 2,700 at most, a key may be longer
 
@@ -114,5 +121,5 @@ class Parked:
         delay: float,
     ) -> None:
         """Make an event due again in `delay` seconds; it stays the first one of its queue."""
-        values = {"position": parked.position, "attempts": attempts, "error": error, "delay": delay}
+        values = {"position": parked.position, "attempts": attempts, "error": storable(error), "delay": delay}
         cursor.execute(self._postpone, values)

@@ -11,6 +11,7 @@ import psycopg
 import pytest
 from confluent_kafka import Consumer as KafkaConsumer
 from confluent_kafka import Message, TopicPartition
+from confluent_kafka.admin import NewTopic
 from opentelemetry import trace
 from opentelemetry.sdk.trace import TracerProvider
 from uuid_utils.compat import uuid7
@@ -24,6 +25,7 @@ from outbox_consumers.failures.parked import queue_of
 from outbox_consumers.identity import position_id
 from outbox_consumers.inbox.schema import apply
 from outbox_consumers.processes.json_log import JsonLines
+from support.kafka_admin import administrator
 from support.raw_records import NOT_UTF8, RawRecord, write_raw
 from support.waiting import PATIENCE_SECONDS, until
 
@@ -245,3 +247,32 @@ def observe(app: Consumer, on_failure: Any) -> None:
         if event.data["n"] not in (0, 9):
             raise ValueError(f"{event!r}: " + "".join(str(part) for part in whole))
         write_effect(conn, event)
+
+
+@pytest.mark.parametrize("text", [b"\\u0000", b"\\ud800"])
+def test_a_parked_event_whose_error_postgresql_cannot_store_ends(bench: Bench, text: bytes) -> None:
+    app = bench.app(retry=RetryStrategy(max_attempts=3, exponential_wait=0))
+
+    @app.handler("Placed", on_failure="park")
+    def placed(conn: psycopg.Connection[Any], event: Event) -> None:
+        raise ValueError(event.data)
+
+    write(bench, event(1, value=b'"%s"' % text))
+    with running(app):
+        until(lambda: app.counters.dead_letters == 1)
+
+
+@pytest.mark.parametrize(("size", "limit"), [(999_800, 2_000_000), (5000, 2000)], ids=["client", "topic"])
+def test_a_dead_letter_too_large_to_copy_lets_the_next_one_pass(bench: Bench, size: int, limit: int) -> None:
+    copies = NewTopic(f"{bench.topic}.dead", 1, 1, config={"max.message.bytes": str(limit)})
+    admin = administrator({"bootstrap.servers": bench.server.kafka})
+    admin.create_topics([copies])[copies.topic].result(PATIENCE_SECONDS)
+    event_id = bench.send(b"x" * size, partition=0)
+    bench.send({"n": 2}, partition=0)
+    bench.flush()
+    with running(bench.applying(dead_letter=copies.topic)) as app:
+        until(lambda: app.counters.processed == 1)
+    assert letters(bench)[0]["payload"] == b"x" * size
+    headers = dict(read_headers(first_of(bench, copies.topic)) or [])
+    assert headers["outbox_event_id"] == str(event_id).encode()
+    assert headers["outbox_record_omitted"] == b"too large"
