@@ -39,7 +39,7 @@ _OPTIONS = (
         "limit",
         type=click.IntRange(min=1),
         metavar="N",
-        help=f"Maximum number of dead letters. [default: {paging.PAGE_SIZE} for list and show, otherwise all]",
+        help=f"Maximum number of dead letters. [default: all; {paging.PAGE_SIZE} for list and show]",
     ),
     paging.after_option,
 )

@@ -10,7 +10,7 @@ from psycopg.conninfo import make_conninfo
 def shell_word(text: str) -> str:
     """Quote a text as one word of a command line.
 
-    Control characters cannot be printed, so a text with one takes the form $'...' of bash, zsh and POSIX 2024.
+    Control characters cannot be printed, so a text with one takes the form $'...' of bash and zsh.
     It contains no quote, so an older shell still reads one word and executes nothing in it.
     """
     if text.isprintable():

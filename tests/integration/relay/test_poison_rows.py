@@ -158,3 +158,18 @@ def test_a_discarded_dead_letter_lets_its_aggregate_go_on(new_relayed: NewRelaye
     assert relayed.outboxctl("dead-letters", "outbox", "discard", "--all", "--yes").returncode == 0
     relayed.until_empty()
     assert relayed.ledger().clean
+
+
+def test_many_dead_letters_are_listed_in_pages_and_all_discarded(relayed: Relayed) -> None:
+    with relayed.connect() as conn:
+        conn.execute(
+            "INSERT INTO outbox_dead_letter (id, position, occurred_at, cause, attempts, blocks) "
+            "SELECT gen_random_uuid(), n, 'infinity', n, 1, false FROM generate_series(1, 1100) AS n"
+        )
+    command = ("--json", "dead-letters", "outbox")
+    first = relayed.outboxctl(*command, "list")
+    rest = relayed.outboxctl(*command, "list", "--max", "1000", *first.stderr.split()[-2:])
+    causes = [int(letter["cause"]) for page in (first, rest) for letter in json.loads(page.stdout)]
+    assert (causes, rest.stderr) == (list(range(1, 1101)), "")
+    relayed.outboxctl(*command, "discard", "--all", "--yes")
+    assert dead_letters(relayed) == {}

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import resource
 import signal
 import socket
 import struct
@@ -11,9 +12,10 @@ import subprocess
 import sys
 import time
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
+import psutil
 import pytest
 
 from fixtures.consumer import Bench
@@ -181,3 +183,29 @@ def test_clients_of_a_consumer_that_hang_up(bench: Bench, tmp_path: Path) -> Non
     assert "Traceback" not in said
     assert "SIGPIPE" not in said
     assert "dead letter" not in said
+
+
+def test_a_thousand_idle_clients_leave_a_consumer_its_database(bench: Bench, tmp_path: Path) -> None:
+    port, log = free_port(), tmp_path / "log"
+    command = ["sh", "-c", 'ulimit -n 100 && exec "$@"', "sh", str(PROGRAM), "consume", "effect_consumer:app"]
+    environ = os.environ | bench.environ | {"EFFECT_SESSION_TIMEOUT_MS": "6000", "EFFECT_SECONDS": "0"}
+    with ExitStack() as stack:
+        limits = resource.getrlimit(resource.RLIMIT_NOFILE)
+        resource.setrlimit(resource.RLIMIT_NOFILE, (max(limits[0], 2048), limits[1]))
+        stack.callback(resource.setrlimit, resource.RLIMIT_NOFILE, limits)
+        command += ["--listen", f"127.0.0.1:{port}"]
+        stderr = stack.enter_context(log.open("w"))
+        consumer = stack.enter_context(subprocess.Popen(command, cwd=CONSUMERS, env=environ, stderr=stderr))
+        stack.callback(consumer.kill)
+        bench.send_many(1)
+        until(lambda: bench.query("SELECT event_id FROM effect"))
+        for _ in range(1000):
+            stack.enter_context(socket.create_connection(("127.0.0.1", port), PATIENCE_SECONDS))
+            assert psutil.Process(consumer.pid).num_fds() < 90
+        bench.run(
+            "SELECT pg_terminate_backend(pid) FROM pg_stat_activity "
+            "WHERE datname = current_database() AND pid <> pg_backend_pid()"
+        )
+        bench.send_many(1)
+        until(lambda: len(bench.query("SELECT event_id FROM effect")) == 2)
+    assert "Too many open files" not in log.read_text()

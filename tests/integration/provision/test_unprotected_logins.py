@@ -1,0 +1,42 @@
+"""`doctor` reports passwords and tokens that go to another host unprotected."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+
+import pytest
+
+from fixtures.provision import NewSite
+from fixtures.stack import Stack
+from outbox_pipeline import cli
+from outbox_pipeline.interruption import Interruption
+
+
+@pytest.mark.parametrize(
+    ("host", "auth", "reported"),
+    [
+        ("far.example", {"user": "u", "password": "p"}, {"no-tls", "plain-http-login"}),
+        ("far.example", {"bearer": "t"}, {"no-tls", "plain-http-login"}),
+        ("far.example", {}, {"no-tls"}),
+        ("localhost", {"bearer": "t"}, set()),
+    ],
+)
+def test_doctor_reports_them(
+    broker: Stack,
+    new_site: NewSite,
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    capsys: pytest.CaptureFixture[str],
+    host: str,
+    auth: dict[str, str],
+    reported: set[str],
+) -> None:
+    monkeypatch.setenv("http_proxy", "http://127.0.0.1:1")  # with this and hostaddr no name is looked up
+    admin = broker.conninfo(host=host, hostaddr="127.0.0.1")
+    site = new_site(broker, postgres={"admin": admin}, connect={"url": f"http://{host}:1", "auth": auth})
+    path = tmp_path / "outbox.yaml"
+    path.write_text(json.dumps(site.document))
+    cli.run(["-f", str(path), "--json", "doctor"], Interruption())
+    codes = {finding["code"] for finding in json.loads(capsys.readouterr().out)["findings"]}
+    assert codes & {"no-tls", "plain-http-login"} == reported

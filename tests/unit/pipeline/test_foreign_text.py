@@ -1,0 +1,105 @@
+"""Text that others have written controls no terminal, forges no line, and runs in no shell."""
+
+from __future__ import annotations
+
+import io
+import json
+import logging
+import shlex
+import subprocess
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+from psycopg.conninfo import conninfo_to_dict
+from rich.console import Console
+
+from outbox_consumers import Event
+from outbox_consumers.event import about
+from outbox_consumers.processes.json_log import JsonLines
+from outbox_pipeline.cli import output, status
+from outbox_pipeline.connect import restart_guard
+from outbox_pipeline.connect.answers import SourceOffset
+from outbox_pipeline.servers import topic_reader
+from outbox_pipeline.servers.shell_commands import psql
+from outbox_pipeline.watch.assess import Assessment, verdict_of
+from outbox_pipeline.watch.facts import facts_of
+from outbox_pipeline.watch.output import notify, page, view
+from outbox_pipeline.watch.thresholds import Thresholds
+from support.watch_samples import HEALTHY, history_of
+
+HOSTILE = "Zoë\x1b]0;owned\x07\x9b2J\u202e\x7f\r\nforged"
+FACTS = facts_of(history_of([HEALTHY]), HEALTHY, Thresholds())
+ANSWER = Assessment(FACTS, replace(verdict_of(FACTS), cause=HOSTILE, next_step=HOSTILE, notes=(HOSTILE,)))
+
+
+def assert_harmless(text: str) -> None:
+    assert "owned" in text
+    assert text.replace("\n", "").isprintable()
+    assert "\nforged" not in text
+
+
+def test_status_and_messages(capsys: pytest.CaptureFixture[str]) -> None:
+    status._print(ANSWER, evidence=True)
+    status._nagios(ANSWER)
+    output.table([[HOSTILE]], ["NAME"])
+    for say in (output.progress, output.warning, output.error):
+        say(HOSTILE + "é" * 100_000 + "; the remedy")
+    out, err = capsys.readouterr()
+    assert_harmless(out + err)
+    assert all(len(line.encode()) < 8100 and line.endswith("; the remedy") for line in err.splitlines())
+
+
+def test_screen_page_and_notification_of_the_watch() -> None:
+    screen = io.StringIO()
+    Console(file=screen, width=200, color_system=None).print(view.screen(ANSWER, (), 200))
+    assert_harmless(screen.getvalue())
+    assert_harmless(page.fragment(ANSWER, ()))
+    assert_harmless(notify.text(notify.Notice(ANSWER.verdict, None, False), "shop"))
+
+
+@pytest.mark.parametrize("text", [HOSTILE, "owned\ud800", "owned\U000e0001"], ids=ascii)
+def test_json_keeps_the_value(text: str, capsys: pytest.CaptureFixture[str]) -> None:
+    output.json_document({"payload": text})
+    tailed = topic_reader.Arrival("orders", 0, 0, None, None, json.dumps(text).encode(), ())
+    for printed in (capsys.readouterr().out, topic_reader.document_line(tailed)):
+        assert_harmless(printed)
+        assert json.loads(printed)["payload"] == text
+
+
+@pytest.mark.parametrize("formatter", [logging.Formatter(), JsonLines()], ids=["text", "json"])
+def test_log_of_a_consumer(formatter: logging.Formatter, caplog: pytest.LogCaptureFixture) -> None:
+    huge = HOSTILE + "x" * 10_000_000
+    event, error = Event(huge, key=huge), ValueError(huge)
+    logging.getLogger("outbox_consumers").error("%r: %s", event, error, exc_info=error, extra=about(event))
+    text = formatter.format(caplog.records[0])
+    assert len(text) < 4 * 8500  # message, traceback, type and key
+    assert_harmless(text)
+
+
+@pytest.mark.parametrize(
+    "name", ["a b", "x;touch y", "$(touch y)", "it's `touch y`", "\\'\n'\"'\"'", HOSTILE]
+)
+def test_a_pasted_command_gets_its_names_unchanged(name: str, tmp_path: Path) -> None:
+    command = psql(name, name)
+    assert command.isprintable()
+    script = f"psql() {{ printf '%s\\0' \"$@\"; }}; {command}"
+    done = subprocess.run(["bash", "-c", script], cwd=tmp_path, capture_output=True, check=True)
+    assert done.stdout.decode().split("\0") == ["-d", name, "-c", name, ""]
+    assert list(tmp_path.iterdir()) == []
+
+
+def test_a_database_name_is_not_taken_for_a_connection_string() -> None:
+    argument = shlex.split(psql("SELECT 1", "host=evil.example"))[2]
+    assert conninfo_to_dict(argument) == {"dbname": "host=evil.example"}
+
+
+def test_the_name_of_a_foreign_connector_is_one_word() -> None:
+    offset = SourceOffset("shop", 0x108, 0x108, 0x100, "BEGIN", False, {})
+    step = restart_guard.remedy("a; touch y", offset, stopped=True)
+    assert shlex.split(step, comments=True).count("a; touch y") == 2
+
+
+def test_commands_print_only_through_the_module_that_escapes() -> None:
+    modules = Path(output.__file__).parent.glob("*.py")
+    assert [path.name for path in modules if "echo(" in path.read_text("utf-8")] == ["output.py"]

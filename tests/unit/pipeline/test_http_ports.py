@@ -1,0 +1,90 @@
+"""Idle, slow and misdirected clients on the ports of --serve and --listen."""
+
+from __future__ import annotations
+
+import select
+import socket
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager, suppress
+
+import pytest
+
+from outbox_connectors import http_port
+from outbox_connectors.health_port import serving
+from outbox_consumers import Consumer
+from outbox_pipeline.watch.long_running import WatchState
+from outbox_pipeline.watch.output.serve import StatusPages, StatusServer
+from outbox_pipeline.watch.thresholds import Thresholds
+from support.waiting import PATIENCE_SECONDS, until
+from support.watch_samples import HEALTHY
+
+pytestmark = pytest.mark.parametrize("option", ["--serve", "--listen"])
+
+
+@contextmanager
+def listening(option: str, host: str = "127.0.0.1") -> Iterator[tuple[str, int]]:
+    if option == "--listen":
+        app = Consumer("billing", kafka={"bootstrap.servers": "127.0.0.1:1"}, topics=["orders"])
+        with serving(app.watched, host, 0) as port:
+            yield host, port
+        return
+    state = WatchState(lambda: HEALTHY, Thresholds())
+    with StatusServer(StatusPages(state, lambda: state.counts, 10.0), host, 0) as server:
+        yield host, int(server.url.strip("/").rpartition(":")[2])
+
+
+def ask(address: tuple[str, int], host: str = "localhost") -> str:
+    """Return the answer to a request; empty if the connection is closed instead."""
+    with socket.create_connection(address, PATIENCE_SECONDS) as client, suppress(ConnectionError):
+        client.sendall(f"GET /metrics HTTP/1.0\r\nHost: {host}\r\n\r\n".encode())
+        with client.makefile() as answer:
+            return answer.read()
+    return ""
+
+
+def test_connections_beyond_32_are_refused(option: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(http_port, "REQUEST_SECONDS", PATIENCE_SECONDS)
+    with listening(option) as address:
+        with ExitStack() as idle:
+            for _ in range(31):
+                idle.enter_context(socket.create_connection(address))
+            assert "200 OK" in ask(address)
+            idle.enter_context(socket.create_connection(address))
+            assert ask(address) == ""
+        until(lambda: "200 OK" in ask(address))
+
+
+def test_a_request_that_never_ends_is_cut_off(option: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(http_port, "REQUEST_SECONDS", 0.2)
+    with listening(option) as address, socket.create_connection(address) as client, suppress(ConnectionError):
+        until(
+            lambda: client.send(b"G") and select.select([client], [], [], 0)[0], "the end of the connection"
+        )
+
+
+def test_a_huge_request_is_not_read(option: str) -> None:
+    with listening(option) as address:
+        assert ask(address, "localhost" + f"\r\nFiller: {'x' * 50_000}" * 10) == ""
+
+
+def test_only_addresses_and_allowed_names_are_answered(option: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("OUTBOX_ALLOWED_HOSTS", "watch, Watch.Example")
+    with listening(option) as address:
+        for host in ("localhost:1", "10.0.0.7:9187", "[::1]:80", "[::1]", "watch:9187", "WATCH.example."):
+            assert "200 OK" in ask(address, host), host
+        for host in ("evil.example", "localhost.evil.example:80", "127.0.0.1.evil.example"):
+            answer = ask(address, host)
+            assert "421 Misdirected" in answer
+            assert "outbox_" not in answer
+
+
+def test_answers_cannot_be_framed_and_load_nothing(option: str) -> None:
+    with listening(option) as address:
+        answer = ask(address)
+    for words in ("Content-Security-Policy: default-src 'none'", "frame-ancestors 'none'", "Options: DENY"):
+        assert words in answer
+
+
+def test_ipv6_loopback(option: str) -> None:
+    with listening(option, "::1") as address:
+        assert "200 OK" in ask(address, "[::1]")
