@@ -1,6 +1,6 @@
 """Check a connector's configuration for mistakes that Connect's own validation does not find.
 
-The checks do no I/O: they take the configuration, the versions and the table's columns, and return findings.
+The checks ask no server: they take configuration, the versions and the table's columns, and return findings.
 A configuration that `profile` renders has no findings; one written by hand usually has several.
 """
 
@@ -143,7 +143,7 @@ def retention(definition: Definition) -> list[Finding]:
     for spec in (definition.kafka.defaults, *definition.kafka.aggregates.values()):
         kept = spec.config.get("retention.ms", "-1")
         keep_ms = round(definition.outbox.keep.total_seconds() * 1000)
-        if kept.isdigit() and int(kept) <= keep_ms:
+        if re.fullmatch("[0-9]{1,19}", kept) and int(kept) <= keep_ms:
             cause = (
                 f"topic {spec.name} keeps records for {kept} ms, which is not longer than outbox.keep "
                 f"({keep_ms} ms) keeps rows: a row whose record is gone is never pruned"

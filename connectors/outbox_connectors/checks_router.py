@@ -11,8 +11,9 @@ from typing import Final
 
 from outbox_connectors.checks_renamed import CONVERTER, ROUTER_RENAMED
 from outbox_connectors.checks_values import MEASURED, C, W
-from outbox_connectors.config_view import ROUTER, View, matches
+from outbox_connectors.config_view import ROUTER, View
 from outbox_connectors.findings import Finding, FindingKind
+from outbox_connectors.java_patterns import matches
 from outbox_connectors.nearest_word import nearest
 from outbox_connectors.profile import PLACEMENT
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Mapping
 from dataclasses import dataclass
 
@@ -84,12 +83,3 @@ class View:
     def heartbeats(self) -> bool:
         """Tell whether the connector sends heartbeats of its own."""
         return self.number("heartbeat.interval.ms", 0) > 0
-
-
-def matches(pattern: str, text: str) -> bool | None:
-    """Tell whether a Java regular expression matches the whole text; None if Python cannot compile it."""
-    try:
-        # Java writes named groups without the P; the other syntax that is used for names is the same.
-        return re.fullmatch(pattern.replace("(?<", "(?P<"), text) is not None
-    except re.error:
-        return None

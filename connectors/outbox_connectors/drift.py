@@ -13,8 +13,8 @@ from dataclasses import dataclass
 from typing import Final
 
 from outbox_connectors import profile
-from outbox_connectors.config_view import matches
 from outbox_connectors.definition import Definition
+from outbox_connectors.java_patterns import matches
 from outbox_connectors.masking import holds_reference, shown
 from outbox_connectors.profile import FIXES_COPY_PAGES, OLDEST, Property
 

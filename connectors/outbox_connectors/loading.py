@@ -70,13 +70,18 @@ def loads(text: str, *, source: str, environ: Mapping[str, str]) -> Definition:
         raise DefinitionError(
             "has a character that YAML does not allow", where=f"{source}:{line}", remedy="remove it"
         ) from None
+    except (ValueError, OverflowError):  # PyYAML converts escapes and version numbers without a check
+        raise DefinitionError("broken YAML: an escape or a number is out of range", where=source) from None
     except RecursionError:
         raise DefinitionError("is nested too deeply", where=source) from None
     if root is None:
         raise DefinitionError(
             "is empty", where=source, remedy="connectors/README.md shows what belongs in it"
         )
-    tree = _Tree(source, environ).node(root)
+    try:
+        tree = _Tree(source, environ).node(root)
+    except RecursionError:
+        raise DefinitionError("is nested too deeply", where=source) from None
     if not isinstance(tree, Members):
         raise DefinitionError("must be a mapping", where=tree.where, remedy="begin with `pipeline: name`")
     return sections.definition_of(tree, source)
@@ -165,7 +170,9 @@ class _Tree:
 
     def _scalar(self, node: yaml.Node, where: str) -> Scalar:
         written: str = node.value
-        kind = _KINDS[node.tag]
+        kind = _KINDS.get(node.tag)
+        if kind is None:
+            raise DefinitionError("a YAML tag (!) is not used here", where=where, remedy="put it in quotes")
         try:
             text = interpolate(written, self._environ)
         except MissingVariable as missing:

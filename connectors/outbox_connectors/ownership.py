@@ -11,8 +11,9 @@ from collections.abc import Iterator, Mapping
 from typing import Final
 
 from outbox_connectors import profile
-from outbox_connectors.config_view import ROUTER, View, matches
+from outbox_connectors.config_view import ROUTER, View
 from outbox_connectors.definition import Definition
+from outbox_connectors.java_patterns import matches
 from outbox_connectors.masking import holds_reference, shown
 
 DEBEZIUM_POSTGRES: Final = "io.debezium.connector.postgresql.PostgresConnector"

@@ -54,4 +54,7 @@ def size(text: str) -> int:
     unit = _BYTES.get(part[2].lower()) if part else None
     if part is None or unit is None:
         raise ValueError(f"not a size: {text!r}")
-    return int(float(part[1]) * unit)
+    try:
+        return int(float(part[1]) * unit)
+    except OverflowError:
+        raise ValueError(f"too large: {text!r}") from None

@@ -13,8 +13,9 @@ from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
 from typing import Final
 
-from outbox_connectors.config_view import View, matches
+from outbox_connectors.config_view import View
 from outbox_connectors.definition import Definition, Payload
+from outbox_connectors.java_patterns import matches
 from outbox_connectors.masking import shown
 from outbox_connectors.profile import PLACEMENT
 

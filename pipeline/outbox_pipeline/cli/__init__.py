@@ -206,6 +206,9 @@ def _explain(error: Exception, as_json: bool) -> int:
         return ExitCode.USAGE
     if isinstance(error, click.ClickException):
         error = _usage(error)
+    if isinstance(error, UnicodeEncodeError) and error.encoding == "utf-8":
+        # Python keeps such bytes as lone surrogates, which fail wherever the text is sent.
+        error = UsageError("an argument, a variable or a name is not UTF-8 text", remedy="write it in UTF-8")
     error = _spoken(error)
     if isinstance(error, OutboxError):
         _report(error, as_json, error.exit_code)

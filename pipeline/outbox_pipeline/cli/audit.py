@@ -11,6 +11,7 @@ from psycopg.rows import TupleRow
 
 from outbox_connectors.definition import Secret, TableName
 from outbox_pipeline.cli import Invocation, output, pass_invocation
+from outbox_pipeline.cli.finite_range import FiniteRange
 from outbox_pipeline.cli.moments import moment
 from outbox_pipeline.operations import audit
 from outbox_pipeline.servers import postgres, trust
@@ -32,7 +33,7 @@ SHOWN = 20
 )
 @click.option(
     "--settle",
-    type=click.FloatRange(min=0),
+    type=FiniteRange(min=0),
     default=10.0,
     show_default=True,
     help="Seconds to wait for missing events before they are reported.",

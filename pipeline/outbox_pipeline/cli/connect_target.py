@@ -12,6 +12,7 @@ import psycopg
 
 from outbox_connectors.definition import Connect, ConnectAuth, Definition, Secret
 from outbox_pipeline.cli import Invocation
+from outbox_pipeline.cli.finite_range import FiniteRange
 from outbox_pipeline.connect import offsets
 from outbox_pipeline.connect.client import ConnectClient, ConnectorStatus
 from outbox_pipeline.connect.offsets import Positions
@@ -108,7 +109,7 @@ force_option = click.option("--force", is_flag=True, help="Continue even if rows
 wait_option = click.option(
     "--wait",
     "wait_seconds",
-    type=click.FloatRange(min=0),
+    type=FiniteRange(min=0),
     default=15,
     show_default=True,
     metavar="SECONDS",

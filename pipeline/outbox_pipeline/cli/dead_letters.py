@@ -22,6 +22,7 @@ from outbox_pipeline.cli import (
     pass_invocation,
 )
 from outbox_pipeline.cli.confirmation import confirm
+from outbox_pipeline.cli.finite_range import FiniteRange
 from outbox_pipeline.cli.moments import moment
 from outbox_pipeline.cli.secret_options import dsn_option
 
@@ -139,9 +140,7 @@ def _print_whole(invocation: Invocation, found: Iterable[dict[str, Any]]) -> Non
 
 @dead_letters.command()
 @_filters
-@click.option(
-    "--rate", type=click.FloatRange(min=0), default=0.0, help="Events per second; 0 means all at once."
-)
+@click.option("--rate", type=FiniteRange(min=0), default=0.0, help="Events per second; 0 means all at once.")
 @click.option("--dry-run", is_flag=True, help="Show how many dead letters are selected, and change nothing.")
 @pass_invocation
 def redrive(

@@ -7,6 +7,7 @@ import click
 from outbox_connectors.errors import ExitCode
 from outbox_pipeline.cli import Invocation, output, pass_invocation
 from outbox_pipeline.cli.audit import meanwhile, still_open
+from outbox_pipeline.cli.finite_range import FiniteRange
 from outbox_pipeline.cli.moments import moment
 from outbox_pipeline.connect.client import ConnectClient
 from outbox_pipeline.operations import recover
@@ -17,14 +18,14 @@ from outbox_pipeline.servers import postgres
 @click.option("--since", metavar="TIME", help="Only events that occurred at or after this time (ISO 8601).")
 @click.option(
     "--rate",
-    type=click.FloatRange(min=1),
+    type=FiniteRange(min=1),
     default=5000.0,
     show_default=True,
     help="Maximum number of events to publish per second.",
 )
 @click.option(
     "--settle",
-    type=click.FloatRange(min=0),
+    type=FiniteRange(min=0),
     default=recover.SETTLE_SECONDS,
     show_default=True,
     help="Seconds to wait for events in flight before they count as missing.",

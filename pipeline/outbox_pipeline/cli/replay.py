@@ -9,6 +9,7 @@ import click
 
 from outbox_connectors.errors import ExitCode, UsageError
 from outbox_pipeline.cli import Invocation, output, pass_invocation
+from outbox_pipeline.cli.finite_range import FiniteRange
 from outbox_pipeline.cli.moments import moment
 from outbox_pipeline.operations import replay
 from outbox_pipeline.servers import postgres
@@ -24,7 +25,7 @@ from outbox_pipeline.servers import postgres
 @click.option("--reason", required=True, metavar="TEXT", help="Reason, stored in the log of replays.")
 @click.option(
     "--rate",
-    type=click.FloatRange(min=1),
+    type=FiniteRange(min=1),
     default=1000.0,
     show_default=True,
     help="Maximum number of events to publish per second.",

@@ -6,6 +6,7 @@ import json
 import sys
 from datetime import datetime
 from pathlib import Path
+from typing import BinaryIO
 from uuid import UUID
 
 import click
@@ -22,6 +23,8 @@ from outbox_pipeline.outbox_table import OutboxTable, parameters
 from outbox_pipeline.provision import tables
 from outbox_pipeline.servers import outbox_shape, postgres, topic_reader
 from outbox_pipeline.servers.outbox_shape import IdKind, OutboxShape
+
+_MAX_INPUT_BYTES = 5_000_000  # well above the limit of a payload, since JSON may be indented
 
 
 @click.command()
@@ -213,13 +216,22 @@ def _payload(argument: str | None, tombstone: bool, kind: Payload) -> JsonText |
 
 def _raw(argument: str) -> bytes:
     if argument == "-":
-        return sys.stdin.buffer.read()
+        return _content(sys.stdin.buffer)
     if not argument.startswith("@"):
         return argument.encode("utf-8", "surrogateescape")  # an argument may contain any bytes
     try:
-        return Path(argument[1:]).read_bytes()
+        with Path(argument[1:]).open("rb") as file:
+            return _content(file)
     except OSError as error:
         raise UsageError(f"cannot read the payload: {error.strerror}", where=argument[1:]) from error
+
+
+def _content(file: BinaryIO) -> bytes:
+    content = file.read(_MAX_INPUT_BYTES + 1)
+    if len(content) > _MAX_INPUT_BYTES:
+        problem = f"the payload has more than {_MAX_INPUT_BYTES:,} bytes"
+        raise UsageError(problem, remedy="store the data elsewhere and send a reference to it")
+    return content
 
 
 def _json(name: str, raw: str | bytes) -> JsonText | None:

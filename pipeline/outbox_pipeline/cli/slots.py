@@ -9,6 +9,7 @@ import click
 
 from outbox_connectors.errors import ExitCode, Unreachable
 from outbox_pipeline.cli import Invocation, output, pass_invocation
+from outbox_pipeline.cli.finite_range import FiniteRange
 from outbox_pipeline.watch.estimates.forecast import forecasts
 from outbox_pipeline.watch.one_shot import FIRST_SECONDS
 from outbox_pipeline.watch.output import document
@@ -25,7 +26,7 @@ HEADER = ("slot", "kind", "database", "held by", "status", "keeps", "xmin age", 
 @click.command()
 @click.option(
     "--interval",
-    type=click.FloatRange(0.2, 60),
+    type=FiniteRange(0.2, 60),
     default=1.0,
     show_default=True,
     help="Seconds between the two samples used to compute rates.",

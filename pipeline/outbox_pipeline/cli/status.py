@@ -12,6 +12,7 @@ import click
 from outbox_connectors.errors import ExitCode
 from outbox_connectors.findings import Severity
 from outbox_pipeline.cli import Invocation, output, pass_invocation
+from outbox_pipeline.cli.finite_range import FiniteRange
 from outbox_pipeline.watch.assess import Assessment
 from outbox_pipeline.watch.gap_memory import GapMemory, StoredGaps
 from outbox_pipeline.watch.one_shot import look
@@ -27,7 +28,7 @@ NAGIOS = {Severity.OK: (0, "OK"), Severity.WARNING: (1, "WARNING"), Severity.CRI
 @click.command()
 @click.option(
     "--interval",
-    type=click.FloatRange(0.2, 60),
+    type=FiniteRange(0.2, 60),
     default=2.0,
     show_default=True,
     help="Seconds between the two samples used to compute rates.",

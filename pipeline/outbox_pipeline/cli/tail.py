@@ -9,6 +9,7 @@ import click
 from outbox_connectors.definition import Definition
 from outbox_connectors.errors import ExitCode
 from outbox_pipeline.cli import Invocation, output, pass_invocation
+from outbox_pipeline.cli.finite_range import FiniteRange
 from outbox_pipeline.servers import topic_reader as reading
 from outbox_pipeline.standard_output import reader_gone
 
@@ -25,7 +26,7 @@ from outbox_pipeline.standard_output import reader_gone
 @click.option(
     "--timeout",
     "timeout_seconds",
-    type=click.FloatRange(min=0, min_open=True),
+    type=FiniteRange(min=0, min_open=True),
     metavar="SECONDS",
     help="Stop after this time. Exit code 1 if --max was not reached by then.",
 )

@@ -16,6 +16,7 @@ from psycopg.rows import TupleRow
 from outbox_connectors.definition import Definition
 from outbox_connectors.errors import ExitCode, Failed, Refused, UsageError
 from outbox_pipeline.cli import Invocation, output, pass_invocation
+from outbox_pipeline.cli.finite_range import FiniteRange
 from outbox_pipeline.cli.secret_options import notify_option
 from outbox_pipeline.connect.message_check import MessageCheck
 from outbox_pipeline.servers import postgres
@@ -25,7 +26,7 @@ from outbox_pipeline.watch.actions import ticker as heartbeat
 @click.command()
 @click.option(
     "--interval",
-    type=click.FloatRange(0.5, 3600),
+    type=FiniteRange(0.5, 3600),
     default=2.0,
     show_default=True,
     help="Seconds between two samples.",

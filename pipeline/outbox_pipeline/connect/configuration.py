@@ -12,6 +12,7 @@ from typing import Any
 from outbox_connectors import masking
 from outbox_pipeline.errors import UsageError
 
+_MAX_FILE_CHARACTERS = 1_000_000
 _REFERENCE = re.compile(r"\$\{[^{}:]+:[^{}]+\}")
 
 
@@ -89,13 +90,19 @@ def read_file(path: Path, name: str | None) -> tuple[str, dict[str, str]]:
 
 def _json(path: Path) -> dict[str, Any]:
     try:
-        document = json.loads(path.read_text("utf-8"))
+        with path.open(encoding="utf-8") as file:
+            text = file.read(_MAX_FILE_CHARACTERS + 1)
+        if len(text) > _MAX_FILE_CHARACTERS:
+            raise UsageError("is too large for the configuration of a connector", where=str(path))
+        document = json.loads(text)
     except OSError as error:
         raise UsageError(f"cannot be read: {error.strerror}", where=str(path)) from error
     except UnicodeDecodeError as error:
         raise UsageError("is not UTF-8 text", where=str(path)) from error
     except json.JSONDecodeError as error:
         raise UsageError(f"is not JSON: {error.msg}", where=f"{path}:{error.lineno}") from error
+    except (ValueError, RecursionError) as error:
+        raise UsageError("is nested too deeply, or has a number that is too long", where=str(path)) from error
     if not isinstance(document, dict):
         raise UsageError("is not a JSON object", where=str(path))
     return document

@@ -1,0 +1,54 @@
+"""Evaluate the regular expressions of a connector's configuration, also those that take forever."""
+
+from __future__ import annotations
+
+import json
+import math
+import re
+import subprocess
+import sys
+from functools import lru_cache
+from typing import Final
+
+_MAX_STEPS: Final = 1_000_000
+# A repeated group, whose cost has no simple bound, and what Python prints a FutureWarning for.
+_UNUSUAL = re.compile(r"\)[*+{]|\(\?\w*[x#]|\[\[|--|&&|~~|\|\|")
+# `re` has no time limit, and a thread cannot be ended. The kernel ends this program after 0.5 s of CPU time.
+_LIMITED_MATCH: Final = """
+import json, re, signal, sys
+signal.setitimer(signal.ITIMER_VIRTUAL, 0.5)
+print(re.fullmatch(*json.load(sys.stdin)) is not None)
+"""
+
+
+def matches(pattern: str, text: str) -> bool | None:
+    """Tell whether a Java regular expression matches the whole text.
+
+    Returns None if Python cannot compile it or needs too long. Usual patterns are evaluated in this process,
+    those that may backtrack for a long time in a child process.
+    """
+    # Java writes named groups without the P; the other syntax that is used for names is the same.
+    pattern = pattern.replace("(?<", "(?P<")
+    if not _is_cheap(pattern, len(text)):
+        return _matches_in_child(pattern, text)
+    try:
+        return re.fullmatch(pattern, text) is not None
+    except (re.error, ValueError, OverflowError, RecursionError):
+        return None
+
+
+def _is_cheap(pattern: str, length: int) -> bool:
+    """Tell whether there are only few ways to divide a text of this length among the parts of a pattern."""
+    repeats, choices = sum(map(pattern.count, "*+{")), sum(map(pattern.count, "?|"))
+    if repeats > 20 or _UNUSUAL.search(pattern):
+        return False
+    return math.comb(length + repeats, repeats) << choices <= _MAX_STEPS
+
+
+@lru_cache(maxsize=256)
+def _matches_in_child(pattern: str, text: str) -> bool | None:
+    command = [sys.executable, "-I", "-S", "-c", _LIMITED_MATCH]
+    done = subprocess.run(
+        command, input=json.dumps([pattern, text]), capture_output=True, text=True, check=False
+    )
+    return {"True": True, "False": False}.get(done.stdout.strip())
