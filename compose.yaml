@@ -237,6 +237,7 @@ services:
     environment:
       <<: *shop
       OUTBOX_HEALTH_URL: http://127.0.0.1:9187/healthz
+      OUTBOX_ALLOWED_HOSTS: watch  # the name that Prometheus uses
     ports:
       - 127.0.0.1:${OUTBOX_WATCH_PORT:-29187}:9187
     healthcheck:

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Mapping
 from dataclasses import dataclass
 
+from outbox_connectors.java_patterns import matches
 from outbox_connectors.masking import holds_reference, is_secret
 from outbox_connectors.profile import Version
 from outbox_connectors.record_format import ROUTER
@@ -90,15 +90,6 @@ class View:
     def heartbeats(self) -> bool:
         """Tell whether the connector sends heartbeats of its own."""
         return self.number("heartbeat.interval.ms", 0) > 0
-
-
-def matches(pattern: str, text: str) -> bool | None:
-    """Tell whether a Java regular expression matches the whole text; None if Python cannot compile it."""
-    try:
-        # Java writes named groups without the P; the other syntax that is used for names is the same.
-        return re.fullmatch(pattern.replace("(?<", "(?P<"), text) is not None
-    except re.error:
-        return None
 
 
 def passes_filters(config: Mapping[str, str], table: str) -> bool:

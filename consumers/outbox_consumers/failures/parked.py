@@ -16,7 +16,14 @@ from psycopg.rows import dict_row
 
 from outbox_consumers import sql
 from outbox_consumers.event import Event
-from outbox_consumers.failures.dead_letter import NO_FAILURES, FailureHistory, describe, event_of, row
+from outbox_consumers.failures.dead_letter import (
+    NO_FAILURES,
+    FailureHistory,
+    describe,
+    event_of,
+    row,
+    storable,
+)
 from outbox_consumers.identity import IdentityRules
 from outbox_consumers.inbox.claims import claim
 from outbox_consumers.records.mapped_event import MappedEvent, read_event
@@ -137,5 +144,5 @@ class Parked:
         delay: float,
     ) -> None:
         """Make an event due again in `delay` seconds; it stays the first one of its queue."""
-        values = {"position": parked.position, "attempts": attempts, "error": error, "delay": delay}
+        values = {"position": parked.position, "attempts": attempts, "error": storable(error), "delay": delay}
         cursor.execute(self._postpone, values)

@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING
 import click
 
 from outbox_connectors.errors import ExitCode, Failed, OutboxError, UsageError
+from outbox_connectors.masking import without_passwords
 from outbox_pipeline.cli import output
 from outbox_pipeline.interruption import PROBLEM, REMEDY, Interruption
 
@@ -137,7 +138,7 @@ def cli(
     ctx: click.Context, file: Path, connector: str | None, url: str | None, as_json: bool, debug: bool
 ) -> None:
     """Provision, watch and run a transactional outbox: PostgreSQL -> Debezium -> Kafka."""
-    command, url = ctx.invoked_subcommand, without_password(url)
+    command, url = ctx.invoked_subcommand, checked_url(url)
     if connector:
         url = url or os.environ.get("OUTBOX_CONNECT_URL")
         if command not in _WITHOUT_FILE:
@@ -147,9 +148,9 @@ def cli(
     ctx.obj = Invocation(file, as_json, debug, connector, url, command)
 
 
-def without_password(url: str | None) -> str | None:
+def checked_url(url: str | None) -> str | None:
     """Return the value of --url. Raises UsageError if it contains a password."""
-    if url is not None and re.match(r"[^/]*//[^/]*:[^/]+@", url):
+    if url is not None and without_passwords(url) != url:
         raise UsageError(
             "--url contains a password that every user of this machine can read",
             remedy="put it into connect.auth of the definition, or into $OUTBOX_CONNECT_URL",
@@ -240,6 +241,9 @@ def _explain(error: Exception, as_json: bool) -> int:
         return ExitCode.USAGE
     if isinstance(error, click.ClickException):
         error = _usage(error)
+    if isinstance(error, UnicodeEncodeError) and error.encoding == "utf-8":
+        # Python keeps such bytes as lone surrogates, which fail wherever the text is sent.
+        error = UsageError("an argument, a variable or a name is not UTF-8 text", remedy="write it in UTF-8")
     error = _spoken(error)
     if isinstance(error, OutboxError):
         _report(error, as_json, error.exit_code)

@@ -13,7 +13,7 @@ import click
 from outbox_connectors import starting_file
 from outbox_connectors.definition import Definition, ManagedBy, Secret
 from outbox_connectors.errors import ExitCode, UsageError
-from outbox_pipeline.cli import Invocation, output, pass_invocation, without_password
+from outbox_pipeline.cli import Invocation, checked_url, output, pass_invocation
 from outbox_pipeline.connect import configuration
 from outbox_pipeline.connect.client import ConnectClient
 from outbox_pipeline.operations.adopt import report, survey
@@ -75,7 +75,7 @@ def adopt(
 
     PostgreSQL is reached through $OUTBOX_PG_ADMIN, or libpq's PG* variables.
     """
-    access = _access(without_password(url) or invocation.url, kafka, kafka_config)
+    access = _access(checked_url(url) or invocation.url, kafka, kafka_config)
     operator = file is not None and configuration.is_resource(file)
     choices = AdoptionChoices(
         access.keys, managed_by=ManagedBy.OPERATOR if operator else ManagedBy.OUTBOXCTL, **chosen
@@ -168,8 +168,7 @@ def _print(invocation: Invocation, result: AdoptionReport, text: str, *, written
     _print_part("different by taste: kept as it is, and plan does not mention it", result.different)
     if result.limits:
         _print_part("not available for this outbox", result.limits)
-    for line in [f"written: {invocation.file}"] if written else text.splitlines():
-        output.line(line)
+    output.lines(f"written: {invocation.file}" if written else text.rstrip())
     if written:
         output.progress("next: read it, then outboxctl plan and outboxctl apply")
 

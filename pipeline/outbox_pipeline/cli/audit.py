@@ -13,6 +13,7 @@ from outbox_connectors.errors import UsageError
 from outbox_consumers.handlers.session import qualified
 from outbox_pipeline.cli import Invocation, output, pass_invocation
 from outbox_pipeline.cli.audited_consumer import AuditedConsumer, audited_consumer
+from outbox_pipeline.cli.finite_range import FiniteRange
 from outbox_pipeline.cli.moments import moment
 from outbox_pipeline.operations import audit
 from outbox_pipeline.servers import postgres, trust
@@ -57,7 +58,7 @@ SHOWN = 20
 )
 @click.option(
     "--settle",
-    type=click.FloatRange(min=0),
+    type=FiniteRange(min=0),
     default=10.0,
     show_default=True,
     help="Seconds to wait for missing or unapplied events before they are reported.",

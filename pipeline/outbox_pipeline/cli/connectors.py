@@ -18,7 +18,7 @@ from outbox_connectors.checks import CapturedTable
 from outbox_connectors.errors import ExitCode
 from outbox_connectors.finding_kinds import mentioned
 from outbox_pipeline import provision
-from outbox_pipeline.cli import Invocation, output, pass_invocation, without_password
+from outbox_pipeline.cli import Invocation, checked_url, output, pass_invocation
 from outbox_pipeline.cli.connect_target import (
     ConnectTarget,
     Target,
@@ -77,7 +77,7 @@ def connectors(ctx: click.Context, url: str | None) -> None:
     """
     invocation = ctx.find_object(Invocation)
     assert invocation is not None  # created by the root group
-    url = without_password(url) or invocation.url
+    url = checked_url(url) or invocation.url
     if url is None and not invocation.file.exists():
         url = os.environ.get("OUTBOX_CONNECT_URL")
     ctx.obj = ConnectTarget(invocation, url)

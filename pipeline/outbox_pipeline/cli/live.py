@@ -2,19 +2,19 @@
 
 from __future__ import annotations
 
-import json
 import os
 import time
 from contextlib import nullcontext
 from datetime import timedelta
 from functools import partial
 
-import click
 from rich.console import Console
 from rich.live import Live
 
 from outbox_connectors import quantities
 from outbox_connectors.errors import ExitCode, Failed, UsageError
+from outbox_connectors.escaping import excerpt, json_text
+from outbox_connectors.http_port import listen_address
 from outbox_connectors.signals import Stopping
 from outbox_pipeline.cli import Invocation, output
 from outbox_pipeline.operations import maintenance
@@ -22,7 +22,6 @@ from outbox_pipeline.standard_output import reader_gone
 from outbox_pipeline.watch.assess import Assessment
 from outbox_pipeline.watch.live import RunningWatch, WatchOptions
 from outbox_pipeline.watch.output import document, notify, view
-from outbox_pipeline.watch.output.serve import address
 from outbox_pipeline.watch.past import history
 
 STATUS_LINE_SECONDS = 60.0  # without a change a log line with the status is written this often
@@ -46,7 +45,7 @@ def run(
     """Run the watch until SIGTERM or Ctrl-C."""
     definition = invocation.definition()
     if serve:
-        address(serve)
+        listen_address(serve, "--serve")
     options = WatchOptions(
         interval_seconds=interval_seconds,
         serve=serve,
@@ -118,9 +117,9 @@ class _Lines:
 
     def _write(self, answer: Assessment, line: str) -> None:
         if self._json:
-            found = document.status(answer.facts, answer.verdict)
-            line = json.dumps(found, default=str, ensure_ascii=False)
-        click.echo(line)
+            output.line(json_text(document.status(answer.facts, answer.verdict)))
+        else:
+            output.line(excerpt(line))
         if reader_gone() and not self._reader_gone:
             self._reader_gone = True
             output.progress("stdout was closed by its reader; the watch continues until SIGTERM or Ctrl-C")

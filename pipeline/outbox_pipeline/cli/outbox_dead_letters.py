@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import contextmanager
+from functools import partial
 from typing import Any
 
 import click
@@ -11,10 +12,10 @@ import psycopg
 from psycopg.rows import TupleRow
 
 from outbox_connectors.errors import UsageError
-from outbox_pipeline.cli import Invocation, output, pass_invocation
+from outbox_pipeline.cli import Invocation, output, paging, pass_invocation
 from outbox_pipeline.cli.confirmation import confirm
 from outbox_pipeline.relay import dead_letters
-from outbox_pipeline.servers import postgres, topic_reader
+from outbox_pipeline.servers import postgres
 
 _id = click.option("--id", "event_id", metavar="ID", help="Only this event.")
 _key = click.option("--key", metavar="TEXT", help="Only events of this aggregate id.")
@@ -30,11 +31,32 @@ def outbox() -> None:
 @outbox.command("list")
 @_id
 @_key
+@click.option(
+    "--max",
+    "size",
+    type=click.IntRange(min=1),
+    default=paging.PAGE_SIZE,
+    show_default=True,
+    metavar="N",
+    help="Maximum number of dead letters.",
+)
+@paging.after_option
 @pass_invocation
-def list_(invocation: Invocation, event_id: str | None, key: str | None) -> None:
+def list_(
+    invocation: Invocation, event_id: str | None, key: str | None, size: int, after: str | None
+) -> None:
     """List dead letters with their causes, oldest failure first."""
+    cursor = paging.cursor_numbers(after or "0-0", 2)
     with _session(invocation) as conn:
-        found = dead_letters.find(conn, invocation.definition(), event_id=event_id, aggregate_id=key)
+        find = partial(dead_letters.find, conn, invocation.definition(), event_id=event_id, aggregate_id=key)
+        paging.print_page(
+            lambda limit: find(limit=limit, after=cursor, sizes=invocation.json),
+            lambda found: _print_list(invocation, found),
+            size,
+        )
+
+
+def _print_list(invocation: Invocation, found: list[dict[str, Any]]) -> None:
     if invocation.json:
         output.json_document(found)
         return
@@ -46,12 +68,12 @@ def list_(invocation: Invocation, event_id: str | None, key: str | None) -> None
 def _row(letter: dict[str, Any]) -> list[str]:
     return [
         f"{letter['failed_at']:%Y-%m-%d %H:%M:%S}",
-        topic_reader.escaped(letter["aggregate_type"] or "-"),
-        topic_reader.escaped(letter["aggregate_id"] or "-"),
+        letter["aggregate_type"] or "-",
+        letter["aggregate_id"] or "-",
         letter["id"],
         str(letter["attempts"]),
         "yes" if letter["blocks"] else "no",
-        topic_reader.escaped(letter["cause"]),
+        letter["cause"],
     ]
 
 

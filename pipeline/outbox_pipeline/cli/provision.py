@@ -10,7 +10,7 @@ import click
 import psycopg
 from psycopg.rows import TupleRow
 
-from outbox_connectors import kept_properties, strimzi
+from outbox_connectors import kept_properties, masking, strimzi
 from outbox_connectors.definition import Definition
 from outbox_connectors.errors import ExitCode, Failed, Unreachable, UsageError
 from outbox_connectors.masking import HIDDEN
@@ -226,6 +226,7 @@ def _print_removals(invocation: Invocation, removals: tuple[destruction.Removal,
 @click.option(
     "--cluster", default="connect", show_default=True, help="Name of Strimzi's KafkaConnect resource."
 )
+@click.option("--show-secrets", is_flag=True, help="Print literal secrets instead of ***.")
 @pass_invocation
 def render(
     invocation: Invocation,
@@ -234,11 +235,14 @@ def render(
     explain: bool,
     file_format: str,
     cluster: str,
+    show_secrets: bool,
 ) -> int:
     """Print the connector's configuration.
 
     Asks Connect and PostgreSQL for their versions unless --debezium and --postgres are given.
     """
+    if explain and show_secrets:
+        raise UsageError("--explain and --show-secrets exclude each other")
     definition = invocation.definition()
     version = _debezium(definition, debezium_text)
     postgres_major = _postgres_major(definition) if major is None else major
@@ -248,16 +252,23 @@ def render(
     config = render_connector(definition, debezium=version, postgres_major=postgres_major)
     name, keep = definition.connect.connector, definition.connect.keep
     config = kept_properties.to_store(config, keep, dict.fromkeys(keep, HIDDEN))
-    for key in (key for key, value in config.items() if value == HIDDEN):
-        output.warning(f"{key} is a secret and printed as {HIDDEN}: replace it before you use the output")
+    for key in (key for key in keep if config.get(key) == HIDDEN):
+        output.warning(f"only Kafka Connect has {key}: replace {HIDDEN} before you use the output")
+    config = config if show_secrets else _masked(config)
     if file_format == "json":
         output.json_document({"name": name, "config": config})
     elif invocation.json:
         output.json_document(strimzi.resource(name, config, cluster))
     else:
-        for text in strimzi.as_yaml(strimzi.resource(name, config, cluster)).splitlines():
-            output.line(text)
+        output.lines(strimzi.as_yaml(strimzi.resource(name, config, cluster)).rstrip())
     return ExitCode.OK
+
+
+def _masked(config: dict[str, str]) -> dict[str, str]:
+    masked = {key: masking.shown(key, value) for key, value in config.items()}
+    if hidden := [key for key in config if masked[key] != config[key]]:
+        output.warning(f"masked: {', '.join(hidden)}; to register this output, add --show-secrets")
+    return masked
 
 
 def _debezium(definition: Definition, text: str | None) -> Version:
@@ -305,8 +316,8 @@ def _print_reasons(invocation: Invocation, definition: Definition, version: Vers
 def _print_plan(found: Plan) -> None:
     width = max(len(planned.kind) for planned in found.objects)
     for planned in found.objects:
-        state = click.style(planned.state.ljust(9), fg=_COLOURS[planned.state])
-        output.line(f"{state}  {planned.kind.ljust(width)}  {planned.name}")
+        title = f"  {planned.kind.ljust(width)}  {planned.name}"
+        output.labelled(planned.state.ljust(9), title, colour=_COLOURS[planned.state])
         for text in _details(planned):
             output.line(f"{'':9}    {text}")
     for planned in found.objects:
@@ -333,4 +344,4 @@ def _print_sql(found: Plan, verifier: bool) -> None:
         if planned.state is State.BLOCKED:
             output.line(f"-- {planned.kind} {planned.name} is blocked: {planned.why}; {planned.remedy}")
         elif planned.sql:
-            output.line(text_of(planned.sql) if verifier else planned.statement)
+            output.lines(text_of(planned.sql) if verifier else planned.statement)

@@ -7,10 +7,10 @@ from threading import Event
 import click
 
 from outbox_connectors.errors import ExitCode, UsageError
+from outbox_connectors.http_port import listen_address
 from outbox_connectors.signals import Stopping
 from outbox_pipeline import relay
 from outbox_pipeline.cli import Invocation, output, pass_invocation
-from outbox_pipeline.cli.listening import listen_address
 from outbox_pipeline.relay import schema
 from outbox_pipeline.relay.names import DEFAULT_SHARDS, MAX_SHARDS, relay_names
 from outbox_pipeline.relay.session import read_settings
@@ -146,5 +146,5 @@ def _init(invocation: Invocation, shards: int | None, *, notify: bool, archive: 
         state = planned.state if dry_run else "present"
         output.line(f"{planned.kind} {planned.name}: {state}{': ' + planned.why if planned.why else ''}")
         if dry_run and planned.state is not State.PRESENT and planned.statement:
-            output.line("  " + planned.statement.replace("\n", "\n  "))
+            output.lines("  " + planned.statement.replace("\n", "\n  "))
     return found.exit_code if dry_run else ExitCode.OK

@@ -12,6 +12,7 @@ from typing import Any
 from outbox_connectors import masking, strimzi
 from outbox_pipeline.errors import UsageError
 
+_MAX_FILE_CHARACTERS = 1_000_000
 _REFERENCE = re.compile(r"\$\{[^{}:]+:[^{}]+\}")
 
 
@@ -94,7 +95,10 @@ def is_resource(path: Path) -> bool:
 
 def _document(path: Path, name: str | None) -> dict[str, Any]:
     try:
-        text = path.read_text("utf-8")
+        with path.open(encoding="utf-8") as file:
+            text = file.read(_MAX_FILE_CHARACTERS + 1)
+        if len(text) > _MAX_FILE_CHARACTERS:
+            raise UsageError("is too large for the configuration of a connector", where=str(path))
         document = strimzi.read_connector(text, str(path), name) if is_resource(path) else json.loads(text)
     except OSError as error:
         raise UsageError(f"cannot be read: {error.strerror}", where=str(path)) from error
@@ -102,6 +106,8 @@ def _document(path: Path, name: str | None) -> dict[str, Any]:
         raise UsageError("is not UTF-8 text", where=str(path)) from error
     except json.JSONDecodeError as error:
         raise UsageError(f"is not JSON: {error.msg}", where=f"{path}:{error.lineno}") from error
+    except (ValueError, RecursionError) as error:
+        raise UsageError("is nested too deeply, or has a number that is too long", where=str(path)) from error
     if not isinstance(document, dict):
         raise UsageError("is not a JSON object", where=str(path))
     return document

@@ -9,6 +9,8 @@ from psycopg import sql
 from psycopg.rows import TupleRow
 
 from outbox_connectors.definition import Definition
+from outbox_connectors.profile import render_for_oldest
+from outbox_connectors.wire_form import why_topics_unknown
 from outbox_pipeline.servers.outbox_shape import IdKind, OutboxShape
 
 Connection = psycopg.Connection[TupleRow]
@@ -23,6 +25,8 @@ class OwnTopics:
         self._conn, self._kafka, self._shape, self._tables = conn, definition.kafka, shape, tables
         self._known = {spec.name for spec in definition.kafka.aggregates.values()}
         rerouted = any(key == "transforms" or ".route." in key for key in definition.connect.config)
+        if definition.connect.adopted:  # its connect.config may merely spell the template differently
+            rerouted = bool(why_topics_unknown(render_for_oldest(definition), definition))
         self._follows_template = "aggregate_type" in shape.columns and not rerouted
         self.others: set[str] = set()  # left out by the last call of `among`
 

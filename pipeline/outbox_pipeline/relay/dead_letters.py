@@ -27,11 +27,18 @@ def find(
     *,
     event_id: UUID | str | None = None,
     aggregate_id: str | None = None,
-    limit: int = 1000,
+    limit: int | None = None,
+    after: Sequence[int] = (0, 0),
+    sizes: bool = False,
 ) -> list[dict[str, Any]]:
-    """List dead letters, oldest failure first. Raises Failed if the outbox is not set up for a relay."""
+    """List dead letters, oldest failure first. Raises Failed if the outbox is not set up for a relay.
+
+    `after` holds the numbers of an entry's `cursor`. `payload_bytes` is None without `sizes`, and
+    `occurred_at` is None for a time that Python cannot represent.
+    """
     wanted = outbox_shape.read(conn, definition.outbox).parse_id(str(event_id)) if event_id else None
-    values = {"id": wanted, "aggregate_id": aggregate_id, "limit": limit}
+    values = {"id": wanted, "aggregate_id": aggregate_id, "limit": limit, "sizes": sizes}
+    values["after_time"], values["after"] = after
     with conn.cursor(row_factory=dict_row) as cursor:
         return cursor.execute(_statement(conn, definition, "relay_list_dead_letters"), values).fetchall()
 
