@@ -40,9 +40,9 @@ def server_account() -> Account | None:
 
 
 def can_enter(account: Account, folder: Path) -> bool:
-    """Return whether `account` can change to `folder` and list it; tries it in a process of that account."""
+    """Return whether `account` can change to `folder`; tries it in a process of that account."""
     done = subprocess.run(
-        ["/bin/sh", "-c", 'cd "$0" && [ -r . ]', str(folder)],
+        ["/bin/sh", "-c", 'cd "$0"', str(folder)],
         cwd="/",
         user=account.uid,
         group=account.gid,

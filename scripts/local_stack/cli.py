@@ -14,6 +14,7 @@ from collections.abc import Callable, Iterator, Sequence
 from typing import NoReturn
 
 from local_stack import logs, postgres, services
+from local_stack.accounts import server_account
 from local_stack.errors import StackError
 from local_stack.exports import exports
 from local_stack.instance import DEFAULT_NAME, Instance, load
@@ -157,6 +158,7 @@ def run(options: argparse.Namespace) -> int:
     name = getattr(options, "name", None) or os.environ.get("OUTBOX_STACK") or DEFAULT_NAME
     instance = load(layout, name, damaged=options.command == "reset")
     if options.command == "up":
+        layout.make_private(server_account())
         with locked(instance, progress) as current:
             up(current, options, progress)
         return OK

@@ -10,7 +10,7 @@ from local_stack import java
 from local_stack.errors import NotReady
 from local_stack.instance import Instance
 from local_stack.ports import HOST
-from local_stack.processes import Launch
+from local_stack.processes import Launch, replace
 from local_stack.programs import Say, ensure_debezium, ensure_kafka
 from local_stack.service import CHECK_SECONDS, Service
 
@@ -21,8 +21,9 @@ def prepare(instance: Instance, say: Say) -> Launch:
     libraries = ensure_kafka(instance.layout, say)
     plugins = ensure_debezium(instance.layout, say)
     passwords = instance.passwords()
+    replace(instance.connector_secrets_file, f"cdc={passwords['cdc']}\n", mode=0o600)
     config = instance.render(
-        "connect.properties", "connect.properties", plugins=plugins, secrets=instance.secrets_file
+        "connect.properties", "connect.properties", plugins=plugins, secrets=instance.connector_secrets_file
     )
     main = "org.apache.kafka.connect.cli.ConnectDistributed"
     return Launch(

@@ -46,8 +46,13 @@ class Instance:
 
     @property
     def secrets_file(self) -> Path:
-        """Java properties, readable by this user only; Connect's file provider may read it."""
+        """All passwords of the stack, readable by this user only."""
         return self.folder / "secrets.properties"
+
+    @property
+    def connector_secrets_file(self) -> Path:
+        """The only file that a connector's configuration may refer to; it holds the connector's password."""
+        return self.folder / "connector.properties"
 
     def log(self, service: str) -> Path:
         return self.folder / "logs" / f"{service}.log"

@@ -64,8 +64,13 @@ def tool(instance: Instance, libraries: Path, main: str, *arguments: str) -> lis
 
 
 def environment() -> dict[str, str]:
-    """Return the environment of a Java program: a copy of this one without CLASSPATH."""
-    return {name: value for name, value in os.environ.items() if name != "CLASSPATH"}
+    """Return the environment of a Java program: a copy of this one without CLASSPATH and OUTBOX_*.
+
+    Whoever can create a connector can read the worker's OUTBOX_* variables, such as OUTBOX_PG_ADMIN.
+    """
+    return {
+        name: value for name, value in os.environ.items() if not name.startswith(("CLASSPATH", "OUTBOX_"))
+    }
 
 
 def _flags(instance: Instance, heap: str) -> list[str]:

@@ -53,12 +53,22 @@ class Layout:
         """Return the names of all stacks of this clone, running or not."""
         return sorted(path.parent.name for path in self.stacks.glob("*/run"))
 
+    def make_private(self, account: Account | None) -> None:
+        """Create .stack and close it to other users: it holds passwords, logs and Kafka's records.
+
+        If PostgreSQL runs as another `account`, the group of that account may pass through it.
+        """
+        self.stacks.mkdir(mode=0o700, exist_ok=True)
+        if account is not None:
+            os.chown(self.stacks, -1, account.gid)
+        self.stacks.chmod(0o700 if account is None else 0o710)
+
     def postgres_base(self, account: Account | None) -> Path:
         """Return the folder for PostgreSQL: .stack, or `outside` if `account` cannot access .stack.
 
         A server started by root runs as another user, who cannot access a clone below a folder of mode 0700.
         """
-        self.stacks.mkdir(exist_ok=True)
+        self.make_private(account)
         if account is None or can_enter(account, self.stacks):
             return self.stacks
         return private_folder(self.outside)
