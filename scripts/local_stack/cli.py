@@ -13,7 +13,7 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 from typing import NoReturn
 
-from local_stack import logs, postgres, services
+from local_stack import credentials, logs, postgres, services
 from local_stack.accounts import server_account
 from local_stack.errors import StackError
 from local_stack.exports import exports
@@ -106,6 +106,9 @@ def parser() -> Parser:
         *("--set", "-s"), action="append", default=[], metavar="NAME=VALUE", type=_setting, dest="settings",
         help="set a PostgreSQL parameter and keep it for later runs (NAME= removes it)",
     )  # fmt: skip
+    up.add_argument(
+        "--secured", action="store_true", help="create the stack with TLS, logins and ACLs on every server"
+    )
     command("down", "stop all services; keep the data")
     status = command("status", "show the state of every service")
     status.add_argument("--json", action="store_true", help="output as JSON")
@@ -181,6 +184,9 @@ def _require_existing(instance: Instance) -> None:
 
 def up(instance: Instance, options: argparse.Namespace, progress: ProgressLog) -> None:
     """Start the requested services. Idempotent; saves the major version and the settings."""
+    if options.secured and instance.exists and not instance.secured:
+        raise StackError(f"stack {instance.name} was created without --secured", "take another --name")
+    instance.secured |= options.secured
     alive = [name for name in NAMES if services.running(instance, name)]
     before = instance.major, dict(instance.settings)
     instance.major = getattr(options, "postgres", instance.major)
@@ -189,10 +195,12 @@ def up(instance: Instance, options: argparse.Namespace, progress: ProgressLog) -
         instance.settings.pop(name, None)
         if value:
             instance.settings[name] = value
-    wanted = services.with_needs(options.services or NAMES)
+    wanted = services.with_needs(instance, options.services or services.names_of(instance))
     instance.wanted = [name for name in NAMES if name in {*wanted, *alive}]
     instance.make_folders()
     assign(instance, idle=not alive)
+    if instance.secured:
+        credentials.create_missing(instance)
     if "postgres" in alive and (instance.major, instance.settings) != before:
         progress.say("postgres", "restarting with the new settings")
         services.stop(instance, ["postgres"], progress)
@@ -217,7 +225,7 @@ def reset(instance: Instance, _options: argparse.Namespace, progress: ProgressLo
 def start(instance: Instance, options: argparse.Namespace, progress: ProgressLog) -> None:
     with locked(instance, progress) as current:
         _require_existing(current)
-        for name in services.with_needs(options.services):
+        for name in services.with_needs(current, options.services):
             if name not in options.services and not services.running(current, name):
                 raise StackError(f"{options.services[0]} needs {name}", f"scripts/stack start {name}")
         services.start(current, options.services, progress)
@@ -243,6 +251,7 @@ def status(instance: Instance, options: argparse.Namespace, _progress: ProgressL
             "postgres_major": instance.major,
             "settings": instance.settings,
             "wanted": instance.wanted,
+            "secured": instance.secured,
             "services": [dataclasses.asdict(state) for state in found],
         }
         print(json.dumps(content, indent=2))

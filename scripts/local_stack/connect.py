@@ -2,12 +2,17 @@
 
 from __future__ import annotations
 
+import base64
 import http.client
 import json
 import signal
+import ssl
 
-from local_stack import java
-from local_stack.errors import NotReady
+from confluent_kafka import KafkaException
+from confluent_kafka.admin import AdminClient
+
+from local_stack import acls, credentials, java, kafka, oidc
+from local_stack.errors import NotReady, StackError
 from local_stack.instance import Instance
 from local_stack.ports import HOST
 from local_stack.processes import Launch, replace
@@ -15,6 +20,7 @@ from local_stack.programs import Say, ensure_debezium, ensure_kafka
 from local_stack.service import CHECK_SECONDS, Service
 
 PLUGIN = "io.debezium.connector.postgresql.PostgresConnector"
+LOGIN_MODULE = "org.apache.kafka.connect.rest.basic.auth.extension.PropertyFileLoginModule"
 
 
 def prepare(instance: Instance, say: Say) -> Launch:
@@ -23,15 +29,39 @@ def prepare(instance: Instance, say: Say) -> Launch:
     passwords = instance.passwords()
     replace(instance.connector_secrets_file, f"cdc={passwords['cdc']}\n", mode=0o600)
     config = instance.render(
-        "connect.properties", "connect.properties", plugins=plugins, secrets=instance.connector_secrets_file
+        "connect.properties",
+        "connect.properties",
+        plugins=plugins,
+        secrets=instance.connector_secrets_file,
+        **credentials.template_values(instance),
     )
+    flags = []
+    if instance.secured:
+        _grant_worker(instance)
+        flags = _login_flags(instance)
     main = "org.apache.kafka.connect.cli.ConnectDistributed"
     return Launch(
-        argv=java.server(instance, "connect", libraries, main, str(config)),
+        argv=java.server(instance, "connect", libraries, main, str(config), flags=flags),
         environ={**java.environment(), "OUTBOX_CDC_PASSWORD": passwords["cdc"]},
         cwd=instance.folder,
         log=instance.log("connect"),
     )
+
+
+def _grant_worker(instance: Instance) -> None:
+    try:
+        acls.grant(AdminClient(kafka.admin_settings(instance)), credentials.WORKER, acls.WORKER_ACLS)
+    except KafkaException as error:
+        raise StackError(
+            f"connect: its ACLs cannot be created: {error.args[0].str()}", f"see {instance.log('kafka')}"
+        ) from error
+
+
+def _login_flags(instance: Instance) -> list[str]:
+    """Write the JAAS file of the REST API; return the JVM flags for it and for the OIDC server."""
+    jaas, users = instance.config("connect.jaas"), instance.config(credentials.REST_USERS)
+    replace(jaas, f'KafkaConnect {{ {LOGIN_MODULE} required file="{users}"; }};\n')
+    return [f"-Djava.security.auth.login.config={jaas}", f"{java.OAUTH_URLS}={oidc.token_url(instance)}"]
 
 
 def check(instance: Instance) -> str:
@@ -44,10 +74,21 @@ def check(instance: Instance) -> str:
     return f"Kafka Connect with Debezium {versions[0]}"
 
 
+def _connection(instance: Instance) -> tuple[http.client.HTTPConnection, dict[str, str]]:
+    """Return a connection to the REST API and the headers that log in."""
+    port = instance.ports["connect"]
+    if not instance.secured:
+        return http.client.HTTPConnection(HOST, port, timeout=CHECK_SECONDS), {}
+    context = ssl.create_default_context(cafile=instance.tls / "ca.crt")
+    login = base64.b64encode(f"{credentials.ADMIN}:{instance.passwords()['rest']}".encode()).decode()
+    connection = http.client.HTTPSConnection(HOST, port, timeout=CHECK_SECONDS, context=context)
+    return connection, {"Authorization": f"Basic {login}"}
+
+
 def _get(instance: Instance, path: str) -> list[dict[str, str]]:
-    connection = http.client.HTTPConnection(HOST, instance.ports["connect"], timeout=CHECK_SECONDS)
+    connection, headers = _connection(instance)
     try:
-        connection.request("GET", path)
+        connection.request("GET", path, headers=headers)
         response = connection.getresponse()
         body = response.read()
     except (OSError, http.client.HTTPException) as error:
@@ -63,7 +104,7 @@ def _get(instance: Instance, path: str) -> list[dict[str, str]]:
 SERVICE = Service(
     name="connect",
     ports=("connect",),
-    needs=("kafka",),
+    needs=("kafka", "oidc"),
     prepare=prepare,
     check=check,
     failure=("Caused by:", "Exception", "Error", " FATAL ", " ERROR "),

@@ -5,9 +5,10 @@ from __future__ import annotations
 import os
 import shlex
 
+from local_stack import credentials, oidc
 from local_stack.instance import Instance
 from local_stack.ports import HOST
-from local_stack.postgres import SUPERUSER
+from local_stack.postgres import SUPERUSER, tls_settings
 
 
 def variables(instance: Instance) -> dict[str, str]:
@@ -25,6 +26,22 @@ def variables(instance: Instance) -> dict[str, str]:
         "OUTBOX_CDC_PORT": str(ports["postgres"]),
         "OUTBOX_CDC_PASSWORD": passwords["cdc"],
         "OUTBOX_APP_PASSWORD": passwords["app"],
+        **(_secured_variables(instance) if instance.secured else {}),
+    }
+
+
+def _secured_variables(instance: Instance) -> dict[str, str]:
+    """Return the further variables that pipeline/SECURED.md uses."""
+    passwords = instance.passwords()
+    return {
+        **{f"PG{name.upper()}": value for name, value in tls_settings(instance).items()},
+        "OUTBOX_TLS": str(instance.tls),
+        "OUTBOX_KAFKA_USER": credentials.ADMIN,
+        "OUTBOX_KAFKA_PASSWORD": passwords["kafka"],
+        "OUTBOX_TOKEN_URL": oidc.token_url(instance),
+        "OUTBOX_CONNECT_URL": f"https://{HOST}:{instance.ports['connect']}",
+        "OUTBOX_CONNECT_USER": credentials.ADMIN,
+        "OUTBOX_CONNECT_PASSWORD": passwords["rest"],
     }
 
 

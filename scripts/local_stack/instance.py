@@ -18,6 +18,7 @@ from local_stack.processes import create, replace
 DEFAULT_NAME = "local"
 DEFAULT_MAJOR = 18
 PASSWORDS = ("postgres", "cdc", "app")
+SECURED_PASSWORDS = ("kafka", "worker", "rest", "keystore")
 
 
 @dataclass(slots=True)
@@ -31,6 +32,7 @@ class Instance:
     settings: dict[str, str] = field(default_factory=dict)
     wanted: list[str] = field(default_factory=list)
     postgres_base: Path | None = None
+    secured: bool = False
 
     @property
     def folder(self) -> Path:
@@ -53,6 +55,11 @@ class Instance:
     def connector_secrets_file(self) -> Path:
         """The only file that a connector's configuration may refer to; it holds the connector's password."""
         return self.folder / "connector.properties"
+
+    @property
+    def tls(self) -> Path:
+        """The folder with the certificates and keys of a secured stack."""
+        return self.folder / "tls"
 
     def log(self, service: str) -> Path:
         return self.folder / "logs" / f"{service}.log"
@@ -80,15 +87,21 @@ class Instance:
             "postgres": self.major,
             "settings": self.settings,
             "wanted": self.wanted,
+            "secured": self.secured,
             "postgres_base": None if self.postgres_base is None else str(self.postgres_base),
         }
         replace(self._state, json.dumps(content, indent=2) + "\n")
 
     def render(self, template: str, target: str, **names: object) -> Path:
-        """Fill a template of connectors/runtime into the stack's own configuration folder."""
-        text = Template((self.layout.runtime / template).read_text())
+        """Fill a template of connectors/runtime into the stack's own configuration folder.
+
+        For a secured stack, NAME-secured.SUFFIX is appended to the template NAME.SUFFIX.
+        """
+        parts = [template, template.replace(".", "-secured.")] if self.secured else [template]
+        text = Template("\n".join((self.layout.runtime / part).read_text() for part in parts))
         path = self.config(target)
-        replace(path, text.substitute({f"{name}_port": port for name, port in self.ports.items()}, **names))
+        ports = {f"{name}_port": port for name, port in self.ports.items()}
+        replace(path, text.substitute(ports, **names), mode=0o600)
         return path
 
     def passwords(self) -> dict[str, str]:
@@ -97,7 +110,8 @@ class Instance:
         Commands that hold no lock (`env`, `status`) may call this at the same time as `up`; all get the same.
         """
         if not self.secrets_file.exists():
-            lines = [f"{name}={secrets.token_hex(16)}" for name in PASSWORDS]
+            names = (*PASSWORDS, *SECURED_PASSWORDS) if self.secured else PASSWORDS
+            lines = [f"{name}={secrets.token_hex(16)}" for name in names]
             create(self.secrets_file, "\n".join(lines) + "\n", mode=0o600)
         pairs = (line.partition("=") for line in self.secrets_file.read_text().splitlines())
         return {name: value for name, _, value in pairs}
@@ -148,6 +162,7 @@ def load(layout: Layout, name: str, *, damaged: bool = False) -> Instance:
         instance.major = content["postgres"]
         instance.settings = content["settings"]
         instance.wanted = content["wanted"]
+        instance.secured = content.get("secured", False)
         base = content["postgres_base"]
     except (KeyError, TypeError) as error:
         if damaged:

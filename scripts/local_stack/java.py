@@ -12,6 +12,7 @@ import re
 import shlex
 import shutil
 import subprocess
+from collections.abc import Sequence
 from pathlib import Path
 
 from local_stack.errors import StackError
@@ -26,6 +27,8 @@ FLAGS = (
     "-XX:ReservedCodeCacheSize=96m",
     "-Djava.awt.headless=true",
 )
+# Kafka 4 fetches tokens and their keys only from the URLs in this system property.
+OAUTH_URLS = "-Dorg.apache.kafka.sasl.oauthbearer.allowed.urls"
 FLAGS_VARIABLE = "OUTBOX_STACK_JAVA_FLAGS"  # more flags, as a shell would split them
 
 
@@ -50,11 +53,22 @@ def find() -> tuple[str, str]:
     return found, version[1]
 
 
-def server(instance: Instance, service: str, libraries: Path, main: str, *arguments: str) -> list[str]:
-    """Return the command line of a server, logging to standard output."""
+def server(
+    instance: Instance, service: str, libraries: Path, main: str, *arguments: str, flags: Sequence[str] = ()
+) -> list[str]:
+    """Return the command line of a server, logging to standard output. `flags` are for the JVM."""
     program, version = find()
     archive = _archive(instance, libraries, service, version)
-    return [program, *_flags(instance, "256m"), archive, "-cp", str(libraries / "*"), main, *arguments]
+    return [
+        program,
+        *_flags(instance, "256m"),
+        *flags,
+        archive,
+        "-cp",
+        str(libraries / "*"),
+        main,
+        *arguments,
+    ]
 
 
 def tool(instance: Instance, libraries: Path, main: str, *arguments: str) -> list[str]:

@@ -8,15 +8,16 @@ import subprocess
 import uuid
 from base64 import urlsafe_b64encode
 from pathlib import Path
+from typing import Any
 
 from confluent_kafka import KafkaException
 from confluent_kafka.admin import AdminClient
 
-from local_stack import java
+from local_stack import credentials, java, oidc
 from local_stack.errors import NotReady, StackError
 from local_stack.instance import Instance
 from local_stack.ports import HOST, is_open
-from local_stack.processes import Launch
+from local_stack.processes import Launch, replace
 from local_stack.programs import Say, ensure_kafka, pinned_version
 from local_stack.service import CHECK_SECONDS, Service
 
@@ -25,15 +26,18 @@ def prepare(instance: Instance, say: Say) -> Launch:
     java.find()
     libraries = ensure_kafka(instance.layout, say)
     data = instance.data("kafka")
-    config = instance.render("kafka.properties", "kafka.properties", data=data)
+    config = instance.render(
+        "kafka.properties", "kafka.properties", data=data, **credentials.template_values(instance)
+    )
     formatted = data.with_name("kafka.formatted")
     if not formatted.exists():
         say("formatting Kafka's storage")
         shutil.rmtree(data, ignore_errors=True)
         _format(instance, libraries, config)
         formatted.touch()
+    flags = [f"{java.OAUTH_URLS}={oidc.key_set_url(instance)}"] if instance.secured else []
     return Launch(
-        argv=java.server(instance, "kafka", libraries, "kafka.Kafka", str(config)),
+        argv=java.server(instance, "kafka", libraries, "kafka.Kafka", str(config), flags=flags),
         environ=java.environment(),
         cwd=instance.folder,
         log=instance.log("kafka"),
@@ -55,6 +59,7 @@ def _format(instance: Instance, libraries: Path, config: Path) -> None:
         "--config",
         str(config),
         "--ignore-formatted",
+        *([f"@{_scram_arguments(instance)}"] if instance.secured else []),
     )
     done = subprocess.run(
         java.tool(instance, libraries, "kafka.tools.StorageTool", *arguments),
@@ -73,13 +78,39 @@ def _format(instance: Instance, libraries: Path, config: Path) -> None:
         )
 
 
+def _scram_arguments(instance: Instance) -> Path:
+    """Write the arguments that create Kafka's users to a file, so that no command line shows a password."""
+    path = instance.config("kafka-users.arguments")
+    users = credentials.kafka_users(instance).items()
+    lines = (f"--add-scram\nSCRAM-SHA-512=[name={name},password={password}]\n" for name, password in users)
+    replace(path, "".join(lines), mode=0o600)
+    return path
+
+
+def admin_settings(instance: Instance) -> dict[str, Any]:
+    """Return librdkafka's properties for a client that has every right."""
+    settings = {
+        "bootstrap.servers": f"{HOST}:{instance.ports['kafka']}",
+        "log_level": 0,
+        "topic.metadata.refresh.interval.ms": 1000,  # a broker that has just started names no controller
+    }
+    if not instance.secured:
+        return settings
+    return settings | {
+        "security.protocol": "SASL_SSL",
+        "ssl.ca.location": str(instance.tls / "ca.crt"),
+        "sasl.mechanism": "SCRAM-SHA-512",
+        "sasl.username": credentials.ADMIN,
+        "sasl.password": instance.passwords()["kafka"],
+    }
+
+
 def check(instance: Instance) -> str:
     """Check that the broker answers a metadata request."""
     port = instance.ports["kafka"]
     if not is_open(port):
         raise NotReady(f"nothing listens on port {port}")
-    settings = {"log_level": 0, "socket.timeout.ms": int(CHECK_SECONDS * 1000)}
-    admin = AdminClient({"bootstrap.servers": f"{HOST}:{port}", **settings})
+    admin = AdminClient({**admin_settings(instance), "socket.timeout.ms": int(CHECK_SECONDS * 1000)})
     try:
         metadata = admin.list_topics(timeout=CHECK_SECONDS)
     except KafkaException as error:

@@ -11,8 +11,8 @@ from local_stack.errors import StackError
 from local_stack.instance import DEFAULT_NAME, Instance, file_lock, load
 
 HOST = "127.0.0.1"
-NAMES = ("postgres", "kafka", "controller", "connect")
 DEFAULT_PORTS = {"postgres": 15432, "kafka": 19092, "controller": 19093, "connect": 18083}
+SECURED_PORTS = {**DEFAULT_PORTS, "oidc": 18443}
 # Below the range that kernels hand out to outgoing connections (32768 and up on Linux, 49152 on macOS).
 FIRST, LAST = 20000, 32000
 
@@ -43,15 +43,16 @@ def assign(instance: Instance, *, idle: bool) -> list[str]:
     When nothing of the stack runs (`idle`), a port that was taken meanwhile is replaced, except for the
     default name: its ports are documented, so a taken one is an error when its service starts.
     """
+    defaults = SECURED_PORTS if instance.secured else DEFAULT_PORTS
     if instance.name == DEFAULT_NAME:
-        instance.ports = dict(DEFAULT_PORTS)
+        instance.ports = dict(defaults)
         instance.save()
         return []
     with file_lock(instance.layout.stacks / ".ports.lock"):
         taken = _ports_of_other_stacks(instance)
         moved = [
             name
-            for name in NAMES
+            for name in defaults
             if name not in instance.ports or (idle and not is_free(instance.ports[name]))
         ]
         candidates = _candidates(instance)

@@ -13,6 +13,7 @@ from pathlib import Path
 
 import psycopg
 from psycopg import sql
+from psycopg.conninfo import make_conninfo
 
 from local_stack.accounts import Account, change_owner, server_account
 from local_stack.errors import NotReady, StackError
@@ -132,6 +133,24 @@ def _configure(instance: Instance, data: Path, account: Account | None) -> None:
     target = data / "stack.conf"
     replace(target, rendered + extra)
     change_owner(target, account)
+    if instance.secured:
+        sources = {name: instance.tls / name for name in ("ca.crt", "server.crt", "server.key")}
+        sources["pg_hba.conf"] = instance.layout.runtime / "pg_hba-secured.conf"
+        for name, source in sources.items():
+            replace(data / name, source.read_text(), mode=0o600)
+            change_owner(data / name, account)
+
+
+def tls_settings(instance: Instance, role: str = SUPERUSER) -> dict[str, str]:
+    """Return libpq's TLS settings with which a role connects."""
+    if not instance.secured:
+        return {"sslmode": "disable"}
+    return {
+        "sslmode": "verify-full",
+        "sslrootcert": str(instance.tls / "ca.crt"),
+        "sslcert": str(instance.tls / f"{role}.crt"),
+        "sslkey": str(instance.tls / f"{role}.key"),
+    }
 
 
 def _quoted(value: str) -> str:
@@ -161,12 +180,12 @@ def connected(instance: Instance, database: str = "postgres") -> Iterator[psycop
     """Yield a connection of the superuser, in autocommit mode."""
     try:
         connection = psycopg.connect(
+            make_conninfo(**tls_settings(instance)),
             host=HOST,
             port=instance.ports["postgres"],
             user=SUPERUSER,
             password=instance.passwords()["postgres"],
             dbname=database,
-            sslmode="disable",
             gssencmode="disable",
             connect_timeout=int(CHECK_SECONDS),
             application_name="scripts/stack",

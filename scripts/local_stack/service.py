@@ -1,4 +1,4 @@
-"""The common interface of the three services: how to prepare, check, stop and diagnose them."""
+"""The common interface of the services: how to prepare, check, stop and diagnose them."""
 
 from __future__ import annotations
 

@@ -7,7 +7,7 @@ from collections.abc import Collection, Iterator, Sequence
 from dataclasses import dataclass
 from typing import TextIO
 
-from local_stack import connect, kafka, postgres
+from local_stack import connect, kafka, oidc, postgres
 from local_stack.errors import NotReady, StackError
 from local_stack.instance import Instance
 from local_stack.java import share_archive
@@ -17,8 +17,10 @@ from local_stack.programs import require_room
 from local_stack.service import START_SECONDS, STOP_SECONDS, Service
 
 # Kafka first: it takes longest, and PostgreSQL starts while it does.
-SERVICES = {service.name: service for service in (kafka.SERVICE, postgres.SERVICE, connect.SERVICE)}
-NAMES = ("postgres", "kafka", "connect")
+SERVICES = {
+    service.name: service for service in (kafka.SERVICE, postgres.SERVICE, oidc.SERVICE, connect.SERVICE)
+}
+NAMES = ("postgres", "kafka", "connect", "oidc")
 ROOM = 200 * 2**20
 RETRY_SECONDS = 1.0
 
@@ -52,12 +54,22 @@ def running(instance: Instance, name: str) -> Process | None:
     return process if process is not None and process.alive else None
 
 
-def with_needs(names: Collection[str]) -> list[str]:
-    """Return the services and their dependencies, in starting order."""
+def names_of(instance: Instance) -> list[str]:
+    """Return the services that a stack has: only a secured one has an OIDC server."""
+    return [name for name in NAMES if instance.secured or name != "oidc"]
+
+
+def with_needs(instance: Instance, names: Collection[str]) -> list[str]:
+    """Return the services and their dependencies, in starting order.
+
+    Raises StackError for a service that the stack does not have.
+    """
+    if "oidc" in names and not instance.secured:
+        raise StackError("only a secured stack has an OIDC server", "take another --name and add --secured")
     wanted = set(names)
     for name in names:
         wanted.update(SERVICES[name].needs)
-    return [name for name in SERVICES if name in wanted]
+    return [name for name in SERVICES if name in wanted and name in names_of(instance)]
 
 
 def start(instance: Instance, names: Sequence[str], progress: ProgressLog) -> None:
@@ -145,7 +157,7 @@ def failure_reason(instance: Instance, service: Service, process: Process) -> st
 
 def stop(instance: Instance, names: Collection[str], progress: ProgressLog) -> None:
     """Stop services gracefully, dependents first; kill those that do not exit in time."""
-    for group in (("connect",), ("kafka", "postgres")):
+    for group in (("connect",), ("kafka", "postgres", "oidc")):
         ending = [(name, process) for name in group if name in names and (process := running(instance, name))]
         for name, process in ending:
             progress.say(name, "stopping")
@@ -175,7 +187,7 @@ def kill(instance: Instance, names: Collection[str], progress: ProgressLog) -> N
 
 def states(instance: Instance) -> Iterator[State]:
     """Return the state of every service; checks each one that runs."""
-    for name in NAMES:
+    for name in names_of(instance):
         service = SERVICES[name]
         process = recorded(instance.pid_file(name))
         state, detail = "stopped", ""

@@ -1,0 +1,84 @@
+"""Grant rights on the Kafka of a secured stack."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Collection
+from dataclasses import dataclass
+
+from confluent_kafka.admin import (
+    AclBinding,
+    AclBindingFilter,
+    AclOperation,
+    AclPermissionType,
+    AdminClient,
+    ResourcePatternType,
+    ResourceType,
+)
+
+from local_stack.errors import StackError
+from local_stack.service import START_SECONDS
+
+
+@dataclass(frozen=True, slots=True, order=True)
+class Acl:
+    """An operation that is allowed on a resource. A name that ends with * is a prefix."""
+
+    operation: str
+    resource: str
+    name: str
+
+
+# What the worker needs for itself, and for the connector of the pipeline in pipeline/SECURED.md.
+WORKER_ACLS = frozenset(
+    {
+        Acl("READ", "GROUP", "outbox-connect"),
+        *(Acl(one, "TOPIC", "connect-*") for one in ("CREATE", "READ", "WRITE", "DESCRIBE_CONFIGS")),
+        *(Acl(one, "TOPIC", "shop.event.*") for one in ("CREATE", "WRITE")),
+        Acl("WRITE", "TOPIC", "shop.message"),
+    }
+)
+
+
+def grant(admin: AdminClient, user: str, acls: Collection[Acl]) -> None:
+    """Add ACLs, and wait until the broker applies them. Raises KafkaException and StackError."""
+    if not acls:
+        return
+    for answer in admin.create_acls([_binding(user, acl) for acl in acls]).values():
+        answer.result()
+    deadline = time.monotonic() + START_SECONDS
+    while not granted(admin, user).issuperset(acls):
+        if time.monotonic() > deadline:
+            raise StackError(f"Kafka accepted the ACLs of {user} but does not list them", "see its log")
+        time.sleep(0.02)
+
+
+def granted(admin: AdminClient, user: str) -> frozenset[Acl]:
+    """Read the ACLs that allow a user something."""
+    selection = AclBindingFilter(
+        ResourceType.ANY,
+        None,
+        ResourcePatternType.ANY,
+        f"User:{user}",
+        "*",
+        AclOperation.ANY,
+        AclPermissionType.ALLOW,
+    )
+    return frozenset(map(_acl, admin.describe_acls(selection).result()))
+
+
+def _acl(binding: AclBinding) -> Acl:
+    star = "*" if binding.resource_pattern_type is ResourcePatternType.PREFIXED else ""
+    return Acl(binding.operation.name, binding.restype.name, binding.name + star)
+
+
+def _binding(user: str, acl: Acl) -> AclBinding:
+    return AclBinding(
+        ResourceType[acl.resource],
+        acl.name.removesuffix("*"),
+        ResourcePatternType.PREFIXED if acl.name.endswith("*") else ResourcePatternType.LITERAL,
+        f"User:{user}",
+        "*",
+        AclOperation[acl.operation],
+        AclPermissionType.ALLOW,
+    )
