@@ -41,9 +41,7 @@ def slot_seen(slot: str) -> str:
 
 def read_stored(conn: Connection, definition: Definition) -> Publisher | None:
     """Read the stored publisher; None if none has been stored. Two queries, no lock."""
-    name = {"name": _table(definition).as_string(conn)}
-    there = conn.execute(statements.get("publisher_find_table"), name).fetchone()
-    row = _run(conn, definition, "publisher_read") if there and there[0] else None
+    row = _run(conn, definition, "publisher_read") if _table_exists(conn, definition) else None
     return Publisher(str(row[0])) if row else None
 
 
@@ -54,11 +52,23 @@ def read_current(conn: Connection, definition: Definition) -> Publisher | None:
     return read_stored(conn, definition)
 
 
-def write(conn: Connection, definition: Definition, new: Publisher, why: str) -> None:
-    """Store the publisher of the outbox. Does not store the relay while the connector's slot exists."""
+def _table_exists(conn: Connection, definition: Definition) -> bool:
+    name = {"name": _table(definition).as_string(conn)}
+    return conn.execute(statements.get("publisher_find_table"), name).fetchone() == (True,)
+
+
+def create_table(conn: Connection, definition: Definition) -> None:
+    """Create the table for the publisher, empty. If it exists, no right on its schema is needed."""
+    if _table_exists(conn, definition):
+        return
     # If two sessions create the table at once, IF NOT EXISTS lets the second fail on the catalog's index.
     with suppress(psycopg.errors.UniqueViolation, psycopg.errors.DuplicateTable), conn.transaction():
         _run(conn, definition, "publisher_create_table")
+
+
+def write(conn: Connection, definition: Definition, new: Publisher, why: str) -> None:
+    """Store the publisher of the outbox. Does not store the relay while the connector's slot exists."""
+    create_table(conn, definition)
     # Another role may have created it since this session began.
     trust.refuse_first(trust.find_untrusted_of_outbox(conn, definition.outbox.table))
     _run(conn, definition, "publisher_write", publisher=new, why=why, slot=definition.postgres.slot)

@@ -19,6 +19,7 @@ from psycopg.rows import TupleRow, dict_row
 from outbox_connectors.definition import Definition, Outbox, TopicSpec
 from outbox_pipeline import sql as statements
 from outbox_pipeline.errors import Failed
+from outbox_pipeline.ids import publisher
 from outbox_pipeline.provision import event_topics, roles, tables
 from outbox_pipeline.provision.pipeline import refuse_blocked
 from outbox_pipeline.relay.names import RelayNames, identifiers, relay_names, shard_of
@@ -133,7 +134,11 @@ def _steps(
     def objects() -> ObjectPlan:
         return plan_objects(read(conn, names), read_settings(conn, names), names, outbox, options)
 
-    yield objects, execute
+    def create_objects(planned: ObjectPlan) -> None:
+        publisher.create_table(conn, definition)  # the relay's own role may have no right to create it
+        execute(planned)
+
+    yield objects, create_objects
     own = progress_topic(definition, options.shards)
     for spec in [*definition.kafka.aggregates.values(), own]:
 
