@@ -15,7 +15,7 @@ postgres:
     host: ${OUTBOX_CDC_HOST:-localhost}
     port: ${OUTBOX_CDC_PORT:-5432}
     database: <database>
-    user: <pipeline>_cdc      # created with LOGIN and REPLICATION, SELECT on the outbox, nothing else
+    user: <pipeline>_cdc      # created with LOGIN and REPLICATION, which can read all data of the server
     password: ${env:OUTBOX_CDC_PASSWORD}            # read by the Connect worker, each time it starts a task
     role_password: ${OUTBOX_CDC_PASSWORD:-}         # read once, to create the role; empty: the role exists
     sslmode: prefer           # in production verify-full, with ssl.sslrootcert

@@ -28,6 +28,7 @@ from outbox_pipeline.provision import (
     known_gaps,
     message_rights,
     publications,
+    role_reach,
     server,
 )
 from outbox_pipeline.servers import slots
@@ -90,6 +91,7 @@ def examine(conn: psycopg.Connection[TupleRow], client: ConnectClient, definitio
     found += server.findings(server.read(conn))
     found += checks.retention(definition)
     found += message_rights.findings(message_rights.read(conn, definition))
+    found += role_reach.findings(role_reach.read(conn, definition), definition)
     found += _slot_findings(conn, definition)
     found += known_gaps.findings(conn, definition)
     unseen = [f"{planned.kind} {planned.name}: {planned.why}" for planned in plan.objects if planned.unseen]

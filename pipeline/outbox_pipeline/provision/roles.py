@@ -1,7 +1,7 @@
 """The roles: the connector's role with the privileges that it needs, and INSERT for the roles that write.
 
 The connector's role needs LOGIN and REPLICATION, CONNECT on the database, USAGE on the schema and SELECT on
-the outbox. Further privileges of a role are not revoked.
+the outbox. Further privileges of a role are not revoked; `role_reach` reports them.
 """
 
 from __future__ import annotations

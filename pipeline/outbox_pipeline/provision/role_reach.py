@@ -1,0 +1,127 @@
+"""Find what the connector's role can do besides reading the outbox, for `doctor`.
+
+Grants do not limit REPLICATION: with it, a role can copy all files of the server and drop the slots of others
+(tests/integration/secured/test_connector_role.py). So it matters most who can log in as that role.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, replace
+
+import psycopg
+from psycopg.rows import TupleRow, class_row
+
+from outbox_connectors.definition import Definition
+from outbox_connectors.findings import Finding, FindingKind, Severity
+from outbox_pipeline import sql as statements
+from outbox_pipeline.provision.hba import HbaRule, admitting
+
+SOURCE = "pipeline/SECURED.md, The connector's role"
+SHOWN_NAMES = 5
+
+
+@dataclass(frozen=True, slots=True)
+class RoleReach:
+    """What a role can use. `plugins` is None if the server has no such setting or does not show it."""
+
+    memberships: list[str]
+    databases: list[str]
+    tables: list[str]
+    creates_in: list[str]
+    plugins: str | None
+    hba_readable: bool
+    rules: Sequence[HbaRule] = ()
+
+
+def read(conn: psycopg.Connection[TupleRow], definition: Definition) -> RoleReach | None:
+    """Read the reach of the connector's role; None if it is missing or a superuser, which `plan` reports."""
+    table = definition.outbox.table
+    values = {"role": definition.postgres.connector.user, "schema": table.schema, "table": table.name}
+    with conn.cursor(row_factory=class_row(RoleReach)) as cursor:
+        reach = cursor.execute(statements.get("read_role_reach"), values).fetchone()
+    if reach is None or not reach.hba_readable:
+        return reach
+    with conn.cursor(row_factory=class_row(HbaRule)) as rules:
+        return replace(reach, rules=rules.execute(statements.get("read_hba_rules")).fetchall())
+
+
+def findings(reach: RoleReach | None, definition: Definition) -> Iterator[Finding]:
+    """Report logins and rights of the role that the connector does not need. Pure."""
+    if reach is None:
+        return
+    login = definition.postgres.connector
+    yield from _logins(reach, login.user, login.database)
+    yield from _other_databases(reach, login.user, login.database)
+    yield from _other_rights(reach, login.user)
+    if "test_decoding" in (reach.plugins or ""):
+        yield _exposes(
+            "role-other-plugins",
+            f"{login.user} can decode the changes of every table with the plug-in test_decoding",
+            "if no slot uses it, remove test_decoding from output_plugin_libraries and reload",
+        )
+
+
+def _logins(reach: RoleReach, role: str, database: str) -> Iterator[Finding]:
+    own = admitting(reach.rules, role, reach.memberships, database)
+    if wide := [rule for rule in own if rule.from_anywhere or rule.method == "trust"]:
+        how = "without a password" if wide[0].method == "trust" else "from any address"
+        yield _exposes(
+            "role-open-login",
+            f"line {wide[0].line} of pg_hba.conf admits {role} {how}, and REPLICATION can read "
+            "all data of the server",
+            _hba_step(role, database),
+        )
+    if physical := admitting(reach.rules, role, reach.memberships, None):
+        yield _exposes(
+            "role-physical-replication",
+            f"line {physical[0].line} of pg_hba.conf admits {role} for physical replication, which "
+            "the connector does not use",
+            _hba_step(role, database),
+        )
+
+
+def _other_databases(reach: RoleReach, role: str, database: str) -> Iterator[Finding]:
+    if reach.hba_readable:
+        names = [name for name in reach.databases if admitting(reach.rules, role, reach.memberships, name)]
+        note, step = "", _hba_step(role, database)
+    else:
+        names, note = reach.databases, " (pg_hba.conf was not checked: this user may not read it)"
+        step = (
+            "run doctor as a superuser; or grant CONNECT to the roles that use these databases, then "
+            f"revoke it from PUBLIC and {role}"
+        )
+    if names:
+        cause = f"{role} may connect to other databases and decode their changes: {_some(names)}{note}"
+        yield _exposes("role-other-databases", cause, step)
+
+
+def _other_rights(reach: RoleReach, role: str) -> Iterator[Finding]:
+    kinds = {
+        "membership in": [name for name in reach.memberships if name != "rds_replication"],
+        "rights on": reach.tables,
+        "CREATE on": reach.creates_in,
+    }
+    if rights := [f"{kind} {_some(names)}" for kind, names in kinds.items() if names]:
+        yield _exposes(
+            "role-other-rights",
+            f"besides SELECT on the outbox, {role} has {'; '.join(rights)}",
+            "revoke those that no heartbeat query, signal table or other connector needs; "
+            "some may come from PUBLIC",
+        )
+
+
+def _hba_step(role: str, database: str) -> str:
+    return (
+        f"if only this connector uses {role}, begin pg_hba.conf with a line that admits it to {database} "
+        f'from the Connect workers and the line `host all,replication "{role}" all reject`, and reload'
+    )
+
+
+def _some(names: Sequence[str]) -> str:
+    more = len(names) - SHOWN_NAMES
+    return ", ".join(names[:SHOWN_NAMES]) + (f" and {more} more" if more > 0 else "")
+
+
+def _exposes(code: str, cause: str, next_step: str) -> Finding:
+    return Finding(code, Severity.WARNING, cause, next_step, SOURCE, kind=FindingKind.EXPOSES)
