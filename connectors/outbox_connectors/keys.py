@@ -72,8 +72,8 @@ KEYS: Final = (
     Key("postgres.connector.port", types.whole_number(1, 65_535), "5432", "Port."),
     Key("postgres.connector.database", types.IDENTIFIER, None, "Database that holds the outbox."),
     Key("postgres.connector.user", types.IDENTIFIER, None,
-        "Role that Connect logs in as. apply creates it with LOGIN, REPLICATION and SELECT on the outbox, "
-        "and no other rights."),
+        "Role that Connect logs in as. apply creates it with LOGIN, REPLICATION and SELECT on the outbox. "
+        "REPLICATION can read all data of the server: see pipeline/SECURED.md."),
     Key("postgres.connector.password", types.REFERENCE, None,
         "Reference that Connect resolves on its worker: ${env:VARIABLE} or ${file:/path:key}. A literal "
         "password is refused, because Connect's REST API would show it. Required unless there is a client "
@@ -114,7 +114,8 @@ KEYS: Final = (
 
     Key("kafka", types.SECTION, None, "The Kafka side."),
     Key("kafka.client", types.KAFKA_CLIENT, None,
-        "Any property of librdkafka, passed to Python clients unchanged; bootstrap.servers is required."),
+        "Any property of librdkafka, passed to Python clients unchanged; bootstrap.servers is required. "
+        "oauth_cb names a module whose function oauth_cb returns tokens."),
     Key("kafka.topic", types.TOPIC_TEMPLATE, "outbox.event.{aggregate_type}",
         "Topic of an aggregate type; at most 49 characters besides the placeholder."),
     Key("kafka.defaults", types.SECTION, "", "Settings of every topic, unless overridden in aggregates."),

@@ -10,9 +10,16 @@ from outbox_connectors.errors import AccessDenied, LoginFailed, Unreachable
 # (part of libpq's or the server's message, remedy). The first match wins. `{dsn}` is the setting that holds
 # the connection string.
 _REMEDIES: Final = (
+    ("certificate expired", "renew the client certificate (sslcert in {dsn}, PGSSLCERT)"),
+    ("valid client certificate", "give sslcert and sslkey in {dsn}, or PGSSLCERT and PGSSLKEY"),
+    ("alert unknown ca", "use a client certificate (sslcert) of an authority that the server trusts"),
+    ("does not match host name", "connect by a name that is in the server's certificate ({dsn}, PGHOST)"),
     ("no encryption", "the server wants TLS: add sslmode=require (or verify-full with sslrootcert)"),
     ("server does not support SSL", "the server has no TLS: use sslmode=disable or give it a certificate"),
-    ("certificate verify failed", "point sslrootcert to the authority that signed the server's certificate"),
+    (
+        "certificate verify failed",
+        "point sslrootcert to the authority that signed the server's certificate; check both expiry dates",
+    ),
     ("root certificate file", "point sslrootcert to an existing file, or lower sslmode"),
     ("no pg_hba.conf entry", "add a line for this user, database and address to pg_hba.conf and reload"),
     ("password authentication failed", "check the user and password ({dsn}, PGUSER, PGPASSWORD)"),

@@ -38,9 +38,6 @@ class DeadLetterTopic:
 
     def send(self, event: Event, history: FailureHistory, error: BaseException) -> None:
         """Send a copy and wait until the brokers acknowledge it. Raises NotDelivered if they do not."""
-        if self._producer is None:
-            guarantees = {"enable.idempotence": True, "message.timeout.ms": int(DELIVERY_SECONDS * 1000)}
-            self._producer = Producer({**self._connection, **guarantees})
         results: list[KafkaError | None] = []
 
         def delivered(problem: KafkaError | None, _: Message) -> None:
@@ -48,6 +45,9 @@ class DeadLetterTopic:
 
         message = event.message
         try:
+            if self._producer is None:  # creating it fails while oauth_cb gives no token
+                guarantees = {"enable.idempotence": True, "message.timeout.ms": int(DELIVERY_SECONDS * 1000)}
+                self._producer = Producer({**self._connection, **guarantees})
             self._producer.produce(
                 self._topic,
                 message.value(),
@@ -59,10 +59,19 @@ class DeadLetterTopic:
         except (KafkaException, BufferError, SystemError) as problem:
             # The client raises SystemError when a fatal error meets a delivery callback.
             self._producer = None
-            raise NotDelivered(f"topic {self._topic} did not take a dead letter: {problem}") from problem
+            raise self._not_delivered(
+                problem.args[0] if isinstance(problem, KafkaException) else problem
+            ) from problem
         if not results or results[0] is not None:
-            problem_text = results[0].str() if results and results[0] else "no answer"
-            raise NotDelivered(f"topic {self._topic} did not take a dead letter: {problem_text}")
+            raise self._not_delivered(results[0] if results else "no answer")
+
+    def _not_delivered(self, reason: object) -> NotDelivered:
+        remedy = ""
+        if isinstance(reason, KafkaError):
+            # An idempotent producer that may write no topic at all is denied its producer id.
+            remedy = "grant this user WRITE on it" if "authorization failed" in reason.str() else ""
+            reason = reason.str()
+        return NotDelivered(f"topic {self._topic} did not take a dead letter: {reason}", remedy=remedy)
 
 
 def dead_letter_headers(event: Event, history: FailureHistory, error: BaseException, group: str) -> Headers:

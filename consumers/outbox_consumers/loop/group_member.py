@@ -16,7 +16,9 @@ from typing import Any, Final, TypeAlias
 
 from confluent_kafka import Consumer, KafkaError, KafkaException, Message, TopicPartition
 
+from outbox_connectors.kafka_refusals import missing_acl
 from outbox_consumers.errors import Failed, FencedConsumer, Unreachable
+from outbox_consumers.loop.topic_listing import TopicListing, refused_client
 from outbox_consumers.processes.counters import ConsumerCounters
 
 log = logging.getLogger("outbox_consumers")
@@ -88,6 +90,7 @@ class GroupMember:
         self._clock = clock
         self._request_at = 0.0
         self._topics = list(topics)
+        self._where = f"Kafka at {settings.get('bootstrap.servers')}"
         self._counters = counters
         self._user_commit: Callable[..., None] | None = settings.get("on_commit")
         # Without a logger the client writes to stderr, in a format of its own.
@@ -100,14 +103,12 @@ class GroupMember:
 
     def open(self) -> None:
         """Join the group. Raises Unreachable when no broker answers, Failed for a missing topic."""
+        self._check_topics()
         try:
             client = Consumer(self._settings)
         except (KafkaException, ValueError, TypeError) as error:
-            raise Failed(
-                f"Kafka's client rejects the configuration: {_text(error)}", remedy="correct kafka={...}"
-            ) from None
+            raise refused_client(error, self._where) from None
         try:
-            self._check_topics(client)
             client.subscribe(self._topics, self._assigned, self._revoked, self._revoked)
         except BaseException:
             client.close()
@@ -205,19 +206,13 @@ class GroupMember:
             raise Failed("the consumer is not connected to Kafka")
         return self._client
 
-    def _check_topics(self, client: Consumer) -> None:
-        try:
-            known = client.list_topics(timeout=OPEN_SECONDS).topics
-        except KafkaException as error:
-            servers = self._settings.get("bootstrap.servers")
-            raise Unreachable(
-                _text(error), where=f"Kafka at {servers}", remedy="check bootstrap.servers and that it runs"
-            ) from None
+    def _check_topics(self) -> None:
+        known = TopicListing(self._settings, OPEN_SECONDS).names(self._topics)
         missing = [t for t in self._topics if not t.startswith("^") and t not in known]
         if missing:
             raise Failed(
                 f"no such topic: {', '.join(missing)}",
-                where=f"Kafka at {self._settings.get('bootstrap.servers')}",
+                where=self._where,
                 remedy="create it (outboxctl apply), or correct topics=[...]",
             )
 
@@ -232,14 +227,21 @@ class GroupMember:
                 remedy="check whether another process uses the same group.instance.id",
             )
         if code in _DENIED:
-            raise Unreachable(
-                f"Kafka denies access: {error.str()}", remedy="grant Read on the topics and the group"
-            )
+            raise self._denied(error, message.topic())
         if code == KafkaError._MAX_POLL_EXCEEDED:
             self._counters.evictions += 1
         if code != KafkaError._PARTITION_EOF:
             log.warning("Kafka: %s", error.str())
         return True
+
+    def _denied(self, error: KafkaError, topic: str | None) -> Unreachable:
+        if error.code() == KafkaError.GROUP_AUTHORIZATION_FAILED:
+            return missing_acl("READ", f"group {self._settings['group.id']}", self._where)
+        if error.code() == KafkaError.TOPIC_AUTHORIZATION_FAILED:
+            return missing_acl("READ", f"topic {topic or ', '.join(self._topics)}", self._where)
+        return Unreachable(
+            f"Kafka denies access: {error.str()}", where=self._where, remedy="check the login in kafka={...}"
+        )
 
     def _assigned(self, _: object, partitions: list[TopicPartition]) -> None:
         # A partition that was paused when it was revoked is assigned paused (librdkafka), so it is resumed
@@ -298,8 +300,3 @@ class GroupMember:
             log.warning("Kafka refused an offset commit: %s", error.str())
         if self._user_commit is not None:
             self._user_commit(error, partitions)
-
-
-def _text(error: Exception) -> str:
-    first = error.args[0] if error.args else error
-    return first.str() if isinstance(first, KafkaError) else str(error)

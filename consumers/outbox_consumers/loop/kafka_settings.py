@@ -42,7 +42,7 @@ _CLASSIC_ONLY: Final = (
     "partition.assignment.strategy",
     "group.protocol.type",
 )
-# How to reach the brokers and to trust them.
+# How to reach the brokers, to trust them and to log in.
 _CONNECT: Final = (
     "bootstrap.servers",
     "client.",
@@ -51,6 +51,13 @@ _CONNECT: Final = (
     "ssl.",
     "socket.",
     "broker.address",
+    "oauth_cb",
+    "https.",  # the authority of the OIDC server
+    "enable.ssl.",
+    "enable.sasl.",
+    "plugin.library.paths",
+    "connections.",
+    "reconnect.",
 )
 _CALLBACKS: Final = ("error_cb", "stats_cb", "throttle_cb", "log_cb", "on_commit")
 

@@ -7,11 +7,12 @@ from collections.abc import Mapping, Sequence
 from datetime import timedelta
 from typing import Any, Final
 
-from confluent_kafka import KafkaException
-from confluent_kafka.admin import AdminClient, ConfigResource, ResourceType
+from confluent_kafka import KafkaError, KafkaException
+from confluent_kafka.admin import ConfigResource, ResourceType
 
-from outbox_consumers.errors import Failed, Unreachable
-from outbox_consumers.loop.kafka_settings import connection_settings
+from outbox_connectors.kafka_refusals import missing_acl
+from outbox_consumers.errors import Failed
+from outbox_consumers.loop.topic_listing import TopicListing
 
 SECONDS: Final = 10.0
 
@@ -21,22 +22,20 @@ def retentions(kafka: Mapping[str, Any], topics: Sequence[str]) -> dict[str, tim
 
     A name that begins with `^` is a pattern, as in a subscription. Raises Unreachable or Failed.
     """
-    # A variable keeps the client alive; confluent-kafka fails the futures of a deleted one.
-    admin = AdminClient(connection_settings(kafka))
-    try:
-        known = admin.list_topics(timeout=SECONDS).topics
-        names = [name for name in known if any(_matches(topic, name) for topic in topics)]
-        if not names:
-            raise Failed(f"no such topic: {', '.join(topics)}")
-        asked = [ConfigResource(ResourceType.TOPIC, name) for name in names]
-        answers = admin.describe_configs(asked, request_timeout=SECONDS)
-        return {resource.name: _retention(answer.result(SECONDS)) for resource, answer in answers.items()}
-    except KafkaException as error:
-        raise Unreachable(
-            error.args[0].str(),
-            where=f"Kafka at {kafka.get('bootstrap.servers')}",
-            remedy="check bootstrap.servers and the right to DescribeConfigs on the topics",
-        ) from None
+    listing = TopicListing(kafka, SECONDS)
+    names = [name for name in sorted(listing.names(topics)) if any(_matches(topic, name) for topic in topics)]
+    if not names:
+        raise Failed(f"no such topic: {', '.join(topics)}")
+    asked = [ConfigResource(ResourceType.TOPIC, name) for name in names]
+    found = {}
+    for resource, answer in listing.admin.describe_configs(asked, request_timeout=SECONDS).items():
+        try:
+            found[resource.name] = _retention(answer.result())
+        except KafkaException as error:
+            if error.args[0].code() == KafkaError.TOPIC_AUTHORIZATION_FAILED:
+                raise missing_acl("DESCRIBE_CONFIGS", f"topic {resource.name}", listing.where) from None
+            raise listing.unreachable(error.args[0]) from None
+    return found
 
 
 def _matches(topic: str, name: str) -> bool:

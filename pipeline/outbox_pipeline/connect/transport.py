@@ -132,7 +132,7 @@ class Transport:
         except requests.exceptions.SSLError as error:
             raise self._unreachable(
                 f"TLS failed: {_reason(error)}",
-                "check connect.auth.ca_file, and connect.auth.cert_file where the server asks for one",
+                _tls_remedy(_reason(error)),
             ) from error
         except requests.exceptions.ReadTimeout as error:
             problem = f"no answer to {method} {path} within {timeout:g} s"
@@ -239,6 +239,14 @@ def _remedy_of(answer: HttpAnswer) -> str:
     if answer.status == 500:
         return "rest.advertised.host.name and port of each worker must be reachable from the others"
     return "try again when the workers have finished rebalancing or starting"
+
+
+def _tls_remedy(reason: str) -> str:
+    if "expired" in reason:
+        return "renew the certificate that has expired: the worker's, or one of connect.auth"
+    if "mismatch" in reason:
+        return "put a host name that is in the worker's certificate into connect.url"
+    return "check connect.auth.ca_file, and connect.auth.cert_file where the server asks for one"
 
 
 def _authentication(auth: ConnectAuth, url_user: str | None, url_password: str | None) -> AuthBase | None:

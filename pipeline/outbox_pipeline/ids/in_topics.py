@@ -19,21 +19,25 @@ from confluent_kafka import (
 )
 
 from outbox_connectors.definition import Definition
+from outbox_connectors.kafka_refusals import missing_acl
 from outbox_connectors.profile import render_for_oldest
 from outbox_connectors.record import HEADERS
 from outbox_connectors.record_headers import Headers, read_headers
-from outbox_pipeline.errors import AccessDenied, Unreachable
 from outbox_pipeline.ids.record_id import HeaderNames, occurred_before, packed_id
 from outbox_pipeline.servers import time_limits, topic_reader
 from outbox_pipeline.servers.kafka import (
-    AUTHORIZATION_ERRORS,
     REFUSED_SETTINGS,
+    await_login,
+    client_settings,
+    readable_topics,
     refused_settings,
     unreachable,
 )
 from outbox_pipeline.servers.outbox_shape import OutboxShape
 
 BATCH: Final = 2000
+# The client reconnects by itself, and it reads without a right on its group, which it never joins.
+_HARMLESS: Final = (KafkaError._ALL_BROKERS_DOWN, KafkaError.GROUP_AUTHORIZATION_FAILED)
 _ID, _OCCURRED_AT = HEADERS.index("id"), HEADERS.index("occurred_at")
 
 
@@ -58,8 +62,9 @@ class Topics:
         self._contract = shape.is_ours  # whether records may be read as those of the contract
         self._reasons: list[KafkaError] = []
         settings: dict[str, Any] = {
-            **definition.kafka.client,
+            **client_settings(definition.kafka),
             "group.id": f"outboxctl-audit-{definition.pipeline}",
+            "allow.auto.create.topics": False,
             "enable.auto.commit": False,
             "enable.partition.eof": True,
             "isolation.level": "read_committed",
@@ -93,18 +98,21 @@ class Topics:
         """Assign every partition of every topic, at the next offset to read."""
         pattern = topic_reader.topic_pattern(self._definition.kafka.topic)
         own = _own_topics(self._definition)
+        named = [spec.name for spec in self._definition.kafka.aggregates.values()]
+        if not self._next:
+            await_login(self._consumer, self._reasons, self._servers)
         try:
             known = [TopicPartition(*at) for at in self._next]
             for part in self._consumer.position(known) if known else []:
                 if part.offset >= 0:
                     self._next[part.topic, part.partition] = part.offset
-            found = self._consumer.list_topics(timeout=time_limits.ID_READER_METADATA).topics
+            found = readable_topics(self._consumer, named, self._servers, time_limits.ID_READER_METADATA)
             start = OFFSET_BEGINNING if self._begin is None else int(self._begin.timestamp() * 1000)
             fresh = [
                 TopicPartition(name, number, start)
-                for name, topic in found.items()
+                for name, partitions in found.items()
                 if pattern.fullmatch(name) and name not in own
-                for number in topic.partitions
+                for number in partitions
                 if (name, number) not in self._next
             ]
             if self._begin is not None and fresh:
@@ -119,6 +127,8 @@ class Topics:
                 else []
             )
         except KafkaException as error:
+            if not self._next:
+                self._consumer.poll(0)  # runs the error callback
             raise unreachable(self._servers, self._reasons or [error.args[0]]) from error
         self._ends = {(part.topic, part.partition): part.offset for part in ends if part.error is None}
         self._ended.clear()
@@ -219,9 +229,10 @@ class Topics:
             return
         if error.code() == KafkaError._PARTITION_EOF:
             self._ended.add((message.topic(), message.partition()))
-        elif not error.retriable() and error.code() != KafkaError._ALL_BROKERS_DOWN:
-            kind = AccessDenied if error.code() in AUTHORIZATION_ERRORS else Unreachable
-            raise kind(f"Kafka denies access: {error.str()}", where=self._servers)
+        elif error.code() == KafkaError.TOPIC_AUTHORIZATION_FAILED:
+            raise missing_acl("READ", f"topic {message.topic()}", self._servers)
+        elif not error.retriable() and error.code() not in _HARMLESS:
+            raise unreachable(self._servers, [error])
 
 
 def _own_topics(definition: Definition) -> set[str]:

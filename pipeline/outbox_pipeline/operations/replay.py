@@ -31,6 +31,7 @@ from outbox_pipeline.relay import schema
 from outbox_pipeline.relay.names import RelayNames, identifiers, relay_names
 from outbox_pipeline.relay.settings import producer_config
 from outbox_pipeline.servers import outbox_shape, time_limits
+from outbox_pipeline.servers.kafka import new_client
 
 Connection = psycopg.Connection[TupleRow]
 CHUNK = 500
@@ -163,8 +164,9 @@ def _rows(
 
 def _producer(definition: Definition, names: RelayNames) -> Producer:
     config = producer_config(definition, names, 0, transactions=False)
-    return Producer(
-        {**config, "message.timeout.ms": int(FLUSH_SECONDS * 1000), "enable.gapless.guarantee": False}
+    return new_client(
+        Producer,
+        {**config, "message.timeout.ms": int(FLUSH_SECONDS * 1000), "enable.gapless.guarantee": False},
     )
 
 

@@ -112,7 +112,7 @@ def remove(definition: Definition, name: str) -> None:
     admin = administrator(definition.kafka)
     for future in admin.client.delete_topics([name]).values():
         try:
-            admin.wait(future, time_limits.KAFKA_ADMIN)
+            admin.wait(future, time_limits.KAFKA_ADMIN, "DELETE", f"topic {name}")
         except KafkaException as error:
             if error.args[0].code() != KafkaError.UNKNOWN_TOPIC_OR_PART:
                 raise Failed(error.args[0].str(), where=f"topic {name}") from error

@@ -125,7 +125,8 @@ def event_topics(definition: Definition, types: Iterable[str] = ()) -> None:
     """
     admin, defaults = administrator(definition.kafka), definition.kafka.defaults
     written = {definition.kafka.topic_of(one) for one in types}
-    allowed = _allowed(admin, sorted(_existing(admin, definition) | written))
+    named = {spec.name for spec in definition.kafka.aggregates.values()}  # not listed if they are forbidden
+    allowed = _allowed(admin, sorted(_existing(admin, definition) | written | named))
     missing = sorted(name for name in written if allowed[name] is None)
     if missing and not _creates_topics(admin):
         raise Refused(
@@ -164,7 +165,9 @@ def _allowed(admin: Administrator, names: Sequence[str]) -> dict[str, Sequence[A
     found: dict[str, Sequence[AclOperation] | None] = {}
     for name, future in asked.items():
         try:
-            found[name] = admin.wait(future, ANSWER_SECONDS).authorized_operations or ()
+            found[name] = (
+                admin.wait(future, ANSWER_SECONDS, "READ", f"topic {name}").authorized_operations or ()
+            )
         except KafkaException as error:
             if error.args[0].code() != KafkaError.UNKNOWN_TOPIC_OR_PART:
                 raise
@@ -214,7 +217,7 @@ def _records(admin: Administrator, definition: Definition) -> int:
     parts = [
         (name, part.id)
         for name, future in described.items()
-        for part in admin.wait(future, ANSWER_SECONDS).partitions
+        for part in admin.wait(future, ANSWER_SECONDS, "READ", f"topic {name}").partitions
     ]
     reader = OffsetReader(definition.kafka, f"outboxctl-preflight-{definition.pipeline}")
     ends, starts = reader.offsets(parts, OFFSET_END), reader.offsets(parts, OFFSET_BEGINNING)

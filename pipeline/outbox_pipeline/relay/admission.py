@@ -34,7 +34,7 @@ from outbox_pipeline.relay.session import RelaySession, read_settings
 from outbox_pipeline.relay.settings import Mode, RelaySettings, progress_config
 from outbox_pipeline.relay.wakeup import Waiter
 from outbox_pipeline.servers import admin_rights, postgres, time_limits, topics
-from outbox_pipeline.servers.kafka import administrator, unreachable
+from outbox_pipeline.servers.kafka import administrator, new_client, unreachable
 from outbox_pipeline.servers.plan import ChangeKind, State
 
 Connection = psycopg.Connection[TupleRow]
@@ -143,7 +143,7 @@ def last_published(
     """Read the number of each shard's last batch from the end of its partition. Raises Unreachable."""
     servers = f"Kafka at {definition.kafka.client.get('bootstrap.servers', '')}"
     settings = {**progress_config(definition, names), "enable.partition.eof": True}
-    consumer = Consumer(settings)
+    consumer = new_client(Consumer, settings)
     try:
         tails = []
         for shard in range(shards):
@@ -202,7 +202,9 @@ def _check_rights(definition: Definition, topic: str) -> None:
     # When Kafka refuses a transaction, it does not name the topic, so the rows would seem to be the cause.
     admin = administrator(definition.kafka)
     asked = admin.client.describe_topics(TopicCollection([topic]), include_authorized_operations=True)
-    allowed = admin.wait(asked[topic], time_limits.KAFKA_ADMIN).authorized_operations
+    allowed = admin.wait(
+        asked[topic], time_limits.KAFKA_ADMIN, "DESCRIBE", f"topic {topic}"
+    ).authorized_operations
     missing = [one.name for one in (AclOperation.READ, AclOperation.WRITE) if one not in (allowed or (one,))]
     if missing:
         raise AccessDenied(

@@ -46,7 +46,9 @@ class Destinations:
             if found is None:
                 topics.create(kafka, [self._spec(name)])
                 found = topics.inspect(kafka, [name])[name]
-        except (Failed, AccessDenied) as error:
+        except AccessDenied as error:
+            raise TopicUnavailable(name, f"{error.problem}; {error.remedy}") from error
+        except Failed as error:
             raise TopicUnavailable(name, error.problem) from error
         if found is None:
             raise TopicUnavailable(name, "was created but does not exist any more")

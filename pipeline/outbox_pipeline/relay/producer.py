@@ -14,8 +14,9 @@ from typing import Any, Final
 from confluent_kafka import KafkaError, KafkaException, Producer
 
 from outbox_connectors.record import Record
-from outbox_pipeline.errors import DefinitionError, OutboxError
+from outbox_pipeline.errors import OutboxError
 from outbox_pipeline.relay.progress import CALL_SECONDS, Abandoned, check_rights, read_number
+from outbox_pipeline.servers.kafka import new_client
 
 # A call that has not returned after this time is abandoned. Each call has a time-out of CALL_SECONDS, so
 # this is for calls that never return; it is long enough for a machine that is merely busy.
@@ -48,12 +49,7 @@ class ShardProducer:
 
     def __init__(self, config: dict[str, Any], progress: Mapping[str, Any], topic: str, shard: int) -> None:
         """Create the producer. `progress` configures the consumer that reads the last batch's number."""
-        try:
-            self._producer = Producer(config)
-        except (KafkaException, ValueError, TypeError) as error:
-            raise DefinitionError(
-                f"librdkafka refuses kafka.client: {error}", remedy="correct it in the definition"
-            ) from error
+        self._producer = new_client(Producer, config)
         self._progress = progress
         self._topic = topic
         self._shard = shard
@@ -155,7 +151,7 @@ class PlainProducer:
     """The producer of `--transactions off`: no event is lost, but events may be published twice."""
 
     def __init__(self, config: dict[str, Any]) -> None:
-        self._producer = Producer(config)
+        self._producer = new_client(Producer, config)
         self.abandoned = Event()
         self._failed: list[tuple[int, KafkaError]] = []
 

@@ -16,7 +16,8 @@ from typing import Any, Final
 
 from confluent_kafka import Consumer, KafkaError, KafkaException, TopicPartition
 
-from outbox_pipeline.errors import AccessDenied, DefinitionError, OutboxError, Unreachable
+from outbox_pipeline.errors import AccessDenied, OutboxError, Unreachable
+from outbox_pipeline.servers.kafka import new_client
 
 # How long one call waits before the worker's `abandoned` flag is checked again.
 CALL_SECONDS: Final = 1.0
@@ -62,12 +63,7 @@ def read_number(config: Mapping[str, Any], topic: str, shard: int, abandoned: Ev
     partition are missing.
     """
     found_at = time.monotonic()
-    try:
-        consumer = Consumer(dict(config))
-    except (KafkaException, ValueError, TypeError) as error:
-        raise DefinitionError(
-            f"librdkafka refuses kafka.client: {error}", remedy="correct it in the definition"
-        ) from error
+    consumer = new_client(Consumer, config)
     try:
         while not abandoned.is_set():
             try:

@@ -1,8 +1,7 @@
-"""The settings of a relay, and the properties of its Kafka clients. Pure."""
+"""The settings of a relay, and the properties of its Kafka clients."""
 
 from __future__ import annotations
 
-from collections.abc import Mapping
 from dataclasses import dataclass
 from enum import StrEnum
 from typing import Any, Final
@@ -10,7 +9,7 @@ from typing import Any, Final
 from outbox_connectors.definition import Definition
 from outbox_pipeline.relay.names import RelayNames
 from outbox_pipeline.relay.poison import OnPoison
-from outbox_pipeline.servers.kafka import DEFAULT_SETTINGS
+from outbox_pipeline.servers.kafka import DEFAULT_SETTINGS, client_settings
 
 # For each transaction the broker writes a marker to every partition in it: batches of 2000 events were 1.4
 # times as fast as batches of 1000, and batches of 4000 no faster.
@@ -61,7 +60,7 @@ def producer_config(
         "reconnect.backoff.max.ms": RECONNECT_MS,
         "message.max.bytes": MAX_RECORD_BYTES,
         "batch.size": _batch_size(definition),
-        **definition.kafka.client,
+        **client_settings(definition.kafka),
         "enable.idempotence": True,
         # Kafka's own hash: the partition that Kafka Connect's producer would choose.
         "partitioner": "murmur2_random",
@@ -87,12 +86,11 @@ def _batch_size(definition: Definition) -> int:
 
 def progress_config(definition: Definition, names: RelayNames) -> dict[str, Any]:
     """Return librdkafka's properties for the consumer that reads batch numbers. It commits no offsets."""
-    client: Mapping[str, str] = definition.kafka.client
     return {
         **DEFAULT_SETTINGS,
         "reconnect.backoff.max.ms": RECONNECT_MS,
         "fetch.wait.max.ms": 10,
-        **client,
+        **client_settings(definition.kafka),
         "group.id": names.group,  # librdkafka requires one
         "enable.auto.commit": False,
         "enable.partition.eof": True,

@@ -6,18 +6,21 @@ are kept, and the last one becomes the text of the error.
 
 from __future__ import annotations
 
+import importlib
 import logging
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterable, Mapping
 from concurrent.futures import Future
 from dataclasses import dataclass, field
 from typing import Any, Final, TypeVar
 
-from confluent_kafka import KafkaError, KafkaException
+from confluent_kafka import Consumer, KafkaError, KafkaException
 from confluent_kafka.admin import AdminClient
 
 from outbox_connectors.definition import Kafka
-from outbox_pipeline.errors import AccessDenied, DefinitionError, LoginFailed, Unreachable
+from outbox_connectors.kafka_refusals import failed_connection, missing_acl
+from outbox_pipeline.errors import DefinitionError, Unreachable
+from outbox_pipeline.servers import time_limits
 
 Result = TypeVar("Result")
 
@@ -67,8 +70,14 @@ class Administrator:
     clock: Callable[[], float]
     reasons: list[KafkaError] = field(default_factory=list)
 
-    def wait(self, future: Future[Result], timeout_seconds: float) -> Result:
-        """Wait for an answer, at most `timeout_seconds`.
+    def wait(
+        self,
+        future: Future[Result],
+        timeout_seconds: float,
+        operation: str = "DESCRIBE",
+        resource: str = "the cluster",
+    ) -> Result:
+        """Wait for an answer, at most `timeout_seconds`. The request needs the ACL `operation` on `resource`.
 
         Ends early if waiting cannot help (wrong password, TLS error, unknown host). Raises Unreachable for a
         broker that does not answer, and LoginFailed or AccessDenied for one that rejects us. Other errors of
@@ -86,11 +95,7 @@ class Administrator:
             if code in UNREACHABLE_ERRORS:
                 raise self._unreachable() from error
             if code in AUTHORIZATION_ERRORS:
-                raise AccessDenied(
-                    f"Kafka denies access: {error.args[0].str()}",
-                    where=self.servers,
-                    remedy="grant this user DESCRIBE, CREATE, ALTER and DESCRIBE_CONFIGS on the topics",
-                ) from error
+                raise missing_acl(operation, resource, self.servers) from error
             raise
 
     def _unreachable(self) -> Unreachable:
@@ -109,28 +114,76 @@ def unreachable(servers: str, reasons: list[KafkaError]) -> Unreachable:
             remedy="check kafka.client bootstrap.servers, and security.protocol if the broker expects TLS",
         )
     reason = candidates[-1]
-    kind = Unreachable
-    if reason.code() in (KafkaError._AUTHENTICATION, KafkaError.SASL_AUTHENTICATION_FAILED):
-        kind = LoginFailed
-        remedy = "check sasl.username, sasl.password and sasl.mechanism in kafka.client"
-    elif reason.code() == KafkaError._SSL or "SSL" in reason.str():
-        remedy = "check security.protocol and ssl.ca.location in kafka.client"
-    else:
-        remedy = "check bootstrap.servers in kafka.client and that the broker runs"
-    return kind(f"Kafka does not answer: {_message_of(reason)}", where=servers, remedy=remedy)
+    return failed_connection(reason.name(), reason.str(), servers, setting="kafka.client")
 
 
-def _message_of(reason: KafkaError) -> str:
-    """Return a reason without librdkafka's counters and thread names."""
-    words = reason.str().partition(" (after ")[0]
-    head, separator, tail = words.partition("]: ")
-    return (tail if separator and head.startswith("[") else words).strip()
-
-
-def refused_settings(error: Exception) -> DefinitionError:
-    """Build the one-line error for a property that librdkafka refuses; `error` is one of REFUSED_SETTINGS."""
+def refused_settings(error: Exception) -> DefinitionError | Unreachable:
+    """Build the one-line error for a client that cannot be created; `error` is one of REFUSED_SETTINGS."""
+    if isinstance(error, KafkaException) and error.args[0].code() == KafkaError.SASL_AUTHENTICATION_FAILED:
+        return unreachable("Kafka", [error.args[0]])  # oauth_cb gave no token
     cause = error.args[0].str() if isinstance(error, KafkaException) else str(error)
     return DefinitionError(f"librdkafka refuses kafka.client: {cause}", remedy="correct it in the definition")
+
+
+def new_client(kind: Callable[[dict[str, Any]], Result], settings: Mapping[str, Any]) -> Result:
+    """Create a Producer or a Consumer. Raises DefinitionError, and LoginFailed if oauth_cb gives no token."""
+    try:
+        return kind(dict(settings))
+    except REFUSED_SETTINGS as error:
+        raise refused_settings(error) from error
+
+
+def client_settings(kafka: Kafka) -> dict[str, Any]:
+    """Return kafka.client as every client gets it: `oauth_cb: MODULE` becomes that module's `oauth_cb`.
+
+    The function's name is fixed, so that a definition cannot call any function that is installed. Raises
+    DefinitionError if it cannot be imported.
+    """
+    settings: dict[str, Any] = dict(kafka.client)
+    if "oauth_cb" in settings:
+        settings["oauth_cb"] = _token_function(settings["oauth_cb"])
+    return settings
+
+
+def _token_function(module: str) -> object:
+    where = "kafka.client oauth_cb"
+    remedy = "name a top-level module on PYTHONPATH that has a function oauth_cb"
+    if not module.isidentifier():
+        raise DefinitionError("is not the name of a module", where=where, remedy=remedy)
+    try:
+        return importlib.import_module(module).oauth_cb
+    except Exception as error:  # the module is the user's code
+        cause = " ".join(f"{type(error).__name__}: {error}".split())
+        raise DefinitionError(cause, where=where, remedy=remedy) from error
+
+
+def await_login(consumer: Consumer, reasons: list[KafkaError], servers: str) -> None:
+    """Raise Unreachable at once if the brokers reject a new consumer; a request would wait for its time-out.
+
+    `reasons` is filled by its error callback. No partition may be assigned: this discards fetched records.
+    """
+    try:
+        consumer.list_topics(timeout=time_limits.KAFKA_LOGIN)
+    except KafkaException as error:
+        consumer.poll(0)  # runs the error callback
+        if any(reason.code() in (KafkaError._AUTHENTICATION, KafkaError._SSL) for reason in reasons):
+            raise unreachable(servers, reasons) from error
+
+
+def readable_topics(
+    consumer: Consumer, expected: Iterable[str], servers: str, timeout_seconds: float
+) -> dict[str, list[int]]:
+    """List the topics that this user can see, with their partition numbers.
+
+    Kafka leaves a forbidden topic out of the list, so that its events would seem to be missing. Raises
+    AccessDenied if that happens to a topic of `expected`, and KafkaException.
+    """
+    listed = consumer.list_topics(timeout=timeout_seconds).topics
+    for name in sorted(set(expected) - set(listed)):
+        error = consumer.list_topics(name, timeout=timeout_seconds).topics[name].error
+        if error is not None and error.code() == KafkaError.TOPIC_AUTHORIZATION_FAILED:
+            raise missing_acl("READ", f"topic {name}", servers)
+    return {name: sorted(topic.partitions) for name, topic in listed.items()}
 
 
 def administrator(kafka: Kafka, *, clock: Callable[[], float] = time.monotonic) -> Administrator:
@@ -141,7 +194,7 @@ def administrator(kafka: Kafka, *, clock: Callable[[], float] = time.monotonic) 
     reasons: list[KafkaError] = []
     servers = kafka.client.get("bootstrap.servers", "")
     try:
-        options: dict[str, Any] = {**DEFAULT_SETTINGS, **kafka.client, "error_cb": reasons.append}
+        options: dict[str, Any] = {**DEFAULT_SETTINGS, **client_settings(kafka), "error_cb": reasons.append}
         client = AdminClient(options, logger=log)
     except REFUSED_SETTINGS as error:
         raise refused_settings(error) from error

@@ -19,7 +19,7 @@ Consumer has a consumer group, so neither fault affects them.
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Collection, Iterable
 from typing import Any, TypeVar
 
 from confluent_kafka import Consumer, KafkaError, KafkaException, TopicPartition
@@ -31,7 +31,9 @@ from outbox_pipeline.servers.kafka import (
     AUTHORIZATION_ERRORS,
     REFUSED_SETTINGS,
     UNREACHABLE_ERRORS,
+    client_settings,
     log,
+    readable_topics,
     refused_settings,
     unreachable,
 )
@@ -75,8 +77,9 @@ class OffsetReader:
         self._reasons: list[KafkaError] = []
         settings: dict[str, Any] = {
             "log_level": 2,
-            **kafka.client,
+            **client_settings(kafka),
             "group.id": group,
+            "allow.auto.create.topics": False,
             "enable.auto.commit": False,
             # Return the end of the log, not of the last finished transaction, without waiting for one.
             "isolation.level": "read_uncommitted",
@@ -92,10 +95,11 @@ class OffsetReader:
         self._collect_reasons()
         self._reasons.clear()
 
-    def partitions(self) -> dict[str, list[int]]:
-        """Return every topic of the cluster with its partition numbers."""
-        topics = self._ask(lambda: self._consumer.list_topics(timeout=time_limits.KAFKA_OFFSETS).topics)
-        return {name: sorted(topic.partitions) for name, topic in topics.items()}
+    def partitions(self, expected: Collection[str] = ()) -> dict[str, list[int]]:
+        """Return every topic with its partitions. Raises AccessDenied for a forbidden `expected` one."""
+        return self._ask(
+            lambda: readable_topics(self._consumer, expected, self._servers, time_limits.KAFKA_OFFSETS)
+        )
 
     def offsets(self, partitions: Iterable[Partition], where: int) -> dict[Partition, int]:
         """Return the end (OFFSET_END) or start (OFFSET_BEGINNING) of partitions, without deleted ones.

@@ -28,14 +28,17 @@ from confluent_kafka import (
 )
 
 from outbox_connectors.definition import Kafka
+from outbox_connectors.kafka_refusals import missing_acl
 from outbox_connectors.record import HEADERS
 from outbox_connectors.record_headers import read_headers
-from outbox_pipeline.errors import AccessDenied, Unreachable
+from outbox_pipeline.errors import Unreachable
 from outbox_pipeline.servers import time_limits
 from outbox_pipeline.servers.kafka import (
-    AUTHORIZATION_ERRORS,
     PERMANENT_ERRORS,
     REFUSED_SETTINGS,
+    await_login,
+    client_settings,
+    readable_topics,
     refused_settings,
     unreachable,
 )
@@ -191,11 +194,13 @@ class Reader:
 
     def __init__(self, kafka: Kafka) -> None:
         self.servers = f"Kafka at {kafka.client.get('bootstrap.servers', '')}"
+        self._named = [spec.name for spec in kafka.aggregates.values()]
         self._reasons: list[KafkaError] = []
         self._next: dict[tuple[str, int], int] = {}  # the next offset to read, of each partition followed
         settings: dict[str, Any] = {
-            **kafka.client,
+            **client_settings(kafka),
             "group.id": f"outboxctl-{uuid.uuid4()}",
+            "allow.auto.create.topics": False,
             "enable.auto.commit": False,
             "enable.auto.offset.store": False,
             "auto.offset.reset": "earliest",  # if retention removed the offset: the oldest record
@@ -249,15 +254,18 @@ class Reader:
         # consume() would wait for the full number; with time-out 0 it returns what has been fetched already.
         messages = [] if first is None else [first, *self._consumer.consume(BATCH - 1, 0)]
         for message in messages:
-            self._check(message.error())
+            self._check(message.error(), message.topic())
         self._check_reasons()
         arrivals = [arrival(message) for message in messages if message.error() is None]
         self._next |= {(found.topic, found.partition): found.offset + 1 for found in arrivals}
         return arrivals
 
     def _partitions(self, pattern: re.Pattern[str]) -> set[tuple[str, int]]:
+        if not self._next:
+            await_login(self._consumer, self._reasons, self.servers)
+        expected = filter(pattern.fullmatch, self._named)
         try:
-            topics = self._consumer.list_topics(timeout=time_limits.READER_METADATA).topics
+            topics = readable_topics(self._consumer, expected, self.servers, time_limits.READER_METADATA)
         except KafkaException as error:
             self._consumer.poll(
                 0
@@ -265,9 +273,9 @@ class Reader:
             raise unreachable(self.servers, self._reasons or [error.args[0]]) from error
         return {
             (name, partition)
-            for name, topic in topics.items()
+            for name, partitions in topics.items()
             if pattern.fullmatch(name)
-            for partition in topic.partitions
+            for partition in partitions
         }
 
     def _end(self, topic: str, partition: int) -> int:
@@ -276,17 +284,14 @@ class Reader:
                 TopicPartition(topic, partition), timeout=time_limits.READER_METADATA
             )
         except KafkaException as error:
-            self._check(error.args[0])
+            self._check(error.args[0], topic)
             raise unreachable(self.servers, [*self._reasons, error.args[0]]) from error
         return int(offsets[1]) if offsets else 0
 
-    def _check(self, error: KafkaError | None) -> None:
-        if error is not None and error.code() in AUTHORIZATION_ERRORS:
-            raise AccessDenied(
-                f"Kafka denies access: {error.str()}",
-                where=self.servers,
-                remedy="grant this user READ and DESCRIBE on the topics",
-            )
+    def _check(self, error: KafkaError | None, topic: str | None) -> None:
+        # librdkafka also reports that the group is forbidden, but reads without it.
+        if error is not None and error.code() == KafkaError.TOPIC_AUTHORIZATION_FAILED:
+            raise missing_acl("READ", f"topic {topic}", self.servers)
 
     def _check_reasons(self) -> None:
         if any(reason.code() in PERMANENT_ERRORS for reason in self._reasons):

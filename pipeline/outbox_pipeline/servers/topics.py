@@ -97,7 +97,7 @@ def create(
     created = []
     for name, future in admin.client.create_topics(wanted, request_timeout=timeout_seconds).items():
         try:
-            admin.wait(future, timeout_seconds)
+            admin.wait(future, timeout_seconds, "CREATE", f"topic {name}")
             created.append(name)
         except KafkaException as error:
             if error.args[0].code() != KafkaError.TOPIC_ALREADY_EXISTS:
@@ -131,7 +131,7 @@ def add_partitions(
     wanted = [NewPartitions(name, total) for name, total in counts.items()]
     for name, future in admin.client.create_partitions(wanted, request_timeout=timeout_seconds).items():
         try:
-            admin.wait(future, timeout_seconds)
+            admin.wait(future, timeout_seconds, "ALTER", f"topic {name}")
         except KafkaException as error:
             raise _failed(
                 error, f"topic {name} cannot get {counts[name]} partitions", admin.servers
@@ -164,7 +164,7 @@ def alter_config(
     answers = admin.client.incremental_alter_configs(resources, request_timeout=timeout_seconds)
     for resource, future in answers.items():
         try:
-            admin.wait(future, timeout_seconds)
+            admin.wait(future, timeout_seconds, "ALTER_CONFIGS", f"topic {resource.name}")
         except KafkaException as error:
             raise _failed(error, f"topic {resource.name} cannot be changed", admin.servers) from error
     deadline = clock() + timeout_seconds
@@ -230,7 +230,7 @@ def _described(
     admin: Administrator, name: str, future: Future[TopicDescription], timeout_seconds: float
 ) -> TopicDescription | None:
     try:
-        return admin.wait(future, timeout_seconds)
+        return admin.wait(future, timeout_seconds, "DESCRIBE", f"topic {name}")
     except KafkaException as error:
         if error.args[0].code() == KafkaError.UNKNOWN_TOPIC_OR_PART:
             return None
@@ -247,7 +247,9 @@ def _configs(
     configs: dict[str, Mapping[str, ConfigEntry]] = {}
     for resource, future in answers.items():
         try:
-            configs[resource.name] = admin.wait(future, timeout_seconds)
+            configs[resource.name] = admin.wait(
+                future, timeout_seconds, "DESCRIBE_CONFIGS", f"topic {resource.name}"
+            )
         except KafkaException as error:
             raise _failed(error, f"topic {resource.name} cannot be described", admin.servers) from error
     return configs

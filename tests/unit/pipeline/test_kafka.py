@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 from concurrent.futures import Future
+from dataclasses import replace
 from typing import Any
 
 import pytest
 from confluent_kafka import KafkaError, KafkaException
 
 from outbox_connectors.definition import Kafka, TopicSpec
-from outbox_pipeline.errors import AccessDenied, ExitCode, LoginFailed, Unreachable
+from outbox_pipeline.errors import AccessDenied, DefinitionError, ExitCode, LoginFailed, Unreachable
 from outbox_pipeline.servers import kafka
 
 
@@ -62,3 +63,9 @@ def test_a_missing_right_is_access_denied(code: int) -> None:
     admin = kafka.administrator(reached_by(bootstrap_servers="127.0.0.1:1"))
     with pytest.raises(AccessDenied, match="Kafka denies access"):
         admin.wait(answer, 1.0)
+
+
+@pytest.mark.parametrize("module", ["os:system", "unittest.__main__", "", "no_such_module", "os"])
+def test_oauth_cb_names_a_module_with_a_function_of_that_name(module: str) -> None:
+    with pytest.raises(DefinitionError, match="has a function oauth_cb"):
+        kafka.administrator(replace(reached_by(), client={"oauth_cb": module}))

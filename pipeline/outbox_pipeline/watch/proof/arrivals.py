@@ -14,7 +14,7 @@ from outbox_connectors.record import partition_of
 from outbox_connectors.record_headers import read_headers
 from outbox_pipeline.errors import AccessDenied
 from outbox_pipeline.ids.record_id import HeaderNames, packed_id
-from outbox_pipeline.servers.kafka import REFUSED_SETTINGS, log, refused_settings
+from outbox_pipeline.servers.kafka import REFUSED_SETTINGS, client_settings, log, refused_settings
 from outbox_pipeline.watch.proof.proof import Offsets, Partition, Probe, Searched
 
 GROUP = "outboxctl-watch"  # the group is never joined, but a consumer has to name one
@@ -80,7 +80,7 @@ class ArrivalReader:
     def _connect(self) -> Consumer:
         settings: dict[str, Any] = {
             "log_level": 2,
-            **self._kafka.client,
+            **client_settings(self._kafka),
             "group.id": GROUP,
             "enable.auto.commit": False,
             "enable.auto.offset.store": False,

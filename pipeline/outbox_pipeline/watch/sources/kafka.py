@@ -94,7 +94,7 @@ class KafkaSource:
         """List the partitions of every topic that the definition's template matches."""
         before, _, after = self._kafka.topic.partition("{aggregate_type}")
         pattern = re.compile(f"{re.escape(before)}.+{re.escape(after)}")
-        topics = reader.partitions()
+        topics = reader.partitions(self._named())
         if self._message_topic:
             self._message_topic_exists = self._message_topic in topics
         wanted = {name for name in topics if pattern.fullmatch(name)} | (set(self._named()) & set(topics))
@@ -132,7 +132,7 @@ class KafkaSource:
     ) -> GroupSample:
         known = set(self._partitions)
         try:
-            description = admin.wait(described, time_limits.KAFKA_OFFSETS)
+            description = admin.wait(described, time_limits.KAFKA_OFFSETS, "DESCRIBE", f"group {name}")
             committed = reader.committed(self._partitions)
         except KafkaException as error:
             if error.args[0].code() not in NO_SUCH_GROUP:

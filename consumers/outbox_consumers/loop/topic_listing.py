@@ -1,0 +1,76 @@
+"""List the topics of a cluster, and say why that fails: TLS, the login, or a missing ACL."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from typing import Any, Final
+
+from confluent_kafka import KafkaError, KafkaException, TopicCollection
+from confluent_kafka.admin import AdminClient
+
+from outbox_connectors.errors import OutboxError
+from outbox_connectors.kafka_refusals import failed_connection, missing_acl
+from outbox_consumers.errors import Failed, Unreachable
+from outbox_consumers.loop.kafka_settings import connection_settings
+
+FIRST_SECONDS: Final = 0.5  # after this time the reasons are read, so that a rejection is reported early
+_REJECTED: Final = (KafkaError._AUTHENTICATION, KafkaError._SSL)
+_SETTING: Final = "kafka={...}"
+
+
+class TopicListing:
+    """An admin client with a consumer's login. Its connections end with the last reference to it."""
+
+    def __init__(self, kafka: Mapping[str, Any], seconds: float) -> None:
+        """Create the client; `seconds` limits each request. Raises Failed and LoginFailed."""
+        self.where = f"Kafka at {kafka.get('bootstrap.servers')}"
+        self._seconds = seconds
+        self._reasons: list[KafkaError] = []
+        try:
+            self.admin = AdminClient(
+                connection_settings(kafka) | {"log_level": 0, "error_cb": self._reasons.append}
+            )
+        except (KafkaException, ValueError, TypeError) as error:
+            raise refused_client(error, self.where) from None
+
+    def names(self, wanted: Iterable[str]) -> set[str]:
+        """Return the topics that this user can see.
+
+        Kafka leaves forbidden topics out of its list. Raises AccessDenied if one of `wanted` is among them;
+        patterns cannot be checked. Raises Unreachable and LoginFailed.
+        """
+        known = self._listed()
+        for name in wanted:
+            if name and not name.startswith("^") and name not in known and self._is_forbidden(name):
+                raise missing_acl("READ", f"topic {name}", self.where)
+        return known
+
+    def unreachable(self, reason: KafkaError) -> Unreachable:
+        """Build the error for a request that failed."""
+        return failed_connection(reason.name(), reason.str(), self.where, setting=_SETTING)
+
+    def _listed(self) -> set[str]:
+        for seconds in (FIRST_SECONDS, self._seconds):
+            try:
+                return set(self.admin.list_topics(timeout=seconds).topics)
+            except KafkaException as error:
+                failure = error.args[0]
+            self.admin.poll(0)  # runs the error callback
+            for reason in self._reasons:
+                if reason.code() in _REJECTED:
+                    raise self.unreachable(reason)
+        raise self.unreachable(failure)
+
+    def _is_forbidden(self, name: str) -> bool:
+        answer = self.admin.describe_topics(TopicCollection([name]), request_timeout=self._seconds)[name]
+        error = answer.exception()
+        return error is not None and error.args[0].code() == KafkaError.TOPIC_AUTHORIZATION_FAILED
+
+
+def refused_client(error: Exception, where: str) -> OutboxError:
+    """Build the error for a client that cannot be created: a property is wrong, or oauth_cb gave no token."""
+    reason = error.args[0] if isinstance(error, KafkaException) else None
+    if reason is not None and reason.code() == KafkaError.SASL_AUTHENTICATION_FAILED:
+        return failed_connection(reason.name(), reason.str(), where, setting=_SETTING)
+    cause = error if reason is None else reason.str()
+    return Failed(f"Kafka's client rejects the configuration: {cause}", remedy=f"correct {_SETTING}")
