@@ -12,6 +12,7 @@ OutboxError                            exit code
     ├── BatchNotCommitted              1  a loop over `batches` never committed its batch
     ├── FencedConsumer                 1  Kafka removed this member permanently
     ├── InboxUnusable                  1  no inbox table, or one with another definition
+    │   └── InboxDenied                6  the role lacks rights on it
     ├── NotDelivered                   1  Kafka does not accept the copy of a dead letter; retried
     ├── Stopped                        1  an event failed whose handler says on_failure="stop"
     │   ├── TooManyDeadLetters         1  too many events became dead letters
@@ -36,6 +37,7 @@ __all__ = [
     "BatchNotCommitted",
     "Failed",
     "FencedConsumer",
+    "InboxDenied",
     "InboxUnusable",
     "NotDelivered",
     "ReadOnlyDatabase",
@@ -76,6 +78,12 @@ class RefusedWindow(Refused):
 
 class InboxUnusable(Failed):
     """The inbox table is missing or has another definition, or this role lacks rights on it."""
+
+
+class InboxDenied(InboxUnusable):
+    """The consumer's role lacks rights on the inbox."""
+
+    exit_code = Unreachable.exit_code
 
 
 class BatchNotCommitted(Failed):

@@ -17,6 +17,7 @@ from outbox_connectors.pooler import shares_sessions
 from outbox_connectors.refused_connection import unreachable
 from outbox_consumers import sql
 from outbox_consumers.errors import (
+    InboxDenied,
     InboxUnusable,
     ReadOnlyDatabase,
     SharedSession,
@@ -268,7 +269,7 @@ def _check_inbox(found: dict[str, Any], table: str) -> None:
             remedy="name another table, or create this one again with outboxctl inbox init",
         )
     if found["refused"]:
-        raise InboxUnusable(
+        raise InboxDenied(
             f"missing rights on {_unquoted(found['refused'])}: SELECT, INSERT, UPDATE and DELETE are needed",
             remedy="run outboxctl inbox init --grant <this role>",
         )

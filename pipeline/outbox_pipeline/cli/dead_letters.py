@@ -9,7 +9,7 @@ from typing import Any
 import click
 import psycopg
 
-from outbox_connectors.errors import Failed
+from outbox_connectors.errors import AccessDenied
 from outbox_consumers.failures import administration, dead_letter
 from outbox_consumers.inbox.claims import DEFAULT_TABLE, inbox_missing
 from outbox_pipeline.cli import Invocation, consumer_database, outbox_dead_letters, output, pass_invocation
@@ -173,7 +173,7 @@ def _find(conn: psycopg.Connection, wanted: dead_letter.DeadLetterFilter, table:
     except psycopg.errors.UndefinedTable:
         raise inbox_missing(f"{table}_dead_letter") from None
     except psycopg.errors.InsufficientPrivilege as error:
-        raise Failed(
+        raise AccessDenied(
             str(error).splitlines()[0], remedy="run outboxctl inbox init --grant <this role>"
         ) from None
 

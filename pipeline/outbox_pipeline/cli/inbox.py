@@ -14,7 +14,7 @@ import click
 import psycopg
 
 from outbox_connectors import quantities
-from outbox_connectors.errors import Failed, UsageError
+from outbox_connectors.errors import AccessDenied, Failed, UsageError
 from outbox_consumers import application, durable
 from outbox_consumers.inbox import retention, schema
 from outbox_consumers.inbox.claims import DEFAULT_TABLE, inbox_missing
@@ -265,7 +265,7 @@ def _explained(table: str) -> Iterator[None]:
     except psycopg.errors.UndefinedTable:
         raise inbox_missing(table) from None
     except psycopg.errors.InsufficientPrivilege as error:
-        raise Failed(str(error).splitlines()[0], remedy="run it as the owner of the inbox") from None
+        raise AccessDenied(str(error).splitlines()[0], remedy="run it as the owner of the inbox") from None
     except psycopg.errors.LockNotAvailable:
         raise Failed("the inbox is busy", remedy="run it again; completed steps are kept") from None
 
@@ -274,7 +274,7 @@ def _apply(conn: psycopg.Connection, todo: tuple[schema.Step, ...]) -> None:
     try:
         schema.apply(conn, todo)
     except psycopg.errors.InsufficientPrivilege as error:
-        raise Failed(
+        raise AccessDenied(
             str(error).splitlines()[0],
             remedy="let an owner of the schema run the statements that --sql prints",
         ) from None

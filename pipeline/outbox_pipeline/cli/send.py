@@ -14,7 +14,7 @@ from psycopg.rows import TupleRow
 
 from outbox_connectors import event as contract
 from outbox_connectors.definition import Definition, Payload
-from outbox_connectors.errors import ExitCode, Failed, Refused, UsageError
+from outbox_connectors.errors import AccessDenied, ExitCode, Failed, Refused, UsageError
 from outbox_connectors.record import WRITTEN, Event, JsonText
 from outbox_pipeline import outbox
 from outbox_pipeline.cli import Invocation, output, pass_invocation
@@ -168,7 +168,9 @@ def _refused(error: psycopg.Error, definition: Definition, event: Event) -> Fail
     if isinstance(error, psycopg.errors.UndefinedTable):
         return Failed(problem, where=place, remedy="run outboxctl apply")
     if isinstance(error, psycopg.errors.InsufficientPrivilege):
-        return Failed(problem, where=place, remedy="connect as one of outbox.writers, or add this role there")
+        return AccessDenied(
+            problem, where=place, remedy="connect as one of outbox.writers, or add this role there"
+        )
     return Failed(problem, where=place)
 
 

@@ -13,7 +13,7 @@ from psycopg.rows import TupleRow
 from outbox_connectors.definition import Definition
 from outbox_pipeline import sql as statements
 from outbox_pipeline.connect.client import ConnectClient
-from outbox_pipeline.errors import Failed, OutboxError, Refused, Unreachable
+from outbox_pipeline.errors import AccessDenied, Failed, OutboxError, Refused, Unreachable
 from outbox_pipeline.ids import publisher
 from outbox_pipeline.provision import (
     background_thread,
@@ -307,6 +307,7 @@ def _failed(error: psycopg.Error, where: str) -> OutboxError:
     remedy = _CONTINUE
     if isinstance(error, psycopg.errors.InsufficientPrivilege):
         remedy = "run with a role that has it, or let a DBA run the output of outboxctl plan --sql"
+        return AccessDenied(problem, where=where, remedy=remedy)
     if isinstance(error, psycopg.errors.LockNotAvailable):
         problem = f"another session holds a lock ({problem})"
         remedy = "wait for or end that session, then run outboxctl apply again"

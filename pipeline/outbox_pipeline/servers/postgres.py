@@ -11,7 +11,7 @@ from psycopg import conninfo as libpq
 from psycopg.rows import TupleRow
 
 from outbox_connectors.definition import Definition, Secret
-from outbox_connectors.errors import DefinitionError, Failed, OutboxError, Refused, Unreachable
+from outbox_connectors.errors import AccessDenied, DefinitionError, Failed, OutboxError, Refused, Unreachable
 from outbox_connectors.keepalive import kept_alive
 from outbox_connectors.pooler import shares_sessions
 from outbox_connectors.refused_connection import unreachable
@@ -163,7 +163,7 @@ def failure(error: psycopg.Error) -> OutboxError:
     if isinstance(error, psycopg.errors.UndefinedTable | psycopg.errors.UndefinedColumn):
         return Failed(problem, where="PostgreSQL", remedy="run outboxctl plan to see what is missing")
     if isinstance(error, psycopg.errors.InsufficientPrivilege):
-        return Failed(
+        return AccessDenied(
             problem, where="PostgreSQL", remedy="use a role with this right in postgres.admin or PGUSER"
         )
     return Failed(problem, where="PostgreSQL", remedy="--debug shows where it came from")

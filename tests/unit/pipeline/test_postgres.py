@@ -22,7 +22,7 @@ from outbox_pipeline.servers import postgres
         (errors.IdleInTransactionSessionTimeout("idle-in-transaction timeout"), ExitCode.UNREACHABLE),
         (errors.ConnectionFailure("gone"), ExitCode.UNREACHABLE),
         (errors.QueryCanceled("statement timeout"), ExitCode.FAILED),
-        (errors.InsufficientPrivilege("permission denied"), ExitCode.FAILED),
+        (errors.InsufficientPrivilege("permission denied"), ExitCode.UNREACHABLE),
         (errors.UndefinedTable("no table"), ExitCode.FAILED),
         (errors.SerializationFailure("could not serialize"), ExitCode.FAILED),
     ],
