@@ -5,6 +5,7 @@ from __future__ import annotations
 import time
 from collections.abc import Collection
 from dataclasses import dataclass
+from typing import Any
 
 from confluent_kafka.admin import (
     AclBinding,
@@ -55,9 +56,10 @@ def grant(admin: AdminClient, user: str, acls: Collection[Acl]) -> None:
 
 def granted(admin: AdminClient, user: str) -> frozenset[Acl]:
     """Read the ACLs that allow a user something."""
+    any_name: Any = None  # as documented; the library's annotation allows only text
     selection = AclBindingFilter(
         ResourceType.ANY,
-        None,
+        any_name,
         ResourcePatternType.ANY,
         f"User:{user}",
         "*",
@@ -69,7 +71,7 @@ def granted(admin: AdminClient, user: str) -> frozenset[Acl]:
 
 def _acl(binding: AclBinding) -> Acl:
     star = "*" if binding.resource_pattern_type is ResourcePatternType.PREFIXED else ""
-    return Acl(binding.operation.name, binding.restype.name, binding.name + star)
+    return Acl(AclOperation(binding.operation).name, ResourceType(binding.restype).name, binding.name + star)
 
 
 def _binding(user: str, acl: Acl) -> AclBinding:

@@ -106,7 +106,7 @@ class GroupMember:
         self._check_topics()
         try:
             client = Consumer(self._settings)
-        except (KafkaException, ValueError, TypeError) as error:
+        except (KafkaException, ValueError, TypeError, SystemError) as error:
             raise refused_client(error, self._where) from None
         try:
             client.subscribe(self._topics, self._assigned, self._revoked, self._revoked)

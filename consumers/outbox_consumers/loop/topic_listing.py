@@ -30,7 +30,7 @@ class TopicListing:
             self.admin = AdminClient(
                 connection_settings(kafka) | {"log_level": 0, "error_cb": self._reasons.append}
             )
-        except (KafkaException, ValueError, TypeError) as error:
+        except (KafkaException, ValueError, TypeError, SystemError) as error:
             raise refused_client(error, self.where) from None
 
     def names(self, wanted: Iterable[str]) -> set[str]:
@@ -69,6 +69,8 @@ class TopicListing:
 
 def refused_client(error: Exception, where: str) -> OutboxError:
     """Build the error for a client that cannot be created: a property is wrong, or oauth_cb gave no token."""
+    while isinstance(error, SystemError) and isinstance(error.__cause__, Exception):
+        error = error.__cause__  # a callback ran while the client was raising it
     reason = error.args[0] if isinstance(error, KafkaException) else None
     if reason is not None and reason.code() == KafkaError.SASL_AUTHENTICATION_FAILED:
         return failed_connection(reason.name(), reason.str(), where, setting=_SETTING)

@@ -160,7 +160,7 @@ def _write(definition: Definition, event: Event, table: OutboxTable | None = Non
             raise _refused(error, definition, event) from error
 
 
-def _refused(error: psycopg.Error, definition: Definition, event: Event) -> Failed:
+def _refused(error: psycopg.Error, definition: Definition, event: Event) -> AccessDenied | Failed:
     place = f"table {definition.outbox.table} of database {definition.postgres.connector.database}"
     if isinstance(error, psycopg.errors.UniqueViolation):
         return Failed(f"an event with id {event.id} exists already", where=place, remedy="leave out --id")

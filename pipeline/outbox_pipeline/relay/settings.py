@@ -53,6 +53,9 @@ def producer_config(
     """
     config: dict[str, Any] = {
         "log_level": 2,
+        # At this level the client logs only fatal errors, which the relay reports itself. They go to a queue
+        # that nobody reads instead of stderr, unless the definition asks for the client's log.
+        "log.queue": definition.kafka.client.keys().isdisjoint({"debug", "log_level"}),
         "linger.ms": 5,
         # Right after a commit the coordinator often answers CONCURRENT_TRANSACTIONS, and the client waits
         # this long before it asks again: 10 instead of 100 ms more than doubled the rate.

@@ -24,8 +24,9 @@ from outbox_pipeline.servers import time_limits
 
 Result = TypeVar("Result")
 
-# Raised by confluent-kafka when a client is created with a property that it or librdkafka refuses.
-REFUSED_SETTINGS: Final = (KafkaException, ValueError, TypeError)
+# Raised by confluent-kafka when a client is created with a property that it or librdkafka refuses, or
+# when oauth_cb gives no token. If a callback runs then, it raises SystemError from that error (2.16).
+REFUSED_SETTINGS: Final = (KafkaException, ValueError, TypeError, SystemError)
 
 log = logging.getLogger(__name__)
 log.addHandler(logging.NullHandler())
@@ -119,6 +120,8 @@ def unreachable(servers: str, reasons: list[KafkaError]) -> Unreachable:
 
 def refused_settings(error: Exception) -> DefinitionError | Unreachable:
     """Build the one-line error for a client that cannot be created; `error` is one of REFUSED_SETTINGS."""
+    while isinstance(error, SystemError) and isinstance(error.__cause__, Exception):
+        error = error.__cause__
     if isinstance(error, KafkaException) and error.args[0].code() == KafkaError.SASL_AUTHENTICATION_FAILED:
         return unreachable("Kafka", [error.args[0]])  # oauth_cb gave no token
     cause = error.args[0].str() if isinstance(error, KafkaException) else str(error)
@@ -180,10 +183,15 @@ def readable_topics(
     """
     listed = consumer.list_topics(timeout=timeout_seconds).topics
     for name in sorted(set(expected) - set(listed)):
-        error = consumer.list_topics(name, timeout=timeout_seconds).topics[name].error
-        if error is not None and error.code() == KafkaError.TOPIC_AUTHORIZATION_FAILED:
+        if is_forbidden(consumer, name, timeout_seconds):
             raise missing_acl("READ", f"topic {name}", servers)
     return {name: sorted(topic.partitions) for name, topic in listed.items()}
+
+
+def is_forbidden(consumer: Consumer, topic: str, timeout_seconds: float) -> bool:
+    """Tell whether this user has no right on a topic, whether it exists or not. Raises KafkaException."""
+    error = consumer.list_topics(topic, timeout=timeout_seconds).topics[topic].error
+    return error is not None and error.code() == KafkaError.TOPIC_AUTHORIZATION_FAILED
 
 
 def administrator(kafka: Kafka, *, clock: Callable[[], float] = time.monotonic) -> Administrator:

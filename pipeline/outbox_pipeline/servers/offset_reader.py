@@ -32,6 +32,7 @@ from outbox_pipeline.servers.kafka import (
     REFUSED_SETTINGS,
     UNREACHABLE_ERRORS,
     client_settings,
+    is_forbidden,
     log,
     readable_topics,
     refused_settings,
@@ -100,6 +101,10 @@ class OffsetReader:
         return self._ask(
             lambda: readable_topics(self._consumer, expected, self._servers, time_limits.KAFKA_OFFSETS)
         )
+
+    def is_forbidden(self, topic: str) -> bool:
+        """Tell whether this user has no right on a topic."""
+        return self._ask(lambda: is_forbidden(self._consumer, topic, time_limits.KAFKA_OFFSETS))
 
     def offsets(self, partitions: Iterable[Partition], where: int) -> dict[Partition, int]:
         """Return the end (OFFSET_END) or start (OFFSET_BEGINNING) of partitions, without deleted ones.

@@ -15,6 +15,7 @@ from fixtures.provision import Pipeline
 from outbox_connectors.definition import Secret
 from outbox_pipeline.errors import ExitCode, Refused
 from outbox_pipeline.servers import postgres
+from support.waiting import PATIENCE_SECONDS
 
 pytestmark = [
     pytest.mark.skipif(PGBOUNCER is None, reason="no pgbouncer here (a package of that name has it)"),
@@ -136,3 +137,18 @@ def test_a_pool_that_lends_whole_sessions_serves_as_the_server_does(
             assert conn.execute("SELECT 1").fetchone() == (1,)
         pooled = untouched.changed(postgres={"admin": dsn})
         assert pooled.run("slots").code != ExitCode.REFUSED
+
+
+def test_two_applies_at_once_and_the_watch_work_through_a_pool_of_sessions(
+    own_pipeline: Pipeline, tmp_path: Path
+) -> None:
+    name = own_pipeline.site.database.name
+    with pgbouncer(dsn_of(own_pipeline), tmp_path, name=name, mode="session", size=10) as dsn:
+        pooled = own_pipeline.changed(postgres={"admin": dsn})
+        both = [pooled.start("apply", "--no-wait") for _ in range(2)]
+        said = [process.communicate(timeout=PATIENCE_SECONDS)[1] for process in both]
+        assert [process.returncode for process in both] == [0, 0], said
+        assert sorted(": created" in text for text in said) == [False, True]
+        assert pooled.plan() == {}
+        ticked = pooled.run("watch", "--tick-only", "--once")
+        assert ticked.code == ExitCode.OK, ticked.err

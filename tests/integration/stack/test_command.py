@@ -269,6 +269,11 @@ def test_connect_waits_for_no_kafka_that_is_not_there(own: Instance) -> None:
     assert "connect needs kafka" in fails("start", "connect")
 
 
+def test_a_stack_cannot_be_secured_later(own: Instance) -> None:
+    assert "was created without --secured" in fails("up", "postgres", "--secured")
+    assert "only a secured stack has an OIDC server" in fails("start", "oidc")
+
+
 def test_two_ups_at_once_take_turns(own: Instance) -> None:
     works("down")
     command = [str(SCRIPT), "--name", NAME, "up", "postgres"]

@@ -96,7 +96,9 @@ class KafkaSource:
         pattern = re.compile(f"{re.escape(before)}.+{re.escape(after)}")
         topics = reader.partitions(self._named())
         if self._message_topic:
-            self._message_topic_exists = self._message_topic in topics
+            listed = self._message_topic in topics
+            hidden = not listed and reader.is_forbidden(self._message_topic)
+            self._message_topic_exists = None if hidden else listed
         wanted = {name for name in topics if pattern.fullmatch(name)} | (set(self._named()) & set(topics))
         self._partitions = tuple((name, number) for name in sorted(wanted) for number in topics[name])
         self._listed_at = self._clock()

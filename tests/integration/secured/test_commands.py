@@ -1,0 +1,169 @@
+"""Every command works on secured servers with the rights that pipeline/SECURED.md lists for it."""
+
+from __future__ import annotations
+
+import json
+from contextlib import suppress
+from dataclasses import replace
+from typing import Any
+
+import pytest
+import requests
+
+from fixtures.secured import PASSWORD, SecuredShop, add_property, apply_page, await_delivery
+from local_stack import acls, credentials
+from local_stack.exports import variables
+from support import secured_page as page
+from support.free_port import free_port
+from support.waiting import PATIENCE_SECONDS, until
+
+
+@pytest.fixture(params=page.LOGINS)
+def shop(request: pytest.FixtureRequest, secured_shop: SecuredShop) -> SecuredShop:
+    """The shop with each kind of login to Kafka."""
+    return replace(secured_shop, login=request.param)
+
+
+def status(shop: SecuredShop) -> dict[str, Any]:
+    return shop.attempt("--json status --interval 0.2 --no-history").document()
+
+
+def proves_delivery(document: dict[str, Any]) -> bool:
+    return document["unseen"] == [] and bool(document["arrival"] and document["arrival"]["proven"])
+
+
+def keys_in(shop: SecuredShop, topic: str) -> list[str]:
+    """Read the keys that a topic shows within a moment, as Kafka's administrator."""
+    reader = replace(shop, login="scram", environ=variables(shop.instance))
+    lines = reader.run(f"--json tail --from-beginning --topic {topic} --timeout 1").out.splitlines()
+    return [json.loads(line)["key"] for line in lines]
+
+
+def test_the_worker_has_the_acls_of_its_row(secured_shop: SecuredShop) -> None:
+    assert acls.granted(secured_shop.admin, credentials.WORKER) == page.RIGHTS["Connect worker"].acls
+
+
+def test_the_worker_creates_the_topic_of_a_new_aggregate_type(secured_shop: SecuredShop) -> None:
+    secured_shop.run("send payment 1 Paid {}")
+    await_delivery(secured_shop)
+
+
+@pytest.mark.parametrize(
+    "command",
+    [
+        "plan",
+        f"tail --from-beginning --max 1 --timeout {PATIENCE_SECONDS}",
+        "audit",
+        "inbox maintain billing:app",
+    ],
+    ids=lambda command: command.split()[0],
+)
+def test_a_command_that_reads_kafka(shop: SecuredShop, command: str) -> None:
+    shop.run(command)
+
+
+def test_status_sees_every_server(shop: SecuredShop) -> None:
+    shop.send()
+    document = until(lambda: proves_delivery(seen := status(shop)) and seen, "a proof of delivery")
+    assert document
+    assert document["notes"] == []
+    assert [group["name"] for group in document["groups"]] == ["billing"]
+    assert document["tick"]["allowed"] is not False, "a topic that is hidden is not missing"
+
+
+def test_the_watch_ticks_and_proves_delivery(secured_shop: SecuredShop) -> None:
+    shop = replace(secured_shop, login="oauth_cb", sections={"watch": {"ticker": "1s"}})
+    address = f"127.0.0.1:{free_port()}"
+
+    def has_seen_a_tick() -> bool:
+        with suppress(requests.RequestException):
+            document = requests.get(f"http://{address}/status.json", timeout=PATIENCE_SECONDS).json()
+            return document.get("canary_seconds") is not None and proves_delivery(document)
+        return False
+
+    shop.send()
+    with shop.started(f"watch --interval 1 --no-history --no-tidy --serve {address}") as (process, _):
+        until(lambda: process.poll() or has_seen_a_tick(), "the arrival of a tick", pause_seconds=0.5)
+    assert process.returncode == 0
+
+
+def test_a_consumer_handles_events_and_copies_its_dead_letters(shop: SecuredShop) -> None:
+    good, bad = shop.send(), shop.send(total=-1)
+    with shop.started("consume billing:app") as (process, _):
+        until(
+            lambda: process.poll() or (good,) in shop.sql("TABLE invoice", database="billing"),
+            "the invoice",
+            pause_seconds=0.3,
+        )
+        until(lambda: process.poll() or bad in keys_in(shop, "billing.dead"), "the dead letter")
+    assert process.returncode == 0
+    assert shop.sql("TABLE invoice", database="billing").count((good,)) == 1
+
+
+def test_a_durable_inbox_runs_its_jobs(secured_shop: SecuredShop) -> None:
+    shop = replace(secured_shop, login="oauth_cb")
+    key = shop.send()
+    with shop.started("consume billing:durable") as (process, _):
+        until(
+            lambda: process.poll() or (key,) in shop.sql("TABLE archived_order", database="billing"),
+            "the job",
+            pause_seconds=0.3,
+        )
+    assert process.returncode == 0
+
+
+def test_switch_to_the_relay_and_back(secured_shop: SecuredShop, capfd: pytest.CaptureFixture[str]) -> None:
+    shop = secured_shop
+    shop.run("switch --to relay")
+    try:
+        shop.sql("DELETE FROM outbox_road")  # as at the first start: the relay stores the publisher
+        for login, options in (("scram", ""), ("oidc", "--transactions off"), ("oauth_cb", "--workers 2")):
+            shop.send()
+            replace(shop, login=login).run(f"relay {options} --until-empty --mode archive")
+            assert shop.sql("TABLE outbox") == []
+        assert until(lambda: status(shop)["relay"], "a sample of the relay")["dead_letters"] == 0
+        shop.send()
+        for acl in sorted(page.RIGHTS["relay"].acls):
+            if acl.name.startswith("shop.relay"):
+                denied = replace(shop, without=frozenset({acl})).attempt("relay --until-empty --mode archive")
+                assert denied.code == 6, denied
+                assert acl.operation in denied.err.splitlines()[-1], denied
+        assert "rdkafka" not in capfd.readouterr().err
+    finally:
+        shop.run("switch --to cdc")
+    shop.send()
+    await_delivery(shop)
+    audit = shop.run("--json audit").document()
+    assert (audit["delivered"], audit["duplicated"]) == (audit["written"], 0)
+
+
+def test_recover_publishes_what_a_dropped_slot_missed(secured_shop: SecuredShop) -> None:
+    shop = secured_shop
+    shop.run("connectors stop")
+    drop = "SELECT pg_drop_replication_slot(slot_name) FROM pg_replication_slots WHERE NOT active"
+    until(lambda: shop.sql(drop), "the release of the slot", pause_seconds=0.3)
+    shop.send()
+    shop.run("recover")
+    assert shop.run("--json audit").document()["missing"] == []
+
+
+def test_replay_change_prune_destroy_and_apply_again(secured_shop: SecuredShop) -> None:
+    """The changed connector logs in with a password full of special characters, from a file."""
+    shop, file = secured_shop, secured_shop.instance.connector_secrets_file
+    key = shop.send()
+    replace(shop, login="oauth_cb").run(f"replay --aggregate order {key} --reason test")
+    until(lambda: keys_in(shop, "shop.event.order").count(key) == 2, "the second record")
+    add_property(file, "special", PASSWORD)
+    sections = {
+        "postgres": {"connector": {"password": f"${{file:{file}:special}}"}},
+        "kafka": {"defaults": {"partitions": 3, "config": {"retention.ms": "2209600000"}}},
+    }
+    changed = replace(shop, role="postgres", sections=sections, environ={"OUTBOX_CDC_PASSWORD": PASSWORD})
+    changed.run("apply --add-partitions")
+    changed.run("plan")
+    replace(shop, sections={"outbox": {"keep": "1s"}}).run("prune")
+    assert (key,) not in shop.sql("SELECT aggregate_id FROM outbox")
+    shop.run("destroy --data --yes")
+    apply_page(shop)
+    shop.send()
+    await_delivery(shop)

@@ -1,0 +1,191 @@
+"""A wrong certificate, a wrong password or a missing right is one line and exit code 6.
+
+`SecuredShop` checks that no output shows a secret.
+"""
+
+from __future__ import annotations
+
+import re
+import shutil
+import time
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+
+from fixtures.secured import MARK, SecuredShop
+from local_stack import certificates
+from local_stack.acls import Acl
+from support import secured_page as page
+from support.waiting import PATIENCE_SECONDS, until
+
+TAIL = f"tail --from-beginning --max 1 --timeout {PATIENCE_SECONDS}"
+PROGRESS = re.compile(r"reading shop\..*|\d+ rows read")
+MAINTAIN = "inbox maintain billing:app"
+CONSUME = "consume billing:app --log-level warning"
+
+
+@pytest.fixture(scope="module")
+def faults(secured_shop: SecuredShop, tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """Make folders of certificates: another authority, the stack's authority expired, an expired client."""
+    folder = tmp_path_factory.mktemp("certificates")
+    (folder / "authority").mkdir()
+    certificates.create_authority(folder / "authority")
+    certificates.create_authority(shutil.copytree(secured_shop.instance.tls, folder / "expired"), days=0)
+    certificates.issue_client(
+        shutil.copytree(secured_shop.instance.tls, folder / "client"), "shop_owner", days=0
+    )
+    made = time.time()
+    until(lambda: time.time() > made + 1, "the end of the second in which they are valid")
+    return folder
+
+
+def refusal(shop: SecuredShop, command: str) -> str:
+    """Return the one line of a command that must end with exit code 6."""
+    if command == CONSUME:  # it sets up logging for its whole process
+        with shop.started(command) as (process, log):
+            code, said = process.wait(PATIENCE_SECONDS), log.read_text()
+    else:
+        answer = shop.attempt(command)
+        code, said = answer.code, answer.err
+    lines = [line for line in said.splitlines() if not PROGRESS.fullmatch(line)]
+    assert (code, len(lines)) == (6, 1), said
+    return lines[0]
+
+
+@pytest.mark.parametrize(
+    ("variable", "value", "advice"),
+    [
+        ("PGSSLROOTCERT", "{}/authority/ca.crt", "point sslrootcert to the authority"),
+        ("PGSSLROOTCERT", "{}/expired/ca.crt", "expiry dates"),
+        ("PGSSLCERT", "{}/client/shop_owner.crt", "renew the client certificate"),
+        ("PGSSLCERT", "{}/none.crt", "give sslcert and sslkey"),
+        ("PGHOST", "localhost", "a name that is in the server's certificate"),
+        ("PGPASSWORD", MARK, "check the user and password"),
+    ],
+)
+def test_postgres_refuses(
+    secured_shop: SecuredShop, faults: Path, variable: str, value: str, advice: str
+) -> None:
+    shop = replace(secured_shop, role="shop_owner", environ={variable: value.format(faults)})
+    for command in ("apply", "inbox init"):
+        assert advice in refusal(shop, command)
+
+
+def test_postgres_accepts_no_connection_without_tls(secured_shop: SecuredShop) -> None:
+    shop = replace(secured_shop, sections={"postgres": {"admin": "sslmode=disable"}})
+    assert "the server wants TLS" in refusal(shop, "plan")
+
+
+@pytest.mark.parametrize(
+    ("command", "role"),
+    [
+        ("audit", "shop_app"),
+        ("send order 1 Placed {}", "shop_watch"),
+        ("relay --until-empty", "shop_app"),
+        (CONSUME, "shop_app"),
+        ("inbox init --table public.other", "shop_watch"),
+    ],
+)
+def test_a_missing_grant(secured_shop: SecuredShop, command: str, role: str) -> None:
+    assert re.search("permission denied|missing rights", refusal(replace(secured_shop, role=role), command))
+
+
+@pytest.mark.parametrize("command", [TAIL, "audit", MAINTAIN, "apply"], ids=lambda text: text.split()[0])
+@pytest.mark.parametrize(
+    ("variable", "value", "advice"),
+    [
+        ("OUTBOX_TLS", "{folder}/authority", "check ssl.ca.location"),
+        ("OUTBOX_TLS", "{folder}/expired", "expired"),
+        ("OUTBOX_KAFKA_BOOTSTRAP", "localhost:{kafka}", "host name"),
+        ("OUTBOX_KAFKA_PASSWORD", MARK, "check sasl.username, sasl.password"),
+    ],
+)
+def test_kafka_refuses(
+    secured_shop: SecuredShop,
+    faults: Path,
+    command: str,
+    variable: str,
+    value: str,
+    advice: str,
+    capfd: pytest.CaptureFixture[str],
+) -> None:
+    instance = secured_shop.instance
+    shop = replace(
+        secured_shop,
+        environ={variable: value.format(folder=faults, **instance.ports)},
+        sections={"connect": {"auth": {"ca_file": str(instance.tls / "ca.crt")}}},
+    )
+    assert advice in refusal(shop, command)
+    assert capfd.readouterr().err == "", "librdkafka writes nothing itself"
+
+
+@pytest.mark.parametrize(
+    ("login", "command"),
+    [("scram", CONSUME), ("oidc", CONSUME), ("oidc", TAIL), ("oauth_cb", "audit"), ("oauth_cb", CONSUME)],
+)
+def test_a_wrong_secret_names_the_properties_of_its_login(
+    secured_shop: SecuredShop, login: str, command: str
+) -> None:
+    line = refusal(replace(secured_shop, login=login, environ={"OUTBOX_KAFKA_PASSWORD": MARK}), command)
+    assert ("sasl.password" if login == "scram" else "sasl.oauthbearer.* or oauth_cb") in line
+
+
+@pytest.mark.parametrize(
+    ("variable", "value", "advice"),
+    [
+        ("OUTBOX_TLS", "{folder}/authority", "check connect.auth.ca_file"),
+        ("OUTBOX_TLS", "{folder}/expired", "renew the certificate"),
+        (
+            "OUTBOX_CONNECT_URL",
+            "https://localhost:{connect}",
+            "a host name that is in the worker's certificate",
+        ),
+        ("OUTBOX_CONNECT_PASSWORD", MARK, "denies access (401)"),
+    ],
+)
+def test_connect_refuses(
+    secured_shop: SecuredShop, faults: Path, variable: str, value: str, advice: str
+) -> None:
+    environ = {variable: value.format(folder=faults, **secured_shop.instance.ports)}
+    assert advice in refusal(replace(secured_shop, environ=environ), "connectors list")
+
+
+@pytest.mark.parametrize(
+    ("command", "acl"),
+    [
+        (TAIL, "READ on topic `shop.event.*`"),
+        ("audit", "READ on topic `shop.event.*`"),
+        ("replay --since 2026-01-01T00:00:00Z --reason test", "WRITE on topic `shop.event.*`"),
+        ("switch --to relay", "READ on topic `shop.event.*`"),
+        ("apply", "DESCRIBE_CONFIGS on topic `shop.message`"),
+        (MAINTAIN, "DESCRIBE_CONFIGS on topic `shop.event.order`"),
+        (CONSUME, "READ on topic `shop.event.order`"),
+        (CONSUME, "READ on group `billing`"),
+    ],
+)
+def test_a_missing_acl_is_named(secured_shop: SecuredShop, command: str, acl: str) -> None:
+    [missing] = without = page.acls_in(acl)
+    line = refusal(replace(secured_shop, without=without), command)
+    assert f" {missing.operation} on " in line
+    assert f"{missing.resource.lower()} {missing.name.removesuffix('*')}" in line
+
+
+@pytest.mark.parametrize("acl", sorted(page.RIGHTS["status"].acls), ids=lambda acl: acl.name)
+def test_status_names_a_missing_acl(secured_shop: SecuredShop, acl: Acl) -> None:
+    shop, command = (
+        replace(secured_shop, without=frozenset({acl})),
+        "--json status --interval 0.2 --no-history",
+    )
+    said = until(lambda: re.findall("Kafka denies access.*", shop.attempt(command).out), "Kafka's answer")[0]
+    assert f"to {acl.resource.lower()} {acl.name.removesuffix('*')}" in said
+    assert f"grant this user {acl.operation} on it" in said
+
+
+def test_a_consumer_waits_for_the_right_to_copy_a_dead_letter(secured_shop: SecuredShop) -> None:
+    secured_shop.send(total=-1)
+    shop = replace(secured_shop, without=page.acls_in("WRITE on topic `billing.dead`"))
+    with shop.started(CONSUME) as (process, log):
+        until(lambda: process.poll() or "did not take a dead letter" in log.read_text(), "the refusal")
+    assert "grant this user WRITE on it" in log.read_text()
+    assert process.returncode == 0
