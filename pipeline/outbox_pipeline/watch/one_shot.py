@@ -41,8 +41,8 @@ def look(
     """
     past = history.load(history_file) if history_file else History()
     began = clock()
-    sample = sampler.take(longest_seconds=FIRST_SECONDS)
-    left = seconds_left(clock() - began)
+    sample = sampler.take(longest_seconds=FIRST_SECONDS + sampler.login_seconds)
+    left = seconds_left(clock() - began - sampler.login_seconds)
     newest = past.points[-1] if past.points else Point(at=0.0)
     spared = interval_seconds <= sample.at - newest.at <= FRESH_SECONDS
     spared = spared and all(unseen.source in newest.unseen for unseen in sample.unseen)

@@ -191,6 +191,18 @@ class Sampler:
         )
         return replace(sample, proof=self._prove(sample, deadline))
 
+    @property
+    def login_seconds(self) -> float:
+        """How much longer the first sample takes because of oauth_cb.
+
+        confluent-kafka (2.16) waits a whole second for the first token of each client. There is a client for
+        each group, one more for the topics or the groups' members, and one for the proof.
+        """
+        definition = self._definition
+        if definition is None or "oauth_cb" not in definition.kafka.client:
+            return 0.0
+        return len(definition.watch.groups) + 2.0
+
     def _prove(self, sample: Sample, deadline: Deadline) -> ArrivalProof | None:
         """Search for rows in Kafka; a search that takes too long continues during the next sample."""
         prover = self._prover

@@ -68,7 +68,7 @@ def test_status_sees_every_server(shop: SecuredShop) -> None:
     assert document
     assert document["notes"] == []
     assert [group["name"] for group in document["groups"]] == ["billing"]
-    assert document["tick"]["allowed"] is not False, "a topic that is hidden is not missing"
+    assert document["tick"]["allowed"]
 
 
 def test_the_watch_ticks_and_proves_delivery(secured_shop: SecuredShop) -> None:

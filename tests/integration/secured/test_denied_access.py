@@ -15,7 +15,6 @@ import pytest
 
 from fixtures.secured import MARK, SecuredShop
 from local_stack import certificates
-from local_stack.acls import Acl
 from support import secured_page as page
 from support.waiting import PATIENCE_SECONDS, until
 
@@ -171,15 +170,18 @@ def test_a_missing_acl_is_named(secured_shop: SecuredShop, command: str, acl: st
     assert f"{missing.resource.lower()} {missing.name.removesuffix('*')}" in line
 
 
-@pytest.mark.parametrize("acl", sorted(page.RIGHTS["status"].acls), ids=lambda acl: acl.name)
-def test_status_names_a_missing_acl(secured_shop: SecuredShop, acl: Acl) -> None:
-    shop, command = (
-        replace(secured_shop, without=frozenset({acl})),
-        "--json status --interval 0.2 --no-history",
-    )
-    said = until(lambda: re.findall("Kafka denies access.*", shop.attempt(command).out), "Kafka's answer")[0]
-    assert f"to {acl.resource.lower()} {acl.name.removesuffix('*')}" in said
-    assert f"grant this user {acl.operation} on it" in said
+@pytest.mark.parametrize(
+    ("acl", "report"),
+    [
+        ("READ on topic `shop.event.*`", "access to topic shop.event.order.*grant this user READ on it"),
+        ("DESCRIBE on group `billing`", "access to group billing.*grant this user DESCRIBE on it"),
+        ("DESCRIBE on topic `shop.message`", "whether topic shop.message exists is not known"),
+    ],
+)
+def test_status_reports_what_it_may_not_see(secured_shop: SecuredShop, acl: str, report: str) -> None:
+    shop = replace(secured_shop, without=page.acls_in(acl))
+    command = "--json status --interval 0.2 --no-history"
+    until(lambda: re.search(report, shop.attempt(command).out, re.S), "Kafka's answer")
 
 
 def test_a_consumer_waits_for_the_right_to_copy_a_dead_letter(secured_shop: SecuredShop) -> None:
