@@ -18,6 +18,7 @@ pytest_plugins = [
     "fixtures.pipeline_under_watch",
     "fixtures.relay",
     "fixtures.existing_outbox",
+    "fixtures.secured",
 ]
 
 

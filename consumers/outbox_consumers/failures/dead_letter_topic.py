@@ -53,19 +53,19 @@ class DeadLetterTopic:
             ]
             problem = self._deliver(b"", str(event.id).encode(), [*own, (OMITTED_HEADER, b"too large")])
         if problem is not None:
-            raise NotDelivered(f"topic {self._topic} did not take a dead letter: {problem.str()}")
+            raise self._not_delivered(problem)
 
     def _deliver(self, value: bytes | None, key: bytes | None, headers: Headers) -> KafkaError | None:
         """Send a record; return why it was refused, or None once it is acknowledged."""
-        if self._producer is None:
-            guarantees = {"enable.idempotence": True, "message.timeout.ms": int(DELIVERY_SECONDS * 1000)}
-            self._producer = Producer({**self._connection, **guarantees})
         results: list[KafkaError | None] = []
 
         def delivered(problem: KafkaError | None, _: Message) -> None:
             results.append(problem)
 
         try:
+            if self._producer is None:  # creating it fails while oauth_cb gives no token
+                guarantees = {"enable.idempotence": True, "message.timeout.ms": int(DELIVERY_SECONDS * 1000)}
+                self._producer = Producer({**self._connection, **guarantees})
             self._producer.produce(self._topic, value, key, headers=headers, on_delivery=delivered)
             self._producer.flush(DELIVERY_SECONDS + 1)
         except (KafkaException, BufferError, SystemError) as problem:
@@ -73,14 +73,20 @@ class DeadLetterTopic:
                 return KafkaError(KafkaError.MSG_SIZE_TOO_LARGE)
             # The client raises SystemError when a fatal error meets a delivery callback.
             self._producer = None
-            raise NotDelivered(f"topic {self._topic} did not take a dead letter: {problem}") from problem
+            raise self._not_delivered(
+                problem.args[0] if isinstance(problem, KafkaException) else problem
+            ) from problem
         if not results:
-            raise NotDelivered(f"topic {self._topic} did not take a dead letter: no answer")
+            raise self._not_delivered("no answer")
         return results[0]
 
-
-def _is_own(header: str) -> bool:
-    return header.startswith(_PREFIX) or header in (_ATTEMPTS, DEAD_LETTER_ID_HEADER)
+    def _not_delivered(self, reason: object) -> NotDelivered:
+        remedy = ""
+        if isinstance(reason, KafkaError):
+            # An idempotent producer that may write no topic at all is denied its producer id.
+            remedy = "grant this user WRITE on it" if "authorization failed" in reason.str() else ""
+            reason = reason.str()
+        return NotDelivered(f"topic {self._topic} did not take a dead letter: {reason}", remedy=remedy)
 
 
 def dead_letter_headers(event: Event, history: FailureHistory, error: BaseException, group: str) -> Headers:
@@ -107,3 +113,7 @@ def dead_letter_headers(event: Event, history: FailureHistory, error: BaseExcept
     }
     kept = [pair for pair in event.record_headers if not _is_own(pair[0])]
     return [*kept, *((_PREFIX + name, value) for name, value in own.items()), *others.items()]
+
+
+def _is_own(header: str) -> bool:
+    return header.startswith(_PREFIX) or header in (_ATTEMPTS, DEAD_LETTER_ID_HEADER)

@@ -9,7 +9,6 @@ from __future__ import annotations
 import errno
 import importlib
 import os
-import re
 import sys
 from dataclasses import dataclass, field
 from pathlib import Path

@@ -15,7 +15,7 @@ from psycopg.rows import TupleRow
 
 from outbox_connectors import event as contract
 from outbox_connectors.definition import Definition, Payload
-from outbox_connectors.errors import ExitCode, Failed, Refused, UsageError
+from outbox_connectors.errors import AccessDenied, ExitCode, Failed, Refused, UsageError
 from outbox_connectors.record import WRITTEN, Event, JsonText
 from outbox_pipeline import outbox
 from outbox_pipeline.cli import Invocation, output, pass_invocation
@@ -163,7 +163,7 @@ def _write(definition: Definition, event: Event, table: OutboxTable | None = Non
             raise _refused(error, definition, event) from error
 
 
-def _refused(error: psycopg.Error, definition: Definition, event: Event) -> Failed:
+def _refused(error: psycopg.Error, definition: Definition, event: Event) -> AccessDenied | Failed:
     place = f"table {definition.outbox.table} of database {definition.postgres.connector.database}"
     if isinstance(error, psycopg.errors.UniqueViolation):
         return Failed(f"an event with id {event.id} exists already", where=place, remedy="leave out --id")
@@ -171,7 +171,9 @@ def _refused(error: psycopg.Error, definition: Definition, event: Event) -> Fail
     if isinstance(error, psycopg.errors.UndefinedTable):
         return Failed(problem, where=place, remedy="run outboxctl apply")
     if isinstance(error, psycopg.errors.InsufficientPrivilege):
-        return Failed(problem, where=place, remedy="connect as one of outbox.writers, or add this role there")
+        return AccessDenied(
+            problem, where=place, remedy="connect as one of outbox.writers, or add this role there"
+        )
     return Failed(problem, where=place)
 
 

@@ -19,23 +19,27 @@ from confluent_kafka import (
 )
 
 from outbox_connectors.definition import Definition
+from outbox_connectors.kafka_refusals import missing_acl
 from outbox_connectors.profile import render_for_oldest
 from outbox_connectors.record import HEADERS
 from outbox_connectors.record_headers import Headers, read_headers
-from outbox_pipeline.errors import AccessDenied, Unreachable
 from outbox_pipeline.ids.in_inbox import ExpectedEvents
 from outbox_pipeline.ids.own_topics import OwnTopics
 from outbox_pipeline.ids.record_id import HeaderNames, occurred_before, packed_id
 from outbox_pipeline.servers import time_limits, topic_reader
 from outbox_pipeline.servers.kafka import (
-    AUTHORIZATION_ERRORS,
     REFUSED_SETTINGS,
+    await_login,
+    client_settings,
+    readable_topics,
     refused_settings,
     unreachable,
 )
 from outbox_pipeline.servers.outbox_shape import OutboxShape
 
 BATCH: Final = 2000
+# The client reconnects by itself, and it reads without a right on its group, which it never joins.
+_HARMLESS: Final = (KafkaError._ALL_BROKERS_DOWN, KafkaError.GROUP_AUTHORIZATION_FAILED)
 _ID, _OCCURRED_AT = HEADERS.index("id"), HEADERS.index("occurred_at")
 
 
@@ -64,8 +68,9 @@ class Topics:
         self._contract = shape.is_ours  # whether records may be read as those of the contract
         self._reasons: list[KafkaError] = []
         settings: dict[str, Any] = {
-            **definition.kafka.client,
+            **client_settings(definition.kafka),
             "group.id": f"outboxctl-audit-{definition.pipeline}",
+            "allow.auto.create.topics": False,
             "enable.auto.commit": False,
             "enable.partition.eof": True,
             "isolation.level": "read_committed",
@@ -103,17 +108,20 @@ class Topics:
 
     def _assign(self) -> None:
         """Assign every partition of every topic, at the next offset to read."""
+        named = [spec.name for spec in self._definition.kafka.aggregates.values()]
+        if not self._next:
+            await_login(self._consumer, self._reasons, self._servers)
         try:
             known = [TopicPartition(*at) for at in self._next]
             for part in self._consumer.position(known) if known else []:
                 if part.offset >= 0:
                     self._next[part.topic, part.partition] = part.offset
-            found = self._consumer.list_topics(timeout=time_limits.ID_READER_METADATA).topics
+            found = readable_topics(self._consumer, named, self._servers, time_limits.ID_READER_METADATA)
             start = OFFSET_BEGINNING if self._begin is None else int(self._begin.timestamp() * 1000)
             fresh = [
                 TopicPartition(name, number, start)
                 for name in self._event_topics(found)
-                for number in found[name].partitions
+                for number in found[name]
                 if (name, number) not in self._next
             ]
             if self._begin is not None and fresh:
@@ -128,6 +136,8 @@ class Topics:
                 else []
             )
         except KafkaException as error:
+            if not self._next:
+                self._consumer.poll(0)  # runs the error callback
             raise unreachable(self._servers, self._reasons or [error.args[0]]) from error
         self._ends = {(part.topic, part.partition): part.offset for part in ends if part.error is None}
         self._ended.clear()
@@ -235,9 +245,10 @@ class Topics:
             return
         if error.code() == KafkaError._PARTITION_EOF:
             self._ended.add((message.topic(), message.partition()))
-        elif not error.retriable() and error.code() != KafkaError._ALL_BROKERS_DOWN:
-            kind = AccessDenied if error.code() in AUTHORIZATION_ERRORS else Unreachable
-            raise kind(f"Kafka denies access: {error.str()}", where=self._servers)
+        elif error.code() == KafkaError.TOPIC_AUTHORIZATION_FAILED:
+            raise missing_acl("READ", f"topic {message.topic()}", self._servers)
+        elif not error.retriable() and error.code() not in _HARMLESS:
+            raise unreachable(self._servers, [error])
 
 
 def _internal_topics(definition: Definition) -> set[str]:

@@ -20,6 +20,7 @@ from outbox_connectors.definition import Definition, TopicSpec
 from outbox_pipeline import sql as statements
 from outbox_pipeline.connect import wire_guard
 from outbox_pipeline.errors import Failed, Refused
+from outbox_pipeline.ids import publisher
 from outbox_pipeline.provision import event_topics, roles, tables
 from outbox_pipeline.provision.pipeline import refuse_blocked
 from outbox_pipeline.relay.names import RelayNames, identifiers, relay_names
@@ -141,7 +142,11 @@ def _steps(
         rows = RowFormat(definition, shape)
         return plan_objects(read(conn, names), read_settings(conn, names), names, rows, options)
 
-    yield objects, execute
+    def create_objects(planned: ObjectPlan) -> None:
+        publisher.create_table(conn, definition)  # the relay's own role may have no right to create it
+        execute(planned)
+
+    yield objects, create_objects
     own = progress_topic(definition, options.shards)
     for spec in [*definition.kafka.aggregates.values(), own]:
 

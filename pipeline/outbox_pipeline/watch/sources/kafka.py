@@ -94,9 +94,11 @@ class KafkaSource:
         """List the partitions of every topic that the definition's template matches."""
         before, _, after = self._kafka.topic.partition("{aggregate_type}")
         pattern = re.compile(f"{re.escape(before)}.+{re.escape(after)}")
-        topics = reader.partitions()
+        topics = reader.partitions(self._named())
         if self._message_topic:
-            self._message_topic_exists = self._message_topic in topics
+            listed = self._message_topic in topics
+            hidden = not listed and reader.is_forbidden(self._message_topic)
+            self._message_topic_exists = None if hidden else listed
         wanted = {name for name in topics if pattern.fullmatch(name)} | (set(self._named()) & set(topics))
         self._partitions = tuple((name, number) for name in sorted(wanted) for number in topics[name])
         self._listed_at = self._clock()
@@ -132,7 +134,7 @@ class KafkaSource:
     ) -> GroupSample:
         known = set(self._partitions)
         try:
-            description = admin.wait(described, time_limits.KAFKA_OFFSETS)
+            description = admin.wait(described, time_limits.KAFKA_OFFSETS, "DESCRIBE", f"group {name}")
             committed = reader.committed(self._partitions)
         except KafkaException as error:
             if error.args[0].code() not in NO_SUCH_GROUP:
