@@ -9,11 +9,12 @@ from typing import Final
 
 import yaml
 
-from outbox_connectors import profile, sections
+from outbox_connectors import profile
 from outbox_connectors.definition import Definition
-from outbox_connectors.document import Items, Kind, Members, Node, Scalar
+from outbox_connectors.definition_file import sections
+from outbox_connectors.definition_file.interpolation import BrokenReference, MissingVariable, interpolate
+from outbox_connectors.definition_file.nodes import Items, Kind, Members, Node, Scalar
 from outbox_connectors.errors import DefinitionError
-from outbox_connectors.interpolation import BrokenReference, MissingVariable, interpolate
 
 MAX_FILE_BYTES: Final = 1_000_000
 
@@ -118,7 +119,7 @@ def _syntax_error(error: yaml.MarkedYAMLError, source: str) -> DefinitionError:
 
 
 class _Tree:
-    """Convert PyYAML's nodes to those of `document`, each only once even if several aliases refer to it."""
+    """Convert PyYAML's nodes to those of `nodes`, each only once even if several aliases refer to it."""
 
     def __init__(self, source: str, environ: Mapping[str, str]) -> None:
         self._source = source

@@ -18,7 +18,7 @@ from typing import Any, Final, TypeVar
 import psycopg
 
 from outbox_connectors.definition import Secret
-from outbox_connectors.signals import Stopping
+from outbox_connectors.service.signals import Stopping
 from outbox_consumers.errors import UsageError
 from outbox_consumers.event import Event
 from outbox_consumers.failures.dead_letter import DeadLetterLimit, DeadLetterLimiter, DeadLetters

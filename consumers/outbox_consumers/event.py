@@ -14,9 +14,9 @@ from uuid import UUID
 
 from confluent_kafka import Message
 
-from outbox_connectors.escaping import excerpt
+from outbox_connectors.clients.record_headers import Headers, header_value, read_headers
 from outbox_connectors.record import time_text
-from outbox_connectors.record_headers import Headers, header_value, read_headers
+from outbox_connectors.text.escaping import excerpt
 from outbox_consumers.errors import UnreadablePayload
 from outbox_consumers.identity import (
     ID_HEADER,

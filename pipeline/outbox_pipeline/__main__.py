@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import sys
 
-from outbox_connectors.crash_trace import trace_crashes
+from outbox_connectors.service.crash_trace import trace_crashes
 from outbox_pipeline.interruption import Interruption
 from outbox_pipeline.standard_output import outlive_readers
 

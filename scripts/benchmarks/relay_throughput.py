@@ -26,7 +26,7 @@ from benchmarks.servers import ROOT, Servers
 from outbox_connectors.definition import Definition, TopicSpec
 from outbox_connectors.loading import loads
 from outbox_pipeline import relay
-from outbox_pipeline.relay import schema
+from outbox_pipeline.relay import relay_objects
 from outbox_pipeline.relay.wakeup import Waiter
 from outbox_pipeline.servers import postgres, topics
 
@@ -70,7 +70,7 @@ def measure(servers: Servers, rounds: int, events: int, seconds: float, log: Log
         conn.execute("CREATE EXTENSION IF NOT EXISTS pg_walinspect")
         conn.execute("DROP TABLE IF EXISTS outbox CASCADE")
         conn.execute("DROP TABLE IF EXISTS outbox_relay, outbox_relay_batch, outbox_dead_letter, outbox_road")
-        schema.init(conn, definition, schema.SetUpOptions(shards=8), say=lambda _: None)
+        relay_objects.init(conn, definition, relay_objects.SetUpOptions(shards=8), say=lambda _: None)
         topics.create(definition.kafka, [TopicSpec(PEER_TOPIC, 6, 1, {})])
         found = _backlogs(servers, definition, conn, rounds, events, log)
         for variant in (EXACTLY, AT_LEAST):

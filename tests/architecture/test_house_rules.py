@@ -5,6 +5,7 @@ from __future__ import annotations
 import ast
 import re
 import subprocess
+from collections import Counter
 from functools import cache
 from pathlib import Path
 
@@ -149,3 +150,21 @@ def test_fixture_names_are_unique() -> None:
             ):
                 places.setdefault(node.name, []).append(path.name)
     assert {name: files for name, files in places.items() if len(files) > 1} == {}
+
+
+@pytest.mark.parametrize("name", PACKAGES)
+def test_a_package_has_at_most_sixteen_rooms(name: str) -> None:
+    inside = [path.relative_to(PACKAGES[name]) for path in PYTHON if path.is_relative_to(PACKAGES[name])]
+    assert len({path.parts[0] for path in inside} - {"__init__.py"}) <= 16
+
+
+def test_a_class_name_means_one_thing() -> None:
+    names = Counter(
+        node.name
+        for package in PACKAGES.values()
+        for path in package.rglob("*.py")
+        for node in nodes_of(path)
+        if isinstance(node, ast.ClassDef) and not node.name.startswith("_")
+    )
+    # Both are public: the event that a writer describes, and the same event as its handler gets it.
+    assert {name for name, count in names.items() if count > 1} == {"Event"}

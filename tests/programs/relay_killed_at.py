@@ -16,9 +16,8 @@ from unittest import mock
 
 from outbox_connectors.loading import load
 from outbox_pipeline import relay
-from outbox_pipeline.relay import session
 from outbox_pipeline.relay.producer import ShardProducer
-from outbox_pipeline.relay.session import RelaySession
+from outbox_pipeline.relay.worker_session import RelaySession
 
 POINTS = (
     "before read",
@@ -45,7 +44,7 @@ def main() -> None:
             os.kill(os.getpid(), signal.SIGKILL)
 
     arrange(point, die)
-    mock.patch.object(session, "IDLE_SESSION_MS", 4000).start()
+    mock.patch.object(worker_session, "IDLE_SESSION_MS", 4000).start()
     relay.run(load(path, os.environ), relay.RelaySettings(batch=200), say=print, stop=Event())
 
 

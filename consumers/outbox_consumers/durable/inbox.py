@@ -17,14 +17,14 @@ import psycopg
 from psycopg import pq
 
 from outbox_connectors.definition import Secret
-from outbox_connectors.signals import Stopping
+from outbox_connectors.service.signals import Stopping
 from outbox_consumers.consumer import Consumer
 from outbox_consumers.durable import status
 from outbox_consumers.durable.counters import WorkCounters
 from outbox_consumers.durable.health import MonitoredWorker
+from outbox_consumers.durable.job_session import WorkerSession
 from outbox_consumers.durable.jobs import Job, JobWriter, missing
 from outbox_consumers.durable.lease import Lease, LeaseRenewal
-from outbox_consumers.durable.session import WorkerSession
 from outbox_consumers.durable.status import Count
 from outbox_consumers.durable.worker import JobWorker, WorkerSettings
 from outbox_consumers.errors import UsageError

@@ -27,14 +27,14 @@ SORT_AT_ONCE: Final = 2000
 
 
 @dataclass(frozen=True, slots=True)
-class Placement:
+class JobPlacement:
     """The positions of the new jobs that become heads, and of those that wait. All others stay new."""
 
     heads: list[int]
     behind: list[int]
 
 
-def place_jobs(new: Sequence[tuple[int, bytes]], heads: dict[bytes, int], locked: set[int]) -> Placement:
+def place_jobs(new: Sequence[tuple[int, bytes]], heads: dict[bytes, int], locked: set[int]) -> JobPlacement:
     """Decide which new jobs become heads and which wait. `new` is in the order of positions.
 
     `heads` maps queues to the positions of their heads; `locked` are the heads that this transaction has
@@ -48,7 +48,7 @@ def place_jobs(new: Sequence[tuple[int, bytes]], heads: dict[bytes, int], locked
             made[queue] = position
         elif head is None or head in locked:
             behind.append(position)
-    return Placement(list(made.values()), behind)
+    return JobPlacement(list(made.values()), behind)
 
 
 class KeyQueues:

@@ -19,8 +19,8 @@ from psycopg import sql as composing
 from outbox_consumers import sql
 from outbox_consumers.durable.counters import WorkCounters
 from outbox_consumers.durable.in_progress import JobsInProgress, RunningJob
+from outbox_consumers.durable.job_session import settings_of
 from outbox_consumers.durable.queue import PURGE_AT_ONCE, JobQueue
-from outbox_consumers.durable.session import settings_of
 from outbox_consumers.handlers.session import Database
 from outbox_consumers.inbox import job_tables
 

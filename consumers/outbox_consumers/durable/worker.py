@@ -25,10 +25,10 @@ from psycopg import errors
 
 from outbox_consumers.durable.counters import WorkCounters
 from outbox_consumers.durable.in_progress import JobsInProgress, RunningJob
+from outbox_consumers.durable.job_session import LazyConnection, WorkerSession
 from outbox_consumers.durable.jobs import LeasedJob, missing
 from outbox_consumers.durable.lease import Lease, LeaseRenewal
 from outbox_consumers.durable.queue import JobQueue
-from outbox_consumers.durable.session import LazyConnection, WorkerSession
 from outbox_consumers.errors import ReadOnlyDatabase, Reject, Skip
 from outbox_consumers.event import about
 from outbox_consumers.failures.dead_letter import describe, storable

@@ -19,7 +19,7 @@ from confluent_kafka import Message
 from psycopg.rows import dict_row
 from psycopg.types.json import Jsonb
 
-from outbox_connectors.record_headers import Headers
+from outbox_connectors.clients.record_headers import Headers
 from outbox_consumers import sql
 from outbox_consumers.errors import TooManyDeadLetters
 from outbox_consumers.event import Event, about

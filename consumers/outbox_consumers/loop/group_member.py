@@ -16,7 +16,7 @@ from typing import Any, Final, TypeAlias
 
 from confluent_kafka import Consumer, KafkaError, KafkaException, Message, TopicPartition
 
-from outbox_connectors.kafka_refusals import missing_acl
+from outbox_connectors.clients.kafka_refusals import missing_acl
 from outbox_consumers.errors import Failed, FencedConsumer, Unreachable
 from outbox_consumers.loop.topic_listing import TopicListing, refused_client
 from outbox_consumers.processes.counters import ConsumerCounters

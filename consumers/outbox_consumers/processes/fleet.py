@@ -21,11 +21,11 @@ from multiprocessing.connection import Connection
 from multiprocessing.process import BaseProcess
 from typing import Final, TypeAlias
 
-from outbox_connectors.crash_trace import trace_crashes
 from outbox_connectors.errors import OutboxError
-from outbox_connectors.health_port import Monitored, serving
-from outbox_connectors.signals import STOP_SIGNALS, Stopping
-from outbox_connectors.supervisor import ProcessExit, Supervisor
+from outbox_connectors.service.crash_trace import trace_crashes
+from outbox_connectors.service.health_port import Monitored, serving
+from outbox_connectors.service.signals import STOP_SIGNALS, Stopping
+from outbox_connectors.service.supervisor import ProcessExit, Supervisor
 from outbox_consumers.errors import Failed, ReadOnlyDatabase, Unreachable
 
 log = logging.getLogger("outbox_consumers")

@@ -6,7 +6,7 @@ from typing import LiteralString
 
 from psycopg import sql
 
-from outbox_connectors import statements
+from outbox_connectors.clients import statements
 
 
 def get(name: str, server_major: int = 0) -> LiteralString:

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING
 import click
 
 from outbox_connectors.errors import ExitCode, Failed, OutboxError, UsageError
-from outbox_connectors.masking import without_passwords
+from outbox_connectors.text.masking import without_passwords
 from outbox_pipeline.cli import output
 from outbox_pipeline.interruption import PROBLEM, REMEDY, Interruption
 

@@ -15,8 +15,8 @@ import psycopg
 
 from outbox_connectors import checks, profile
 from outbox_connectors.checks import CapturedTable
+from outbox_connectors.checks.finding_kinds import mentioned
 from outbox_connectors.errors import ExitCode
-from outbox_connectors.finding_kinds import mentioned
 from outbox_pipeline import provision
 from outbox_pipeline.cli import Invocation, checked_url, output, pass_invocation
 from outbox_pipeline.cli.connect_target import (

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import click
 
-from outbox_connectors.finding_kinds import mentioned
+from outbox_connectors.checks.finding_kinds import mentioned
 from outbox_connectors.findings import Finding, Severity
 from outbox_pipeline.cli import Invocation, output, pass_invocation
 from outbox_pipeline.cli.provision import systems

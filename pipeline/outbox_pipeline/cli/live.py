@@ -11,11 +11,11 @@ from functools import partial
 from rich.console import Console
 from rich.live import Live
 
-from outbox_connectors import quantities
 from outbox_connectors.errors import ExitCode, Failed, UsageError
-from outbox_connectors.escaping import excerpt, json_text
-from outbox_connectors.http_port import listen_address
-from outbox_connectors.signals import Stopping
+from outbox_connectors.service.http_port import listen_address
+from outbox_connectors.service.signals import Stopping
+from outbox_connectors.text import quantities
+from outbox_connectors.text.escaping import excerpt, json_text
 from outbox_pipeline.cli import Invocation, output
 from outbox_pipeline.operations import maintenance
 from outbox_pipeline.standard_output import reader_gone

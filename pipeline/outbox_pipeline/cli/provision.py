@@ -10,12 +10,14 @@ import click
 import psycopg
 from psycopg.rows import TupleRow
 
-from outbox_connectors import kept_properties, masking, strimzi
+from outbox_connectors.connector import strimzi
 from outbox_connectors.definition import Definition
+from outbox_connectors.definition_file import kept_properties
 from outbox_connectors.errors import ExitCode, Failed, Unreachable, UsageError
-from outbox_connectors.masking import HIDDEN
 from outbox_connectors.profile import Version, reasons
 from outbox_connectors.profile import render as render_connector
+from outbox_connectors.text import masking
+from outbox_connectors.text.masking import HIDDEN
 from outbox_pipeline import provision
 from outbox_pipeline.cli import Invocation, output, pass_invocation
 from outbox_pipeline.cli.confirmation import confirm

@@ -7,15 +7,15 @@ from threading import Event
 import click
 
 from outbox_connectors.errors import ExitCode, UsageError
-from outbox_connectors.http_port import listen_address
-from outbox_connectors.signals import Stopping
+from outbox_connectors.service.http_port import listen_address
+from outbox_connectors.service.signals import Stopping
 from outbox_pipeline import relay
 from outbox_pipeline.cli import Invocation, output, pass_invocation
-from outbox_pipeline.relay import schema
+from outbox_pipeline.relay import relay_objects
 from outbox_pipeline.relay.names import DEFAULT_SHARDS, MAX_SHARDS, relay_names
-from outbox_pipeline.relay.session import read_settings
 from outbox_pipeline.relay.settings import DEFAULT_BATCH, MAX_BATCH
 from outbox_pipeline.relay.wakeup import Waiter
+from outbox_pipeline.relay.worker_session import read_settings
 from outbox_pipeline.servers import postgres
 from outbox_pipeline.servers.plan import State
 
@@ -134,11 +134,11 @@ def _init(invocation: Invocation, shards: int | None, *, notify: bool, archive: 
     with postgres.as_admin(definition, "outboxctl relay") as conn:
         stored = read_settings(conn, relay_names(definition))
         number = shards or (stored[1] if stored else DEFAULT_SHARDS)
-        options = schema.SetUpOptions(number, notify=notify, archive=archive)
+        options = relay_objects.SetUpOptions(number, notify=notify, archive=archive)
         if dry_run:
-            found = schema.plan(conn, definition, options)
+            found = relay_objects.plan(conn, definition, options)
         else:
-            found = schema.init(conn, definition, options, say=output.progress)
+            found = relay_objects.init(conn, definition, options, say=output.progress)
     if invocation.json:
         output.json_document(found.document())
         return found.exit_code if dry_run else ExitCode.OK

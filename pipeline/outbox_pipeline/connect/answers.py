@@ -7,7 +7,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
-from outbox_connectors.masking import without_passwords
+from outbox_connectors.text.masking import without_passwords
 
 # An exception of these packages says only that a socket failed; the exception that wraps it names the host.
 _SOCKET_PACKAGES = ("java.net.", "java.io.", "java.nio.", "javax.net.")

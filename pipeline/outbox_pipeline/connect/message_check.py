@@ -10,7 +10,7 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Mapping
 
-from outbox_connectors import ownership
+from outbox_connectors.connector import ownership
 from outbox_connectors.definition import Definition
 from outbox_pipeline.connect.client import ConnectClient
 from outbox_pipeline.errors import OutboxError, Refused

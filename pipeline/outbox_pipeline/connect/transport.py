@@ -13,9 +13,9 @@ from urllib.parse import SplitResult, unquote, urlsplit
 import requests
 from requests.auth import AuthBase, HTTPBasicAuth
 
-from outbox_connectors import backoff
 from outbox_connectors.definition import Connect, ConnectAuth
-from outbox_connectors.masking import without_passwords
+from outbox_connectors.service import backoff
+from outbox_connectors.text.masking import without_passwords
 from outbox_pipeline.connect.answer_limits import TimedSession, limited_content
 from outbox_pipeline.errors import AccessDenied, DefinitionError, Failed, LoginFailed, Unreachable
 from outbox_pipeline.servers import time_limits

@@ -18,11 +18,11 @@ from confluent_kafka import (
     TopicPartition,
 )
 
+from outbox_connectors.clients.kafka_refusals import missing_acl
+from outbox_connectors.clients.record_headers import Headers, read_headers
 from outbox_connectors.definition import Definition
-from outbox_connectors.kafka_refusals import missing_acl
 from outbox_connectors.profile import render_for_oldest
 from outbox_connectors.record import HEADERS
-from outbox_connectors.record_headers import Headers, read_headers
 from outbox_pipeline.ids.in_inbox import ExpectedEvents
 from outbox_pipeline.ids.own_topics import OwnTopics
 from outbox_pipeline.ids.record_id import HeaderNames, occurred_before, packed_id

@@ -8,9 +8,9 @@ import psycopg
 from psycopg import sql
 from psycopg.rows import TupleRow
 
+from outbox_connectors.connector.wire_form import why_topics_unknown
 from outbox_connectors.definition import Definition
 from outbox_connectors.profile import render_for_oldest
-from outbox_connectors.wire_form import why_topics_unknown
 from outbox_pipeline.servers.outbox_shape import IdKind, OutboxShape
 
 Connection = psycopg.Connection[TupleRow]

@@ -14,10 +14,10 @@ from typing import Final
 from psycopg import sql
 from psycopg.rows import args_row
 
-from outbox_connectors.connect_json import NoRecord
+from outbox_connectors.connector.connect_json import NoRecord
+from outbox_connectors.connector.router_records import RUN_ID
 from outbox_connectors.definition import Definition, Kafka
 from outbox_connectors.record import Row
-from outbox_connectors.router_records import RUN_ID
 from outbox_pipeline import sql as statements
 from outbox_pipeline.errors import UsageError
 from outbox_pipeline.servers.outbox_shape import Connection

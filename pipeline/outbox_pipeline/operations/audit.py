@@ -25,7 +25,7 @@ from outbox_pipeline.ids.own_topics import OwnTopics
 from outbox_pipeline.ids.spool import Spool, temporary_spool
 from outbox_pipeline.operations.audit_report import MAX_LISTED, AuditReport
 from outbox_pipeline.provision.tables import identifier
-from outbox_pipeline.relay import schema
+from outbox_pipeline.relay import relay_objects
 from outbox_pipeline.relay.names import relay_names
 from outbox_pipeline.servers import outbox_shape
 from outbox_pipeline.servers.outbox_shape import IdKind, OutboxShape
@@ -73,7 +73,7 @@ def audit(
     if since is not None:
         shape.require("outboxctl audit --since", "occurred_at")
     began = gap_table.moment(conn)
-    live = schema.read(conn, names)
+    live = relay_objects.read(conn, names)
     tables = [names.qualified(names.outbox)]
     if live.history:
         tables.append(names.qualified(names.history))

@@ -7,8 +7,8 @@ from collections.abc import Callable
 import psycopg
 from psycopg.rows import TupleRow
 
+from outbox_connectors.connector.ownership import takes_canaries
 from outbox_connectors.definition import Definition, ManagedBy
-from outbox_connectors.ownership import takes_canaries
 from outbox_pipeline import provision
 from outbox_pipeline.connect import canary
 from outbox_pipeline.connect.answers import SourceOffset

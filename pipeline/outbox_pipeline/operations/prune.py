@@ -27,7 +27,7 @@ from outbox_pipeline.ids.comparison import missing_in_topics
 from outbox_pipeline.ids.in_tables import PAGES
 from outbox_pipeline.ids.publisher import Publisher
 from outbox_pipeline.provision import preflight
-from outbox_pipeline.relay import schema
+from outbox_pipeline.relay import relay_objects
 from outbox_pipeline.relay.names import RelayNames, relay_names
 from outbox_pipeline.servers import logical_messages, lsn, outbox_shape, slots
 from outbox_pipeline.servers.outbox_shape import OutboxShape
@@ -94,7 +94,7 @@ def prune(
     before = now - definition.outbox.keep
     own = own_topics.for_proof(conn, definition, shape)
     run = _Run(conn, definition, relay_names(definition), shape, own, before, dry_run, say, PruneResult())
-    live = schema.read(conn, run.names)
+    live = relay_objects.read(conn, run.names)
     current = publisher.read_current(conn, definition)
     relayed = current is Publisher.RELAY or (current is None and live.settings)
     _preflight(run, history=live.history, relayed=relayed)

@@ -20,10 +20,10 @@ import psycopg
 from psycopg import sql
 from psycopg.rows import TupleRow
 
+from outbox_connectors.connector.ownership import takes_canaries
 from outbox_connectors.definition import Definition
 from outbox_connectors.errors import ExitCode
 from outbox_connectors.findings import Finding, Severity
-from outbox_connectors.ownership import takes_canaries
 from outbox_pipeline import provision
 from outbox_pipeline import sql as statements
 from outbox_pipeline.connect import (
@@ -47,7 +47,7 @@ from outbox_pipeline.operations.audit import AuditReport
 from outbox_pipeline.operations.replay import Selection
 from outbox_pipeline.provision import pipeline_lock, preflight, tables
 from outbox_pipeline.provision.pipeline import apply_while_stopped
-from outbox_pipeline.relay import schema
+from outbox_pipeline.relay import relay_objects
 from outbox_pipeline.relay.names import relay_names
 from outbox_pipeline.servers import outbox_shape, row_format, slots
 from outbox_pipeline.servers.outbox_shape import OutboxShape
@@ -200,7 +200,7 @@ def _preflight(conn: Connection, client: ConnectClient, definition: Definition, 
 def _check_no_switch(conn: Connection, definition: Definition) -> None:
     """Raise Refused while a switch to the connector is unfinished: it would publish the same rows."""
     names = relay_names(definition)
-    if not schema.read(conn, names).settings:
+    if not relay_objects.read(conn, names).settings:
         return
     fenced = sql.SQL(statements.get("switch_read_cutover")).format(settings=names.qualified(names.settings))
     row = conn.execute(fenced).fetchone()

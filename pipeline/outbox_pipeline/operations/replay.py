@@ -17,7 +17,7 @@ from confluent_kafka import KafkaException, Producer
 from psycopg import sql
 from psycopg.rows import TupleRow, args_row
 
-from outbox_connectors.connect_json import NoRecord
+from outbox_connectors.connector.connect_json import NoRecord
 from outbox_connectors.definition import Definition
 from outbox_connectors.record import Record, Row
 from outbox_pipeline import sql as statements
@@ -27,7 +27,7 @@ from outbox_pipeline.errors import Failed, UsageError
 from outbox_pipeline.ids import publisher
 from outbox_pipeline.ids.publisher import Publisher
 from outbox_pipeline.provision import preflight
-from outbox_pipeline.relay import schema
+from outbox_pipeline.relay import relay_objects
 from outbox_pipeline.relay.names import RelayNames, relay_names
 from outbox_pipeline.relay.settings import producer_config
 from outbox_pipeline.servers import outbox_shape, row_format, time_limits
@@ -136,7 +136,7 @@ def _preflight(conn: Connection, definition: Definition, names: RelayNames, sele
 
 def _tables_with_published_events(conn: Connection, definition: Definition, names: RelayNames) -> list[str]:
     """Return the names of the tables with published events."""
-    live = schema.read(conn, names)
+    live = relay_objects.read(conn, names)
     tables = [names.history] if live.history else []
     if not live.settings or publisher.read_current(conn, definition) is Publisher.CDC:
         tables.append(names.outbox)

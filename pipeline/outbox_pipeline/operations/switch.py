@@ -37,11 +37,11 @@ from outbox_pipeline.ids.comparison import SpooledTopics, compare, spooled_rows
 from outbox_pipeline.ids.publisher import Publisher
 from outbox_pipeline.operations import connector_start, cutover
 from outbox_pipeline.provision import captured_table, pipeline_lock, preflight
-from outbox_pipeline.relay import Mode, RelaySettings, schema
+from outbox_pipeline.relay import Mode, RelaySettings, relay_objects
 from outbox_pipeline.relay.names import RelayNames, identifiers, relay_names
-from outbox_pipeline.relay.session import read_settings
 from outbox_pipeline.relay.wakeup import Waiter
 from outbox_pipeline.relay.worker import RelayWorker
+from outbox_pipeline.relay.worker_session import read_settings
 from outbox_pipeline.servers import outbox_shape, row_format, slots
 from outbox_pipeline.servers.row_format import RowFormat
 
@@ -186,7 +186,7 @@ def _relayed_outbox(conn: Connection, definition: Definition) -> _RelayedOutbox:
 
 
 def _check_history(relayed: _RelayedOutbox) -> None:
-    if not schema.read(relayed.conn, relayed.names).history:
+    if not relay_objects.read(relayed.conn, relayed.names).history:
         raise Failed("the relay has no history table", remedy="run outboxctl relay --init --archive")
 
 

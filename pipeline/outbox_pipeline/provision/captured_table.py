@@ -7,9 +7,9 @@ from collections.abc import Mapping
 import psycopg
 from psycopg.rows import TupleRow
 
-from outbox_connectors.config_view import CapturedTable, TableColumn, passes_filters
+from outbox_connectors.connector.config_view import CapturedTable, TableColumn, passes_filters
 from outbox_connectors.definition import TableName
-from outbox_connectors.masking import holds_reference
+from outbox_connectors.text.masking import holds_reference
 from outbox_pipeline import sql as statements
 from outbox_pipeline.provision import publications, tables
 

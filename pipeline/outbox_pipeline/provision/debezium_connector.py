@@ -11,8 +11,8 @@ import psycopg
 from psycopg.rows import TupleRow
 
 from outbox_connectors.definition import Definition, ManagedBy
-from outbox_connectors.masking import shown
 from outbox_connectors.profile import render
+from outbox_connectors.text.masking import shown
 from outbox_pipeline.connect import offsets, restart_guard
 from outbox_pipeline.connect.client import (
     DELETED_BY_ANOTHER,

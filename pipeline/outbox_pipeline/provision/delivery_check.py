@@ -13,8 +13,8 @@ from dataclasses import dataclass
 import psycopg
 from psycopg.rows import TupleRow
 
+from outbox_connectors.connector.ownership import takes_canaries
 from outbox_connectors.definition import Definition
-from outbox_connectors.ownership import takes_canaries
 from outbox_pipeline.connect import canary
 from outbox_pipeline.connect.client import ConnectClient, ConnectorStatus
 from outbox_pipeline.errors import Failed

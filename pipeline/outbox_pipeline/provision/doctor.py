@@ -12,8 +12,8 @@ from typing import Any
 import psycopg
 from psycopg.rows import TupleRow
 
-from outbox_connectors import checks, checks_transport
-from outbox_connectors.checks import Finding, Severity
+from outbox_connectors import checks
+from outbox_connectors.checks import Finding, Severity, transport_rules
 from outbox_connectors.definition import Definition
 from outbox_connectors.errors import ExitCode
 from outbox_connectors.profile import Version, known_losses, protected_overrides
@@ -171,8 +171,8 @@ def _transport_findings(conn: psycopg.Connection[TupleRow], definition: Definiti
     mode = (
         next((option.val for option in conn.pgconn.info if option.keyword == b"sslmode"), None) or b"prefer"
     )
-    yield from checks_transport.sslmode_findings(conn.info.host, mode.decode(), prefix="postgres.admin's ")
-    yield from checks_transport.plain_http_findings(definition.connect)
+    yield from transport_rules.sslmode_findings(conn.info.host, mode.decode(), prefix="postgres.admin's ")
+    yield from transport_rules.plain_http_findings(definition.connect)
 
 
 def _transaction_findings(conn: psycopg.Connection[TupleRow]) -> Iterator[Finding]:

@@ -10,8 +10,8 @@ from collections.abc import Iterator, Mapping
 
 from confluent_kafka import KafkaError, KafkaException
 
+from outbox_connectors.connector.ownership import takes_canaries
 from outbox_connectors.definition import Definition, Kafka, TopicSpec
-from outbox_connectors.ownership import takes_canaries
 from outbox_connectors.profile import MESSAGE_TOPIC_RETENTION_MS
 from outbox_pipeline.errors import Failed
 from outbox_pipeline.servers import time_limits, topics

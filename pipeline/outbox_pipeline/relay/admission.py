@@ -28,11 +28,11 @@ from outbox_pipeline.connect import wire_guard
 from outbox_pipeline.errors import AccessDenied, Failed, Refused, Unreachable
 from outbox_pipeline.ids import publisher
 from outbox_pipeline.provision import tables
-from outbox_pipeline.relay import schema
+from outbox_pipeline.relay import relay_objects
 from outbox_pipeline.relay.names import RelayNames, relay_names
-from outbox_pipeline.relay.session import RelaySession, read_settings
 from outbox_pipeline.relay.settings import Mode, RelaySettings, progress_config
 from outbox_pipeline.relay.wakeup import Waiter
+from outbox_pipeline.relay.worker_session import RelaySession, read_settings
 from outbox_pipeline.servers import admin_rights, postgres, row_format, time_limits, topics
 from outbox_pipeline.servers.kafka import administrator, new_client, unreachable
 from outbox_pipeline.servers.plan import ChangeKind, State
@@ -63,8 +63,8 @@ def check_start(conn: Connection, definition: Definition, settings: RelaySetting
     pipeline, shards = found
     _check_table(conn, definition)
     rows = row_format.read(conn, definition)
-    options = schema.SetUpOptions(shards, notify=False, archive=settings.mode is Mode.ARCHIVE)
-    planned = schema.plan_objects(schema.read(conn, names), found, names, rows, options)
+    options = relay_objects.SetUpOptions(shards, notify=False, archive=settings.mode is Mode.ARCHIVE)
+    planned = relay_objects.plan_objects(relay_objects.read(conn, names), found, names, rows, options)
     if planned.why:
         error = Refused if pipeline != definition.pipeline else Failed
         raise error(planned.why, where=planned.name, remedy=planned.remedy)

@@ -14,7 +14,7 @@ from outbox_connectors.definition import Definition
 from outbox_pipeline import sql as statements
 from outbox_pipeline.errors import Failed
 from outbox_pipeline.relay.names import identifiers, relay_names
-from outbox_pipeline.relay.session import read_settings
+from outbox_pipeline.relay.worker_session import read_settings
 from outbox_pipeline.servers import outbox_shape
 from outbox_pipeline.servers.row_format import RowFormat
 

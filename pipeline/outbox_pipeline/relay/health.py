@@ -10,8 +10,8 @@ from typing import Final
 
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
 
-from outbox_connectors.health_port import serving
-from outbox_connectors.http_port import base_url
+from outbox_connectors.service.health_port import serving
+from outbox_connectors.service.http_port import base_url
 from outbox_pipeline.relay.counters import RelayCounters
 
 # A worker's loop starts again every few seconds at the latest; a batch of large rows takes longer.

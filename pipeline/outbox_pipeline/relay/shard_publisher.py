@@ -9,10 +9,10 @@ from enum import StrEnum
 
 from confluent_kafka import KafkaError
 
-from outbox_connectors import backoff
-from outbox_connectors.connect_json import NoRecord
+from outbox_connectors.connector.connect_json import NoRecord
 from outbox_connectors.record import Record, Row
-from outbox_pipeline.relay.batches import Progress
+from outbox_connectors.service import backoff
+from outbox_pipeline.relay.batch_numbers import Progress
 from outbox_pipeline.relay.destinations import Destinations
 from outbox_pipeline.relay.poison import Search, size_of
 from outbox_pipeline.relay.producer import PlainProducer, RefusedBatch, ShardProducer

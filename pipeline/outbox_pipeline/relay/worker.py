@@ -16,24 +16,24 @@ from typing import Any, Final
 
 import psycopg
 
-from outbox_connectors import backoff
 from outbox_connectors.definition import Definition
+from outbox_connectors.service import backoff
 from outbox_pipeline.errors import AccessDenied, Failed, Unreachable
 from outbox_pipeline.ids import publisher
 from outbox_pipeline.relay import admission, refusals
-from outbox_pipeline.relay.batches import Progress, resume
+from outbox_pipeline.relay.batch_numbers import Progress, resume
 from outbox_pipeline.relay.counters import RelayCounters
 from outbox_pipeline.relay.destinations import Destinations, TopicUnavailable
 from outbox_pipeline.relay.health import WorkerReport
 from outbox_pipeline.relay.names import RelayNames
 from outbox_pipeline.relay.producer import Fenced, PlainProducer, RefusedBatch, ShardProducer
 from outbox_pipeline.relay.progress import Abandoned
-from outbox_pipeline.relay.session import RelaySession
 from outbox_pipeline.relay.settings import RelaySettings, producer_config, progress_config
 from outbox_pipeline.relay.shard_publisher import Phase, ShardPublisher, publish
 from outbox_pipeline.relay.shards import moves
 from outbox_pipeline.relay.unwritable_topics import UnwritableTopics
 from outbox_pipeline.relay.wakeup import PollingDelay, Waiter
+from outbox_pipeline.relay.worker_session import RelaySession
 from outbox_pipeline.servers import postgres
 
 REBALANCE_SECONDS: Final = 2.5  # between two checks of the number of workers

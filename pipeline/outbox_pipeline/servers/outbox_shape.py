@@ -23,7 +23,7 @@ import psycopg
 from psycopg import sql
 from psycopg.rows import TupleRow
 
-from outbox_connectors.config_view import TableColumn
+from outbox_connectors.connector.config_view import TableColumn
 from outbox_connectors.definition import Outbox, OutboxColumns, TableName
 from outbox_connectors.errors import Refused, UsageError
 from outbox_connectors.record import COLUMNS

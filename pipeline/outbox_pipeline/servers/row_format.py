@@ -8,11 +8,11 @@ from dataclasses import dataclass
 from psycopg import sql
 from uuid_utils import uuid7
 
-from outbox_connectors import router_records
+from outbox_connectors.connector import router_records
+from outbox_connectors.connector.router_records import RouterRecords
 from outbox_connectors.definition import Definition, Payload
 from outbox_connectors.errors import Refused
 from outbox_connectors.record import Record, Row, row_record
-from outbox_connectors.router_records import RouterRecords
 from outbox_pipeline.servers import outbox_shape
 from outbox_pipeline.servers.outbox_shape import Connection, OutboxShape
 

@@ -27,11 +27,11 @@ from confluent_kafka import (
     TopicPartition,
 )
 
+from outbox_connectors.clients.kafka_refusals import missing_acl
+from outbox_connectors.clients.record_headers import read_headers
 from outbox_connectors.definition import Kafka
-from outbox_connectors.escaping import escaped, json_text
-from outbox_connectors.kafka_refusals import missing_acl
 from outbox_connectors.record import HEADERS
-from outbox_connectors.record_headers import read_headers
+from outbox_connectors.text.escaping import escaped, json_text
 from outbox_pipeline.errors import Unreachable
 from outbox_pipeline.servers import time_limits
 from outbox_pipeline.servers.kafka import (

@@ -6,7 +6,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import pairwise
 
-from outbox_pipeline.watch.estimates import progress
+from outbox_pipeline.watch.estimates import catch_up
 from outbox_pipeline.watch.estimates.forecast import forecasts
 from outbox_pipeline.watch.estimates.pins import Pin, left_of, other_slot, pin_of, standing_seconds
 from outbox_pipeline.watch.past.history import History, comparable
@@ -348,11 +348,11 @@ def _eta(
     thresholds: Thresholds,
 ) -> float | None:
     produced = rate(points, lambda p: p.produced)
-    return progress.catch_up_seconds(
-        progress.by_positions(
+    return catch_up.catch_up_seconds(
+        catch_up.by_positions(
             undelivered, rate(points, lambda p: p.confirmed), rate(points, lambda p: p.wal)
         ),
-        progress.by_rows(points, unconfirmed, rows, produced, fresh=standing < thresholds.stuck),
+        catch_up.by_rows(points, unconfirmed, rows, produced, fresh=standing < thresholds.stuck),
     )
 
 
@@ -362,7 +362,7 @@ def _gone(points: Sequence[Point], slot: Slot | None, eta: float | None, left: S
         return False
     now, headroom = rate(points, lambda p: p.wal, NOW_SECONDS), slot.safe_wal_bytes
     at_present = None if not now else headroom / now if headroom is not None else 0.0
-    return progress.gone_in_time(eta, left.earliest if left else None, at_present)
+    return catch_up.gone_in_time(eta, left.earliest if left else None, at_present)
 
 
 def _groups(sample: Sample, points: Sequence[Point]) -> tuple[GroupFacts, ...]:

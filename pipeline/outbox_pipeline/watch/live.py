@@ -13,7 +13,7 @@ import psycopg
 from psycopg.rows import TupleRow
 
 from outbox_connectors.definition import Definition
-from outbox_connectors.http_port import listen_address
+from outbox_connectors.service.http_port import listen_address
 from outbox_pipeline.connect import failed_tasks
 from outbox_pipeline.connect.client import ConnectClient
 from outbox_pipeline.connect.message_check import MessageCheck

@@ -17,7 +17,8 @@ import psycopg
 from confluent_kafka import KafkaException
 from psycopg.rows import TupleRow
 
-from outbox_connectors import drift, ownership, profile
+from outbox_connectors import profile
+from outbox_connectors.connector import drift, ownership
 from outbox_connectors.definition import Definition, Encoding
 from outbox_connectors.errors import AccessDenied, LoginFailed, OutboxError, Refused
 from outbox_pipeline.connect import registration

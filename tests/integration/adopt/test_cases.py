@@ -11,7 +11,7 @@ import pytest
 from fixtures.existing_outbox import ExistingOutbox
 from outbox_connectors import loading
 from outbox_connectors.errors import ExitCode
-from outbox_connectors.masking import holds_reference, shown
+from outbox_connectors.text.masking import holds_reference, shown
 from outbox_pipeline.connect import configuration
 
 CASES = Path(__file__).parent / "cases"

@@ -13,7 +13,7 @@ import pytest
 
 from fixtures.existing_outbox import DEBEZIUM_DEFAULT, ExistingOutbox
 from fixtures.stack import Stack
-from outbox_connectors.router_records import CONTEXT
+from outbox_connectors.connector.router_records import CONTEXT
 
 GUIDE = Path(__file__).parents[3] / "pipeline" / "ADOPTING.md"
 

@@ -10,7 +10,7 @@ import pytest
 
 from fixtures.existing_outbox import DEBEZIUM_DEFAULT, ExistingOutbox
 from fixtures.stack import Stack
-from outbox_connectors import strimzi
+from outbox_connectors.connector import strimzi
 from outbox_connectors.errors import ExitCode
 from outbox_pipeline.connect import configuration
 from support.waiting import until

@@ -17,7 +17,7 @@ from outbox_pipeline.errors import Refused
 from outbox_pipeline.operations import audit, replay
 from outbox_pipeline.operations.audit import AuditReport
 from outbox_pipeline.operations.replay import Selection
-from outbox_pipeline.relay import schema
+from outbox_pipeline.relay import relay_objects
 from support.waiting import PATIENCE_SECONDS
 
 pytestmark = pytest.mark.slow
@@ -106,7 +106,9 @@ def test_events_in_another_form_are_found_and_not_published_again(own_pipeline: 
     before = sorted(map(repr, map(as_written, records(pipeline))))  # partitions come in any order
     assert {message.key() for message in records(pipeline)} == {f'"{number}"'.encode() for number in range(5)}
     with pipeline.site.admin() as conn:
-        schema.init(conn, pipeline.site.definition, schema.SetUpOptions(2, archive=True), say=print)
+        relay_objects.init(
+            conn, pipeline.site.definition, relay_objects.SetUpOptions(2, archive=True), say=print
+        )
     state = pipeline.sql("SELECT active FROM pg_replication_slots WHERE slot_name = {slot}")
     for command in (
         ("recover",),

@@ -31,7 +31,7 @@ from outbox_connectors.errors import ExitCode
 from outbox_pipeline import outbox, relay
 from outbox_pipeline.errors import OutboxError, Refused
 from outbox_pipeline.operations import audit, switch
-from outbox_pipeline.relay import schema
+from outbox_pipeline.relay import relay_objects
 from outbox_pipeline.relay.wakeup import Waiter
 from programs.switch_killed_at import POINTS, interrupt
 from support.run_length import LONG, sized
@@ -259,7 +259,7 @@ def test_there_and_back_under_load(own_pipeline: Pipeline) -> None:
     assert applied.code == 0, applied.err
     site = Site(own_pipeline)
     with own_pipeline.site.admin() as conn:
-        schema.init(conn, site.definition, schema.SetUpOptions(4, archive=True), say=print)
+        relay_objects.init(conn, site.definition, relay_objects.SetUpOptions(4, archive=True), say=print)
     with site.consuming():
         site.writer.start()
         try:
@@ -277,7 +277,9 @@ def test_a_slot_dropped_by_hand(own_pipeline: Pipeline) -> None:
     pipeline = own_pipeline
     assert pipeline.run("apply", "--no-wait").code == 0
     with pipeline.site.admin() as conn:
-        schema.init(conn, pipeline.site.definition, schema.SetUpOptions(2, archive=True), say=print)
+        relay_objects.init(
+            conn, pipeline.site.definition, relay_objects.SetUpOptions(2, archive=True), say=print
+        )
     stayed = pipeline.run("switch", "--to", "cdc")
     assert (stayed.code, stayed.out) == (0, "the connector is the publisher now\n"), stayed.err
     pipeline.run("send", "order", "1", "Placed", "{}")

@@ -11,7 +11,7 @@ from outbox_connectors.definition import TableName
 from outbox_connectors.errors import ExitCode
 from outbox_pipeline.errors import Refused
 from outbox_pipeline.provision import preflight
-from outbox_pipeline.relay import schema
+from outbox_pipeline.relay import relay_objects
 from outbox_pipeline.servers.outbox_shape import OutboxShape
 from support.waiting import until
 
@@ -64,7 +64,9 @@ def test_a_switch_to_the_connector_leaves_all_with_the_relay_where_the_table_is_
     pipeline: Pipeline,
 ) -> None:
     with pipeline.site.admin() as conn:
-        schema.init(conn, pipeline.site.definition, schema.SetUpOptions(2, archive=True), say=print)
+        relay_objects.init(
+            conn, pipeline.site.definition, relay_objects.SetUpOptions(2, archive=True), say=print
+        )
     assert pipeline.run("switch", "--to", "relay").code == 0
     pipeline.sql("ALTER TABLE outbox ALTER COLUMN traceparent TYPE varchar(9)")
     for command in (("switch", "--to", "cdc", "--dry-run"), ("switch", "--to", "cdc")):

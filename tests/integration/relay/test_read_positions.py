@@ -24,8 +24,8 @@ from outbox_pipeline import outbox
 from outbox_pipeline.relay import dead_letters
 from outbox_pipeline.relay.names import relay_names
 from outbox_pipeline.relay.read_floor import Horizon, ReadFloors
-from outbox_pipeline.relay.session import LAST_POSITION, RelaySession
 from outbox_pipeline.relay.settings import Mode
+from outbox_pipeline.relay.worker_session import LAST_POSITION, RelaySession
 from support.run_length import sized
 from support.waiting import until
 

@@ -21,7 +21,7 @@ from outbox_pipeline import inserts, provision
 from outbox_pipeline import sql as statements
 from outbox_pipeline.outbox_table import OutboxTable, insertion
 from outbox_pipeline.provision import tables
-from outbox_pipeline.relay import schema
+from outbox_pipeline.relay import relay_objects
 from outbox_pipeline.relay.names import identifiers, relay_names
 from outbox_pipeline.servers import admin_rights, outbox_shape, row_format
 from outbox_pipeline.servers.outbox_shape import IdKind, OutboxShape
@@ -178,9 +178,9 @@ def _of_relay(name: str, rows: RowFormat) -> sql.Composed:
 
 
 def relay_ddl(rows: RowFormat) -> tuple[sql.Composed, ...]:
-    nothing = schema.RelayObjects(False, False, False, False, False, None, False, False)
-    names, options = relay_names(rows.definition), schema.SetUpOptions(8, archive=True)
-    return schema.plan_objects(nothing, None, names, rows, options).sql
+    nothing = relay_objects.RelayObjects(False, False, False, False, False, None, False, False)
+    names, options = relay_names(rows.definition), relay_objects.SetUpOptions(8, archive=True)
+    return relay_objects.plan_objects(nothing, None, names, rows, options).sql
 
 
 def _refusal(conn: psycopg.Connection, site: Site, name: str) -> str:

@@ -8,15 +8,23 @@ from pathlib import Path
 
 import pytest
 
-from outbox_connectors import checks_values
-from outbox_connectors.checks import CapturedTable, Severity, TableColumn, check, releases, retention, worst
+from outbox_connectors.checks import (
+    CapturedTable,
+    Severity,
+    TableColumn,
+    check,
+    releases,
+    retention,
+    value_rules,
+    worst,
+)
 from outbox_connectors.errors import ExitCode
 from outbox_connectors.findings import FindingKind
 from outbox_connectors.profile import Version, render
 from outbox_connectors.record import COLUMNS
 from unit.connectors.definitions import definition
 
-PACKAGE = Path(checks_values.__file__).parent
+PACKAGE = Path(value_rules.__file__).parent
 V36, V370, V371 = (Version.parse(text) for text in ("3.6.3.Final", "3.7.0.Final", "3.7.1.Final"))
 ROUTER = "transforms.outbox."
 PLACEMENT = ROUTER + "table.fields.additional.placement"
@@ -411,9 +419,9 @@ def test_a_negated_predicate_that_lets_the_outbox_through_is_right() -> None:
 
 
 def test_every_code_has_a_case() -> None:
-    sources = "".join(path.read_text("utf-8") for path in PACKAGE.glob("checks*.py"))
+    sources = "".join(path.read_text("utf-8") for path in PACKAGE.glob("checks/*.py"))
     codes = set(re.findall(r"Finding\(\s*\"([a-z0-9-]+)\"", sources))
-    codes |= {expectation.code for expectation in checks_values.EXPECTATIONS}
+    codes |= {expectation.code for expectation in value_rules.EXPECTATIONS}
     codes |= {"topic-prefix", "slot-name", "publication-name"}
     tested = {code for code, _ in (*CASES, *BINARY_CASES)} | {code for code, _ in TABLE_CASES}
     tested |= {

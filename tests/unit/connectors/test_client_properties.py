@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from outbox_connectors.client_properties import find_problem
+from outbox_connectors.clients.client_properties import find_problem
 from outbox_connectors.errors import DefinitionError
 from outbox_connectors.loading import loads
 from unit.connectors.definitions import MINIMAL

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from outbox_connectors.drift import drift
+from outbox_connectors.connector.drift import drift
 from outbox_connectors.profile import Version, render
 from unit.connectors.definitions import definition
 

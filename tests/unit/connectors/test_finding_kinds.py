@@ -8,15 +8,14 @@ from typing import Final
 
 import pytest
 
-from outbox_connectors import checks_renamed, checks_values
-from outbox_connectors.checks import Severity, check, worst
-from outbox_connectors.config_view import CapturedTable, TableColumn
+from outbox_connectors.checks import Severity, check, renamed_rules, value_rules, worst
+from outbox_connectors.checks.finding_kinds import KINDS, mentioned
+from outbox_connectors.connector.config_view import CapturedTable, TableColumn
 from outbox_connectors.errors import ExitCode
-from outbox_connectors.finding_kinds import KINDS, mentioned
 from outbox_connectors.findings import FindingKind
 from outbox_connectors.profile import Version
 
-PACKAGE: Final = Path(checks_values.__file__).parent
+PACKAGE: Final = Path(value_rules.__file__).parent
 V370: Final = Version.parse("3.7.0.Final")
 ROUTER: Final = "transforms.outbox."
 BASE: Final = {
@@ -115,9 +114,9 @@ def codes(config: dict[str, str]) -> list[str]:
 
 
 def test_every_code_of_the_checks_has_a_kind() -> None:
-    sources = "".join(path.read_text("utf-8") for path in PACKAGE.glob("checks_*.py"))
+    sources = "".join(path.read_text("utf-8") for path in PACKAGE.glob("checks/*_rules.py"))
     found = set(re.findall(r"Finding\(\s*\"([a-z0-9-]+)\"", sources))
-    found |= {expectation.code for expectation in checks_values.EXPECTATIONS}
+    found |= {expectation.code for expectation in value_rules.EXPECTATIONS}
     found |= {"topic-prefix", "slot-name", "publication-name"}
     assert found == set(KINDS)
 
@@ -212,7 +211,7 @@ OLD_NAMES: Final = [
     ({f"{ROUTER}debezium.expand.json.payload": "true"}, f"{ROUTER}table.expand.json.payload"),
     ({f"{ROUTER}debezium.op.invalid.behavior": "warn"}, f"{ROUTER}table.op.invalid.behavior"),
     ({f"{ROUTER}table.field.schema.version": "v"}, f"{ROUTER}table.field.event.schema.version"),
-    ({"value.converter": checks_renamed.CONVERTER}, checks_renamed.CONVERTER_NOW),
+    ({"value.converter": renamed_rules.CONVERTER}, renamed_rules.CONVERTER_NOW),
 ]
 
 

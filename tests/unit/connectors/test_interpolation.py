@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from outbox_connectors.interpolation import (
+from outbox_connectors.definition_file.interpolation import (
     BrokenReference,
     MissingVariable,
     interpolate,

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from outbox_connectors.ownership import captures, foreign_properties, why_foreign, why_no_message
+from outbox_connectors.connector.ownership import captures, foreign_properties, why_foreign, why_no_message
 from outbox_connectors.profile import Version, render
 from unit.connectors.definitions import definition
 

@@ -12,15 +12,15 @@ import jsonschema
 import pytest
 import yaml
 
+from outbox_connectors.definition_file.key_reference import json_schema, readme_table, write
+from outbox_connectors.definition_file.keys import KEYS, SECTIONS
 from outbox_connectors.errors import DefinitionError
-from outbox_connectors.key_reference import json_schema, readme_table, write
-from outbox_connectors.keys import KEYS, SECTIONS
 from outbox_connectors.loading import loads
 from unit.connectors.definitions import FULL, MINIMAL
 
 ROOT = Path(__file__).parents[3]
 SCHEMA: dict[str, Any] = json.loads((ROOT / "connectors/outbox.schema.json").read_text("utf-8"))
-WRITE_ANEW = "run python -m outbox_connectors.key_reference connectors"
+WRITE_ANEW = "run python -m outbox_connectors.definition_file.key_reference connectors"
 VALIDATOR = jsonschema.Draft202012Validator(SCHEMA)
 
 

@@ -7,7 +7,7 @@ from uuid import UUID
 import pytest
 from confluent_kafka import Message
 
-from outbox_connectors.record_headers import Headers
+from outbox_connectors.clients.record_headers import Headers
 from outbox_consumers import Event
 from outbox_consumers.errors import UsageError
 from outbox_consumers.identity import (

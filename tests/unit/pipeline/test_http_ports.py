@@ -9,8 +9,8 @@ from contextlib import ExitStack, contextmanager, suppress
 
 import pytest
 
-from outbox_connectors import http_port
-from outbox_connectors.health_port import serving
+from outbox_connectors.service import http_port
+from outbox_connectors.service.health_port import serving
 from outbox_consumers import Consumer
 from outbox_pipeline.watch.long_running import WatchState
 from outbox_pipeline.watch.output.serve import StatusPages, StatusServer

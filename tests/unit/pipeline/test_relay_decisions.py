@@ -8,7 +8,7 @@ import pytest
 from confluent_kafka import KafkaError
 
 from outbox_connectors.record import Record, Row
-from outbox_pipeline.relay.batches import Progress, resume
+from outbox_pipeline.relay.batch_numbers import Progress, resume
 from outbox_pipeline.relay.poison import Fault, Search, fault_of, size_of, why_undeliverable
 from outbox_pipeline.relay.shards import moves
 from outbox_pipeline.relay.unwritable_topics import LONGEST_SECONDS, UnwritableTopics

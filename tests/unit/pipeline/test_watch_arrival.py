@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from outbox_connectors.drift import Drift
+from outbox_connectors.connector.drift import Drift
 from outbox_connectors.findings import Severity
 from outbox_pipeline.watch.sources.sample import ArrivalProof, KafkaSample, Sample
 from outbox_pipeline.watch.verdict import VerdictKey

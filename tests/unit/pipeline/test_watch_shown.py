@@ -14,7 +14,7 @@ from html.parser import HTMLParser
 import pytest
 from rich.console import Console
 
-from outbox_connectors.http_port import listen_address
+from outbox_connectors.service.http_port import listen_address
 from outbox_pipeline.errors import Failed, UsageError
 from outbox_pipeline.watch.actions.latency import LatencyProbe
 from outbox_pipeline.watch.assess import Assessment, verdict_of

@@ -10,9 +10,10 @@ from urllib.parse import unquote, urlsplit
 
 from psycopg.conninfo import make_conninfo
 
-from outbox_connectors import client_properties, value_types
+from outbox_connectors.clients import client_properties
 from outbox_connectors.definition import Connect, ConnectAuth, Kafka, Secret, TopicSpec
-from outbox_connectors.masking import is_literal_secret
+from outbox_connectors.definition_file import value_types
+from outbox_connectors.text.masking import is_literal_secret
 from outbox_pipeline.errors import UsageError
 from outbox_pipeline.operations.adopt.definition_text import Tree, Variable
 from outbox_pipeline.operations.adopt.description import ADMIN_VARIABLE

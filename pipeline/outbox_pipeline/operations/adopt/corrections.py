@@ -11,11 +11,11 @@ from dataclasses import dataclass
 from typing import Final
 
 from outbox_connectors import checks, profile
-from outbox_connectors.checks_values import EXPECTATIONS
-from outbox_connectors.config_view import passes_filters
+from outbox_connectors.checks.value_rules import EXPECTATIONS
+from outbox_connectors.connector.config_view import passes_filters
+from outbox_connectors.connector.ownership import EXCLUDED, INCLUDED
 from outbox_connectors.definition import Definition, Encoding
 from outbox_connectors.findings import Finding, FindingKind
-from outbox_connectors.ownership import EXCLUDED, INCLUDED
 from outbox_connectors.record_format import BINARY_CONVERTERS, JSON_CONVERTER
 from outbox_pipeline.operations.adopt.survey import Survey
 from outbox_pipeline.servers.trust import SUFFIXES

@@ -10,8 +10,8 @@ import threading
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 
-from outbox_connectors import backoff
 from outbox_connectors.errors import OutboxError
+from outbox_connectors.service import backoff
 from outbox_pipeline.connect import too_large_message
 from outbox_pipeline.watch.facts import Facts
 from outbox_pipeline.watch.rules.formatting import duration

@@ -14,7 +14,7 @@ from typing import Any
 
 import psycopg
 
-from outbox_connectors import backoff
+from outbox_connectors.service import backoff
 from outbox_pipeline.errors import Unreachable
 from outbox_pipeline.servers import logical_messages, lsn, slots
 

@@ -12,8 +12,8 @@ from collections.abc import Sequence
 from datetime import UTC, datetime
 from hashlib import sha256
 
-from outbox_connectors.escaping import escaped
 from outbox_connectors.findings import Severity
+from outbox_connectors.text.escaping import escaped
 from outbox_pipeline.watch.assess import Assessment
 from outbox_pipeline.watch.long_running import VerdictChange
 from outbox_pipeline.watch.output.stages import Stage, stages_of

@@ -6,8 +6,8 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from http import HTTPStatus
 
-from outbox_connectors.escaping import json_text
-from outbox_connectors.http_port import JSON, PLAIN, HttpPort, Reply
+from outbox_connectors.service.http_port import JSON, PLAIN, HttpPort, Reply
+from outbox_connectors.text.escaping import json_text
 from outbox_pipeline.errors import Failed
 from outbox_pipeline.watch.long_running import WatchCounts, WatchState
 from outbox_pipeline.watch.output import document, metrics, page

@@ -10,8 +10,8 @@ from rich.console import Group, RenderableType
 from rich.table import Table
 from rich.text import Text
 
-from outbox_connectors.escaping import escaped, excerpt
 from outbox_connectors.findings import Severity
+from outbox_connectors.text.escaping import escaped, excerpt
 from outbox_pipeline.watch.assess import Assessment
 from outbox_pipeline.watch.long_running import VerdictChange
 from outbox_pipeline.watch.output import stages

@@ -9,9 +9,9 @@ from typing import Any
 
 from confluent_kafka import Consumer, KafkaError, Message, TopicPartition
 
+from outbox_connectors.clients.record_headers import read_headers
 from outbox_connectors.definition import Kafka
 from outbox_connectors.record import partition_of
-from outbox_connectors.record_headers import read_headers
 from outbox_pipeline.errors import AccessDenied
 from outbox_pipeline.ids.record_id import HeaderNames, packed_id
 from outbox_pipeline.servers.kafka import REFUSED_SETTINGS, client_settings, log, refused_settings

@@ -8,8 +8,8 @@ from dataclasses import replace
 from confluent_kafka import KafkaException
 
 from outbox_connectors import profile
+from outbox_connectors.connector.wire_form import header_names, why_topics_unknown
 from outbox_connectors.definition import Definition
-from outbox_connectors.wire_form import header_names, why_topics_unknown
 from outbox_pipeline.errors import AccessDenied, OutboxError
 from outbox_pipeline.ids.record_id import HeaderNames
 from outbox_pipeline.servers.outbox_shape import IdKind

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass
 
-from outbox_connectors.drift import Drift
+from outbox_connectors.connector.drift import Drift
 from outbox_pipeline.ids.gaps import Gap
 from outbox_pipeline.watch.sources.recent import RecentEvents
 from outbox_pipeline.watch.sources.relay_sample import RelaySample

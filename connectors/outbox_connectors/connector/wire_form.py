@@ -13,10 +13,9 @@ from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
 from typing import Final
 
-from outbox_connectors.config_view import View
+from outbox_connectors.connector.config_view import View
+from outbox_connectors.connector.java_patterns import matches
 from outbox_connectors.definition import Definition, Encoding, Payload, Placement
-from outbox_connectors.java_patterns import matches
-from outbox_connectors.masking import shown
 from outbox_connectors.record_format import (
     COLUMN_OPTIONS,
     DEFAULT_ROUTE,
@@ -24,6 +23,7 @@ from outbox_connectors.record_format import (
     encoding_of,
     headers_of,
 )
+from outbox_connectors.text.masking import shown
 
 DEBEZIUM_POSTGRES: Final = "io.debezium.connector.postgresql.PostgresConnector"
 _SIMPLE_HEADERS: Final = "org.apache.kafka.connect.storage.SimpleHeaderConverter"

@@ -10,28 +10,28 @@ import re
 from collections.abc import Callable, Iterator, Mapping
 from typing import Final
 
-from outbox_connectors import (
-    checks_foreign,
-    checks_liveness,
-    checks_renamed,
-    checks_router,
-    checks_table,
-    checks_values,
+from outbox_connectors.checks import (
+    foreign_rules,
+    liveness_rules,
+    renamed_rules,
+    router_rules,
+    table_rules,
+    value_rules,
 )
-from outbox_connectors.config_view import CapturedTable, TableColumn, View
+from outbox_connectors.checks.finding_kinds import as_difference, with_kind
+from outbox_connectors.connector.config_view import CapturedTable, TableColumn, View
 from outbox_connectors.definition import Definition
-from outbox_connectors.finding_kinds import as_difference, with_kind
 from outbox_connectors.findings import Finding, FindingKind, Severity
-from outbox_connectors.masking import holds_reference
 from outbox_connectors.profile import FIXES_COMMIT_OFFSETS, OLDEST, Version
+from outbox_connectors.text.masking import holds_reference
 
 __all__ = ["CapturedTable", "Finding", "Severity", "TableColumn", "check", "releases", "retention", "worst"]
 
 _RULES: Final[tuple[Callable[[View], Iterator[Finding]], ...]] = (
-    *checks_renamed.RULES,
-    *checks_values.RULES,
-    *checks_liveness.RULES,
-    *checks_router.RULES,
+    *renamed_rules.RULES,
+    *value_rules.RULES,
+    *liveness_rules.RULES,
+    *router_rules.RULES,
 )
 
 
@@ -52,13 +52,13 @@ def check(
     """
     view = View(config, debezium, postgres_major, table)
     found = [finding for rule in _RULES for finding in rule(view)]
-    ours = not own_format and checks_foreign.follows_contract(view)
+    ours = not own_format and foreign_rules.follows_contract(view)
     if table is not None:
-        rules = checks_table.RULES if ours else checks_table.FOREIGN_RULES
+        rules = table_rules.RULES if ours else table_rules.FOREIGN_RULES
         found += [finding for rule in rules for finding in rule(view, table)]
     found = [with_kind(finding) for finding in found]
     if not ours:
-        found = [checks_foreign.adapt_remedy(finding) for finding in found]
+        found = [foreign_rules.adapt_remedy(finding) for finding in found]
     found = [as_difference(finding) for finding in found]
     found = [finding for finding in found if not _about_a_reference(finding, view)] + list(_references(view))
     order = (Severity.CRITICAL, Severity.WARNING, Severity.OK)

@@ -13,9 +13,9 @@ from dataclasses import dataclass
 from datetime import datetime, timedelta
 from typing import Any, Final
 
-from outbox_connectors import connect_json
-from outbox_connectors.config_view import TableColumn
-from outbox_connectors.connect_json import ConnectSchema, NoRecord
+from outbox_connectors.connector import connect_json
+from outbox_connectors.connector.config_view import TableColumn
+from outbox_connectors.connector.connect_json import ConnectSchema, NoRecord
 from outbox_connectors.definition import Definition, Encoding, Payload
 from outbox_connectors.record import Record, wire_time
 from outbox_connectors.record_format import headers_of

@@ -7,12 +7,13 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from typing import Final
 
-from outbox_connectors import checks_renamed, checks_transport, profile
-from outbox_connectors.config_view import View
+from outbox_connectors import profile
+from outbox_connectors.checks import renamed_rules, transport_rules
+from outbox_connectors.connector.config_view import View
 from outbox_connectors.findings import Finding, FindingKind, Severity
-from outbox_connectors.masking import is_literal_secret
-from outbox_connectors.nearest_word import nearest
 from outbox_connectors.profile import Version
+from outbox_connectors.text.masking import is_literal_secret
+from outbox_connectors.text.nearest_word import nearest
 
 W, C = Severity.WARNING, Severity.CRITICAL
 MEASURED: Final = "measured on Debezium 3.7.0.Final"
@@ -128,7 +129,7 @@ def _expectations(view: View) -> Iterator[Finding]:
             continue
         shown = f"{wanted.key}={value}" if view.get(wanted.key) else f"{wanted.key} (absent: {value or '?'})"
         remedy = f"set {wanted.key}={wanted.good[0]}"
-        if (wanted.key, value.lower()) not in checks_renamed.VALUES:
+        if (wanted.key, value.lower()) not in renamed_rules.VALUES:
             yield Finding(wanted.code, wanted.severity, f"{shown} {wanted.cause}", remedy, wanted.source)
 
 
@@ -281,7 +282,7 @@ def _secrets(view: View) -> Iterator[Finding]:
 
 def _tls(view: View) -> Iterator[Finding]:
     host, mode = view.get("database.hostname"), view.get("database.sslmode") or "prefer"
-    return checks_transport.sslmode_findings(host, mode, prefix="database.")
+    return transport_rules.sslmode_findings(host, mode, prefix="database.")
 
 
 def _overridden_streams(view: View) -> Iterator[Finding]:
@@ -304,7 +305,7 @@ def _misspelt(view: View) -> Iterator[Finding]:
     for key in view.config:
         if (
             key in ours
-            or key in checks_renamed.RENAMED
+            or key in renamed_rules.RENAMED
             or key.startswith(("transforms.", "predicates.", "topic.creation."))
         ):
             continue

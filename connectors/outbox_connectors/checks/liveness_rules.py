@@ -6,8 +6,8 @@ import re
 from collections.abc import Callable, Iterator
 from typing import Final
 
-from outbox_connectors.checks_values import MEASURED, C, W
-from outbox_connectors.config_view import View
+from outbox_connectors.checks.value_rules import MEASURED, C, W
+from outbox_connectors.connector.config_view import View
 from outbox_connectors.findings import Finding
 from outbox_connectors.profile import FIXES_COMMIT_OFFSETS
 

@@ -14,9 +14,9 @@ from enum import StrEnum
 from typing import Final, TypeVar
 
 from outbox_connectors.definition import Secret
+from outbox_connectors.definition_file.keys import SECTIONS, Key
 from outbox_connectors.errors import DefinitionError
-from outbox_connectors.keys import SECTIONS, Key
-from outbox_connectors.nearest_word import nearest
+from outbox_connectors.text.nearest_word import nearest
 
 T = TypeVar("T")
 

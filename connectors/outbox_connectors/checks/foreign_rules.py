@@ -10,7 +10,7 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import Final
 
-from outbox_connectors.config_view import View
+from outbox_connectors.connector.config_view import View
 from outbox_connectors.findings import Finding, FindingKind, Severity
 from outbox_connectors.profile import PLACEMENT
 from outbox_connectors.record import COLUMNS, Place

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from typing import Final
 
-from outbox_connectors.config_view import View
+from outbox_connectors.connector.config_view import View
 from outbox_connectors.findings import Finding, Severity
 
 SOURCE: Final = "Debezium release notes, breaking changes"

@@ -13,11 +13,11 @@ from dataclasses import dataclass
 from typing import Final
 
 from outbox_connectors import profile
+from outbox_connectors.connector.java_patterns import matches
 from outbox_connectors.definition import Definition
-from outbox_connectors.java_patterns import matches
-from outbox_connectors.masking import holds_reference, shown
 from outbox_connectors.profile import FIXES_COPY_PAGES, OLDEST, Property
 from outbox_connectors.record_format import router_alias
+from outbox_connectors.text.masking import holds_reference, shown
 
 # If a smaller share of these properties agrees, the connector was written by hand, with intended values.
 OURS: Final = 0.7

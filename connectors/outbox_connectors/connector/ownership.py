@@ -11,11 +11,11 @@ from collections.abc import Iterator, Mapping
 from typing import Final
 
 from outbox_connectors import profile
-from outbox_connectors.config_view import View
+from outbox_connectors.connector.config_view import View
+from outbox_connectors.connector.java_patterns import matches
 from outbox_connectors.definition import Definition
-from outbox_connectors.java_patterns import matches
-from outbox_connectors.masking import holds_reference, shown
 from outbox_connectors.record_format import ROUTER
+from outbox_connectors.text.masking import holds_reference, shown
 
 DEBEZIUM_POSTGRES: Final = "io.debezium.connector.postgresql.PostgresConnector"
 INCLUDED: Final = "message.prefix.include.list"

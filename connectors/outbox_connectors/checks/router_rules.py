@@ -9,14 +9,14 @@ import re
 from collections.abc import Callable, Iterator
 from typing import Final
 
-from outbox_connectors.checks_renamed import CONVERTER, ROUTER_RENAMED
-from outbox_connectors.checks_values import MEASURED, C, W
-from outbox_connectors.config_view import View
+from outbox_connectors.checks.renamed_rules import CONVERTER, ROUTER_RENAMED
+from outbox_connectors.checks.value_rules import MEASURED, C, W
+from outbox_connectors.connector.config_view import View
+from outbox_connectors.connector.java_patterns import matches
 from outbox_connectors.findings import Finding, FindingKind
-from outbox_connectors.java_patterns import matches
-from outbox_connectors.nearest_word import nearest
 from outbox_connectors.profile import PLACEMENT
 from outbox_connectors.record_format import ROUTER
+from outbox_connectors.text.nearest_word import nearest
 
 ROUTER_KEYS: Final = frozenset(
     (
@@ -267,7 +267,7 @@ def _value_converter(view: View) -> Iterator[Finding]:
     shown = f"value.converter={converter or '(absent)'}"
     as_text = (view.get("binary.handling.mode") or "bytes") != "bytes"
     if converter == CONVERTER:
-        return  # checks_renamed reports this removed class
+        return  # renamed_rules reports this removed class
     if kind == "bytea" and not as_text:
         yield from _bytea(shown, converter)
     elif converter in _BINARY and kind == "":

@@ -24,7 +24,7 @@ from outbox_pipeline.ids import publisher
 from outbox_pipeline.provision import event_topics, roles, tables
 from outbox_pipeline.provision.pipeline import refuse_blocked
 from outbox_pipeline.relay.names import RelayNames, identifiers, relay_names
-from outbox_pipeline.relay.session import read_settings
+from outbox_pipeline.relay.worker_session import read_settings
 from outbox_pipeline.servers import admin_rights, outbox_shape, row_format, topics
 from outbox_pipeline.servers.outbox_shape import OutboxShape
 from outbox_pipeline.servers.plan import FieldChange, ObjectPlan, Plan, State, blocked, text_of

@@ -1,6 +1,6 @@
 """The keys of a definition file: one row each, with type, default and meaning.
 
-The reader (`document`, `sections`), `outbox.schema.json` and the README's table (`key_reference`) all derive
+The reader (`nodes`, `sections`), `outbox.schema.json` and the README's table (`key_reference`) all derive
 from this table. A new key needs a row here, a field in `definition` and a line in `sections`.
 """
 
@@ -10,8 +10,8 @@ from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from typing import Final
 
-from outbox_connectors import value_types as types
-from outbox_connectors.value_types import ValueType
+from outbox_connectors.definition_file import value_types as types
+from outbox_connectors.definition_file.value_types import ValueType
 
 
 @dataclass(frozen=True, slots=True)

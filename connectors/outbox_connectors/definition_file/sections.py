@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from datetime import timedelta
 
-from outbox_connectors import client_properties, quantities, value_types
+from outbox_connectors.clients import client_properties
 from outbox_connectors.definition import (
     Connect,
     ConnectAuth,
@@ -28,11 +28,13 @@ from outbox_connectors.definition import (
     TopicSpec,
     WatchSection,
 )
-from outbox_connectors.document import Members, Section
-from outbox_connectors.interpolation import refers_to_provider
-from outbox_connectors.kept_properties import ABSENT, SECRET
-from outbox_connectors.keys import SECTIONS
-from outbox_connectors.masking import holds_reference
+from outbox_connectors.definition_file import value_types
+from outbox_connectors.definition_file.interpolation import refers_to_provider
+from outbox_connectors.definition_file.kept_properties import ABSENT, SECRET
+from outbox_connectors.definition_file.keys import SECTIONS
+from outbox_connectors.definition_file.nodes import Members, Section
+from outbox_connectors.text import quantities
+from outbox_connectors.text.masking import holds_reference
 
 
 def definition_of(tree: Members, source: str) -> Definition:

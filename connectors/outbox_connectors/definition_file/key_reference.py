@@ -1,6 +1,6 @@
 """Generate the reference of the definition's keys: `outbox.schema.json` and the README's table.
 
-Run it after a change of `keys`: `python -m outbox_connectors.key_reference connectors`.
+Run it after a change of `keys`: `python -m outbox_connectors.definition_file.key_reference connectors`.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ import sys
 from pathlib import Path
 from typing import Any, Final
 
-from outbox_connectors.keys import KEYS, SECTIONS, Key
+from outbox_connectors.definition_file.keys import KEYS, SECTIONS, Key
 
 _ABOUT: Final = (
     "One pipeline: an outbox table in PostgreSQL, its slot and publication, a Debezium connector and the "

@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass
 
-from outbox_connectors.java_patterns import matches
-from outbox_connectors.masking import holds_reference, is_secret
+from outbox_connectors.connector.java_patterns import matches
 from outbox_connectors.profile import Version
 from outbox_connectors.record_format import ROUTER
+from outbox_connectors.text.masking import holds_reference, is_secret
 
 
 @dataclass(frozen=True, slots=True)

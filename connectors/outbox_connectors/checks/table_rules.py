@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from typing import Final
 
-from outbox_connectors.config_view import CapturedTable, View
+from outbox_connectors.connector.config_view import CapturedTable, View
 from outbox_connectors.findings import Finding, Severity
 from outbox_connectors.profile import FIXES_COPY_PAGES
 from outbox_connectors.record import COLUMNS, Place

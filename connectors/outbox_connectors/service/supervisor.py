@@ -16,8 +16,8 @@ from multiprocessing.context import ForkContext, SpawnContext
 from multiprocessing.process import BaseProcess
 from typing import Final, Protocol
 
-from outbox_connectors import backoff
 from outbox_connectors.errors import OutboxError
+from outbox_connectors.service import backoff
 
 CHECK_SECONDS: Final = 0.5
 LONG_RUN_SECONDS: Final = 60.0

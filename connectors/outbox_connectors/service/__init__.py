@@ -1,0 +1,1 @@
+"""What long-running processes share: supervision, signals, pauses between attempts, HTTP ports."""

@@ -1,0 +1,1 @@
+"""Text that people read and write: escaping, masking of secrets, durations and sizes, suggestions."""
