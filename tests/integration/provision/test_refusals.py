@@ -243,7 +243,7 @@ def test_a_slot_in_another_database(place: Site, postgres: Stack) -> None:
     with psycopg.connect(postgres.conninfo(), autocommit=True) as conn:
         conn.execute("SELECT pg_create_logical_replication_slot(%s, 'pgoutput')", (slot,))
         try:
-            assert "database is postgres, wants" in refusal(place).problem
+            assert "database is postgres, expected" in refusal(place).problem
         finally:
             conn.execute("SELECT pg_drop_replication_slot(%s)", (slot,))
 
@@ -251,7 +251,7 @@ def test_a_slot_in_another_database(place: Site, postgres: Stack) -> None:
 def test_a_physical_slot(place: Site) -> None:
     run(place, "SELECT pg_create_physical_replication_slot({slot})")
     try:
-        assert "type is physical, wants logical" in refusal(place).problem
+        assert "type is physical, expected logical" in refusal(place).problem
     finally:
         run(place, "SELECT pg_drop_replication_slot({slot})")
 
