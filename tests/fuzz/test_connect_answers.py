@@ -7,7 +7,7 @@ import itertools
 import json
 import threading
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import suppress
 from functools import cache, partial
 from http.server import BaseHTTPRequestHandler, HTTPServer
@@ -40,7 +40,7 @@ ANSWERS: dict[str, Any] = {
     "offsets": {"offsets": [{"partition": {"server": "shop"}, "offset": OFFSET}]},
 }
 ERROR = {"error_code": 500, "message": "failed"}
-BODIES = {
+BODIES: dict[str, Callable[[], bytes]] = {
     "empty": lambda: b"",
     "html": lambda: b"<html>\x1b[2J",
     "deep": lambda: b"[" * 100_000,

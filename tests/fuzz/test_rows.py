@@ -75,7 +75,8 @@ def insert(conn: psycopg.Connection[Any], columns: dict[str, Any]) -> int:
 
 
 def test_rows_of_a_table_without_checks(relayed: Relayed) -> None:
-    stop, written = threading.Event(), []
+    stop = threading.Event()
+    written: list[int] = []
     settings = relay.RelaySettings(on_poison=relay.OnPoison.SKIP)
     letters = ("-f", str(relayed.path), "dead-letters", "outbox")
 
