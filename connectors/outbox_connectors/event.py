@@ -10,7 +10,7 @@ import json
 import re
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
-from datetime import datetime
+from datetime import MAXYEAR, MINYEAR, UTC, datetime
 from decimal import Decimal, InvalidOperation
 from typing import Final, TypeAlias
 from uuid import UUID
@@ -145,6 +145,11 @@ def _check_moment(value: object) -> None:
         raise InvalidField(f"occurred_at must be a datetime, not {type(value).__name__}")
     if value.utcoffset() is None:
         raise InvalidField("occurred_at has no time zone", remedy="use datetime.now(timezone.utc)")
+    if value.year in (MINYEAR, MAXYEAR):
+        try:
+            value.astimezone(UTC)
+        except OverflowError:
+            raise InvalidField("occurred_at is outside the years 1 to 9999 in UTC") from None
 
 
 def _check_size(name: str, size: int, limit: int) -> None:

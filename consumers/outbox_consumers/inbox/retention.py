@@ -47,8 +47,8 @@ class RetentionPlan:
 
 
 def first_id(moment: datetime) -> UUID:
-    """Return the lowest UUIDv7 of a moment (RFC 9562: 48 bits of milliseconds)."""
-    return UUID(int=int(moment.timestamp() * 1000) << 80)
+    """Return the lowest UUIDv7 of a moment (RFC 9562: 48 bits of milliseconds, none before 1970)."""
+    return UUID(int=max(0, int(moment.timestamp() * 1000)) << 80)
 
 
 def day_of(identifier: UUID) -> date:

@@ -60,3 +60,7 @@ def test_future_days_are_created_and_days_before_the_window_dropped() -> None:
 
 def test_nothing_is_dropped_when_a_topic_keeps_everything() -> None:
     assert plan([part(date(1999, 1, 1))], NOW, None).drop == ()
+
+
+def test_a_time_before_1970_has_the_lowest_id() -> None:
+    assert first_id(datetime(1900, 1, 1, tzinfo=UTC)).int == 0
