@@ -87,11 +87,11 @@ def identify(headers: Headers, position: tuple[str, int, int], naming: IdentityR
 
 def identity_of(text: bytes | None, scope: str, headers: Headers, position: tuple[str, int, int]) -> Identity:
     """Return the id of a record in which `text` was found as the id. Never raises."""
+    packed = packed_uuid(text or b"")
+    if packed and packed != NIL:
+        return Identity(packed, own=True)
     if text is None or says_nothing(text):
         return Identity(_dead_letter_id(headers) or position_id(*position), own=False)
-    packed = packed_uuid(text)
-    if packed:
-        return Identity(packed, own=True)
     return Identity(_dead_letter_id(headers) or scoped_id(scope, text), own=True, text=text)
 
 
