@@ -287,6 +287,8 @@ AUDIT_FIELDS = {
     "gaps",
     "missing",
     "missing_count",
+    "ignored",
+    "other_topics",
     "unapplied",
     "unapplied_count",
     "unexpected",

@@ -181,4 +181,7 @@ def _as_text(found: object, location: FieldLocation) -> bytes | None:
         return found
     if isinstance(found, bool) or not isinstance(found, str | int | float | Decimal | UUID | datetime):
         raise UnreadablePayload(f"{location} is a {type(found).__name__}, neither a text nor a number")
-    return str(found).encode("utf-8", "surrogatepass")
+    try:
+        return str(found).encode("utf-8", "surrogatepass")
+    except ValueError:
+        raise UnreadablePayload(f"{location} is a number with too many digits") from None

@@ -10,7 +10,7 @@ from uuid import UUID
 
 import pytest
 from confluent_kafka import Message
-from hypothesis import HealthCheck, given, settings
+from hypothesis import HealthCheck, example, given, settings
 from hypothesis import strategies as st
 
 from outbox_consumers import Consumer, Event, RecordLayout, Reject
@@ -154,13 +154,12 @@ NAMES = st.sampled_from(["id", "type", "source", "time", "data", "data_base64", 
 LEAVES: st.SearchStrategy[object] = st.sampled_from(
     [None, True, 1e999, 10**30, "", "\ud800", "\0", "{", [], "0001-01-01T00:00+01:00"]
 )
-PARTS = (
-    st.binary() | st.just(b"[" * 12_000) | st.recursive(LEAVES, lambda inner: st.dictionaries(NAMES, inner))
-)
+PARTS = st.binary() | st.recursive(LEAVES, lambda inner: st.dictionaries(NAMES, inner))
 
 
 @settings(deadline=None, max_examples=60, suppress_health_check=[HealthCheck.too_slow])
 @given(PARTS, PARTS)
+@example(b"[" * 12_000, b"[" * 2000)
 def test_a_malformed_record_raises_nothing_but_reject(value: object, key: object) -> None:
     for layout, _ in SAME_EVENT:
         event = read(layout, record(value, key))
