@@ -20,15 +20,12 @@ ROOT = Path(__file__).resolve().parents[2]
 LOGS = Path(".stack/test-logs")
 ALL_MAJORS = "14 15 16 17 18"
 
-# Most of what takes long is waiting for servers that were killed. So the tests run in lanes in parallel, each
-# with a stack of its own; those of `test-consumer` and `test-relay` never start Kafka Connect. The first lane
-# runs whatever the others do not name.
+# Tests wait a lot for their servers. So they run in lanes in parallel, each with a stack of its own; those of
+# `test-consumer` and `test-relay` never start Kafka Connect. The first lane runs whatever the others do not
+# name. The lanes start in this order, the longest first.
 FIRST = "test"
 BESIDE = {
-    "test-acceptance": ("acceptance", "integration/stack"),
     "test-connect": ("integration/connect", "integration/operations"),
-    "test-consumer": ("integration/consumer",),
-    "test-relay": ("integration/durable", "integration/relay"),
     "test-scenarios": (
         "scenarios/test_random_faults.py",
         "scenarios/test_verdicts_large_transaction.py",
@@ -41,12 +38,17 @@ BESIDE = {
         "scenarios/test_verdicts_arrival.py",
         "scenarios/test_verdicts_relay.py",
     ),
+    "test-relay": ("integration/durable", "integration/relay"),
     "test-watch": (
         "integration/watch",
         "scenarios/test_verdicts_holders.py",
         "scenarios/test_verdicts_postgres.py",
         "scenarios/test_verdicts_standby.py",
     ),
+    "test-acceptance": ("acceptance", "integration/stack"),
+    "test-consumer": ("integration/consumer",),
+    "test-adopt": ("conformance", "integration/adopt"),
+    "test-hostile": ("fuzz", "integration/secured"),
 }
 STARTED_EARLY = (FIRST, "test-connect")  # while lint runs; the others when their first test needs a server
 WHEEL = "scripts/try-pythons"
