@@ -16,6 +16,7 @@ from unittest import mock
 
 from outbox_connectors.loading import load
 from outbox_pipeline import relay
+from outbox_pipeline.relay import worker_session
 from outbox_pipeline.relay.producer import ShardProducer
 from outbox_pipeline.relay.worker_session import RelaySession
 

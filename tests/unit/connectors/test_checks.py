@@ -419,7 +419,7 @@ def test_a_negated_predicate_that_lets_the_outbox_through_is_right() -> None:
 
 
 def test_every_code_has_a_case() -> None:
-    sources = "".join(path.read_text("utf-8") for path in PACKAGE.glob("checks/*.py"))
+    sources = "".join(path.read_text("utf-8") for path in PACKAGE.glob("*.py"))
     codes = set(re.findall(r"Finding\(\s*\"([a-z0-9-]+)\"", sources))
     codes |= {expectation.code for expectation in value_rules.EXPECTATIONS}
     codes |= {"topic-prefix", "slot-name", "publication-name"}

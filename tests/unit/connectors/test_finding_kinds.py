@@ -114,7 +114,7 @@ def codes(config: dict[str, str]) -> list[str]:
 
 
 def test_every_code_of_the_checks_has_a_kind() -> None:
-    sources = "".join(path.read_text("utf-8") for path in PACKAGE.glob("checks/*_rules.py"))
+    sources = "".join(path.read_text("utf-8") for path in PACKAGE.glob("*_rules.py"))
     found = set(re.findall(r"Finding\(\s*\"([a-z0-9-]+)\"", sources))
     found |= {expectation.code for expectation in value_rules.EXPECTATIONS}
     found |= {"topic-prefix", "slot-name", "publication-name"}
