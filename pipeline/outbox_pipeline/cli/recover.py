@@ -9,6 +9,7 @@ from outbox_pipeline.cli import Invocation, output, pass_invocation
 from outbox_pipeline.cli.audit import meanwhile, still_open
 from outbox_pipeline.cli.finite_range import FiniteRange
 from outbox_pipeline.cli.moments import moment
+from outbox_pipeline.cli.switch import delivered_until_option
 from outbox_pipeline.connect.client import ConnectClient
 from outbox_pipeline.operations import recover
 from outbox_pipeline.servers import postgres
@@ -30,9 +31,17 @@ from outbox_pipeline.servers import postgres
     show_default=True,
     help="Seconds to wait for events in flight before they count as missing.",
 )
+@delivered_until_option
 @click.option("--dry-run", is_flag=True, help="Show what would be done and change nothing.")
 @pass_invocation
-def recover_(invocation: Invocation, since: str | None, rate: float, settle: float, dry_run: bool) -> int:
+def recover_(
+    invocation: Invocation,
+    since: str | None,
+    rate: float,
+    settle: float,
+    delivered_until: int | None,
+    dry_run: bool,
+) -> int:
     """Repair a pipeline after a lost slot, a failover or a restore.
 
     Stops the connector, creates the slot again, publishes the rows that are in no topic, in their order,
@@ -52,7 +61,14 @@ def recover_(invocation: Invocation, since: str | None, rate: float, settle: flo
                 output.json_document({**found.document(), "dry_run": True})
             return ExitCode.OK
         done = recover.recover(
-            conn, client, definition, since=begin, rate=rate, settle_seconds=settle, say=output.progress
+            conn,
+            client,
+            definition,
+            since=begin,
+            delivered_until=delivered_until,
+            rate=rate,
+            settle_seconds=settle,
+            say=output.progress,
         )
     report = done.report
     if invocation.json:

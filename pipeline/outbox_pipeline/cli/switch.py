@@ -4,11 +4,18 @@ from __future__ import annotations
 
 import click
 
-from outbox_connectors.errors import ExitCode
+from outbox_connectors.errors import ExitCode, UsageError
 from outbox_pipeline.cli import Invocation, output, pass_invocation
 from outbox_pipeline.connect.client import ConnectClient
 from outbox_pipeline.operations import switch
 from outbox_pipeline.servers import postgres, slots
+
+delivered_until_option = click.option(
+    "--delivered-until",
+    type=click.IntRange(0, 2**63 - 1),
+    metavar="POSITION",
+    help="Do not publish rows up to this position: they were delivered, and Kafka has removed their records.",
+)
 
 
 @click.command("switch")
@@ -19,14 +26,17 @@ from outbox_pipeline.servers import postgres, slots
     required=True,
     help="New publisher: relay, or cdc for the connector.",
 )
+@delivered_until_option
 @click.option("--dry-run", is_flag=True, help="Show what would be done and change nothing.")
 @pass_invocation
-def switch_(invocation: Invocation, publisher: str, dry_run: bool) -> int:
+def switch_(invocation: Invocation, publisher: str, delivered_until: int | None, dry_run: bool) -> int:
     """Switch a live outbox from the connector to the relay, or back.
 
     No event is lost or published by both. Run it again after an interruption. After --to relay, start
     outboxctl relay; --to cdc ends the relay's workers itself and starts the connector.
     """
+    if delivered_until is not None and publisher != "relay":
+        raise UsageError("--delivered-until requires --to relay")
     definition = invocation.definition()
     with (
         postgres.as_admin(definition, "outboxctl switch") as conn,
@@ -47,8 +57,12 @@ def switch_(invocation: Invocation, publisher: str, dry_run: bool) -> int:
             else:
                 output.line(f"publisher now: {'connector' if slot is not None else 'relay'}; steps: {plan}")
             return ExitCode.OK
-        move = switch.to_relay if publisher == "relay" else switch.to_cdc
-        done = move(conn, client, definition, say=output.progress)
+        if publisher == "relay":
+            done = switch.to_relay(
+                conn, client, definition, say=output.progress, delivered_until=delivered_until
+            )
+        else:
+            done = switch.to_cdc(conn, client, definition, say=output.progress)
     if invocation.json:
         output.json_document({"road": done.publisher, "rows": done.rows})
     elif publisher == "relay":

@@ -121,8 +121,7 @@ def protect_slot(client: ConnectClient, name: str, action: str) -> None:
     if status is not None and status.tasks:
         raise Refused(
             f"{action} of connector {name} refused, rows could be lost: {DROPS_SLOT}",
-            remedy="outboxctl recover  # publishes the rows from the table; if the application deletes them "
-            "at once, stop the application first",
+            remedy="outboxctl recover  # corrects it, and publishes the rows written meanwhile",
         )
 
 

@@ -8,7 +8,7 @@ import time
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta
 from typing import Final
 
 from psycopg import sql
@@ -16,7 +16,7 @@ from psycopg.rows import args_row
 
 from outbox_connectors.connector.connect_json import NoRecord
 from outbox_connectors.connector.router_records import RUN_ID
-from outbox_connectors.definition import Definition, Kafka
+from outbox_connectors.definition import Kafka
 from outbox_connectors.record import Row
 from outbox_pipeline import sql as statements
 from outbox_pipeline.errors import UsageError
@@ -27,6 +27,7 @@ from outbox_pipeline.servers.topic_reader import Arrival, Reader
 PER_PARTITION: Final = 5
 MAX_RECORDS: Final = 100
 READ_SECONDS: Final = 10.0
+PRUNED_AFTER: Final = timedelta(hours=1)  # an older record may have lost its row to a cleanup job
 
 
 @dataclass(frozen=True, slots=True)
@@ -35,11 +36,6 @@ class SampleComparison:
 
     equal: int
     problem: str = ""
-
-
-def declared_topics(definition: Definition) -> set[str]:
-    """Return the topics that a definition names."""
-    return {spec.name for spec in definition.kafka.aggregates.values()}
 
 
 def newest(kafka: Kafka, topics: Iterable[str]) -> list[Arrival]:
@@ -63,10 +59,12 @@ def compare(
     """Compare records with the rows of the same ids in `tables`. Sets the session's time zone to UTC."""
     by_id = _rows_of(conn, rows, sample, tables)
     pairs = [(arrived, row) for arrived in sample if (row := by_id.get(arrived.header("id") or ""))]
-    if sample and not pairs and datetime.now(UTC) - _written_at(sample[0]) < rows.definition.outbox.keep:
+    now = datetime.now(UTC)
+    without_row = [arrived for arrived in sample if arrived.header("id") not in by_id]
+    if without_row and (not pairs or any(now - _written_at(one) < PRUNED_AFTER for one in without_row)):
         return SampleComparison(
             0,
-            f"none of the {len(sample)} newest records has a row in {rows.shape.table}: rows that an "
+            f"{len(without_row)} of the newest records have no row in {rows.shape.table}: rows that an "
             "application deletes at once can be published only by the connector",
         )
     for equal, (arrived, row) in enumerate(pairs):

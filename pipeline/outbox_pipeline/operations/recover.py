@@ -38,11 +38,11 @@ from outbox_pipeline.connect.answers import SourceOffset
 from outbox_pipeline.connect.client import ConnectClient
 from outbox_pipeline.connect.detaching import detach
 from outbox_pipeline.errors import Refused
-from outbox_pipeline.ids import gap_table, own_topics, publisher
+from outbox_pipeline.ids import expired_rows, gap_table, own_topics, publisher
 from outbox_pipeline.ids.comparison import ComparedIds, SpooledTopics, compare, spooled_rows
 from outbox_pipeline.ids.gaps import EVENTS_MISSING, Gap, described
 from outbox_pipeline.ids.publisher import Publisher
-from outbox_pipeline.operations import audit, connector_start, cutover, replay
+from outbox_pipeline.operations import audit, connector_start, cutover, replay, slot_contents
 from outbox_pipeline.operations.audit import AuditReport
 from outbox_pipeline.operations.replay import Selection
 from outbox_pipeline.provision import pipeline_lock, preflight, tables
@@ -144,6 +144,7 @@ def plan(conn: Connection, client: ConnectClient, definition: Definition) -> Rec
     if not (broken or stopped) and restart_guard.drops_slot(config):
         stopped = Finding("slot-drop-on-stop", Severity.CRITICAL, restart_guard.DROPS_SLOT)
     if stopped is not None:
+        _refuse_to_skip_slot(conn, client, definition, stopped.cause)
         worst, broken = stopped, True
     if broken:
         connector_start.refuse_operator(definition)
@@ -155,6 +156,16 @@ def plan(conn: Connection, client: ConnectClient, definition: Definition) -> Rec
     if gaps and not broken:
         return RecoveryPlan(EVENTS_MISSING, described(gaps), broken, steps, gaps)
     return RecoveryPlan(worst.code, worst.cause, broken, steps, gaps)
+
+
+def _refuse_to_skip_slot(conn: Connection, client: ConnectClient, definition: Definition, cause: str) -> None:
+    """Raise Refused if an intact slot may hold events that cannot be published from the table."""
+    if reason := slot_contents.why_table_is_not_enough(conn, client, definition):
+        raise Refused(
+            f"{cause}; a recovery would skip changes that only the slot holds, because {reason}",
+            where=f"connector {definition.connect.connector}",
+            remedy="nothing was changed; see pipeline/ADOPTING.md, section 4",
+        )
 
 
 def _is_corrected(definition: Definition, config: Mapping[str, str] | None) -> bool:
@@ -242,6 +253,7 @@ def recover(
     definition: Definition,
     *,
     since: datetime | None = None,
+    delivered_until: int | None = None,
     rate: float = 5000.0,
     settle_seconds: float = SETTLE_SECONDS,
     say: Say,
@@ -249,22 +261,23 @@ def recover(
     """Repair what `plan` finds and publish the missing events. After an interruption, call it again.
 
     Events of one aggregate keep their order. `since` excludes events that occurred earlier. It is needed if
-    the topics have been trimmed and no row of the outbox is in a topic any more. Takes about 100 bytes of
-    memory for each missing event. Raises Failed, Refused and Unreachable.
+    the topics have been trimmed and no row of the outbox is in a topic any more. `delivered_until` does the
+    same by position. Takes about 100 bytes of memory for each missing event.
+    Raises Failed, Refused and Unreachable.
     """
     with pipeline_lock.hold(conn, definition.pipeline, say=say):
         found = plan(conn, client, definition)
         say(found.cause)
         publisher.store_connector(conn, definition, "recover")
-        published = 0
+        published, undelivered = 0, partial(undelivered_ids, conn, definition, since, after=delivered_until)
         if found.broken:
             _stop(conn, client, definition, say)
             _create_slot(conn, definition, say)
             if _is_corrected(definition, client.config(definition.connect.connector)):
                 apply_while_stopped(conn, client, definition, say=say)
             until = cutover.establish(conn, definition)
-            published = _publish_undelivered(conn, definition, since, until, found.cause, rate, say)
-        elif found.gaps:
+            published = _publish_undelivered(conn, definition, undelivered(until), found.cause, rate, say)
+        elif found.gaps or definition.outbox.add_position:
             # What was missing and caused a gap may still be missing; resuming a connector does not create it.
             provision.apply_postgres(conn, definition, say=say)
         connector_start.start(conn, client, definition, outdated=_is_unfinished, say=say)
@@ -278,19 +291,19 @@ def recover(
         if report.missing and not found.broken:
             # No event is in flight any more, so these events are really missing.
             cause = found.cause if found.gaps else "not delivered"
-            published += _publish_undelivered(conn, definition, since, None, cause, rate, say)
+            published += _publish_undelivered(conn, definition, undelivered(None), cause, rate, say)
             report = audited(settle_seconds=settle_seconds)
         if report.missing and report.gaps:
-            _close_trimmed(conn, definition, since, report)
+            _close_trimmed(conn, definition, since, delivered_until, report)
     return RecoveryResult(found, published, report)
 
 
 def _close_trimmed(
-    conn: Connection, definition: Definition, since: datetime | None, report: AuditReport
+    conn: Connection, definition: Definition, since: datetime | None, after: int | None, report: AuditReport
 ) -> None:
     """Close the gaps if the ids that the audit misses belong to records that retention has removed."""
     began = gap_table.moment(conn)
-    if not undelivered_ids(conn, definition, since, None):
+    if not undelivered_ids(conn, definition, since, None, after):
         audit.close_gaps(conn, definition, began, "recover", since=since)
         report.gaps = gap_table.open_gaps(conn, definition)
 
@@ -329,13 +342,11 @@ def _is_unfinished(stored: SourceOffset | None) -> bool:
 def _publish_undelivered(
     conn: Connection,
     definition: Definition,
-    since: datetime | None,
-    until: int | None,
+    ids: list[bytes],
     cause: str,
     rate: float,
     say: Say,
 ) -> int:
-    ids = undelivered_ids(conn, definition, since, until)
     say(f"{len(ids):,} rows are in no topic")
     if not ids:
         return 0
@@ -345,12 +356,17 @@ def _publish_undelivered(
 
 
 def undelivered_ids(
-    conn: Connection, definition: Definition, since: datetime | None, until: int | None
+    conn: Connection,
+    definition: Definition,
+    since: datetime | None,
+    until: int | None,
+    after: int | None = None,
 ) -> list[bytes]:
     """Find the ids that are in no topic, among the rows whose column `position` is at most `until`.
 
     If the topics have been trimmed, a row without a record may have been delivered. So rows that are older
     than the first row with a record are left out. Raises Refused if no row has a record, and Unreachable.
+    In a table that we do not prune, old rows are not judged this way: the caller gives `since` or `after`.
     """
     outbox = definition.outbox.table
     table = sql.Identifier(outbox.schema, outbox.name)
@@ -360,7 +376,11 @@ def undelivered_ids(
         SpooledTopics(definition, shape, own=own_topics.for_proof(conn, definition, shape)) as records,
     ):
         records.read_on()
+        if since is None and after is None and not shape.is_ours:
+            expired_rows.refuse(conn, shape, rows, records)
         missing = [one for part in compare(rows, records.ids) for one in part.missing]
+        if after is not None:
+            return _after_position(conn, shape, missing, after)
         if not missing or since is not None or not records.topics.trimmed():
             return missing
         first = _first_delivered(conn, shape, compare(rows, records.ids))

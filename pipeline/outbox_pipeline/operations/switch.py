@@ -25,18 +25,17 @@ from psycopg import sql
 from psycopg.rows import TupleRow
 
 from outbox_connectors.definition import Definition
-from outbox_connectors.profile import render_for_oldest
 from outbox_pipeline import provision
 from outbox_pipeline import sql as statements
 from outbox_pipeline.connect import message_check, wire_guard
 from outbox_pipeline.connect.client import ConnectClient
 from outbox_pipeline.connect.detaching import detach
 from outbox_pipeline.errors import Failed, Refused
-from outbox_pipeline.ids import gap_table, own_topics, publisher, record_sample
+from outbox_pipeline.ids import expired_rows, gap_table, own_topics, publisher
 from outbox_pipeline.ids.comparison import SpooledTopics, compare, spooled_rows
 from outbox_pipeline.ids.publisher import Publisher
-from outbox_pipeline.operations import connector_start, cutover
-from outbox_pipeline.provision import captured_table, pipeline_lock, preflight
+from outbox_pipeline.operations import connector_start, cutover, slot_contents
+from outbox_pipeline.provision import pipeline_lock, preflight
 from outbox_pipeline.relay import Mode, RelaySettings, relay_objects
 from outbox_pipeline.relay.names import RelayNames, identifiers, relay_names
 from outbox_pipeline.relay.wakeup import Waiter
@@ -75,17 +74,25 @@ class _RelayedOutbox:
         return cursor.fetchone() if cursor.description else None
 
 
-def to_relay(conn: Connection, client: ConnectClient, definition: Definition, *, say: Say) -> SwitchResult:
+def to_relay(
+    conn: Connection,
+    client: ConnectClient,
+    definition: Definition,
+    *,
+    say: Say,
+    delivered_until: int | None = None,
+) -> SwitchResult:
     """Switch the outbox from the connector to the relay, which may start afterwards.
 
     Published rows are moved to the history in two rounds. The first takes place while the connector still
     publishes, so the second, during which nothing is published, is short. Also repairs an outbox whose slot
     was dropped, and a restored database. Raises Failed if the relay is not set up or the connector does not
-    stop.
+    stop. Rows up to the position `delivered_until` count as published. Without it, raises Refused if records
+    may have expired.
     """
     relayed = check_to_relay(conn, client, definition)
     with pipeline_lock.hold(conn, definition.pipeline, say=say), _spooled(relayed) as records:
-        moved = _archive_published(relayed, records)
+        moved = _archive_expired(relayed, records, delivered_until) + _archive_published(relayed, records)
         say(f"{moved:,} published rows moved to the history table")
         if publisher.read_current(conn, definition) is not Publisher.RELAY:
             # The offset belongs to the slot, which is dropped too.
@@ -115,22 +122,14 @@ def check_to_relay(conn: Connection, client: ConnectClient, definition: Definiti
     wire_guard.refuse_other_form(definition, client)
     preflight.require(_preflight_checks(relayed))
     if definition.connect.adopted and publisher.read_current(conn, definition) is not Publisher.RELAY:
-        _check_adopted(relayed)
+        if reason := slot_contents.why_table_is_not_enough(conn, client, definition):
+            problem, where = (
+                f"a relay cannot replace it: {reason}",
+                f"connector {definition.connect.connector}",
+            )
+            raise Refused(problem, where=where, remedy="nothing was changed; keep the connector")
+        message_check.refuse(definition, definition.heartbeat_prefix, "the message that a switch back needs")
     return relayed
-
-
-def _check_adopted(relayed: _RelayedOutbox) -> None:
-    """Raise Refused if the relay could not do all that an adopted connector does."""
-    definition, names = relayed.definition, relayed.names
-    where, remedy = f"connector {definition.connect.connector}", "nothing was changed; keep the connector"
-    captured = captured_table.captured_by(relayed.conn, render_for_oldest(definition))
-    if others := [str(table) for table in captured if table != definition.outbox.table]:
-        raise Refused(f"it also captures {others[0]}, and the relay does not", where=where, remedy=remedy)
-    tables = [names.qualified(names.outbox), names.qualified(names.history)]
-    sample = record_sample.newest(definition.kafka, record_sample.declared_topics(definition))
-    compared = record_sample.compare(relayed.conn, relayed.rows, sample, tables)
-    if compared.problem:
-        raise Refused(compared.problem, where=where, remedy=remedy)
 
 
 def check_to_cdc(conn: Connection, client: ConnectClient, definition: Definition) -> _RelayedOutbox:
@@ -200,22 +199,38 @@ def _spooled(relayed: _RelayedOutbox) -> SpooledTopics:
     return SpooledTopics(definition, shape, own=own_topics.for_proof(conn, definition, shape))
 
 
+def _archive_expired(relayed: _RelayedOutbox, records: SpooledTopics, until: int | None) -> int:
+    """Move the rows up to a position to the history. Without one, raise Refused if records may be gone."""
+    conn, shape, table = relayed.conn, relayed.rows.shape, relayed.names.qualified(relayed.names.outbox)
+    if until is not None:
+        with spooled_rows(conn, shape, [table], until=until) as rows:
+            return sum(_archive(relayed, ids) for ids in rows.buckets())
+    records.read_on()
+    may_be_gone = not shape.is_ours or records.topics.trimmed()
+    if may_be_gone and publisher.read_current(conn, relayed.definition) is not Publisher.RELAY:
+        with spooled_rows(conn, shape, [table]) as rows:
+            records.read_on()
+            expired_rows.refuse(conn, shape, rows, records)
+    return 0
+
+
 def _archive_published(relayed: _RelayedOutbox, records: SpooledTopics) -> int:
     """Move the rows whose ids are in a topic to the history, in batches; return their number.
 
     A second call with the same `records` reads only the records that were added since.
     """
-    moved = 0
     records.read_on()
-    shape = outbox_shape.read(relayed.conn, relayed.definition.outbox)
-    with spooled_rows(relayed.conn, shape, [relayed.names.qualified(relayed.names.outbox)]) as rows:
-        for part in compare(rows, records.ids):
-            published = list(part.published)
-            for at in range(0, len(published), BATCH_ROWS):
-                ids = outbox_shape.values(relayed.conn, shape, published[at : at + BATCH_ROWS])
-                relayed.run("switch_archive", ids=ids)
-            moved += len(published)
-    return moved
+    with spooled_rows(
+        relayed.conn, relayed.rows.shape, [relayed.names.qualified(relayed.names.outbox)]
+    ) as rows:
+        return sum(_archive(relayed, list(part.published)) for part in compare(rows, records.ids))
+
+
+def _archive(relayed: _RelayedOutbox, ids: list[bytes]) -> int:
+    for at in range(0, len(ids), BATCH_ROWS):
+        batch = outbox_shape.values(relayed.conn, relayed.rows.shape, ids[at : at + BATCH_ROWS])
+        relayed.run("switch_archive", ids=batch)
+    return len(ids)
 
 
 def to_cdc(conn: Connection, client: ConnectClient, definition: Definition, *, say: Say) -> SwitchResult:

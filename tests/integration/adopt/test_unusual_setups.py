@@ -7,13 +7,15 @@ from collections.abc import Callable
 from pathlib import Path
 
 import pytest
+from confluent_kafka import OFFSET_END, TopicPartition
 
 from fixtures.existing_outbox import DEBEZIUM_DEFAULT, ExistingOutbox
 from fixtures.stack import Stack
 from outbox_connectors.connector import strimzi
 from outbox_connectors.errors import ExitCode
 from outbox_pipeline.connect import configuration
-from support.waiting import until
+from support.kafka_admin import administrator
+from support.waiting import PATIENCE_SECONDS, until
 
 
 def test_looking_needs_only_name_and_address(
@@ -42,10 +44,13 @@ def test_looking_needs_only_name_and_address(
 
 
 def test_a_connector_that_drops_its_slot_is_not_restarted(existing: ExistingOutbox) -> None:
-    existing.start(DEBEZIUM_DEFAULT, {"slot.drop.on.stop": "true"})
+    existing.start(DEBEZIUM_DEFAULT, {"slot.drop.on.stop": "true", "table.include.list": None})
     existing.adopt("--add-position")
     existing.run("connectors", "restart", exits=ExitCode.REFUSED)
     step = existing.run("--json", "apply", exits=ExitCode.REFUSED).document()["error"]["remedy"]
+    existing.sql("CREATE TABLE heartbeat (id integer PRIMARY KEY)")
+    assert "changes that only the slot holds" in existing.run("recover", exits=ExitCode.REFUSED).err
+    existing.sql("DROP TABLE heartbeat")
     with existing.writing():
         existing.run(*shlex.split(step, comments=True)[1:])
     existing.run("plan")
@@ -63,9 +68,10 @@ def test_the_relay_does_not_replace_a_connector_that_does_more(existing: Existin
     def refusal() -> str:
         return existing.run("switch", "--to", "relay", exits=ExitCode.REFUSED).err
 
+    assert "a switch back needs" in refusal()
     existing.edit("key: plain", "key: json_with_schema")  # a wrong guess about the worker's converter
     assert "the key of the record at offset" in refusal()
-    existing.sql("DELETE FROM outboxevent")
+    existing.sql("DELETE FROM outboxevent WHERE aggregateid = '1'")
     assert "rows that an application deletes at once" in refusal()
     existing.sql("CREATE TABLE heartbeat (id integer PRIMARY KEY)")
     assert "it also captures public.heartbeat" in refusal()
@@ -76,10 +82,37 @@ def test_the_relay_does_not_replace_a_connector_that_does_more(existing: Existin
     assert tolerance["changes"] == [], "without it, the first row of the other table would fail the task"
 
 
+def test_rows_whose_records_have_expired_are_not_published_again(existing: ExistingOutbox) -> None:
+    existing.start(DEBEZIUM_DEFAULT)
+    admin, topic = (
+        administrator({"bootstrap.servers": existing.database.server.kafka}),
+        existing.records[0].topic,
+    )
+    for deletion in admin.delete_records([TopicPartition(topic, n, OFFSET_END) for n in range(3)]).values():
+        deletion.result(PATIENCE_SECONDS)
+    existing.write(5)
+    existing.await_delivery()
+    existing.adopt("--add-position")
+    existing.run("apply", "--no-wait")
+    existing.run("relay", "--init", "--archive", "--shards", "1")
+
+    for command in (("recover", "--settle", "0"), ("switch", "--to", "relay")):
+        refused = existing.run(*command, exits=ExitCode.REFUSED).err
+        assert "7 rows (column position: 1 to 7)" in refused
+    assert (
+        "0 events published" in existing.run("recover", "--settle=0", "--delivered-until=7", exits=None).out
+    )
+    existing.run("switch", "--to", "relay", "--delivered-until", "7")
+    existing.write(5)
+    existing.run("switch", "--to", "cdc")
+    existing.assert_consumers_saw_no_difference()
+
+
 def test_rows_without_a_record_become_dead_letters_and_come_back(existing: ExistingOutbox) -> None:
     one_topic = {"transforms.outbox.route.topic.replacement": f"{existing.name}.events"}
     existing.start(DEBEZIUM_DEFAULT, one_topic)
     existing.adopt("--add-position", "--add-constraints")
+    existing.run("apply", "--no-wait")
     existing.run("relay", "--init", "--archive", "--shards", "1")
     assert (
         existing.sql("SELECT convalidated FROM pg_constraint WHERE conname LIKE '%fits%'") == [(False,)] * 3

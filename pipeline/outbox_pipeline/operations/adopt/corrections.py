@@ -21,6 +21,8 @@ from outbox_pipeline.operations.adopt.survey import Survey
 from outbox_pipeline.servers.trust import SUFFIXES
 
 _DELEGATE: Final = "value.converter.delegate.converter.type"
+_SKIP_ROWS: Final = ("errors-tolerance", "event-failures", "conversion-failures")
+_NOW_STOPS: Final = "; after the change such a row stops the task, so look for them in the worker's log first"
 # By the code of a finding that loses events: the properties that end it.
 _SAFE_VALUES: Final[Mapping[str, Mapping[str, str]]] = {
     **{expected.code: {expected.key: expected.good[0]} for expected in EXPECTATIONS},
@@ -33,11 +35,11 @@ _SAFE_VALUES: Final[Mapping[str, Mapping[str, str]]] = {
 
 @dataclass(frozen=True, slots=True)
 class Correction:
-    """How events get lost, and the properties that prevent it. None removes a property."""
+    """How events get lost, and the properties that prevent it."""
 
     code: str
     cause: str
-    properties: Mapping[str, str | None]
+    properties: Mapping[str, str]
 
 
 def findings(survey: Survey, config: Mapping[str, str]) -> list[Finding]:
@@ -54,23 +56,32 @@ def findings(survey: Survey, config: Mapping[str, str]) -> list[Finding]:
 def needed(survey: Survey, definition: Definition) -> list[Correction]:
     """List the corrections of a connector. `definition` describes it as it is."""
     found = [
-        Correction(finding.code, finding.cause, _SAFE_VALUES[finding.code])
-        for finding in findings(survey, survey.connector.config)
-        if finding.kind is FindingKind.LOSES_EVENTS and finding.code in _SAFE_VALUES
+        Correction(one.code, one.cause + _NOW_STOPS * (one.code in _SKIP_ROWS), _SAFE_VALUES[one.code])
+        for one in findings(survey, survey.connector.config)
+        if one.kind is FindingKind.LOSES_EVENTS and one.code in _SAFE_VALUES
     ]
-    if len(survey.captured) > 1 and not survey.connector.option("predicate"):
-        # It may run only because it drops the rows of the other tables, on which its router fails.
-        found = [one for one in found if one.code != "errors-tolerance"]
     if survey.connector.view.get("snapshot.mode") == "always":
         cause = "snapshot.mode=always publishes every row again at each start, also at the one by apply"
         found.append(Correction("snapshot-mode", cause, _SAFE_VALUES["snapshot-mode"]))
+    harmful = set(_harmful(survey, definition))
+    found = [one for one in found if one.code not in harmful]
     return [*found, *_own_tables(survey), *_messages(survey, definition)]
+
+
+def _harmful(survey: Survey, definition: Definition) -> Iterator[str]:
+    """Yield the codes of findings whose correction would break this connector or its consumers."""
+    if len(survey.captured) > 1 and not survey.connector.option("predicate"):
+        yield "errors-tolerance"  # its router fails on the rows of the other tables
+    topic = f"{definition.topic_prefix}.{survey.connector.view.get('topic.transaction') or 'transaction'}"
+    if topic in survey.used_topics:
+        yield "transaction-metadata"  # somebody may read that topic
+    if survey.debezium is None or survey.debezium < profile.Version(2, 6):
+        yield "snapshot-mode"  # no_data does not exist yet
 
 
 def corrected(config: Mapping[str, str], corrections: list[Correction]) -> dict[str, str]:
     """Return a configuration with corrections applied."""
-    changes = {key: value for one in corrections for key, value in one.properties.items()}
-    return {key: value for key, value in {**config, **changes}.items() if value is not None}
+    return dict(config) | {key: value for one in corrections for key, value in one.properties.items()}
 
 
 def has_own_heartbeat(survey: Survey) -> bool:
@@ -111,7 +122,7 @@ def _messages(survey: Survey, definition: Definition) -> Iterator[Correction]:
     if view.get("value.converter") in BINARY_CONVERTERS and not view.get(_DELEGATE):
         properties |= {_DELEGATE: JSON_CONVERTER, f"{_DELEGATE}.schemas.enable": "false"}
     if has_own_heartbeat(survey):
-        cause = "a logical message of any role can stop the connector until its slot is lost"
+        cause = "any role can write a logical message that blocks the connector; the slot may then be lost"
         yield Correction("foreign-messages", cause, properties)
         return
     cause = (
@@ -122,15 +133,21 @@ def _messages(survey: Survey, definition: Definition) -> Iterator[Correction]:
 
 
 def _own_tables(survey: Survey) -> Iterator[Correction]:
-    """Narrow a filter that would capture the tables that our commands create beside the outbox."""
+    """Keep the connector from capturing the tables that our commands create beside the outbox."""
     view, publication = survey.connector.view, survey.publication
     fixed = publication is not None and not publication.all_tables and not publication.schemas
     if fixed and view.get("publication.autocreate.mode") != "filtered":
         return
-    beside = [f"{survey.table_name}_{suffix}" for suffix in SUFFIXES if suffix != "default"]
-    if matched := [name for name in beside if passes_filters(view.config, name)]:
-        cause = f"the connector would also capture new tables such as {matched[0]}, and fail on their rows"
-        exact = ",".join(profile.pattern(str(table)) for table in survey.captured)
-        yield Correction(
-            "table-include-list", cause, {"table.include.list": exact, "table.exclude.list": None}
+    suffixes = [suffix for suffix in SUFFIXES if suffix != "default"]
+    if not any(passes_filters(view.config, f"{survey.table_name}_{suffix}") for suffix in suffixes):
+        return
+    own = f"{profile.pattern(str(survey.table_name))}_({'|'.join(suffixes)})"
+    if "table.include.list" in survey.connector.stored:  # Debezium accepts only one of the two lists
+        key, entries = (
+            "table.include.list",
+            [f"(?!{own}$)({one})" for one in view.names("table.include.list")],
         )
+    else:
+        key, entries = "table.exclude.list", [*view.names("table.exclude.list"), own]
+    cause = f"the connector would also capture our tables, such as {survey.table_name}_gap, and fail on them"
+    yield Correction("table-include-list", cause, {key: ",".join(entries)})

@@ -138,5 +138,5 @@ def _limits(conn: Connection, survey: Survey, definition: Definition) -> tuple[i
             "prune, --since: no column with the event's time was found; set outbox.columns.occurred_at"
         )
     if reason := corrections.why_no_messages(survey, definition):
-        found.append(f"ticks and canaries are not sent to this connector: {reason}")
+        found.append(f"ticks, canaries, and usually switch and recover, which write messages: {reason}")
     return equal, tuple(found)

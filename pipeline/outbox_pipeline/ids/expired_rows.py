@@ -1,0 +1,66 @@
+"""Refuse to publish rows whose records Kafka may have removed by retention or compaction.
+
+Such a row looks like one that was never delivered. Publishing it would repeat an old event after newer ones.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Iterable, Iterator
+from typing import Final
+
+from outbox_pipeline.errors import Refused
+from outbox_pipeline.ids.comparison import SpooledTopics, compare
+from outbox_pipeline.ids.spool import Spool
+from outbox_pipeline.servers import outbox_shape
+from outbox_pipeline.servers.outbox_shape import Connection, OutboxShape
+
+IN_FLIGHT_SECONDS: Final = 5.0  # one partition may receive its records this much later than another
+CHUNK: Final = 50_000
+
+
+def refuse(
+    conn: Connection,
+    shape: OutboxShape,
+    rows: Spool,
+    records: SpooledTopics,
+    *,
+    sleep: Callable[[float], None] = time.sleep,
+) -> None:
+    """Raise Refused if rows without a record are older than a row that has one.
+
+    If no row has a record and the topics have been trimmed, that applies to all rows. `records` must have
+    been read after `rows`.
+    """
+    published = _ranges(conn, shape, (part.published for part in compare(rows, records.ids)), None)
+    newest = max((last for _, _, last in published), default=None)
+    if newest is None and not records.topics.trimmed():
+        return
+
+    def older() -> list[tuple[int, int, int]]:
+        return list(_ranges(conn, shape, (part.missing for part in compare(rows, records.ids)), newest))
+
+    if not older():
+        return
+    sleep(IN_FLIGHT_SECONDS)
+    records.read_on()
+    if found := older():
+        counts, firsts, lasts = zip(*found, strict=True)
+        raise Refused(
+            f"{sum(counts):,} rows (column {shape.columns['position']}: {min(firsts)} to {max(lasts)}) are in "
+            "no topic, but Kafka may have removed their records after delivery",
+            where=f"table {shape.table}",
+            remedy="run the command again with --delivered-until N, where N is the last of them that your "
+            "consumers have received; 0 publishes them all",
+        )
+
+
+def _ranges(
+    conn: Connection, shape: OutboxShape, groups: Iterable[set[bytes]], before: int | None
+) -> Iterator[tuple[int, int, int]]:
+    """Yield the number of rows with these ids and their lowest and highest position, chunk by chunk."""
+    query = shape.statement("ids_read_position_range")
+    for ids in map(list, groups):
+        for at in range(0, len(ids), CHUNK):
+            wanted = {"ids": outbox_shape.values(conn, shape, ids[at : at + CHUNK]), "before": before}
+            yield from (row for row in conn.execute(query, wanted) if row[0])

@@ -1,0 +1,38 @@
+"""Check that the outbox table holds everything in an adopted connector's slot, before that is discarded."""
+
+from __future__ import annotations
+
+from outbox_connectors.definition import Definition
+from outbox_connectors.profile import render_for_oldest
+from outbox_pipeline.connect.client import ConnectClient
+from outbox_pipeline.ids import record_sample
+from outbox_pipeline.provision import captured_table
+from outbox_pipeline.relay import relay_objects
+from outbox_pipeline.relay.names import relay_names
+from outbox_pipeline.servers import row_format
+from outbox_pipeline.servers.outbox_shape import Connection
+from outbox_pipeline.servers.topic_reader import topic_pattern
+
+
+def why_table_is_not_enough(conn: Connection, client: ConnectClient, definition: Definition) -> str:
+    """Return why publishing from the table would not replace the connector; empty if it would.
+
+    Always empty for a connector that `apply` created. Changes nothing. Raises Refused and Unreachable.
+    """
+    if not definition.connect.adopted:
+        return ""
+    captured = captured_table.captured_by(conn, render_for_oldest(definition))
+    if others := [table for table in captured if table != definition.outbox.table]:
+        return f"it also captures {others[0]}"
+    used = filter(
+        topic_pattern(definition.kafka.topic).fullmatch, client.used_topics(definition.connect.connector)
+    )
+    sample = record_sample.newest(
+        definition.kafka, {*used, *(spec.name for spec in definition.kafka.aggregates.values())}
+    )
+    if not sample:
+        return "its topics hold no record to compare with a row"
+    names = relay_names(definition)
+    tables = [names.outbox, names.history] if relay_objects.read(conn, names).history else [names.outbox]
+    rows = row_format.read(conn, definition)
+    return record_sample.compare(conn, rows, sample, [names.qualified(table) for table in tables]).problem
