@@ -150,7 +150,7 @@ def follows_contract(view: View) -> bool:
 
 
 def adapt_remedy(finding: Finding) -> Finding:
-    """Replace a remedy that is not safe for every table by advice on what to find out first; set the kind."""
+    """Adapt a finding to a third-party connector: reclassify it, and turn a risky remedy into a check."""
     if finding.next_step == _SAFE_REMEDY:
         return finding
     if _only_differs(finding):

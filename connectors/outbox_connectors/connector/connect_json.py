@@ -117,7 +117,7 @@ def _item_schema(items: Sequence[Any], path: str) -> ConnectSchema:
 def _fitted(value: Any, schema: ConnectSchema) -> Any:
     """Return a value with exactly the members of its schema."""
     if value is None and not schema["optional"]:
-        raise NoRecord("an array in the payload has null beside objects with different members")
+        raise NoRecord("an array in the payload mixes null with objects whose fields differ")
     if value is None:
         return None
     if _type_of(value) != schema["type"] or (schema["type"] == "double" and isinstance(value, int)):

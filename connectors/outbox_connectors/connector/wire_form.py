@@ -204,7 +204,12 @@ def _expected_options(definition: Definition) -> Iterator[tuple[str, str, str, s
     expand, tombstone = str(record.expand_json).lower(), str(record.tombstone_on_empty).lower()
     yield "table.expand.json.payload", "false", expand, "the value is not what record.expand_json says"
     if not definition.follows_contract:  # in the contract, NULL is a tombstone and no payload is blank
-        yield "route.tombstone.on.empty.payload", "false", tombstone, "an empty payload has another value"
+        yield (
+            "route.tombstone.on.empty.payload",
+            "false",
+            tombstone,
+            "empty payloads are not handled as record.tombstone_on_empty says",
+        )
     if record.expand_json:
         yield "table.json.payload.null.behavior", "ignore", "ignore", "null members are kept"
         yield "table.json.payload.empty.array.behavior", "ignore", "ignore", "empty arrays are kept"

@@ -135,7 +135,9 @@ def _record(section: Section) -> RecordFormat:
     )
     if found.value is Encoding.PLAIN and (found.envelope or found.expand_json):
         key = "envelope" if found.envelope else "expand_json"
-        raise section.fault(key, "makes a structure, which has no plain form", "set record.value: json")
+        raise section.fault(
+            key, "produces a structured value, which plain cannot encode", "set record.value: json"
+        )
     return found
 
 

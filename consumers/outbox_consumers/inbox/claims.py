@@ -263,7 +263,7 @@ class Inbox:
     def claim(self, cursor: psycopg.Cursor[Any], events: Sequence[Event]) -> Sequence[Event]:
         """Claim the events of a batch.
 
-        Must be the first statement of the transaction, which it restarts at a duplicate.
+        Call it first in the transaction: on a duplicate it rolls back and begins anew.
         """
         values = self._values(events)
         if not self.careful:

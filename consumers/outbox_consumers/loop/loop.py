@@ -276,8 +276,9 @@ class Loop:
                     self._store([free])
 
     def _handle_parked(self) -> None:
-        """Handle parked events that are due, for up to UNPARK_SECONDS; read the window once a minute.
+        """Handle parked events that are due, for up to UNPARK_SECONDS.
 
+        Once a minute, also read how far back the inbox remembers events.
         The limit keeps the loop fetching records however many parked events are due.
         """
         now = self._clock.now

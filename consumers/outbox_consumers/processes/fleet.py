@@ -39,7 +39,7 @@ MAX_RESTART_PAUSE: Final = 30.0
 
 @dataclass(frozen=True, slots=True)
 class Role:
-    """What a process runs: `run` is called with the process's name and returns after a call of `stop`.
+    """The work of one process. `run(name)` blocks until `stop` is called.
 
     The process's HTTP port serves the health and metrics of `shown`.
     """

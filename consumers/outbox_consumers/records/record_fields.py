@@ -45,7 +45,7 @@ class RecordFields:
         return headers
 
     def text(self, name: str) -> bytes | None:
-        """Return a field as the bytes of its text; None if the record does not have it."""
+        """Return a field's text as bytes; None if the record does not have it."""
         for location in self._layout.locations[name]:
             text = _as_text(self._find(location), location)
             if text:

@@ -44,7 +44,7 @@ _FILE = click.Path(path_type=Path, dir_okay=False)
     "--resolve",
     metavar="PROPERTY=VALUE",
     multiple=True,
-    help="Value of a property that is a reference. Repeatable.",
+    help="Actual value of a property written as ${provider:...}. Repeatable.",
 )
 @click.option(
     "--pipeline", metavar="NAME", default="", help="Name of the pipeline.  [default: the connector's]"
@@ -94,7 +94,7 @@ def adopt(
             f"outbox.owner trusts role {found.untrusted_owner}: its triggers may run with your rights"
         )
     for variable in access.secrets:
-        output.warning(f"the file holds no secret: export {variable} before you use it")
+        output.warning(f"a secret was left out of the file: set {variable} before running plan")
     _print(invocation, result, described.text, written=not dry_run)
     return ExitCode.OK
 

@@ -27,8 +27,7 @@ SHOWN = 20
     "--inbox",
     "reference",
     metavar="MODULE:APP|DSN",
-    help="Also compare an inbox: that of this application, for the topics and types it handles, "
-    "or the one in this database.",
+    help="Also check a consumer's inbox. Give its application (module:attribute) or its database (DSN).",
 )
 @click.option(
     "--inbox-table",
@@ -109,7 +108,8 @@ def _note_left_out(report: audit.AuditReport) -> None:
     if others := report.other_topics:
         more = f" and {len(others) - SHOWN:,} more" if len(others) > SHOWN else ""
         output.progress(
-            f"left out {', '.join(others[:SHOWN])}{more}: neither a row nor kafka.aggregates has their type"
+            f"left out {', '.join(others[:SHOWN])}{more}: their aggregate types occur neither in the "
+            "outbox nor in kafka.aggregates"
         )
     if report.ignored and report.ignored == report.delivered:
         output.warning("the consumer handles none of the delivered events: check its topics and types")

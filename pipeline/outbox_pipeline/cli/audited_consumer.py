@@ -1,4 +1,4 @@
-"""The consumer whose inbox `outboxctl audit` compares: taken from its application, or from options."""
+"""Describe the consumer that `outboxctl audit` checks, from its application or from options."""
 
 from __future__ import annotations
 

@@ -187,7 +187,7 @@ def _preflight(target: Target, action: str) -> None:
 
 
 def _restarted(target: Target, *, only_failed: bool) -> None:
-    """Restart, and wait until Connect no longer shows the old failure: it does so for a moment."""
+    """Restart, and wait until the old failure disappears from Connect's status, which lags briefly."""
     target.client.restart(target.name, only_failed=only_failed)
     deadline = time.monotonic() + TAKEN_UP_SECONDS
     while target.status().failed and time.monotonic() < deadline:

@@ -154,7 +154,7 @@ def _print_applied(invocation: Invocation, done: Plan, delivery: delivery_check.
     if delivery is None:
         return
     if delivery.canary_seconds is None:
-        output.line("the task runs, but captures no canary: outboxctl audit proves that events arrive")
+        output.line("the task runs, but delivery was not tested: run outboxctl audit")
     else:
         output.line(
             f"proved: task running after {delivery.steady_seconds:.1f} s, canary from PostgreSQL to Kafka in "

@@ -80,5 +80,5 @@ notify_option = click.option(
     envvar="OUTBOX_NOTIFY_URL",
     show_envvar=True,
     callback=_webhook,
-    help="Post changes of verdict to this webhook; a URL with a token only as @FILE or in the variable.",
+    help="Post changes of verdict to this webhook. Pass a URL with a token as @FILE or in the variable.",
 )

@@ -61,7 +61,7 @@ def refuse_operator(definition: Definition) -> None:
     """Raise Refused if an operator owns the connector: it would start the connector while we work."""
     if definition.connect.managed_by is ManagedBy.OPERATOR:
         raise Refused(
-            "this command stops and starts the connector, which an operator manages",
+            "this command stops and starts the connector, which a Kubernetes operator manages",
             where=f"connector {definition.connect.connector}",
             remedy="pause the operator's reconciliation, and set connect.managed_by: outboxctl meanwhile",
         )

@@ -1,4 +1,4 @@
-"""The number of a shard's last batch in Kafka: a record inside the transaction of the batch.
+"""Store each batch's number in Kafka, as an extra record in the batch's own transaction.
 
 The progress topic has one partition per shard. `send_offsets_to_transaction` could store the number as well,
 but librdkafka 2.16 keeps the retry of that call in a variable that is shared by the whole process

@@ -91,7 +91,7 @@ class GapMemory:
         return _with(facts, (*stored, *self._kept), note)
 
     def _why_not(self, facts: Facts, table: GapTable | None) -> str:
-        """Return why gaps are not stored; empty if they are, or if that is not known."""
+        """Return why gaps cannot be stored; empty if no obstacle is known."""
         if self._observing(facts):
             return "nothing is written while a pipeline is only observed" if self._kept else ""
         if table is None or facts.postgres is None or facts.postgres.outbox is None:

@@ -156,7 +156,9 @@ def test_an_operator_keeps_its_connector(
     file.write_text(existing.run("render", "--format", "kafkaconnector").out, "utf-8")
     existing.client.put_config(*configuration.read_file(file, None))  # as the operator would
     until(lambda: existing.run("plan", exits=None).code == 0, "an empty plan", pause_seconds=1)
-    assert "an operator manages" in existing.run("switch", "--to", "relay", exits=ExitCode.REFUSED).err
+    assert (
+        "a Kubernetes operator manages" in existing.run("switch", "--to", "relay", exits=ExitCode.REFUSED).err
+    )
     existing.assert_consumers_saw_no_difference()
 
 
@@ -170,7 +172,7 @@ def test_what_the_definition_cannot_say_is_kept_and_named(existing: ExistingOutb
     existing.start(DEBEZIUM_DEFAULT, extra)
     assert "transforms.tag.type" in existing.adopt()["limits"][0]
     assert "exists already" in existing.run("adopt", "--connector", existing.name, exits=ExitCode.USAGE).err
-    assert "captures no canary" in existing.run("apply").out
+    assert "delivery was not tested" in existing.run("apply").out
     existing.run("plan")
     for command in (
         ("relay", "--init"),

@@ -4,8 +4,8 @@ Both happen after a known number of bytes of WAL has been written, so the questi
 will be written. The rate follows patterns (nights, batches, full pages after each checkpoint):
 
 expected  continues the bursts of the last half hour if they repeat, else replays the last day from the
-          present time of day. Without either, the present rate is assumed to continue, or that of the last
-          half hour if it is higher. A present rate far above every earlier one replaces the pattern.
+          present time of day. With no such pattern, it uses the higher of the present rate and the last
+          half hour's. A present rate far above every earlier one replaces the pattern.
 earliest  is the same with a margin, as long as the WAL follows the pattern. Otherwise it is the worst case
           seen so far: the shortest time in which that much WAL was written in the last day or half hour.
 

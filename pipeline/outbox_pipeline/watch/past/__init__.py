@@ -1,1 +1,1 @@
-"""Remember numbers of earlier samples."""
+"""Keep the measurements of earlier samples."""

@@ -1,4 +1,4 @@
-"""Report remembered gaps: rows that may be in no topic although nothing is wrong any more."""
+"""Report gaps left by past failures: the pipeline works again, but rows may be missing in Kafka."""
 
 from __future__ import annotations
 

@@ -105,7 +105,7 @@ def two_publishers(facts: Facts) -> Finding | None:
 
 
 def relay_not_running(facts: Facts) -> Finding | None:
-    """Report that the relay publishes the outbox but has no worker."""
+    """Report that the relay is the outbox's publisher, but no worker is running."""
     relay = seen(facts)
     if relay is None or not relayed(facts) or relay.workers or relay.switching or not _confirmed(facts):
         return None
