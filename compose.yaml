@@ -37,7 +37,6 @@ x-outbox: &outbox
   build: .
   init: true
   read_only: true
-  healthcheck: {disable: true}
   mem_limit: 256m
   logging: *logging
   volumes:
