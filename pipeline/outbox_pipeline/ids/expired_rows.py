@@ -47,8 +47,8 @@ def refuse(
     if found := older():
         counts, firsts, lasts = zip(*found, strict=True)
         raise Refused(
-            f"{sum(counts):,} rows (column {shape.columns['position']}: {min(firsts)} to {max(lasts)}) are in "
-            "no topic, but Kafka may have removed their records after delivery",
+            f"{sum(counts):,} rows (column {shape.columns['position']}: {min(firsts)} to {max(lasts)}) are "
+            "in no topic, but Kafka may have removed their records after delivery",
             where=f"table {shape.table}",
             remedy="run the command again with --delivered-until N, where N is the last of them that your "
             "consumers have received; 0 publishes them all",

@@ -187,8 +187,8 @@ def silent_seconds(facts: Facts, postgres: PostgresSample) -> float:
     """Return for how long the client has sent no status.
 
     `reply_time` is taken from the client's clock (PostgreSQL docs), so its age is wrong by the difference
-    between the two clocks. We estimate this skew as the smallest age seen while replies arrived. The
-    estimate is at most one status interval too high (10 s in pgjdbc). If only one reply was seen, an age far above
+    between the two clocks. We estimate this skew as the smallest age seen while replies arrived. The estimate
+    is at most one status interval too high (10 s in pgjdbc). If only one reply was seen, an age far above
     wal_sender_timeout can only come from the clocks, because the server would have ended the connection.
     """
     present = facts.present
