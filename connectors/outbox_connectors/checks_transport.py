@@ -7,7 +7,8 @@ from collections.abc import Iterator
 from urllib.parse import urlsplit
 
 from outbox_connectors.definition import Connect
-from outbox_connectors.findings import Finding, FindingKind, Severity
+from outbox_connectors.finding_kinds import with_kind
+from outbox_connectors.findings import Finding, Severity
 
 
 def sslmode_findings(host: str, mode: str, *, prefix: str) -> Iterator[Finding]:
@@ -17,7 +18,8 @@ def sslmode_findings(host: str, mode: str, *, prefix: str) -> Iterator[Finding]:
     """
     if mode.lower() != "verify-full" and ("." in host or ":" in host) and not _is_local(host):
         cause = f"{prefix}sslmode={mode} to {host} sends the password to an unverified server"
-        yield _exposure("no-tls", cause, f"set verify-full and {prefix}sslrootcert", "libpq documentation")
+        remedy = f"set verify-full and {prefix}sslrootcert"
+        yield with_kind(Finding("no-tls", Severity.WARNING, cause, remedy, "libpq documentation"))
 
 
 def plain_http_findings(connect: Connect) -> Iterator[Finding]:
@@ -31,11 +33,7 @@ def plain_http_findings(connect: Connect) -> Iterator[Finding]:
         secret = "token" if connect.auth.bearer else "password"
         cause = f"the {secret} of connect.auth is sent to {url.hostname} without encryption"
         remedy = "give the worker an HTTPS listener, and write its https:// address in connect.url"
-        yield _exposure("plain-http-login", cause, remedy, "RFC 7617, RFC 6750")
-
-
-def _exposure(code: str, cause: str, remedy: str, source: str) -> Finding:
-    return Finding(code, Severity.WARNING, cause, remedy, source, kind=FindingKind.EXPOSES)
+        yield with_kind(Finding("plain-http-login", Severity.WARNING, cause, remedy, "RFC 7617, RFC 6750"))
 
 
 def _is_local(host: str) -> bool:

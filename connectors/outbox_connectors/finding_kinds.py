@@ -79,7 +79,7 @@ _CODES: Final = {
         "unwrap-before-router",
         "value-converter",
     ),
-    FindingKind.EXPOSES: ("literal-secret", "logged-payloads", "no-tls"),
+    FindingKind.EXPOSES: ("literal-secret", "logged-payloads", "no-tls", "plain-http-login"),
     FindingKind.SLOW: ("poll-interval", "slot-retry-delay"),
     FindingKind.DIFFERS: (
         "extended-headers",

@@ -65,6 +65,9 @@ class FaultyServer(HTTPServer):
     fault = Fault(0, 200, [])
     answered = 0
 
+    def handle_error(self, request: Any, client_address: Any) -> None:
+        """Print nothing about a client that has left: stderr belongs to the command under test."""
+
 
 class FaultyAnswer(BaseHTTPRequestHandler):
     server: FaultyServer

@@ -423,5 +423,6 @@ def test_every_code_has_a_case() -> None:
         "old-debezium",
         "old-postgresql",
         "short-retention",
+        "plain-http-login",  # in tests/integration/provision/test_unprotected_logins.py
     }
     assert codes == tested
