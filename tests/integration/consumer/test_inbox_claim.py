@@ -202,6 +202,9 @@ def refusal(conn: psycopg.Connection, name: str) -> str:
         "first": composing.Literal("00000000-0000-0000-0000-000000000000"),
         "behind": composing.Literal("00000000-0000-0000-0000-000000000001"),
         "role": sql.role("postgres"),
+        "table": sql.table("inbox"),
+        "policy": composing.Identifier("own_rows"),
+        "consumers": composing.Literal("billing"),
     }
     text = sql.compose(name, **parts).decode()
     numbers: dict[str, int] = {}
