@@ -13,7 +13,7 @@ from outbox_connectors.kafka_refusals import failed_connection, missing_acl
 from outbox_consumers.errors import Failed, Unreachable
 from outbox_consumers.loop.kafka_settings import connection_settings
 
-FIRST_SECONDS: Final = 0.5  # after this time the reasons are read, so that a rejection is reported early
+FIRST_SECONDS: Final = 1.5  # after this time the reasons are read, so that a rejection is reported early
 _REJECTED: Final = (KafkaError._AUTHENTICATION, KafkaError._SSL)
 _SETTING: Final = "kafka={...}"
 

@@ -18,7 +18,7 @@ PEEK_ALL: Final = 60.0  # to decode all transactions of a slot
 
 # Kafka
 KAFKA_ADMIN: Final = 10.0  # for an answer to an administrator's request about topics
-KAFKA_LOGIN: Final = 0.5  # until a new reader looks whether it was rejected; it waits on if it was not
+KAFKA_LOGIN: Final = 1.5  # until a new reader looks whether it was rejected; it waits on if it was not
 KAFKA_OFFSETS: Final = 5.0  # for offsets of a group or of partitions; the watch reads them at each sample
 KAFKA_NEW_LEADER: Final = 2.0  # until a new topic, or a topic whose broker has stopped, has a leader
 READER_METADATA: Final = 10.0  # for metadata, if a person is waiting for records

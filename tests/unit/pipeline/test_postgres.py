@@ -22,7 +22,6 @@ from outbox_pipeline.servers import postgres
         (errors.IdleInTransactionSessionTimeout("idle-in-transaction timeout"), ExitCode.UNREACHABLE),
         (errors.ConnectionFailure("gone"), ExitCode.UNREACHABLE),
         (errors.QueryCanceled("statement timeout"), ExitCode.FAILED),
-        (errors.InsufficientPrivilege("permission denied"), ExitCode.UNREACHABLE),
         (errors.UndefinedTable("no table"), ExitCode.FAILED),
         (errors.SerializationFailure("could not serialize"), ExitCode.FAILED),
     ],
@@ -50,3 +49,9 @@ def test_an_ended_session_is_worth_another_try(error: psycopg.Error, code: ExitC
 )
 def test_what_waiting_cannot_mend(error: psycopg.Error, refused: bool) -> None:
     assert postgres.is_refused(error) is refused
+
+
+def test_a_missing_right_is_denied_access_and_not_worth_another_try() -> None:
+    said = postgres.failure(errors.InsufficientPrivilege("permission denied"))
+    assert said.exit_code is ExitCode.UNREACHABLE
+    assert "run it again" not in said.remedy
