@@ -24,6 +24,7 @@ URLS = (*ADDRESSES, f"http://u:{SECRET}@127.0.0.1:1", "http://127.0.0.1:1/\udcff
 CHOSEN = {
     "dsn": ("", "=", "\udcff", "port=x", "connect_timeout=x", f"password='{SECRET}", "@large", "@absent"),
     "url": URLS,
+    "kafka": ("", "127.0.0.1:1", "127.0.0.1:x"),
     "notify": URLS,
     "reference": ("absent:app", ":", ".:.", ".a:b", "json:loads", "json:\x1b", "\udcff:a"),
     "on_change": ("true",),
@@ -36,7 +37,7 @@ ENDINGS = {
     "status": ("--interval", "0.2", "--no-history"),
     **dict.fromkeys(("apply", "destroy", "switch", "recover", "replay", "send"), ("--dry-run",)),
 }
-LEFT_OUT = ("no_tidy", "tick_only")  # with these the watch would run
+LEFT_OUT = ("tidy", "tick_only")  # with these the watch would run
 
 
 def values(parameter: click.Parameter) -> st.SearchStrategy[str]:

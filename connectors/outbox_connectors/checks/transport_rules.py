@@ -6,8 +6,8 @@ import ipaddress
 from collections.abc import Iterator
 from urllib.parse import urlsplit
 
+from outbox_connectors.checks.finding_kinds import with_kind
 from outbox_connectors.definition import Connect
-from outbox_connectors.finding_kinds import with_kind
 from outbox_connectors.findings import Finding, Severity
 
 

@@ -26,7 +26,7 @@ SHOWN = 20
 @click.option(
     "--inbox",
     "reference",
-    metavar="MODULE:APP|DSN",
+    metavar="MODULE:APP|DSN|@FILE",
     help="Also check a consumer's inbox. Give its application (module:attribute) or its database (DSN).",
 )
 @click.option(

@@ -17,6 +17,7 @@ from outbox_consumers import RecordLayout, application
 from outbox_consumers.failures.dead_letter import describe
 from outbox_consumers.inbox.claims import DEFAULT_TABLE
 from outbox_consumers.records.subscription import Subscription
+from outbox_pipeline.cli.secret_options import connection_string
 
 _REFERENCE: Final = re.compile(r"[\w.]+:[\w.]+")  # a connection string has "=" or "://"
 # Without the application, id and type are looked for in the headers that are commonly used for them.
@@ -73,7 +74,8 @@ def audited_consumer(
 
 def _named(inbox: str) -> AuditedConsumer:
     if not _REFERENCE.fullmatch(inbox):
-        return AuditedConsumer(Secret(inbox), DEFAULT_TABLE, None, Subscription(layout=_COMMON_HEADERS))
+        dsn = Secret(connection_string(inbox, "--inbox"))
+        return AuditedConsumer(dsn, DEFAULT_TABLE, None, Subscription(layout=_COMMON_HEADERS))
     sys.path.insert(0, str(Path.cwd()))
     app = application.load(inbox)
     return AuditedConsumer(app.dsn, app.table, app.name, app.subscription())

@@ -38,18 +38,19 @@ def _file_content(reference: str, option: str) -> str:
     return content.decode(errors="surrogateescape").strip()
 
 
-def _dsn(context: click.Context, parameter: click.Parameter, given: str) -> str:
+def connection_string(given: str, option: str) -> str:
+    """Return the value of an option that takes a DSN or `@FILE`. Raises UsageError for a literal password."""
     from_file = given.startswith("@")
-    dsn = _file_content(given, "--dsn") if from_file else given
+    dsn = _file_content(given, option) if from_file else given
     try:
         settings = conninfo_to_dict(dsn)
     except (psycopg.ProgrammingError, UnicodeError):
         remedy = "write host=… port=… user=… or postgresql://user@host:port/database"
-        raise UsageError("--dsn is not a connection string that libpq can read", remedy=remedy) from None
+        raise UsageError(f"{option} is not a connection string that libpq can read", remedy=remedy) from None
     if not from_file and any(settings.get(name) for name in _LIBPQ_SECRETS):
         raise UsageError(
-            "--dsn contains a password that every user of this machine can read",
-            remedy="put the connection string into a file and give --dsn @FILE, or use PGPASSWORD",
+            f"{option} contains a password that every user of this machine can read",
+            remedy=f"put the connection string into a file and give {option} @FILE, or use PGPASSWORD",
         )
     return dsn
 
@@ -69,7 +70,7 @@ dsn_option = click.option(
     "--dsn",
     default="",
     metavar="TEXT|@FILE",
-    callback=_dsn,
+    callback=lambda context, parameter, given: connection_string(given, "--dsn"),
     help="libpq connection string of the consumer's database; with a password only as @FILE. "
     "PG* variables and ~/.pgpass supply what is missing.",
 )

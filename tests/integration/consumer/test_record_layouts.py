@@ -26,6 +26,7 @@ from outbox_consumers.errors import Failed, UsageError
 from outbox_consumers.inbox import job_tables, schema
 from outbox_pipeline import cli
 from outbox_pipeline.interruption import Interruption
+from support.secret_files import from_file
 from support.waiting import until
 
 README = (Path(__file__).parents[3] / "consumers" / "README.md").read_text("utf-8")
@@ -56,7 +57,9 @@ def placed(number: int, key: str = "a") -> bytes:
 
 
 def redrive(bench: Bench, *selection: str) -> None:
-    assert cli.run(["dead-letters", "redrive", "--dsn", bench.dsn, *selection], Interruption()) == 0
+    assert (
+        cli.run(["dead-letters", "redrive", "--dsn", from_file(bench.dsn), *selection], Interruption()) == 0
+    )
 
 
 def test_events_keep_their_fields_and_order_when_parked_and_redriven(bench: Bench) -> None:

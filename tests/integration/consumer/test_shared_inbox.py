@@ -17,6 +17,7 @@ from outbox_consumers import DurableInbox, claim
 from outbox_consumers.errors import InboxUnusable
 from outbox_pipeline import cli
 from outbox_pipeline.interruption import Interruption
+from support.secret_files import from_file
 from support.waiting import until
 
 README = (Path(__file__).parents[3] / "consumers" / "README.md").read_text("utf-8")
@@ -48,7 +49,7 @@ def login(database: Database, role: str) -> str:
 
 def outboxctl(command: str, dsn: str, role: str = "") -> int:
     words = [role if word.endswith("_app") else word for word in command.split()]
-    return cli.run([*words, "--dsn", dsn], Interruption())
+    return cli.run([*words, "--dsn", from_file(dsn)], Interruption())
 
 
 def test_a_restricted_role_reaches_no_row_of_another_consumer(role: str, database: Database) -> None:

@@ -18,6 +18,7 @@ from outbox_pipeline.ids import in_tables
 from outbox_pipeline.operations import audit
 from outbox_pipeline.operations.audit import AuditReport
 from outbox_pipeline.relay import Mode
+from support.secret_files import from_file
 from support.waiting import PATIENCE_SECONDS
 
 
@@ -90,7 +91,7 @@ def test_what_a_consumer_has_not_applied(new_relayed: NewRelayed) -> None:
     with relayed.connect() as conn:
         conn.execute("CREATE TABLE inbox (event_id uuid, consumer text)")
         conn.execute("INSERT INTO inbox SELECT id, 'billing' FROM outbox_history LIMIT 98")
-    where = ("--inbox", relayed.site.database.conninfo, "--consumer")
+    where = ("--inbox", from_file(relayed.site.database.conninfo), "--consumer")
     done = relayed.outboxctl("--json", "audit", "--settle", "0", *where, "billing")
     books = json.loads(done.stdout)
     assert done.returncode == ExitCode.CRITICAL
@@ -99,7 +100,9 @@ def test_what_a_consumer_has_not_applied(new_relayed: NewRelayed) -> None:
         inbox = audit.InboxTable(far, TableName("public", "inbox"), "nobody")
         found = audit.audit(conn, relayed.definition, inbox=inbox, settle_seconds=0)
     assert (found.applied, found.unapplied) == (0, 100)
-    done = relayed.outboxctl("audit", "--inbox", relayed.site.database.conninfo, "--inbox-table", "nothing")
+    done = relayed.outboxctl(
+        "audit", "--inbox", from_file(relayed.site.database.conninfo), "--inbox-table", "nothing"
+    )
     assert done.returncode == ExitCode.FAILED
     assert "Traceback" not in done.stderr
 

@@ -15,6 +15,7 @@ from fixtures.provision import NewSite, Pipeline
 from fixtures.stack import Stack
 from outbox_connectors.errors import ExitCode
 from outbox_consumers import claim
+from support.secret_files import from_file
 from support.waiting import PATIENCE_SECONDS, until
 
 IDS = {"uuid": "00000000-0000-4000-8000-00000000000{}", "bigint": "{}", "text": "event/{}"}
@@ -70,21 +71,26 @@ def test_only_what_a_consumer_handles_can_be_unapplied(shop: Shop, monkeypatch: 
     found = shop.audit("--inbox", "audited:app")
     assert [found[name] for name in ("code", "applied", "ignored", "unexpected")] == [0, 1, 2, 0]
     shop.write(5, "order")
-    for inbox in ["audited:app"], [bench.dsn, "--topic", "^.*[.]order$", "--type", "Placed"]:
+    for inbox in ["audited:app"], [from_file(bench.dsn), "--topic", "^.*[.]order$", "--type", "Placed"]:
         found = shop.audit("--inbox", *inbox)
         assert (found["code"], found["unapplied"]) == (ExitCode.CRITICAL, [shop.id(5)])
 
 
 def test_the_scope_of_ids_and_wrong_options(shop: Shop) -> None:
     shop.write(1, "order")
-    inbox = ("--inbox", shop.bench.dsn)
+    inbox = ("--inbox", from_file(shop.bench.dsn))
     for scope in "shop", "":
         with shop.bench.database.connect() as conn, conn.transaction():
             claim(conn, f"of {scope}", ["1"], scope=scope)
         assert shop.audit(*inbox, "--consumer", f"of {scope}", "--id-scope", scope)["applied"] == 1
     assert shop.audit(*inbox)["unapplied"] == ["1"]
     assert "handles none" in shop.pipeline.run("audit", *inbox, "--type", "Plaecd").err
-    for wrong in ("--type", "Placed"), (*inbox, "--topic", "^("), ("--inbox", "nowhere:app"):
+    for wrong in (
+        ("--type", "Placed"),
+        (*inbox, "--topic", "^("),
+        ("--inbox", "nowhere:app"),
+        ("--inbox", "password=x"),
+    ):
         answer = shop.pipeline.run("audit", *wrong)
         assert (answer.code, answer.err.count("\n")) == (ExitCode.USAGE, 1)
 
