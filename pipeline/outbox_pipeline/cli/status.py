@@ -9,7 +9,7 @@ from typing import Any
 
 import click
 
-from outbox_connectors.errors import ExitCode
+from outbox_connectors.errors import ExitCode, UsageError
 from outbox_connectors.findings import Severity
 from outbox_pipeline.cli import Invocation, output, pass_invocation
 from outbox_pipeline.cli.finite_range import FiniteRange
@@ -46,6 +46,8 @@ def status(invocation: Invocation, interval: float, evidence: bool, nagios: bool
     skipped.
     Exits 0 when nothing is wrong, 4 for a warning, 5 when critical, 6 when no server answers.
     """
+    if nagios and invocation.json:
+        raise UsageError("--nagios and --json exclude each other")
     definition = invocation.definition()
     file = None if no_history else history.file_of(os.environ, definition.pipeline, definition.source)
     with Sampler.of(definition) as sampler:
