@@ -19,7 +19,7 @@ from outbox_connectors.text.masking import holds_reference, is_literal_secret
 from outbox_pipeline.operations.adopt import corrections, definition_text
 from outbox_pipeline.operations.adopt.corrections import Correction
 from outbox_pipeline.operations.adopt.definition_text import Tree, Variable
-from outbox_pipeline.operations.adopt.survey import Survey
+from outbox_pipeline.operations.adopt.survey import ANY_TOPIC, Survey
 from outbox_pipeline.provision.event_topics import SMALLEST_MESSAGE_LIMIT
 from outbox_pipeline.servers.topic_reader import topic_pattern
 
@@ -211,6 +211,7 @@ def _topics(survey: Survey) -> Tree:
         "topic": survey.connector.topic,
         "defaults": {"replication_factor": replicas},
         "aggregates": aggregates,
+        **({"only_aggregates": True} if survey.connector.topic == ANY_TOPIC and aggregates else {}),
     }
 
 
