@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 import re
+from dataclasses import replace
 
 import click
 
 from outbox_connectors.definition import Definition
 from outbox_connectors.errors import ExitCode
+from outbox_connectors.record import HEADERS
+from outbox_connectors.record_format import headers_of
 from outbox_pipeline.cli import Invocation, output, pass_invocation
 from outbox_pipeline.cli.finite_range import FiniteRange
 from outbox_pipeline.servers import topic_reader as reading
@@ -49,14 +52,17 @@ def tail(
     """
     definition = invocation.definition()
     kafka, pattern = definition.kafka, _pattern(definition, topics, aggregates)
-    shown = 0
+    shown, names = 0, _contract_names(definition)
     try:
         with reading.Reader(kafka) as reader:
             found = reader.follow(pattern, from_end=not from_beginning)
             output.progress(
                 _beginning(found, ", ".join((*topics, *aggregates)) or kafka.topic, from_beginning)
             )
-            for arrived in reading.arrivals(reader, pattern, limit=limit, timeout_seconds=timeout_seconds):
+            for record in reading.arrivals(reader, pattern, limit=limit, timeout_seconds=timeout_seconds):
+                arrived = replace(
+                    record, headers=tuple((names.get(key, key), value) for key, value in record.headers)
+                )
                 if invocation.json:
                     output.line(reading.document_line(arrived))
                 else:
@@ -70,6 +76,12 @@ def tail(
         output.progress(f"{shown} of {limit} records arrived within {timeout_seconds:g} s")
         return ExitCode.FAILED
     return ExitCode.OK
+
+
+def _contract_names(definition: Definition) -> dict[str, str]:
+    """Map the names of headers, such as eventType, to the names that their columns have in the contract."""
+    by_column = {definition.outbox.column(name): name for name in HEADERS}
+    return {placed.name: by_column.get(placed.column, placed.name) for placed in headers_of(definition)}
 
 
 def _pattern(definition: Definition, topics: tuple[str, ...], aggregates: tuple[str, ...]) -> re.Pattern[str]:

@@ -11,6 +11,8 @@ from confluent_kafka import OFFSET_END, TopicPartition
 
 from fixtures.existing_outbox import DEBEZIUM_DEFAULT, ExistingOutbox
 from fixtures.stack import Stack
+from local_stack.instance import load
+from local_stack.layout import Layout
 from outbox_connectors.connector import strimzi
 from outbox_connectors.errors import ExitCode
 from outbox_pipeline.connect import configuration
@@ -41,6 +43,29 @@ def test_looking_needs_only_name_and_address(
 
     assert (existing.sql("SELECT count(*) FROM pg_class"), existing.client.config(existing.name)) == before
     assert list(Path().iterdir()) == []
+
+
+def test_names_that_are_references_stay_references(existing: ExistingOutbox) -> None:
+    names = {
+        "slot.name": existing.name,
+        "topic.prefix": existing.name,
+        "database.dbname": existing.database.name,
+    }
+    file = load(Layout(), existing.database.server.name).connector_secrets_file
+    with file.open("a", encoding="utf-8") as secrets:
+        secrets.writelines(f"{key}={value}\n" for key, value in names.items())
+    references = {key: f"${{file:{file}:{key}}}" for key in names}
+    typed = {"transforms.outbox.table.fields.additional.placement": "type:header:eventType"}
+    existing.start(DEBEZIUM_DEFAULT, references | typed)
+
+    existing.adopt(*(f"--resolve={key}={value}" for key, value in names.items()))
+    assert "proved" in existing.run("apply").out
+    existing.run("plan")
+    assert references.items() <= (existing.client.config(existing.name) or {}).items()
+    assert existing.run("--json", "status", exits=None).document()["connector"]["made_by_apply"] is not False
+    existing.run("connectors", "offsets", "show")
+    assert "  Placed  " in existing.run("tail", "--from-beginning", "--max", "1").out
+    existing.assert_consumers_saw_no_difference()
 
 
 def test_a_connector_that_drops_its_slot_is_not_restarted(existing: ExistingOutbox) -> None:
