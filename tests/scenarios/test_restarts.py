@@ -56,6 +56,8 @@ def test_a_task_that_fails_for_ever_is_given_up_and_left_to_a_person(scene: Scen
     name = scene.definition.connect.connector
 
     def restart() -> bool:
+        # With this clock an attempt can be due while the task is still starting from the last one.
+        until(lambda: (found := scene.client.status(name)) and found.failed, "a failure", pause_seconds=0.2)
         return failed_tasks.restart_failed(scene.client, name, lambda database: scene.connect())
 
     restarts = FailedTaskRestarts(name, restart, said.append, lambda: time.monotonic() * 40)

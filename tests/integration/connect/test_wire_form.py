@@ -122,7 +122,7 @@ def test_events_in_another_form_are_found_and_not_published_again(own_pipeline: 
         done = pipeline.run(*command)
         assert done.code == ExitCode.REFUSED, (command, done.err)
         assert "key.converter = " in done.err
-        assert "the key is not the text of aggregate_id" in done.err
+        assert "the key is not encoded as record.key says" in done.err
         assert "extended.headers.enabled" in done.err
     assert sorted(map(repr, map(as_written, records(pipeline)))) == before
     assert pipeline.sql("SELECT active FROM pg_replication_slots WHERE slot_name = {slot}") == state

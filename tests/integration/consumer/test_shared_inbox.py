@@ -49,7 +49,7 @@ def login(database: Database, role: str) -> str:
 
 def outboxctl(command: str, dsn: str, role: str = "") -> int:
     words = [role if word.endswith("_app") else word for word in command.split()]
-    return cli.run([*words, "--dsn", from_file(dsn)], Interruption())
+    return cli.run([*words, "--dsn", from_file(dsn) if dsn else ""], Interruption())
 
 
 def test_a_restricted_role_reaches_no_row_of_another_consumer(role: str, database: Database) -> None:

@@ -87,7 +87,13 @@ def test_a_format_that_cannot_be_reproduced_is_named(record: str, named: str) ->
 
 @pytest.mark.parametrize(
     "payload",
-    ["[1]", '{"a": 18446744073709551616}', '{"a": [{"b": 1}, {"b": "x"}]}', '{"a":' * 5000, None],
+    [
+        "[1]",
+        '{"a": 18446744073709551616}',
+        '{"a": [{"b": 1}, {"b": "x"}]}',
+        '{"a":' * 5000 + "1" + "}" * 5000,
+        None,
+    ],
     ids=["array", "huge", "two types", "deep", "NULL with a default"],
 )
 def test_a_row_without_a_predictable_record_is_refused(payload: str | None) -> None:
