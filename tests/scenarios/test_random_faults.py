@@ -35,6 +35,7 @@ pytestmark = [pytest.mark.stack, pytest.mark.slow, pytest.mark.timeout(7200)]
 DRIVEN_SECONDS = sized(120.0, 3600.0)
 LONGEST_SECONDS = sized(8.0, 60.0)  # how long a fault lasts
 SEEN_SECONDS = 20.0  # after its repair the watch may still speak of a fault so long
+AT_LAST = ("healthy", "idle", "consumer_flapping")
 PAUSE_SECONDS = 0.05  # between two events
 
 
@@ -157,7 +158,9 @@ def test_the_watch_is_never_wrong_under_random_faults(scene: Scene) -> None:
             until(lambda: answers.last["verdict"] == "healthy", "healthy at first")
             done = drive(scene, lasting)
         until(lambda: not ledger.missing(), "every event arrives after the last repair")
-        until(lambda: answers.last["verdict"] in ("healthy", "idle", "consumer_flapping"), "healthy at last")
+        with suppress(AssertionError):  # asserted below, after seed and counts have been printed
+            until(lambda: answers.last["verdict"] in AT_LAST, "healthy at last")
+        last = answers.last
     report(done, ledger, answers)
     false_healthy = [answer for answer in answers.said if wrongly_healthy(answer, ledger)]
     false_critical = [answer for answer in answers.said if wrongly_critical(answer, ledger, lasting)]
@@ -166,6 +169,7 @@ def test_the_watch_is_never_wrong_under_random_faults(scene: Scene) -> None:
         print(f"wrong at {moment}: {answer['severity']} {answer['verdict']}: {answer['cause']}")
     print(f"false healthy {len(false_healthy)}, false critical {len(false_critical)}")
     assert (len(false_healthy), len(false_critical)) == (0, 0)
+    assert last["verdict"] in AT_LAST, f"{last['verdict']}: {last['cause']}"
 
 
 def wrongly_healthy(answer: dict[str, Any], ledger: EventLedger) -> bool:
