@@ -33,7 +33,7 @@ x-unprivileged: &unprivileged
 # Our own services.
 x-outbox: &outbox
   <<: *unprivileged
-  image: outbox-pipeline:0.1.0
+  image: outbox-pipeline:0.2.0
   build: .
   init: true
   read_only: true
