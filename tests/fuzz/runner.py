@@ -18,7 +18,7 @@ import signal
 import threading
 import time
 import traceback
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, redirect_stderr, redirect_stdout, suppress
 from pathlib import Path
 from typing import Final, NoReturn, TypeVar
@@ -50,11 +50,20 @@ class Hang(BaseException):
     """An example takes too long. Not an Exception, so that the code under test does not handle it."""
 
 
-def fuzz(strategy: st.SearchStrategy[Example], check: Callable[[Example], object], examples: int) -> None:
-    """Check `examples` examples, or in the long form as many as time allows; fail with each violation."""
+def fuzz(
+    strategy: st.SearchStrategy[Example],
+    check: Callable[[Example], object],
+    examples: int,
+    regressions: Sequence[Example] = (),
+) -> None:
+    """Check `examples` examples, or in the long form as many as time allows; fail with each violation.
+
+    `regressions` are examples that once failed; they are checked first.
+    """
     deadline, count = time.monotonic() + SHARE_SECONDS, 0
     violations: dict[str, str] = {}
-    for example in itertools.islice(_examples(strategy), None if LONG else examples):
+    generated = itertools.islice(_examples(strategy), None if LONG else examples)
+    for example in itertools.chain(regressions, generated):
         count += 1
         try:
             with _time_limit(), _memory_limit():

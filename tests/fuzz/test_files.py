@@ -84,4 +84,10 @@ def test_connector_configurations(tmp_path: Path, monkeypatch: pytest.MonkeyPatc
     values = st.dictionaries(
         st.sampled_from(sorted(CONFIG)) | st.sampled_from(PATTERN_KEYS), TEXTS, max_size=4
     )
-    fuzz(st.tuples(st.one_of(values, EDITS, SPLICES), st.booleans()), check, examples=150)
+    long_lists = {"transforms": "a," * 10_000}, {"transforms": "outbox," * 500, "predicates": "a," * 5000}
+    fuzz(
+        st.tuples(st.one_of(values, EDITS, SPLICES), st.booleans()),
+        check,
+        examples=150,
+        regressions=[(change, False) for change in long_lists],
+    )

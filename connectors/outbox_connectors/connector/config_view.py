@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
+from functools import lru_cache
 
 from outbox_connectors.connector.java_patterns import matches
 from outbox_connectors.profile import Version
@@ -50,6 +51,11 @@ class View:
     debezium: Version | None
     postgres_major: int | None
     table: CapturedTable | None
+    routers: tuple[str, ...] = field(init=False)  # the aliases of the transformations that are an EventRouter
+
+    def __post_init__(self) -> None:
+        routers = (name for name in self.names("transforms") if self.get(f"transforms.{name}.type") == ROUTER)
+        object.__setattr__(self, "routers", tuple(routers))
 
     def get(self, key: str, default: str = "") -> str:
         """Return the value of a property without surrounding blanks; empty if it contains a reference."""
@@ -69,7 +75,7 @@ class View:
 
     def names(self, key: str) -> tuple[str, ...]:
         """Return the entries of a comma-separated list."""
-        return tuple(name.strip() for name in self.get(key).split(",") if name.strip())
+        return _entries(self.config.get(key, ""))
 
     def older_than(self, version: Version) -> bool:
         """Tell whether the Debezium version is known and older than `version`."""
@@ -81,15 +87,14 @@ class View:
         return tuple(key for key, text in self.config.items() if holds_reference(text) and not is_secret(key))
 
     @property
-    def routers(self) -> tuple[str, ...]:
-        """Return the aliases of the transformations that are an EventRouter."""
-        listed = self.names("transforms")
-        return tuple(name for name in listed if self.get(f"transforms.{name}.type") == ROUTER)
-
-    @property
     def heartbeats(self) -> bool:
         """Tell whether the connector sends heartbeats of its own."""
         return self.number("heartbeat.interval.ms", 0) > 0
+
+
+@lru_cache(maxsize=16)  # the checks ask for one list while they iterate over another
+def _entries(text: str) -> tuple[str, ...]:
+    return () if holds_reference(text) else tuple(name.strip() for name in text.split(",") if name.strip())
 
 
 def passes_filters(config: Mapping[str, str], table: str) -> bool:
