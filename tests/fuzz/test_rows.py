@@ -95,6 +95,7 @@ def test_rows_of_a_table_without_checks(relayed: Relayed) -> None:
                 st.lists(st.lists(COLUMNS, min_size=1, max_size=2), min_size=1, max_size=3),
                 check,
                 examples=25,
+                regressions=[[[("aggregate_type", "a" * 300)]]],
             )
         finally:
             stop.set()

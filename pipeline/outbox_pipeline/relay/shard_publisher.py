@@ -10,7 +10,7 @@ from enum import StrEnum
 from confluent_kafka import KafkaError
 
 from outbox_connectors.connector.connect_json import NoRecord
-from outbox_connectors.record import Record, Row
+from outbox_connectors.record import MAX_TOPIC, Record, Row
 from outbox_connectors.service import backoff
 from outbox_pipeline.relay.batch_numbers import Progress
 from outbox_pipeline.relay.destinations import Destinations
@@ -71,11 +71,21 @@ def publish(
             records.append(row_format.record(row))
     except NoRecord as error:
         raise RefusedBatch(KafkaError.INVALID_RECORD, str(error), len(records)) from error
-    limits = destinations.limits({made.topic for made in records})
+    limits = destinations.limits(_topics_of(records))
     for at, made in enumerate(records):
         _check_size(at, made, limits[made.topic])
     producer.send(records, n)
     return None
+
+
+def _topics_of(records: Sequence[Record]) -> set[str]:
+    """Return the topics of a batch. A topic that can never exist is the fault of its row: RefusedBatch."""
+    topics = {made.topic for made in records}
+    if any(len(topic) > MAX_TOPIC for topic in topics):
+        at = next(at for at, made in enumerate(records) if len(made.topic) > MAX_TOPIC)
+        cause = f"the name of its topic has {len(records[at].topic):,} characters, Kafka allows {MAX_TOPIC}"
+        raise RefusedBatch(KafkaError.TOPIC_EXCEPTION, cause, at)
+    return topics
 
 
 def _check_size(at: int, made: Record, limit: int | None) -> None:
