@@ -5,7 +5,7 @@
 #   docker compose --profile observability up --wait the same with Prometheus and Grafana
 #   docker compose exec watch outboxctl status       the state of the pipeline
 #   docker compose exec watch outboxctl tail         the events as they arrive
-#   docker compose down                              stops it; --volumes also deletes the data
+#   docker compose --profile '*' down                stops all of it; --volumes also deletes the data
 #
 # Every port binds to 127.0.0.1. Settings, from the environment or a .env file:
 #

@@ -38,7 +38,7 @@ def main() -> int:
         print_diagnostics(project)
         return 1
     finally:
-        log("docker compose down --volumes")
+        log("docker compose --profile '*' down --volumes")
         project.down(volumes=True)
     log("passed")
     return 0
@@ -67,9 +67,11 @@ def run_checks(project: Project, log: Log) -> None:
     log(checks.not_root(project, project.containers()))
     log(checks.no_password_is_readable(project))
 
-    log("docker compose down, then up --wait on the same volumes")
+    log("docker compose --profile '*' down, then up --wait on the same volumes")
     before = checks.events_in_kafka(project)
     project.down(volumes=False)
+    if left := project.containers():
+        raise CheckFailed(f"down has left {', '.join(sorted(left))}")
     project.up(demo=False)
     log(checks.events_survive_restart(project, before))
     log(checks.sent_events_arrive(project, 1))

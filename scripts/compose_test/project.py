@@ -92,7 +92,7 @@ class Project:
 
     def down(self, *, volumes: bool) -> None:
         """Remove containers and network, and with `volumes` all data."""
-        self.compose("down", "--remove-orphans", *(["--volumes"] if volumes else []), seconds=180)
+        self.compose("--profile", "*", "down", *(["--volumes"] if volumes else []), seconds=180, demo=False)
 
 
 def port_variables(text: str) -> list[str]:

@@ -209,7 +209,7 @@ class ComposeStack(DemoStack):
         return (
             "docker compose exec watch outboxctl tail --from-beginning --max 5",
             "docker compose --profile demo up --detach --wait",
-            "docker compose --profile demo down",
+            "docker compose --profile '*' down",
         )
 
     def _login(self, role: str) -> dict[str, str]:
