@@ -11,6 +11,7 @@ from outbox_consumers.event import Event
 from outbox_consumers.failures.dead_letter import DeadLetterLimit
 from outbox_consumers.handlers.retry import RetryStrategy
 from outbox_consumers.inbox.claims import claim, claim_async
+from outbox_consumers.loop.trial import Result
 from outbox_consumers.records.record_layout import RecordLayout
 
 __all__ = [
@@ -21,6 +22,7 @@ __all__ = [
     "Job",
     "RecordLayout",
     "Reject",
+    "Result",
     "RetryStrategy",
     "Skip",
     "claim",

@@ -1,4 +1,4 @@
-"""Fixtures for pytest: `pytest_plugins = ["outbox_consumers.pytest_plugin"]` in your conftest.
+"""Fixtures that pytest loads by itself; `-p no:outbox_consumers.pytest_plugin` turns them off.
 
 outbox_dsn          the connection string of your test database: override it; default: PG* variables
 outbox_connection   a connection as handlers get it, with the inbox tables; rolled back at the end

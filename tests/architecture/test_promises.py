@@ -46,6 +46,7 @@ CONSUMER_NAMES = [
     "Job",
     "RecordLayout",
     "Reject",
+    "Result",
     "RetryStrategy",
     "Skip",
     "claim",

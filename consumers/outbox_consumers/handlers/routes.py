@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import inspect
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping
 from copy import copy
 from dataclasses import dataclass, field
 from typing import Any, Final, Literal, TypeAlias, get_args
@@ -17,9 +17,9 @@ from outbox_consumers.handlers.retry import RetryStrategy
 
 Handler: TypeAlias = Callable[[Connection[Any], Event], object]
 CursorHandler: TypeAlias = Callable[[Cursor[Any], Event], object]
-BatchHandler: TypeAlias = Callable[[Connection[Any], Sequence[Event]], object]
+BatchHandler: TypeAlias = Callable[[Connection[Any], list[Event]], object]
 AsyncHandler: TypeAlias = Callable[[AsyncConnection[Any], Event], Awaitable[object]]
-AsyncBatchHandler: TypeAlias = Callable[[AsyncConnection[Any], Sequence[Event]], Awaitable[object]]
+AsyncBatchHandler: TypeAlias = Callable[[AsyncConnection[Any], list[Event]], Awaitable[object]]
 Upcast: TypeAlias = Callable[[Any], Any]
 OnFailure: TypeAlias = Literal["block", "park", "dead_letter", "stop"]
 Unknown: TypeAlias = Literal["skip", "dead_letter", "fail"]

@@ -226,7 +226,7 @@ class EventTransaction:
             if route.batch_of:
                 end = _end_of_run(events, start, start + route.batch_of)
                 with suppress(Skip):
-                    route.function(conn, events[start:end])
+                    route.function(conn, list(events[start:end]))
                 progress.done = end
                 self._check_open()
             else:

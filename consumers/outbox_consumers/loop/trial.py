@@ -18,7 +18,17 @@ from outbox_consumers.inbox.claims import claim
 
 @dataclass(slots=True)
 class Result:
-    """The numbers of events by outcome, and the errors that handlers raised."""
+    """What `Consumer.test` returns. Each event is counted once:
+
+    - `processed`: its handler returned or raised `Skip`.
+    - `duplicates`: its id was in the inbox already, so no handler was called.
+    - `parked`: its handler failed with `on_failure="park"`, or an earlier event with its key is parked.
+    - `dead`: its handler raised `Reject`.
+    - `failed`: its handler raised another exception. It is not retried.
+    - `skipped`: no handler is registered for its type.
+
+    `errors` holds the exceptions of the handlers, in order, except `Skip`.
+    """
 
     processed: int = 0
     duplicates: int = 0
