@@ -8,9 +8,11 @@ from importlib.resources import files
 from pathlib import Path
 
 from outbox_connectors import loading
+from outbox_connectors.definition_file.key_reference import json_schema
 from outbox_connectors.errors import DefinitionError, UsageError
 from outbox_connectors.record import MAX_AGGREGATE_TYPE, MAX_TOPIC
 
+SCHEMA_FILE = "outbox.schema.json"  # the first line of the template refers to it
 MAX_TOPIC_AROUND_TYPE = MAX_TOPIC - MAX_AGGREGATE_TYPE  # for the rest of a topic's name
 _PLAIN = re.compile(r"[A-Za-z_][A-Za-z0-9_.-]*")
 
@@ -49,6 +51,15 @@ def _check_names(pipeline: str, database: str) -> None:
         loading.loads(json.dumps(minimal), source="", environ={})
     except DefinitionError as error:
         raise UsageError(error.problem, remedy=error.remedy) from None
+
+
+def write_schema(folder: Path) -> Path | None:
+    """Write the JSON Schema for editors and return its path; None if it exists already. Raises UsageError."""
+    path = folder / SCHEMA_FILE
+    if path.exists():
+        return None
+    write(path, json.dumps(json_schema(), indent=2, ensure_ascii=False) + "\n")
+    return path
 
 
 def write(path: Path, content: str) -> None:

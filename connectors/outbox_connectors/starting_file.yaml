@@ -1,3 +1,4 @@
+# yaml-language-server: $schema=outbox.schema.json
 # One pipeline: from the outbox of database <database> to Kafka. Next: outboxctl plan, then outboxctl apply.
 #
 # ${NAME} and ${NAME:-default} come from the environment of the process that reads this file. References like

@@ -33,6 +33,7 @@ CHOSEN = {
 ENDINGS = {
     "watch": ("--tidy-every", "never"),
     "relay": ("--init", "--dry-run"),
+    "support-bundle": ("--offline",),
     "tail": ("--timeout", "0.01"),
     "status": ("--interval", "0.2", "--no-history"),
     **dict.fromkeys(("apply", "destroy", "switch", "recover", "replay", "send"), ("--dry-run",)),

@@ -49,8 +49,13 @@ def _matching(pattern: str, usable: str) -> ValueType:
     return _text(pattern, lambda text: "" if re.fullmatch(pattern, text) else usable)
 
 
+def _enum_or_variable(words: Iterable[str]) -> Mapping[str, object]:
+    """Build a schema from which editors offer the words."""
+    return {"anyOf": [{"enum": [str(word) for word in words]}, {"pattern": r"\$\{"}]}
+
+
 def _one_of(words: Iterable[str]) -> ValueType:
-    return _text("|".join(words), remedy=f"one of {', '.join(words)}")
+    return ValueType(("string",), _enum_or_variable(words), remedy=f"one of {', '.join(words)}")
 
 
 def whole_number(low: int, high: int) -> ValueType:
@@ -139,7 +144,7 @@ TABLE: Final = _matching(
 )
 CONNECT_NAME: Final = _matching(r"[A-Za-z0-9._-]{1,200}", "use at most 200 letters, digits, '.', '_' and '-'")
 TOPIC_TEMPLATE: Final = _text(r"[a-zA-Z0-9._-]*(\{aggregate_type\})?[a-zA-Z0-9._-]*", _is_topic_template)
-SSL_MODE: Final = _text("|".join(SSL_MODES), _is_ssl_mode)
+SSL_MODE: Final = ValueType(("string",), _enum_or_variable(SSL_MODES), _is_ssl_mode)
 URL: Final = _text(r"https?://[^@\s]+")
 # A reference that Connect resolves, or one to a variable that may hold such a reference.
 REFERENCE: Final = ValueType(

@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 import click
+from click.shell_completion import CompletionItem
 
 from outbox_connectors.errors import ExitCode, Failed, OutboxError, UsageError
 from outbox_connectors.text.masking import without_passwords
@@ -49,6 +50,9 @@ COMMANDS: dict[str, tuple[str, str]] = {
     "consume": ("consume:consume", "Run a consumer application."),
     "inbox": ("inbox:inbox", "Create, inspect and maintain a consumer's inbox table."),
     "dead-letters": ("dead_letters:dead_letters", "List, redrive and discard dead letters."),
+    "support-bundle": ("support_bundle:support_bundle", "Collect what a bug report needs, secrets masked."),
+    "schema": ("json_schema:schema", "Print the JSON Schema of the definition file."),
+    "completion": ("completion:completion", "Print the completion script for bash, zsh or fish."),
 }
 
 # The commands that work with --connector instead of a definition file. Some of them read rows of the outbox.
@@ -106,6 +110,11 @@ class LazyGroup(click.Group):
             # This is a network connection, since `standard_output` handles stdout. Without this, click would
             # take it for stdout and exit without a message.
             raise Failed("a connection was closed by its peer", remedy=_DEBUG) from error
+
+    def shell_complete(self, ctx: click.Context, incomplete: str) -> list[CompletionItem]:
+        names = [name for name in COMMANDS if name.startswith(incomplete)]
+        options = click.Command.shell_complete(self, ctx, incomplete)  # a Group would import every command
+        return [*(CompletionItem(name, help=COMMANDS[name][1]) for name in names), *options]
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         with formatter.section("Commands"):
@@ -218,6 +227,11 @@ def interrupted(*, as_json: bool) -> int:
 
 def _spoken(error: Exception) -> Exception:
     """Convert an error of psycopg or confluent-kafka to one of ours, without importing these libraries."""
+    if isinstance(error, ImportError) and "no pq wrapper" in str(error):
+        return Failed(
+            "libpq, the client library of PostgreSQL, cannot be loaded",
+            remedy="run pip install 'psycopg[binary]', or install libpq (Debian: libpq5)",
+        )
     if "psycopg" in sys.modules:
         import psycopg
 

@@ -18,16 +18,21 @@ def init(invocation: Invocation, pipeline: str, database: str | None, dry_run: b
     """Write a commented definition file for PIPELINE to -f FILE. Never overwrites a file.
 
     The names of slot, publication, connector, topics and the connector's role are derived from PIPELINE.
+    Also writes outbox.schema.json beside it, from which editors complete keys and values.
     """
     content = starting_file.text(pipeline, database=database or pipeline)
+    schema = None
     if not dry_run:
         starting_file.write(invocation.file, content)
+        schema = starting_file.write_schema(invocation.file.parent)
     if invocation.json:
         document = {"file": str(invocation.file), "pipeline": pipeline, "written": not dry_run}
-        output.json_document({**document, "content": content})
+        output.json_document({**document, "content": content, "schema_file": str(schema) if schema else None})
     elif dry_run:
         output.lines(content.rstrip("\n"))
     else:
         output.line(f"written: {invocation.file}")
+        if schema:
+            output.line(f"written: {schema}, for your editor")
         output.progress("next: read it, then outboxctl plan and outboxctl apply")
     return ExitCode.OK

@@ -1,0 +1,84 @@
+"""`outboxctl support-bundle`: collect what a bug report needs in one JSON document."""
+
+from __future__ import annotations
+
+import json
+import platform
+from collections.abc import Callable, Mapping
+from contextlib import redirect_stdout
+from dataclasses import fields, is_dataclass
+from datetime import UTC, datetime
+from functools import partial
+from importlib.metadata import distributions
+from io import StringIO
+
+import click
+
+from outbox_connectors.definition import Secret
+from outbox_connectors.text.masking import HIDDEN, is_secret, shown
+from outbox_pipeline.cli import Invocation, cli, output, pass_invocation
+
+_PACKAGES = ("outbox-pipeline", "psycopg", "psycopg-binary", "psycopg-c", "confluent-kafka", "click")
+_REPORTS = {
+    "status": ("status",),
+    "doctor": ("doctor",),
+    "plan": ("plan",),
+    "connector": ("connectors", "status"),
+    "offsets": ("connectors", "offsets", "show"),
+}
+
+
+@click.command("support-bundle")
+@click.option("--offline", is_flag=True, help="Ask no server: collect only the versions and the definition.")
+@pass_invocation
+def support_bundle(invocation: Invocation, offline: bool) -> None:
+    """Print versions, the definition, and the results of status, doctor, plan and connectors as JSON.
+
+    Passwords, tokens and keys are masked. Names of hosts, roles, tables and topics are not, and a server's
+    error message may quote data: read the output before you share it. Nothing is uploaded.
+    A part that cannot be collected holds its error instead, and the exit code is still 0.
+    """
+    bundle = {
+        "collected_at": datetime.now(UTC).isoformat(timespec="seconds"),
+        "versions": _versions(),
+        "definition": _result_or_error(invocation.definition),
+    }
+    if not offline:
+        for name, command in _REPORTS.items():
+            output.progress(f"running outboxctl {' '.join(command)}")
+            bundle[name] = _result_or_error(partial(_run, "--file", str(invocation.file), *command))
+    output.json_document({name: _masked(name, part) for name, part in bundle.items()})
+    output.progress("secrets are masked, names of hosts, roles and topics are not: read it before sharing")
+
+
+def _versions() -> dict[str, str]:
+    installed = {name: found.version for name in _PACKAGES for found in distributions(name=name)}
+    return {**installed, "python": platform.python_version(), "system": platform.platform()}
+
+
+def _run(*arguments: str) -> object:
+    with redirect_stdout(StringIO()) as printed:
+        cli.main(["--json", *arguments], prog_name="outboxctl", standalone_mode=False)
+    return json.loads(printed.getvalue())
+
+
+def _result_or_error(collect: Callable[[], object]) -> object:
+    try:
+        return collect()
+    except click.Abort:  # Ctrl-C
+        raise
+    except Exception as error:  # this may be the very bug that is being reported
+        return {"error": f"{type(error).__name__}: {error}"}
+
+
+def _masked(key: str, value: object) -> object:
+    """Convert a value to JSON data without secrets. Every text below the key of a secret is masked."""
+    if isinstance(value, Secret):
+        return HIDDEN if value.value else ""
+    if is_dataclass(value):
+        value = {field.name: getattr(value, field.name) for field in fields(value)}
+    if isinstance(value, Mapping):
+        return {name: _masked(key if is_secret(key) else name, inner) for name, inner in value.items()}
+    if isinstance(value, list | tuple):
+        return [_masked(key, inner) for inner in value]
+    return value if isinstance(value, int | float | None) else shown(key, str(value))

@@ -1,0 +1,68 @@
+"""What an installation offers without the repository. scripts/try-pythons runs this against the wheel."""
+
+from __future__ import annotations
+
+import json
+import os
+import subprocess
+import sys
+from collections.abc import Callable
+from pathlib import Path
+
+import jsonschema
+import pytest
+import yaml
+
+from fixtures.provision import PROGRAM, run_outboxctl
+from outbox_consumers import Event
+
+
+def test_init_refers_to_the_schema_that_it_writes(tmp_path: Path) -> None:
+    file = tmp_path / "outbox.yaml"
+    assert run_outboxctl(["-f", str(file), "init", "shop"], ()).code == 0
+    text = file.read_text("utf-8")
+    named = tmp_path / text.splitlines()[0].removeprefix("# yaml-language-server: $schema=")
+    schema = json.loads(named.read_text("utf-8"))
+    assert schema == run_outboxctl(["schema"], ()).document()
+    jsonschema.validate(yaml.safe_load(text), schema)
+
+    named.write_text("mine")
+    assert run_outboxctl(["-f", str(tmp_path / "other.yaml"), "init", "other"], ()).code == 0
+    assert named.read_text() == "mine"
+
+
+def test_the_schema_lists_values_and_accepts_variables() -> None:
+    payload = run_outboxctl(["schema"], ()).document()["properties"]["outbox"]["properties"]["payload"]
+    assert {"enum": ["jsonb", "bytea"]} in payload["anyOf"]
+    is_valid = jsonschema.Draft202012Validator(payload).is_valid
+    assert [is_valid(value) for value in ("bytea", "${PAYLOAD}", None, "xml")] == [True, True, True, False]
+
+
+def test_pytest_loads_the_fixtures(pytestconfig: pytest.Config, outbox_event: Callable[..., Event]) -> None:
+    assert "outbox-pipeline" in {
+        dist.project_name for _, dist in pytestconfig.pluginmanager.list_plugin_distinfo()
+    }
+    assert outbox_event("Placed").type == "Placed"
+
+
+def test_bash_completes_commands_and_options(tmp_path: Path) -> None:
+    script = """
+        outboxctl completion bash >> ~/.bashrc && source ~/.bashrc && complete -p outboxctl >/dev/null || exit
+        COMP_WORDS=(outboxctl doc) COMP_CWORD=1; _outboxctl_completion outboxctl
+        COMP_WORDS=(outboxctl init --dr) COMP_CWORD=2; _outboxctl_completion outboxctl
+        echo "${COMPREPLY[@]}"
+    """
+    environ = os.environ | {"HOME": str(tmp_path), "PATH": f"{PROGRAM.parent}:{os.environ['PATH']}"}
+    assert subprocess.check_output(["bash", "-c", script], env=environ, text=True) == "doctor --dry-run\n"
+
+
+def test_a_missing_libpq_is_one_line() -> None:
+    program = (
+        "import sys; sys.modules |= dict.fromkeys(['psycopg_c', 'psycopg_binary', 'psycopg.pq.pq_ctypes']);"
+        "from outbox_pipeline.__main__ import main; main()"
+    )
+    done = subprocess.run(
+        [sys.executable, "-c", program, "plan"], capture_output=True, text=True, check=False
+    )
+    assert (done.returncode, done.stderr.count("\n")) == (1, 1)
+    assert "pip install 'psycopg[binary]'" in done.stderr
