@@ -21,6 +21,7 @@ from outbox_pipeline.operations import maintenance
 from outbox_pipeline.standard_output import reader_gone
 from outbox_pipeline.watch.assess import Assessment
 from outbox_pipeline.watch.live import RunningWatch, WatchOptions
+from outbox_pipeline.watch.long_running import VerdictChange
 from outbox_pipeline.watch.output import document, notify, view
 from outbox_pipeline.watch.past import history
 
@@ -97,20 +98,20 @@ def _seconds(text: str, option: str) -> float:
 
 
 class _Lines:
-    """Writes each change of verdict, and the status at intervals in between."""
+    """Writes each change of verdict or severity, and the status at intervals in between."""
 
     def __init__(self, watch: RunningWatch, as_json: bool) -> None:
         self._watch, self._json = watch, as_json
-        self._changes_written = 0
+        self._change_written: VerdictChange | None = None
         self._reader_gone = False
         self._written_at = float("-inf")
 
     def show(self, answer: Assessment) -> None:
-        changed = self._watch.state.counts.changes
+        change = self._watch.state.changes[-1]
         now = time.monotonic()
-        if changed != self._changes_written:
-            self._changes_written, self._written_at = changed, now
-            self._write(answer, view.log_line(self._watch.state.changes[-1]))
+        if change is not self._change_written:
+            self._change_written, self._written_at = change, now
+            self._write(answer, view.log_line(change))
         elif now - self._written_at >= STATUS_LINE_SECONDS:
             self._written_at = now
             self._write(answer, view.status_line(answer))

@@ -11,12 +11,14 @@ import click
 
 from outbox_connectors.errors import ExitCode, UsageError
 from outbox_connectors.findings import Severity
+from outbox_connectors.text.escaping import escaped, excerpt
 from outbox_pipeline.cli import Invocation, output, pass_invocation
 from outbox_pipeline.cli.finite_range import FiniteRange
 from outbox_pipeline.watch.assess import Assessment
 from outbox_pipeline.watch.gap_memory import GapMemory, StoredGaps
 from outbox_pipeline.watch.one_shot import look
 from outbox_pipeline.watch.output import document, stages
+from outbox_pipeline.watch.output.text_width import wrapped
 from outbox_pipeline.watch.past import history
 from outbox_pipeline.watch.sampling import Sampler
 from outbox_pipeline.watch.thresholds import thresholds_of
@@ -87,23 +89,31 @@ def _rows(answer: Assessment) -> dict[str, Any]:
 def _print(answer: Assessment, evidence: bool) -> None:
     verdict = answer.verdict
     key = f"{verdict.severity.value}: {verdict.key.value}"
-    output.labelled(key, f": {verdict.cause}", colour=COLOURS[verdict.severity], bold=True)
+    first, *rest = wrapped(f"{key}: {excerpt(verdict.cause)}", output.width(), "  ")
+    output.labelled(first[: len(key)], first[len(key) :], colour=COLOURS[verdict.severity], bold=True)
+    for line in rest:
+        output.line(line)
     if verdict.next_step:
-        output.line(f"  do: {verdict.next_step}")
+        output.line(f"  do: {verdict.next_step}")  # in one line, so that it can be copied
     for found in verdict.findings:
-        output.line(f"  also {found.severity}: {found.code}: {found.cause}")
+        _print_wrapped(f"  also {found.severity}: {found.code}: {found.cause}")
     for unseen in verdict.unseen:
-        output.line(
+        _print_wrapped(
             f"  not seen: {unseen.source}: {unseen.reason}" + (f"; {unseen.remedy}" if unseen.remedy else "")
         )
     for note in verdict.notes:
-        output.line(f"  note: {note}")
+        _print_wrapped(f"  note: {note}")
     output.line()
     for line in stages.lines(answer.facts, output.width()):
         output.line(line)
     if evidence:
         output.line()
         _print_rows(_rows(answer), "")
+
+
+def _print_wrapped(text: str) -> None:
+    for line in wrapped(escaped(text), output.width(), "    "):
+        output.line(line)
 
 
 def _print_rows(value: object, path: str) -> None:

@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from outbox_connectors.findings import Finding, Severity
 from outbox_pipeline.watch.facts import Facts, facts_of
 from outbox_pipeline.watch.past.history import History, remember
+from outbox_pipeline.watch.past.trend import TrendPoint
 from outbox_pipeline.watch.rules import Rule, arrival, consumer, gaps, groups, pins, relay, server, slot
 from outbox_pipeline.watch.rules.formatting import duration, number, size
 from outbox_pipeline.watch.sources.sample import PostgresSample, Sample
@@ -90,6 +91,7 @@ class Assessment:
 
     facts: Facts
     verdict: Verdict
+    trend: tuple[TrendPoint, ...] = ()  # for the charts
 
     @property
     def nothing_seen(self) -> bool:

@@ -11,6 +11,7 @@ from dataclasses import dataclass, replace
 from outbox_pipeline.watch.assess import Assessment, verdict_of
 from outbox_pipeline.watch.facts import Facts, facts_of
 from outbox_pipeline.watch.past.history import History, remember
+from outbox_pipeline.watch.past.trend import TrendPoint, extended
 from outbox_pipeline.watch.sources.sample import Sample
 from outbox_pipeline.watch.thresholds import Thresholds
 from outbox_pipeline.watch.verdict import Verdict
@@ -20,7 +21,7 @@ CHANGES_KEPT = 50
 
 @dataclass(frozen=True, slots=True)
 class VerdictChange:
-    """A new verdict, and when it was reached (epoch seconds)."""
+    """A new verdict or severity, and when it was reached (epoch seconds)."""
 
     at: float
     verdict: Verdict
@@ -42,6 +43,11 @@ class WatchCounts:
     failed_tidies: int = 0
     failed_tidies_in_a_row: int = 0
     tidied_at: float | None = None  # epoch seconds
+
+
+def _trend_point(facts: Facts) -> TrendPoint:
+    now, lags = facts.present, {group.group.name: group.lag for group in facts.groups}
+    return TrendPoint(now.at, facts.retained, now.inserted, now.produced, lags)
 
 
 class WatchState:
@@ -71,11 +77,12 @@ class WatchState:
         sample = self._take()
         past = remember(self._history, sample)
         facts = self._note_gaps(facts_of(past, sample, self._thresholds))
-        answer = Assessment(facts, verdict_of(facts))
+        past = replace(past, trend=extended(past.trend, _trend_point(facts)))
+        answer = Assessment(facts, verdict_of(facts), past.trend)
         ended = self._clock()
         with self._lock:
             changed = self._answer is None or self._answer.verdict.key is not answer.verdict.key
-            if changed:
+            if changed or self._changes[-1].verdict.severity is not answer.verdict.severity:
                 self._changes.append(VerdictChange(sample.at, answer.verdict))
             self._answer, self._answered_at = answer, ended
             self._history = past
@@ -101,7 +108,7 @@ class WatchState:
 
     @property
     def changes(self) -> tuple[VerdictChange, ...]:
-        """The last changes of verdict, oldest first."""
+        """The last changes of verdict or severity, oldest first."""
         with self._lock:
             return tuple(self._changes)
 

@@ -1,80 +1,84 @@
-"""The watch's page in a real browser: it is drawn at phone and desktop width, and renews itself."""
+"""The watch's page in a real browser: it fits phone and desktop, and renews itself."""
 
 from __future__ import annotations
 
-import shutil
-import subprocess
 from collections.abc import Iterator
-from dataclasses import replace
-from pathlib import Path
 
 import pytest
 
-from outbox_pipeline.watch.long_running import VerdictChange, WatchState
+from outbox_pipeline.watch.long_running import WatchState
 from outbox_pipeline.watch.output.serve import StatusPages, StatusServer
-from outbox_pipeline.watch.sources.sample import Sample
 from outbox_pipeline.watch.thresholds import Thresholds
+from page_screenshots.browser import CHROMIUM, BrowserTab, browser_tab
+from support.waiting import until
 from support.watch_samples import HEALTHY, later, with_connect
+from support.watched_states import crowded, stopped_for, watched
 
-CHROMIUM = shutil.which("chromium") or shutil.which("chromium-browser")
 pytestmark = pytest.mark.skipif(CHROMIUM is None, reason="install chromium (Debian: chromium)")
-QUIET = ("--headless", "--no-sandbox", "--disable-gpu")
-PNG = b"\x89PNG\r\n"
+
+# Every text that leaves its box, overlaps another text of that box, or is too small to read.
+UNREADABLE = """[...document.querySelectorAll(".card, header")].flatMap(card => {
+  const box = card.getBoundingClientRect(), walker = document.createTreeWalker(card, NodeFilter.SHOW_TEXT);
+  const lines = [], range = new Range();
+  for (let node; node = walker.nextNode(); ) {
+    range.selectNode(node);
+    for (const rect of range.getClientRects()) lines.push([node, rect]);
+  }
+  const overlap = (a, b) =>
+    a.left + 1 < b.right && b.left + 1 < a.right && a.top + 1 < b.bottom && b.top + 1 < a.bottom;
+  return lines.filter(([node, rect]) =>
+    rect.left < box.left || rect.right > Math.min(box.right + 1, innerWidth) || rect.bottom > box.bottom
+    || rect.height < 12 || lines.some(([other, next]) => other !== node && overlap(rect, next))
+  ).map(([node]) => node.data);
+})"""
 
 
-class Shown(WatchState):
-    """Knows when its answer was first shown; the pipeline is paused from then on."""
-
-    def __init__(self) -> None:
-        self.shown = 0
-        self._looks = 0
-        super().__init__(self._look, Thresholds())
-
-    def _look(self) -> Sample:
-        self._looks += 1
-        sample = later(replace(HEALTHY, canary_seconds=0.02), self._looks)
-        return with_connect(sample, state="PAUSED") if self.shown else sample
-
-    @property
-    def changes(self) -> tuple[VerdictChange, ...]:
-        if self.shown:
-            self.step()
-        self.shown += 1
-        return super().changes
+@pytest.fixture(scope="module")
+def tab() -> Iterator[BrowserTab]:
+    with browser_tab() as opened:
+        yield opened
 
 
-@pytest.fixture
-def address() -> Iterator[str]:
-    """A watch whose pipeline is paused once its page has been shown."""
-    state = Shown()
+def served(state: WatchState) -> StatusServer:
+    return StatusServer(StatusPages(state, lambda: state.counts, 1000.0), "127.0.0.1", 0)
+
+
+@pytest.mark.parametrize("path", ["", "recent"])
+def test_every_text_is_readable_at_every_width(tab: BrowserTab, path: str) -> None:
+    with served(watched(stopped_for(4200, 300, crowded()))) as server:
+        tab.open(server.url + path)
+        for width in (360, 400, 930, 1280):
+            tab.emulate(width, "light")
+            assert tab.evaluate(UNREADABLE) == [], width
+            assert tab.evaluate("document.documentElement.scrollWidth") == width
+
+
+def test_it_is_drawn_in_light_and_dark(tab: BrowserTab) -> None:
+    backgrounds = set()
+    with served(watched(stopped_for(600))) as server:
+        tab.open(server.url)
+        for scheme in ("light", "dark"):
+            tab.emulate(400, scheme)
+            assert tab.evaluate("document.querySelector('.plot .line').getBoundingClientRect().width") > 100
+            backgrounds.add(tab.evaluate("getComputedStyle(document.body).backgroundColor"))
+        picture = tab.screenshot()
+    assert len(backgrounds) == 2
+    assert picture.startswith(b"\x89PNG\r\n")
+    assert len(picture) > 15_000  # an empty page is far smaller
+
+
+def test_it_renews_itself_without_a_reload_and_says_when_it_cannot(tab: BrowserTab) -> None:
+    samples = iter([HEALTHY, with_connect(later(HEALTHY, 2), state="PAUSED")])
+    state = WatchState(samples.__next__, Thresholds())
     state.step()
-    with StatusServer(StatusPages(state, lambda: state.counts, 1000.0), "127.0.0.1", 0) as server:
-        yield server.url
-
-
-def browse(folder: Path, *arguments: str) -> subprocess.CompletedProcess[str]:
-    return subprocess.run(
-        [str(CHROMIUM), *QUIET, f"--user-data-dir={folder / 'profile'}", *arguments],
-        capture_output=True,
-        text=True,
-        check=False,
-        timeout=90,
-    )
-
-
-@pytest.mark.parametrize("width", [390, 1280])
-def test_it_is_drawn_at_every_width(address: str, tmp_path: Path, width: int) -> None:
-    picture = tmp_path / "page.png"
-    done = browse(tmp_path, f"--window-size={width},900", f"--screenshot={picture}", address)
-    assert picture.exists(), done.stderr
-    content = picture.read_bytes()
-    assert content.startswith(PNG)
-    assert len(content) > 15_000  # an empty page is far smaller
-    assert int.from_bytes(content[16:20], "big") == width
-
-
-def test_it_renews_itself_without_a_reload(address: str, tmp_path: Path) -> None:
-    done = browse(tmp_path, "--virtual-time-budget=20000", "--dump-dom", address)
-    assert "connector_paused" in done.stdout, done.stderr
-    assert "<title>connector_paused</title>" in done.stdout
-    assert "Uncaught" not in done.stderr
+    with served(state) as server:
+        tab.open(f"{server.url}recent")
+        assert tab.evaluate("window.firstTitle = document.title") == "shop (ok): The pipeline is healthy"
+        state.step()
+        until(
+            lambda: tab.evaluate("document.title") == "shop (warning): The connector is paused", "the title"
+        )
+    assert tab.evaluate("window.firstTitle")
+    assert tab.evaluate("document.querySelector('[aria-current=true]').text") == "15 min"
+    until(lambda: "The watch does not answer" in tab.evaluate("document.body.innerText"), "the notice")
+    assert "connector_paused" in tab.evaluate("document.body.innerText")

@@ -20,7 +20,7 @@ from outbox_pipeline.watch.actions.latency import LatencyProbe
 from outbox_pipeline.watch.assess import Assessment, verdict_of
 from outbox_pipeline.watch.facts import facts_of
 from outbox_pipeline.watch.long_running import WatchState
-from outbox_pipeline.watch.output import document, page, stages, view
+from outbox_pipeline.watch.output import document, headlines, page, stages, view
 from outbox_pipeline.watch.output.serve import StatusPages, StatusServer
 from outbox_pipeline.watch.past import history
 from outbox_pipeline.watch.past.points import Point, point_of
@@ -150,10 +150,7 @@ def test_the_terminal_view_fits(answer: Assessment, width: int) -> None:
     assert all(len(line) <= width for line in lines)
 
 
-def test_curves() -> None:
-    assert view.sparkline([0, 1, 2, 4]) == "▁▃▅█"
-    assert view.sparkline([]) == ""
-    assert view.sparkline([0.0, 0.0]) == "▁▁"
+def test_bars() -> None:
     assert view.bar(0.5, 4) == "██░░"
     assert view.bar(7, 4) == "████"
 
@@ -176,7 +173,7 @@ def test_the_page_fetches_nothing_from_elsewhere(answer: Assessment) -> None:
     checker = _Checker()
     text = page.page(answer, ())
     checker.feed(text)
-    assert all(not link.startswith(("http", "//")) for link in checker.fetched)
+    assert all(not link.startswith(("http", "/")) for link in checker.fetched)
     assert "svg" in checker.tags
     assert text.index(answer.verdict.key.value) < text.index("<svg")
 
@@ -189,8 +186,9 @@ def test_names_cannot_break_the_page() -> None:
     assert text.count("<script>") == 1
 
 
-def test_every_verdict_has_its_place_in_the_picture() -> None:
-    placed = set().union(*page._PLACES.values())
+def test_every_verdict_has_its_sentence_and_its_place_in_the_picture() -> None:
+    assert set(headlines.HEADLINES) == set(VerdictKey)
+    placed = set(headlines.STAGE_KINDS)
     assert placed == set(VerdictKey) - {VerdictKey.HEALTHY, VerdictKey.IDLE, VerdictKey.UNPROVEN}
 
 

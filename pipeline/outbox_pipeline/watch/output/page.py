@@ -1,7 +1,7 @@
-"""The status page: the verdict on top, and a diagram of the pipeline. Pure: an assessment in, HTML out.
+"""The status page: the verdict, charts of the last hours, and the stages. Pure: an assessment in, HTML out.
 
 The page needs no script to be readable and loads nothing from elsewhere. With scripts it updates itself in
-place; without them the browser reloads it.
+place; without them the browser reloads it. Its links are relative, so it can be served under any prefix.
 """
 
 from __future__ import annotations
@@ -11,118 +11,34 @@ from base64 import b64encode
 from collections.abc import Sequence
 from datetime import UTC, datetime
 from hashlib import sha256
+from importlib import resources
 
 from outbox_connectors.findings import Severity
 from outbox_connectors.text.escaping import escaped
 from outbox_pipeline.watch.assess import Assessment
 from outbox_pipeline.watch.long_running import VerdictChange
-from outbox_pipeline.watch.output.stages import Stage, stages_of
+from outbox_pipeline.watch.output import chart_svg, stages
+from outbox_pipeline.watch.output.charts import Chart, charts_of, forecast_of
+from outbox_pipeline.watch.output.headlines import HEADLINES
+from outbox_pipeline.watch.output.stages import Stage
+from outbox_pipeline.watch.past.trend import HOURS, MINUTES
 from outbox_pipeline.watch.rules.formatting import duration
-from outbox_pipeline.watch.verdict import Verdict, VerdictKey
+from outbox_pipeline.watch.verdict import Verdict
 
 REFRESH_SECONDS = 3
-WIDTH = 380
-BOX_HEIGHT = 74
-GAP = 30
-BESIDE = 8  # between two topics or two groups, which have no arrow between them
+CHANGES_SHOWN = 10
 
-# The stage that a verdict marks in the picture; other verdicts mark none.
-_PLACES = {
-    "table": {
-        VerdictKey.TABLE_MISSING,
-        VerdictKey.TABLE_NOT_PUBLISHED,
-        VerdictKey.PUBLICATION_MISSING,
-        VerdictKey.EVENTS_MISSING,
-        VerdictKey.OUTBOX_NOT_VACUUMABLE,
-        VerdictKey.POSTGRES_UNREACHABLE,
-    },
-    "slot": {
-        VerdictKey.SLOT_LOST,
-        VerdictKey.SLOT_MISSING,
-        VerdictKey.SLOT_FOREIGN,
-        VerdictKey.RESCUE_WINDOW,
-        VerdictKey.SLOT_TAKEN,
-        VerdictKey.DECODE_LOOP,
-        VerdictKey.PINNED_BY_TRANSACTION,
-        VerdictKey.HEARTBEAT_MISSING,
-        VerdictKey.WAL_UNBOUNDED,
-        VerdictKey.UNEXPLAINED_WAL,
-        VerdictKey.TIME_RUNNING_OUT,
-        VerdictKey.WAL_KEPT_BY_OTHER_SLOT,
-        VerdictKey.CATALOG_XMIN_OLD,
-        VerdictKey.SLOTS_NEARLY_FULL,
-        VerdictKey.FAILOVER_NOT_READY,
-        VerdictKey.CATCHING_UP,
-    },
-    "relay": {
-        VerdictKey.TWO_PUBLISHERS,
-        VerdictKey.SWITCH_UNFINISHED,
-        VerdictKey.RELAY_NOT_RUNNING,
-        VerdictKey.RELAY_SHARD_UNOWNED,
-        VerdictKey.RELAY_BEHIND,
-        VerdictKey.RELAY_DEAD_LETTERS,
-    },
-    "connector": {
-        VerdictKey.CONFIGURATION_DRIFT,
-        VerdictKey.EVENTS_NOT_ARRIVING,
-        VerdictKey.MESSAGE_TOO_LARGE,
-        VerdictKey.TASK_FAILED,
-        VerdictKey.CONNECTOR_PAUSED,
-        VerdictKey.CONNECTOR_STOPPED,
-        VerdictKey.CONSUMER_DOWN,
-        VerdictKey.CONSUMER_FLAPPING,
-        VerdictKey.CONSUMER_FROZEN,
-        VerdictKey.CONNECT_UNREACHABLE,
-        VerdictKey.OFFSET_AHEAD_OF_SLOT,
-        VerdictKey.OFFSET_BEHIND_SLOT,
-        VerdictKey.HISTORY_DIVERGED,
-        VerdictKey.OFFSET_UNREADABLE,
-    },
-    "topic": {VerdictKey.SINK_NOT_ACKING, VerdictKey.KAFKA_UNREACHABLE},
-    "group": {VerdictKey.GROUP_LAGGING, VerdictKey.GROUP_STOPPED},
+_STYLE = resources.files(__package__).joinpath("page.css").read_text("utf-8")
+_SCRIPT = resources.files(__package__).joinpath("page.js").read_text("utf-8")
+
+# The outline and the sign of each icon. They tell severities apart without colour.
+_CIRCLE = "M10 1a9 9 0 1 0 0 18a9 9 0 1 0 0-18Z"
+_ICONS = {
+    Severity.OK: (_CIRCLE, "M6 10.3l2.8 2.8l5.2-5.6"),
+    Severity.WARNING: ("M10 1.5L19.3 18H.7Z", "M10 7.5v4m0 3.3v0"),
+    Severity.CRITICAL: ("M6.3 1h7.4L19 6.3v7.4L13.7 19H6.3L1 13.7V6.3Z", "M6.8 6.8l6.4 6.4m0-6.4l-6.4 6.4"),
+    None: (_CIRCLE, "M6.5 10h7"),
 }
-
-_STYLE = """
-:root{color-scheme:light dark;--ink:#1d2129;--soft:#5b6472;--paper:#fff;--line:#c9d0da;
---ok:#1a7f4b;--warning:#9a6200;--critical:#c0272d}
-@media(prefers-color-scheme:dark){:root{--ink:#e8ebf0;--soft:#a3adbb;--paper:#15181d;--line:#3b4450;
---ok:#4cc38a;--warning:#e5b454;--critical:#ff7b7b}}
-*{box-sizing:border-box}
-body{margin:0;background:var(--paper);color:var(--ink);font:16px/1.45 system-ui,sans-serif}
-main{max-width:1120px;margin:0 auto;padding:16px}
-@media(min-width:900px){.sides{display:grid;grid-template-columns:minmax(0,1fr) 440px;column-gap:32px;
-grid-template-rows:auto 1fr}.pipeline{grid-column:2;grid-row:1/span 2}}
-h1{font-size:1rem;font-weight:600;color:var(--soft);margin:0 0 12px}
-.verdict{border-left:6px solid var(--tone);padding:4px 0 4px 14px;margin-bottom:16px;overflow-wrap:anywhere}
-.verdict strong{display:block;font-size:1.5rem;line-height:1.2;color:var(--tone)}
-.verdict p{margin:6px 0 0}
-code{font:14px/1.4 ui-monospace,monospace;overflow-wrap:anywhere}
-svg{display:block;width:100%;max-width:460px;height:auto}
-svg text{fill:var(--ink);font:15px system-ui,sans-serif}
-svg .name{font-weight:600}svg .soft{fill:var(--soft);font-size:13px}
-svg rect{fill:var(--paper);stroke:var(--line);stroke-width:1.5}
-svg rect.ok{stroke:var(--ok)}svg rect.warning{stroke:var(--warning);stroke-width:3}
-svg rect.critical{stroke:var(--critical);stroke-width:3}
-svg path{stroke:var(--soft);stroke-width:1.5;fill:none}
-ul{padding-left:20px;margin:8px 0 16px}li{margin:4px 0;overflow-wrap:anywhere}
-h2{font-size:1rem;margin:20px 0 4px}
-time,footer{color:var(--soft);font-size:.875rem}
-.ok{--tone:var(--ok)}.warning{--tone:var(--warning)}.critical{--tone:var(--critical)}
-"""
-
-_SCRIPT_TEMPLATE = """
-(function(){var seconds=%d;
-async function renew(){try{
- var answer=await fetch('fragment',{cache:'no-store'});
- if(!answer.ok)throw new Error(answer.status);
- document.querySelector('main').innerHTML=await answer.text();
- document.title=document.querySelector('.verdict strong').textContent;
-}catch(error){var foot=document.querySelector('footer');
- if(foot)foot.textContent='The watch does not answer; this is the last status it sent.';}
-setTimeout(renew,seconds*1000);}
-setTimeout(renew,seconds*1000);})();
-"""
-_SCRIPT = _SCRIPT_TEMPLATE % REFRESH_SECONDS
 
 
 def _hash_source(text: str) -> str:
@@ -138,116 +54,157 @@ ALLOWS = (
 )
 
 
-def page(answer: Assessment | None, changes: Sequence[VerdictChange]) -> str:
-    """Write the whole page."""
-    title = f"{answer.verdict.key.value} - {answer.facts.names.pipeline}" if answer else "outbox"
+def page(answer: Assessment | None, changes: Sequence[VerdictChange], *, recent: bool = False) -> str:
+    """Write the whole page. With `recent` its charts show the last minutes instead of the last hours."""
+    body = fragment(answer, changes, recent=recent)
+    return html_document(_title(answer), body, source="recent-fragment" if recent else "fragment")
+
+
+def html_document(title: str, body: str, *, source: str = "fragment") -> str:
+    """Wrap HTML in a document that replaces it regularly with what the relative URL `source` returns."""
     return (
         '<!doctype html><html lang="en"><head><meta charset="utf-8">'
         '<meta name="viewport" content="width=device-width,initial-scale=1">'
-        f"<title>{_html_text(title)}</title><style>{_STYLE}</style>"
+        f"<title>{html_text(title)}</title><style>{_STYLE}</style>"
         f'<noscript><meta http-equiv="refresh" content="{REFRESH_SECONDS}"></noscript>'
-        '<link rel="icon" href="data:,"></head>'
-        f'<body><main aria-live="polite">{fragment(answer, changes)}</main>'
-        f"<script>{_SCRIPT}</script></body></html>"
+        '<link rel="icon" href="data:,"></head><body><p id="outdated" role="alert"></p>'
+        f'<main data-source="{source}" data-seconds="{REFRESH_SECONDS}">{body}</main>'
+        f'<p id="announcement" role="status"></p><script>{_SCRIPT}</script></body></html>'
     )
 
 
-def fragment(answer: Assessment | None, changes: Sequence[VerdictChange]) -> str:
+def fragment(answer: Assessment | None, changes: Sequence[VerdictChange], *, recent: bool = False) -> str:
     """Write the part of the page that is updated."""
     if answer is None:
-        return (
-            '<div class="verdict warning"><strong>waiting</strong><p>No sample has been taken yet.</p></div>'
-        )
-    verdict, facts = answer.verdict, answer.facts
-    parts = [f"<h1>Pipeline {_html_text(facts.names.pipeline)}</h1>"]
-    left = [_verdict(verdict)]
-    left.append(_list("Also", [f"{f.severity}: {f.code}: {f.cause}" for f in verdict.findings]))
-    left.append(_list("Not seen", [f"{u.source}: {u.reason}" for u in verdict.unseen]))
-    left.append(_list("Notes", list(verdict.notes)))
-    left.append(_changes(changes))
-    pipeline = picture(stages_of(facts), verdict)
-    parts.append(f'<div class="sides"><div>{left[0]}</div>')
-    parts.append(f'<div class="pipeline">{pipeline}</div><div>{"".join(left[1:])}</div></div>')
-    at = datetime.fromtimestamp(facts.sample.at, UTC).strftime("%Y-%m-%d %H:%M:%S")
-    links = '<a href="status.json">JSON</a> <a href="metrics">metrics</a>'
-    parts.append(f"<footer>Seen at {at} UTC. {links}</footer>")
-    return "".join(parts)
-
-
-def _verdict(verdict: Verdict) -> str:
-    step = f"<p>Next: <code>{_html_text(verdict.next_step)}</code></p>" if verdict.next_step else ""
-    left = verdict.seconds_left
-    words = ""
-    if left is not None and left.expected is not None and verdict.severity is not Severity.OK:
-        what = "Slot lost" if left.end.value == "invalidation" else "Disk full"
-        first = duration(left.earliest or left.expected)
-        words = f"<p><b>{what} in {first} to {duration(left.expected)}</b></p>"
+        return '<section class="card verdict unseen"><h1>The watch is waiting for a sample</h1></section>'
+    charts = "".join(map(_chart, charts_of(answer, MINUTES if recent else HOURS)))
     return (
-        f'<div class="verdict {verdict.severity.value}" role="status">'
-        f"<strong>{_html_text(verdict.key.value)}</strong>"
-        f"{words}<p>{_html_text(verdict.cause)}</p>{step}</div>"
+        f"{_header(answer)}{_verdict(answer)}{_remarks(answer.verdict)}"
+        f'<div class="columns"><section><div class="heading"><h2>History</h2>{_periods(recent)}'
+        f'</div><div class="charts">{charts}</div></section>{_stages(answer)}{_changes(changes)}</div>'
     )
 
 
-def _list(title: str, lines: Sequence[str]) -> str:
-    if not lines:
-        return ""
-    return f"<h2>{title}</h2><ul>{''.join(f'<li>{_html_text(line)}</li>' for line in lines)}</ul>"
+def badge(severity: Severity) -> str:
+    """Write a severity as an icon and a word."""
+    return f'<span class="badge {severity.value}">{_icon(severity)}{severity.value}</span>'
+
+
+def html_text(text: str) -> str:
+    """Escape a text for an element or a quoted attribute."""
+    return html.escape(escaped(text))
+
+
+def _title(answer: Assessment | None) -> str:
+    if answer is None:
+        return "outboxctl watch"
+    return f"{answer.facts.names.pipeline} ({answer.verdict.severity.value}): {HEADLINES[answer.verdict.key]}"
+
+
+def _header(answer: Assessment) -> str:
+    return (
+        f'<header data-title="{html_text(_title(answer))}">'
+        f"<p>Outbox pipeline <b>{html_text(answer.facts.names.pipeline)}</b></p>"
+        f"<nav>{_time(answer.facts.sample.at, '%Y-%m-%d %H:%M:%S UTC')}"
+        '<a href="status.json">JSON</a><a href="metrics">Metrics</a></nav></header>'
+    )
+
+
+def _verdict(answer: Assessment) -> str:
+    verdict, forecast = answer.verdict, forecast_of(answer.facts)
+    urgent = forecast and forecast.piling_up and verdict.severity is not Severity.OK
+    deadline = f'<p class="deadline">{forecast.sentence}</p>' if forecast and urgent else ""
+    return (
+        f'<section class="card verdict {verdict.severity.value}">'
+        f'<div class="heading"><h1>{HEADLINES[verdict.key]}</h1>'
+        f'<p class="labels"><code>{verdict.key.value}</code>{badge(verdict.severity)}</p></div>'
+        f'{deadline}<p class="cause">{html_text(verdict.cause)}</p>{_next_step(verdict.next_step)}</section>'
+    )
+
+
+def _next_step(step: str) -> str:
+    return f'<p class="step"><b>Next step</b><code>{html_text(step)}</code></p>' if step else ""
+
+
+def _remarks(verdict: Verdict) -> str:
+    remarks = [_remark(found.severity, HEADLINES[found.code], found.cause) for found in verdict.findings]
+    remarks += [_remark(None, f"Not seen: {unseen.source}", unseen.reason) for unseen in verdict.unseen]
+    remarks += [_remark(None, "Note", note) for note in verdict.notes]
+    return f'<ul class="card rows" aria-label="Other findings">{"".join(remarks)}</ul>' if remarks else ""
+
+
+def _remark(severity: Severity | None, title: str, text: str) -> str:
+    return f"<li>{_icon(severity)}<p><b>{html_text(title)}</b><small>{html_text(text)}</small></p></li>"
+
+
+def _periods(recent: bool) -> str:
+    links = (
+        f'<a href="{target}" aria-current="{str(current).lower()}">{duration(period.seconds)}</a>'
+        for target, period, current in (("recent", MINUTES, recent), ("./", HOURS, not recent))
+    )
+    return f'<nav class="periods" aria-label="Period">{"".join(links)}</nav>'
+
+
+def _chart(chart: Chart) -> str:
+    legend = "".join(
+        f"<li>{chart_svg.legend_line(index)}<span>{html_text(series.name)}</span><b>{series.present}</b></li>"
+        for index, series in enumerate(chart.series)
+    )
+    note = f"<small>{chart.note}</small>" if chart.note else ""
+    return (
+        f'<figure class="card{" wide" if chart.in_bytes else ""}"><figcaption><h3>{chart.title}</h3>{note}'
+        f'</figcaption>{chart_svg.drawn(chart)}<ul class="legend">{legend}</ul></figure>'
+    )
+
+
+def _stages(answer: Assessment) -> str:
+    """Draw the stages from top to bottom; each group branches off the topic that it reads."""
+    items = []
+    for stage in stages.judged(answer):
+        if stage.depth < stages.READER_DEPTH:
+            items.append((stage, list[Stage]()))
+        else:
+            items[-1][1].append(stage)
+    omitted = stages.omitted(answer.facts)
+    return (
+        '<section><div class="heading"><h2>Path of an event</h2></div>'
+        f'<ol class="stages">{"".join(_stage(stage, readers) for stage, readers in items)}</ol>'
+        f"{f'<small>{omitted}</small>' if omitted else ''}</section>"
+    )
+
+
+def _stage(stage: Stage, readers: Sequence[Stage] = ()) -> str:
+    below = f'<ul aria-label="Read by">{"".join(map(_stage, readers))}</ul>' if readers else ""
+    return (
+        f'<li class="{"branch" if stage.depth >= stages.TOPIC_DEPTH else "trunk"}">'
+        f'<div class="card stage {_tone(stage.severity)}">{_icon(stage.severity)}<div>'
+        f"<p><span>{stage.kind} <b>{html_text(stage.name)}</b></span> <em>{html_text(stage.state)}</em></p>"
+        f"<small>{html_text(stage.numbers)}</small></div></div>{below}</li>"
+    )
 
 
 def _changes(changes: Sequence[VerdictChange]) -> str:
-    lines = []
-    for change in reversed(changes[-10:]):
-        at = datetime.fromtimestamp(change.at, UTC).strftime("%H:%M:%S")
-        lines.append(f"{at} {change.verdict.severity.value}: {change.verdict.key.value}")
-    return _list("Changes", lines)
+    rows = "".join(
+        f"<li>{_icon(change.verdict.severity)}<p>{HEADLINES[change.verdict.key]}</p>"
+        f"{_time(change.at, '%b %d %H:%M:%S')}</li>"
+        for change in reversed(changes[-CHANGES_SHOWN:])
+    )
+    heading = '<div class="heading"><h2>Changes</h2></div>'
+    return f'<section class="changes">{heading}<ol class="card rows">{rows}</ol></section>' if rows else ""
 
 
-def picture(found: Sequence[Stage], verdict: Verdict) -> str:
-    """Draw the stages from top to bottom, which fits a phone; the width follows the page."""
-    marked = {kind: verdict.severity for kind, keys in _PLACES.items() if verdict.key in keys}
-    for outranked in verdict.findings:
-        for kind, keys in _PLACES.items():
-            if outranked.code in keys:
-                marked.setdefault(kind, outranked.severity)
-    shapes = []
-    y = 4
-    for place, stage in enumerate(found):
-        tone = marked.get(stage.kind, Severity.OK if stage.state != "not seen" else None)
-        if place and found[place - 1].kind == stage.kind:
-            y += BESIDE
-        elif place:
-            shapes.append(_arrow(WIDTH / 2, y + 2, y + GAP - 2))
-            y += GAP
-        shapes.append(_box(stage, y, tone))
-        y += BOX_HEIGHT
-    label = ", then ".join(f"{s.kind} {s.name} {s.state}".strip() for s in found)
+def _icon(severity: Severity | None) -> str:
+    outline, sign = _ICONS[severity]
     return (
-        f'<svg viewBox="0 0 {WIDTH} {y + 4}" role="img" '
-        f'aria-label="Pipeline: {_html_text(label)}">'
-        f"{''.join(shapes)}</svg>"
+        f'<svg class="icon {_tone(severity)}" viewBox="0 0 20 20" role="img" '
+        f'aria-label="{severity or "unrated"}"><path d="{outline}"/><path d="{sign}"/></svg>'
     )
 
 
-def _box(stage: Stage, y: int, tone: Severity | None) -> str:
-    name = f"{stage.kind} {stage.name}"
-    return (
-        f"<g><title>{_html_text(name)}: {_html_text(stage.state)} {_html_text(stage.numbers)}</title>"
-        f'<rect class="{tone.value if tone else ""}" x="4" y="{y}" '
-        f'width="{WIDTH - 8}" height="{BOX_HEIGHT}" rx="8"/>'
-        f'<text x="18" y="{y + 24}" class="name">{_html_text(_cut(name, 40))}</text>'
-        f'<text x="18" y="{y + 44}">{_html_text(_cut(stage.state or "there", 42))}</text>'
-        f'<text class="soft" x="18" y="{y + 63}">{_html_text(_cut(stage.numbers, 54))}</text></g>'
-    )
+def _tone(severity: Severity | None) -> str:
+    return severity.value if severity else "unseen"
 
 
-def _arrow(x: float, top: int, bottom: int) -> str:
-    return f'<path d="M{x} {top}V{bottom}m-6 -8l6 8l6 -8"/>'
-
-
-def _cut(text: str, length: int) -> str:
-    return text if len(text) <= length else text[: length - 1] + "…"
-
-
-def _html_text(text: str) -> str:
-    return html.escape(escaped(text))
+def _time(at: float, form: str) -> str:
+    moment = datetime.fromtimestamp(at, UTC)
+    return f'<time datetime="{moment.isoformat(timespec="seconds")}">{moment:{form}}</time>'

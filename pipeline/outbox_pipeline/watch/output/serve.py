@@ -39,10 +39,12 @@ class StatusPages:
                 return Reply(HTTPStatus.OK, JSON, _json(found))
             case "/status.json":
                 return Reply(HTTPStatus.SERVICE_UNAVAILABLE, JSON, _json({"verdict": None}))
-            case "/":
-                return Reply(HTTPStatus.OK, HTML, page.page(answer, self.state.changes).encode(), page.ALLOWS)
-            case "/fragment":
-                return Reply(HTTPStatus.OK, HTML, page.fragment(answer, self.state.changes).encode())
+            case "/" | "/recent":
+                text = page.page(answer, self.state.changes, recent=path == "/recent")
+                return Reply(HTTPStatus.OK, HTML, text.encode(), page.ALLOWS)
+            case "/fragment" | "/recent-fragment":
+                text = page.fragment(answer, self.state.changes, recent=path == "/recent-fragment")
+                return Reply(HTTPStatus.OK, HTML, text.encode())
         return Reply(HTTPStatus.NOT_FOUND, PLAIN, b"try / /metrics /healthz /readyz /status.json\n")
 
     def _health(self, good: bool, word: str) -> Reply:

@@ -2,19 +2,30 @@
 
 from __future__ import annotations
 
-import textwrap
 from collections.abc import Iterator
 from dataclasses import dataclass, replace
 
+from rich.cells import cell_len
+
+from outbox_connectors.findings import Severity
+from outbox_connectors.text.escaping import escaped
 from outbox_pipeline.servers import lsn
+from outbox_pipeline.watch.assess import Assessment
 from outbox_pipeline.watch.facts import Facts, GroupFacts
+from outbox_pipeline.watch.output.headlines import STAGE_KINDS
+from outbox_pipeline.watch.output.text_width import padded, shortened, wrapped
 from outbox_pipeline.watch.past import undelivered
+from outbox_pipeline.watch.rules import severity_by_time
 from outbox_pipeline.watch.rules.formatting import count, duration, number, size, span
+from outbox_pipeline.watch.rules.groups import group_lagging, group_stopped
 from outbox_pipeline.watch.rules.relay import relayed
 from outbox_pipeline.watch.sources.relay_sample import RelaySample
-from outbox_pipeline.watch.verdict import Unseen
+from outbox_pipeline.watch.sources.sample import ConnectSample, Slot
+from outbox_pipeline.watch.verdict import Unseen, rank
 
 TOPICS_SHOWN = 12
+TOPIC_DEPTH = 3
+READER_DEPTH = 4
 HARD_SPACE = "\xa0"  # at which a line must not be broken
 
 
@@ -27,6 +38,7 @@ class Stage:
     name: str
     state: str
     numbers: str
+    severity: Severity | None = Severity.OK  # of its own state; None: not seen
 
 
 def stages_of(facts: Facts) -> list[Stage]:
@@ -47,24 +59,48 @@ def tree(facts: Facts) -> list[Stage]:
         readers = [_reader(facts, group, topic.name) for group in facts.groups if _reads(group, topic.name)]
         placed |= {reader.name for reader in readers}
         found += readers
-    return found + [replace(group, depth=3) for group in groups if group.name not in placed]
+    return found + [replace(group, depth=TOPIC_DEPTH) for group in groups if group.name not in placed]
+
+
+def judged(answer: Assessment) -> list[Stage]:
+    """List the tree of stages; a finding about a stage raises the severity of its own state."""
+    verdict = answer.verdict
+    findings = [(verdict.key.value, verdict.severity), *((f.code, f.severity) for f in verdict.findings)]
+
+    def raised(stage: Stage) -> Stage:
+        about = [severity for key, severity in findings if STAGE_KINDS.get(key) == stage.kind]
+        if not about or stage.kind == "group":  # each group has been judged by itself
+            return stage
+        return replace(stage, severity=max(stage.severity or Severity.OK, *about, key=rank))
+
+    return [raised(stage) for stage in tree(answer.facts)]
+
+
+def omitted(facts: Facts) -> str:
+    """Say how many topics are not among the stages; empty if all are."""
+    topics = {topic for topic, _ in facts.kafka.ends} if facts.kafka else facts.names.topics
+    more = len(topics) - TOPICS_SHOWN
+    return f"and {count(more, 'more topic')}" if more > 0 else ""
 
 
 def lines(facts: Facts, width: int | None = None) -> list[str]:
-    """Draw the stages in aligned columns, or each over several lines if that is wider than `width`."""
-    found = tree(facts)
-    labels = [
-        f"{_branch(found, place)}{found[place].kind} {found[place].name}" for place in range(len(found))
-    ]
-    names = max(len(label) for label in labels)
-    states = max(len(stage.state) for stage in found)
+    """Draw all stages as text."""
+    drawn = [line for block in blocks(tree(facts), width) for line in block]
+    return [*drawn, more] if (more := omitted(facts)) else drawn
+
+
+def blocks(found: list[Stage], width: int | None) -> list[list[str]]:
+    """Draw each stage as one line of aligned columns, or as several lines if that is wider than `width`."""
+    labels = [f"{_branch(found, place)}{s.kind} {escaped(s.name)}" for place, s in enumerate(found)]
+    names = max(map(cell_len, labels))
+    states = max(cell_len(stage.state) for stage in found)
     drawn = [
-        f"{label.ljust(names)}  {stage.state.ljust(states)}  {stage.numbers}".rstrip()
+        f"{padded(label, names)}  {padded(stage.state, states)}  {stage.numbers}".rstrip()
         for label, stage in zip(labels, found, strict=True)
     ]
-    if width is None or max(map(len, drawn)) <= width:
-        return drawn
-    return [line for place in range(len(found)) for line in _narrow(found, place, labels[place], width)]
+    if width is None or max(map(cell_len, drawn)) <= width:
+        return [[line] for line in drawn]
+    return [list(_narrow(found, place, label, width)) for place, label in enumerate(labels)]
 
 
 def _branch(found: list[Stage], place: int) -> str:
@@ -87,21 +123,21 @@ def _goes_on(found: list[Stage], place: int, level: int) -> bool:
 def _narrow(found: list[Stage], place: int, label: str, width: int) -> Iterator[str]:
     """Draw a stage over several lines: its name, then its state and numbers, indented."""
     stage = found[place]
-    yield label if len(label) <= width else f"{label[: width // 2]}…{label[len(label) - (width - 1) // 2 :]}"
+    yield shortened(label, width)
     below = place + 1 < len(found) and found[place + 1].depth > stage.depth
     stem = "".join("│ " if _goes_on(found, place, level) else "  " for level in range(1, stage.depth + 1))
     stem += "│ " if below else "  "
     said = ", ".join(part for part in (stage.state, stage.numbers) if part)
     room = width - len(stem) - 1
     whole = [part.replace(" ", HARD_SPACE) if len(part) <= room else part for part in said.split(", ")]
-    for line in textwrap.wrap(", ".join(whole), width, initial_indent=stem, subsequent_indent=stem):
-        yield line.replace(HARD_SPACE, " ")
+    for line in wrapped(", ".join(whole), width - len(stem)):
+        yield stem + line.replace(HARD_SPACE, " ")
 
 
 def _table(facts: Facts) -> Stage:
     outbox = facts.postgres.outbox if facts.postgres else None
     if outbox is None:
-        return Stage(0, "table", facts.names.table, _absent(facts.sample.postgres), "")
+        return _absent(0, "table", facts.names.table, facts.sample.postgres)
     rate = f"{number(facts.insert_rate)} rows/s" if facts.insert_rate is not None else "rate unknown"
     # Both estimates are 0 until the first vacuum.
     parts = [f"about {count(max(outbox.estimated_rows, outbox.live), 'row')}"]
@@ -124,7 +160,7 @@ def _publishers(facts: Facts) -> list[Stage]:
 
 def _relay(facts: Facts, relay: RelaySample | None) -> Stage:
     if relay is None:
-        return Stage(1, "relay", facts.names.pipeline, _absent(facts.sample.postgres), "")
+        return _absent(1, "relay", facts.names.pipeline, facts.sample.postgres)
     state = count(relay.workers, "worker") if relayed(facts) or relay.workers else "not publishing"
     parts = [f"{len(relay.held)} of {count(relay.shards, 'shard')} owned"] if relay.shards else []
     if relay.oldest_seconds is not None and relayed(facts):
@@ -136,14 +172,17 @@ def _relay(facts: Facts, relay: RelaySample | None) -> Stage:
     return Stage(1, "relay", facts.names.pipeline, state, ", ".join(parts))
 
 
-def _absent(seen: object) -> str:
-    return "not seen" if isinstance(seen, Unseen) or seen is None else "missing"
+def _absent(depth: int, kind: str, name: str, sample: object) -> Stage:
+    """Return the stage of an object that is not in the sample of its server."""
+    if isinstance(sample, Unseen) or sample is None:
+        return Stage(depth, kind, name, "not seen", "", None)
+    return Stage(depth, kind, name, "missing", "", Severity.CRITICAL)
 
 
 def _slot(facts: Facts) -> Stage:
     slot = facts.slot
     if slot is None:
-        return Stage(1, "slot", facts.names.slot, _absent(facts.sample.postgres), "")
+        return _absent(1, "slot", facts.names.slot, facts.sample.postgres)
     state = "lost" if slot.lost else ("active" if slot.active else "unused")
     if slot.wal_status not in (None, "reserved", "lost"):
         state += f", {slot.wal_status}"
@@ -155,46 +194,61 @@ def _slot(facts: Facts) -> Stage:
         parts.append(f"{what} in {span(facts.left.earliest, facts.left.expected)}")
     elif facts.reserve and (nearest := facts.reserve[0]).expected is not None:
         parts.append(f"would last {span(nearest.earliest, nearest.expected)}")
-    return Stage(1, "slot", slot.name, state, ", ".join(parts))
+    return Stage(1, "slot", slot.name, state, ", ".join(parts), _slot_severity(facts, slot))
+
+
+def _slot_severity(facts: Facts, slot: Slot) -> Severity:
+    if slot.lost or slot.wal_status == "unreserved":
+        return Severity.CRITICAL
+    by_use = Severity.OK if slot.active or facts.is_copy else Severity.WARNING
+    return by_use if facts.will_be_gone else severity_by_time(facts.left, by_use, facts.thresholds)
 
 
 def _connector(facts: Facts) -> Stage:
     connect, name = facts.connect, facts.names.connector
-    if connect is None:
-        return Stage(2, "connector", name, _absent(facts.sample.connect), "")
-    if connect.state is None:
-        return Stage(2, "connector", name, "missing", "")
-    tasks = ", ".join(task.state for task in connect.tasks) or "no task"
+    if connect is None or connect.state is None:
+        return _absent(2, "connector", name, facts.sample.connect)
+    tasks = f"task {', '.join(task.state for task in connect.tasks)}" if connect.tasks else "no task"
     at = f"stored {lsn.text(connect.offset_lsn)}" if connect.offset_lsn is not None else "nothing stored yet"
     kind = f" ({connect.offset_type})" if connect.offset_type else ""
-    return Stage(2, "connector", name, f"{connect.state}, task {tasks}", f"{at}{kind}")
+    return Stage(
+        2, "connector", name, f"{connect.state}, {tasks}", f"{at}{kind}", _connector_severity(connect)
+    )
+
+
+def _connector_severity(connect: ConnectSample) -> Severity:
+    states = {connect.state, *(task.state for task in connect.tasks)}
+    if "FAILED" in states:
+        return Severity.CRITICAL
+    return Severity.OK if connect.tasks and states == {"RUNNING"} else Severity.WARNING
 
 
 def _topics(facts: Facts) -> list[Stage]:
     kafka = facts.kafka
     if kafka is None:
         names = facts.names.topics[:TOPICS_SHOWN]
-        return [Stage(3, "topic", name, _absent(facts.sample.kafka), "") for name in names]
+        return [_absent(3, "topic", name, facts.sample.kafka) for name in names]
     ends: dict[str, int] = {}
     for (topic, _), end in kafka.ends.items():
         ends[topic] = ends.get(topic, 0) + end
     shown = sorted(ends)[:TOPICS_SHOWN]
     found = [Stage(3, "topic", name, "", f"{count(ends[name], 'record')} so far") for name in shown]
-    if len(ends) > TOPICS_SHOWN:
-        found.append(Stage(3, "topics", f"{len(ends) - TOPICS_SHOWN} more", "", ""))
-    return found + [Stage(3, "topic", name, "missing", "") for name in kafka.missing_topics]
+    return found + [Stage(3, "topic", name, "missing", "", Severity.WARNING) for name in kafka.missing_topics]
 
 
 def _groups(facts: Facts) -> list[Stage]:
     if facts.kafka is None:
-        return [Stage(4, "group", name, _absent(facts.sample.kafka), "") for name in facts.names.groups]
-    return [_group(group, group.lag) for group in facts.groups]
+        return [_absent(4, "group", name, facts.sample.kafka) for name in facts.names.groups]
+    return [_group(facts, group, group.lag) for group in facts.groups]
 
 
-def _group(group: GroupFacts, lag: int) -> Stage:
+def _group(facts: Facts, group: GroupFacts, lag: int) -> Stage:
     state = f"{group.group.state.lower()}, {count(group.group.members, 'member')}"
     age = f", oldest {duration(group.lag_seconds)}" if lag and group.lag_seconds is not None else ""
-    return Stage(4, "group", group.group.name, state, f"{count(lag, 'record')} behind{age}")
+    alone = replace(facts, groups=(group,))
+    finding = group_stopped(alone) or group_lagging(alone)
+    severity = finding.severity if finding else Severity.OK
+    return Stage(4, "group", group.group.name, state, f"{count(lag, 'record')} behind{age}", severity)
 
 
 def _reads(group: GroupFacts, topic: str) -> bool:
@@ -209,4 +263,4 @@ def _reader(facts: Facts, group: GroupFacts, topic: str) -> Stage:
     for partition, end in kafka.ends.items():
         if partition[0] == topic:
             behind += max(0, end - group.group.committed.get(partition, kafka.starts.get(partition, 0)))
-    return _group(group, behind)
+    return _group(facts, group, behind)

@@ -1,13 +1,12 @@
-"""The watch on a terminal: verdict, stages, two curves, recent changes. Pure: data in, text out."""
+"""The watch on a terminal: verdict, stages, charts, recent changes. Pure: data in, text out."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Iterator, Sequence
 from datetime import datetime
 from itertools import pairwise
 
 from rich.console import Group, RenderableType
-from rich.table import Table
 from rich.text import Text
 
 from outbox_connectors.findings import Severity
@@ -15,58 +14,58 @@ from outbox_connectors.text.escaping import escaped, excerpt
 from outbox_pipeline.watch.assess import Assessment
 from outbox_pipeline.watch.long_running import VerdictChange
 from outbox_pipeline.watch.output import stages
-from outbox_pipeline.watch.past.points import Point
-from outbox_pipeline.watch.rules.formatting import duration, size, span
+from outbox_pipeline.watch.output.charts import Chart, ChartSeries, charts_of
+from outbox_pipeline.watch.output.headlines import HEADLINES
+from outbox_pipeline.watch.output.text_width import padded, shortened
+from outbox_pipeline.watch.rules.formatting import duration, size
 from outbox_pipeline.watch.verdict import Verdict
 
 STYLES = {Severity.OK: "green", Severity.WARNING: "yellow", Severity.CRITICAL: "bold red"}
-BLOCKS = " ▁▂▃▄▅▆▇█"
-CURVE = 40
-BAR = 20
+MARKS = {Severity.OK: "✓", Severity.WARNING: "!", Severity.CRITICAL: "✗"}
+BLOCKS = "▁▂▃▄▅▆▇█"
+NAME_COLUMNS = 22
+VALUE_COLUMNS = 17
+CURVE_COLUMNS = 72
 
 
-def sparkline(values: Sequence[float], width: int = CURVE) -> str:
-    """Draw values as blocks, the newest on the right, scaled to the largest value."""
-    shown = list(values)[-width:]
-    top = max(shown, default=0.0)
-    if top <= 0:
-        return BLOCKS[1] * len(shown)
-    return "".join(BLOCKS[1 + round((len(BLOCKS) - 2) * max(0.0, value) / top)] for value in shown)
+def sparkline(chart: Chart, series: ChartSeries, width: int) -> str:
+    """Draw a line as blocks along the chart's time, scaled to its highest line. Gaps stay blank."""
+    top = max(one.peak for one in chart.series) or 1.0
+    cells = [" "] * width
+    for segment in series.segments:
+        columns = [round((width - 1) * (at - chart.start) / (chart.now - chart.start)) for at, _ in segment]
+        for (before, last), (_, value) in zip(pairwise([columns[0], *columns]), segment, strict=True):
+            for column in range(min(before + 1, last), last + 1):
+                cells[column] = max(cells[column], BLOCKS[round((len(BLOCKS) - 1) * value / top)])
+    return "".join(cells)
 
 
-def bar(part: float, width: int = BAR) -> str:
+def bar(part: float, width: int) -> str:
     """Draw a fraction between 0 and 1 as a bar."""
     filled = round(max(0.0, min(1.0, part)) * width)
     return "█" * filled + "░" * (width - filled)
 
 
-def curve(points: Sequence[Point], value: Callable[[Point], int | None]) -> list[float]:
-    """Turn a growing number into rates between neighbouring points."""
-    known = [(point.at, found) for point in points if (found := value(point)) is not None]
-    pairs = pairwise(known)
-    return [max(0.0, (b - a) / (at - before)) for (before, a), (at, b) in pairs if at > before]
-
-
 def screen(answer: Assessment, changes: Sequence[VerdictChange], width: int) -> RenderableType:
     """Draw the whole screen. It is meant for 80 columns and still works at 40."""
-    facts, verdict = answer.facts, answer.verdict
+    verdict = answer.verdict
     parts: list[RenderableType] = [_verdict(verdict)]
     parts += [
         Text(excerpt(f"not seen: {unseen.source}: {unseen.reason}"), "yellow") for unseen in verdict.unseen
     ]
     parts += [Text(f"note: {excerpt(note)}", "dim") for note in verdict.notes]
-    drawn = stages.lines(facts, width)
-    parts += [Text(), *(Text(excerpt(line), no_wrap=True, overflow="ellipsis") for line in drawn), Text()]
-    parts.append(_curves(answer, max(8, min(CURVE, width - 40))))
+    parts += [Text(), *_stages(answer, width), Text()]
+    parts += [part for chart in charts_of(answer) for part in _chart(chart, width)]
+    parts.append(_measurements(answer))
     if changes:
-        parts += [Text(), Text("changes", "bold")]
+        parts += [Text(), Text("Changes", "bold")]
         parts += [_change(change) for change in reversed(changes[-6:])]
     return Group(*parts)
 
 
 def _verdict(verdict: Verdict) -> Text:
-    text = Text(f"{verdict.severity.value}: {verdict.key.value}", STYLES[verdict.severity])
-    text.append(f": {excerpt(verdict.cause)}", "default")
+    text = _headline(verdict)
+    text.append(f"\n{excerpt(verdict.cause)}")
     if verdict.next_step:
         text.append(f"\n  do: {escaped(verdict.next_step)}", "default")
     for found in verdict.findings:
@@ -74,34 +73,48 @@ def _verdict(verdict: Verdict) -> Text:
     return text
 
 
-def _curves(answer: Assessment, width: int) -> Table:
+def _headline(verdict: Verdict) -> Text:
+    sentence = f"{verdict.severity.value}: {HEADLINES[verdict.key]}"
+    return Text.assemble((sentence, STYLES[verdict.severity]), (f" ({verdict.key.value})", "dim"))
+
+
+def _stages(answer: Assessment, width: int) -> Iterator[Text]:
+    found = stages.judged(answer)
+    for stage, block in zip(found, stages.blocks(found, width - 2), strict=True):
+        mark, style = (MARKS[stage.severity], STYLES[stage.severity]) if stage.severity else ("?", "dim")
+        text = "\n  ".join(map(excerpt, block))
+        yield Text.assemble((mark, style), " ", (text, "" if stage.severity is Severity.OK else style))
+    if omitted := stages.omitted(answer.facts):
+        yield Text(f"  {omitted}", "dim")
+
+
+def _chart(chart: Chart, width: int) -> Iterator[RenderableType]:
+    yield Text.assemble((chart.title, "bold"), (f", last {duration(chart.now - chart.start)}", "dim"))
+    names, values = (min(most, width * 3 // 8) for most in (NAME_COLUMNS, VALUE_COLUMNS))
+    curve = max(1, min(CURVE_COLUMNS, width - names - values - 2))
+    rows = [(excerpt(one.name), one.present, sparkline(chart, one, curve)) for one in chart.series]
+    if chart.limit and chart.limit.used is not None:
+        rows.append((chart.limit.label, f"{chart.limit.used:.0%} used", bar(chart.limit.used, curve)))
+    for name, value, blocks in rows:
+        label = padded(shortened(f"  {name}", names), names)
+        yield Text.assemble(f"{label} {value:>{values}} ", (blocks, "cyan"), no_wrap=True)
+    if chart.note:
+        severity = chart.forecast.severity if chart.forecast else Severity.OK
+        yield Text(f"  {chart.note}", "dim" if severity is Severity.OK else STYLES[severity])
+
+
+def _measurements(answer: Assessment) -> Text:
     facts = answer.facts
-    table = Table(box=None, show_header=False, padding=(0, 1))
-    wal = curve(facts.points, lambda point: point.wal)
-    lag = [
-        float(max(0, point.wal - point.confirmed))
-        for point in facts.points
-        if point.wal is not None and point.confirmed is not None
-    ]
-    table.add_row("WAL", f"{size(facts.wal_rate or 0)}/s", sparkline(wal, width))
-    table.add_row("lag", size(facts.unconfirmed or 0), sparkline(lag, width))
-    cap = facts.postgres.server.settings.slot_cap_bytes if facts.postgres else None
-    if cap and facts.retained is not None:
-        table.add_row("kept", f"{size(facts.retained)} of {size(cap)}", bar(facts.retained / cap, width))
-    for reserve in facts.reserve[:2]:
-        what = "lost in" if facts.left else "would last"
-        if reserve.expected is not None:
-            table.add_row(what, reserve.end.value, span(reserve.earliest, reserve.expected))
+    parts = [] if facts.wal_rate is None else [f"the server writes {size(facts.wal_rate)}/s of WAL"]
     if facts.sample.canary_seconds is not None:
-        table.add_row("heartbeat", f"{facts.sample.canary_seconds * 1000:.0f} ms", "commit to Kafka")
-    return table
+        parts.append(f"commit to Kafka takes {facts.sample.canary_seconds * 1000:.0f} ms")
+    return Text(", ".join(parts), "dim")
 
 
 def _change(change: VerdictChange) -> Text:
-    at = datetime.fromtimestamp(change.at).strftime("%H:%M:%S")
-    text = Text(f"{at} ", "dim")
-    text.append(change.verdict.key.value, STYLES[change.verdict.severity])
-    return text
+    return Text.assemble(
+        (f"  {datetime.fromtimestamp(change.at):%H:%M:%S} ", "dim"), _headline(change.verdict)
+    )
 
 
 def log_line(change: VerdictChange) -> str:

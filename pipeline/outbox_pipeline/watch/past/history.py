@@ -1,7 +1,7 @@
 """Remember earlier samples: a bounded set of numbers, in memory or in a small file.
 
 *Points* (at most POINTS) show since when a position has not moved. *Buckets* hold the WAL written in each
-five minutes of the last day: the pattern that a forecast replays.
+five minutes of the last day: the pattern that a forecast replays. The *trend* is what the charts show.
 """
 
 from __future__ import annotations
@@ -11,12 +11,13 @@ import json
 import os
 import tempfile
 from collections.abc import Mapping, Sequence
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, astuple, dataclass, replace
 from pathlib import Path
 from typing import Any
 
 from outbox_pipeline.watch.past import undelivered
 from outbox_pipeline.watch.past.points import GroupPoint, Point, point_of
+from outbox_pipeline.watch.past.trend import TrendPoint, restored
 from outbox_pipeline.watch.sources.sample import Sample
 
 BUCKET_SECONDS = 300
@@ -45,6 +46,7 @@ class History:
 
     points: tuple[Point, ...] = ()
     buckets: tuple[Bucket, ...] = ()
+    trend: tuple[TrendPoint, ...] = ()  # extended only by the long-running watch
 
 
 def remember(history: History, sample: Sample) -> History:
@@ -53,7 +55,7 @@ def remember(history: History, sample: Sample) -> History:
     comparables, _ = comparable([p for p in history.points if p.at < point.at], point)
     point = undelivered.carried(comparables)
     points = _thinned([*(p for p in history.points if p.at < point.at), point])
-    return History(points=points, buckets=_buckets_with(history, point))
+    return replace(history, points=points, buckets=_buckets_with(history, point))
 
 
 def _thinned(points: Sequence[Point]) -> tuple[Point, ...]:
@@ -168,8 +170,9 @@ def load(path: Path) -> History:
         return History(
             points=tuple(_point(raw) for raw in document["points"]),
             buckets=tuple(Bucket(*raw) for raw in document["buckets"]),
+            trend=tuple(map(restored, document.get("trend", ()))),
         )
-    except (OSError, ValueError, TypeError, KeyError, AttributeError):
+    except (OSError, ValueError, TypeError, KeyError, AttributeError, OverflowError):
         return History()
 
 
@@ -186,7 +189,7 @@ def _point(raw: Mapping[str, Any]) -> Point:
 
 
 def save(path: Path, history: History) -> None:
-    """Save the history for the next command: about 60 kB at most, replaced atomically.
+    """Save the history for the next command: of bounded size, replaced atomically.
 
     Raises OSError if the folder cannot be written.
     """
@@ -194,6 +197,7 @@ def save(path: Path, history: History) -> None:
         "format": FORMAT,
         "points": [_small(asdict(point)) for point in history.points],
         "buckets": [[b.number, round(b.seconds, 1), round(b.bytes)] for b in history.buckets],
+        "trend": [astuple(point) for point in history.trend],
     }
     path.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
     descriptor, temporary = tempfile.mkstemp(dir=path.parent, prefix=path.name)

@@ -152,7 +152,7 @@ def _on_purpose(facts: Facts, state: str, key: VerdictKey, words: str) -> Findin
         return None
     return Finding(
         key,
-        urgency(facts, Severity.WARNING),
+        urgency(facts, Severity.WARNING, down_seconds(facts)),  # never below consumer_down, which it explains
         f"connector {facts.names.connector} {words}{waiting(facts)}{time_left(facts)}",
         "outboxctl connectors resume",
         evidence={"connector_state": connect.state, "worker": connect.worker},
@@ -302,9 +302,11 @@ def _why_down(connect: ConnectSample | None, name: str) -> tuple[str, str]:
         return "the reason is not known, because Kafka Connect was not queried", "outboxctl connectors status"
     if connect.state is None:
         return f"there is no connector {name} on Kafka Connect", "outboxctl connectors register"
-    states = ", ".join(task.state for task in connect.tasks) or "no task"
+    if connect.state == "STOPPED":
+        return f"connector {name} is stopped", "outboxctl connectors resume"
+    tasks = f"task {', '.join(task.state for task in connect.tasks)}" if connect.tasks else "no task"
     return (
-        f"connector {name} is {connect.state}, task: {states}, yet not connected to PostgreSQL",
+        f"connector {name} is {connect.state}, {tasks}, yet not connected to PostgreSQL",
         "outboxctl connectors status  # then the worker's log: the reason is only there",
     )
 

@@ -1,0 +1,1 @@
+"""Take screenshots of the page of a running watch."""

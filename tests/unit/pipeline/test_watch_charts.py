@@ -1,0 +1,211 @@
+"""What page and terminal show of the past and the future, and how they rate each stage."""
+
+from __future__ import annotations
+
+import io
+import json
+import re
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+from rich.cells import cell_len
+from rich.console import Console
+
+from outbox_connectors.findings import Severity
+from outbox_pipeline.cli import status
+from outbox_pipeline.watch.assess import Assessment
+from outbox_pipeline.watch.output import chart_svg, page, stages, view
+from outbox_pipeline.watch.output.charts import Chart, ChartSeries, charts_of
+from outbox_pipeline.watch.past import history, trend
+from outbox_pipeline.watch.past.trend import TrendPoint
+from outbox_pipeline.watch.sources.sample import Sample
+from outbox_pipeline.watch.verdict import End, SecondsLeft
+from support.watch_samples import (
+    CONNECT_GONE,
+    HEALTHY,
+    MIB,
+    POSTGRES_GONE,
+    later,
+    relayed,
+    with_outbox,
+    with_settings,
+    with_slot,
+)
+from support.watched_states import answer_after, crowded, stopped_for, watched
+
+STOPPED = answer_after(stopped_for(9000, 300))
+
+
+def on_terminal(answer: Assessment, width: int = 100) -> str:
+    screen = io.StringIO()
+    Console(file=screen, width=width, color_system=None).print(view.screen(answer, (), width))
+    return screen.getvalue()
+
+
+def with_forecast(earliest: float, expected: float) -> Assessment:
+    left = SecondsLeft(End.INVALIDATION, earliest, expected, 9000)
+    return replace(STOPPED, facts=replace(STOPPED.facts, left=left))
+
+
+def test_the_charts_show_wal_rates_and_lag_over_hours() -> None:
+    wal, rates, lag = charts_of(STOPPED)
+    assert wal.now - wal.start == 9000
+    assert (wal.series[0].peak // MIB, wal.peak // MIB) == (9000, 10_240)
+    assert {one.name: one.peak for one in rates.series} == {"into the outbox": 50, "out to Kafka": 0}
+    assert [one.name for one in lag.series] == ["billing"]
+    assert charts_of(STOPPED, trend.MINUTES)[0].start == wal.now - 900
+    for text in (page.fragment(STOPPED, ()), on_terminal(STOPPED)):
+        for words in (
+            "The connector is stopped",
+            "limit 10 GB",
+            "will be lost in",
+            "STOPPED, no task",
+            "50/s",
+        ):
+            assert words in text
+
+
+def test_the_forecast_leads_from_the_present_value_to_a_range_on_the_limit() -> None:
+    svg = chart_svg.drawn(charts_of(with_forecast(3000, 6000))[0])
+    [limit] = re.findall(r'class="limit"><line x2="100%" y1="([\d.]+)%', svg)
+    [present] = re.findall(r'L60.0 ([\d.]+)h0"', svg)
+    assert f'class="forecast critical" d="M80.0 {limit}L60 {present}L100 {limit}"' in svg
+
+
+def test_a_range_with_equal_ends_is_one_time() -> None:
+    answer = with_forecast(7.1 * 86_400, 7.4 * 86_400)
+    for text in (page.fragment(answer, ()), on_terminal(answer)):
+        assert "will be lost in about 7 days" in text
+        assert "7 days to" not in text
+
+
+def test_without_a_limit_of_the_slot_the_disk_is_the_limit() -> None:
+    unlimited = with_settings(HEALTHY, slot_cap_bytes=None)
+    assert "sets no limit" in on_terminal(answer_after(stopped_for(120, start=unlimited)))
+    text = on_terminal(answer_after(stopped_for(120, start=replace(unlimited, disk_free_bytes=50_000 * MIB))))
+    assert "disk full at 49 GB" in text
+    assert "The disk will be full in" in text
+
+
+def test_a_relay_has_no_chart_of_a_slot() -> None:
+    assert "WAL kept" not in page.fragment(answer_after([relayed(HEALTHY)]), ())
+
+
+@pytest.mark.parametrize(
+    "sample",
+    [
+        with_settings(HEALTHY, slot_cap_bytes=0),
+        with_slot(HEALTHY, wal_status="lost", restart_lsn=None),
+        with_slot(HEALTHY, wal_status="unreserved", safe_wal_bytes=-MIB, restart_lsn=0, active_pid=None),
+        replace(HEALTHY, kafka=None, connect=None, disk_free_bytes=0),
+    ],
+)
+def test_every_line_stays_inside_its_chart(sample: Sample) -> None:
+    answer = answer_after([later(sample, s, wal=s * 50 * MIB) for s in (0, 10, 20)])
+    paths = re.findall(r' d="([^"]+)', "".join(map(chart_svg.drawn, charts_of(answer))))
+    assert all(0 <= float(number) <= 100 for number in re.findall(r"-?[\d.]+", " ".join(paths)))
+    assert on_terminal(answer)
+
+
+def test_a_line_has_a_gap_where_nothing_was_seen() -> None:
+    samples = [later(HEALTHY, seconds) for seconds in (0, 5, 10, 15, 20, 300, 305)]
+    samples[2] = replace(samples[2], postgres=POSTGRES_GONE)
+    assert list(map(len, charts_of(answer_after(samples))[0].series[0].segments)) == [2, 2, 2]
+
+
+def test_a_reset_of_the_statistics_is_no_rate() -> None:
+    samples = [with_outbox(later(HEALTHY, 5 * n), inserted=rows) for n, rows in enumerate((900, 950, 0, 50))]
+    [rates] = charts_of(answer_after(samples))[1].series[0].segments
+    assert [rate for _, rate in rates] == [10, 10]
+
+
+def test_blocks_follow_time_and_leave_gaps() -> None:
+    series = ChartSeries("kept", "", [[(0, 0), (1, 1), (3, 2)], [(6, 4)]])
+    assert view.sparkline(Chart("", 0, 6, [series]), series, 7) == "▁▃▅▅  █"
+    flat = ChartSeries("kept", "", [[(0, 0), (6, 0)]])
+    assert view.sparkline(Chart("", 0, 6, [flat]), flat, 2) == "▁▁"
+
+
+def test_the_trend_is_bounded_and_keeps_peaks() -> None:
+    day = [TrendPoint(at, retained=99 if at == 80_002 else 1) for at in range(60_000, 86_400, 2)]
+    kept = trend.extended(day, TrendPoint(86_400, lags={str(lag): lag for lag in range(100)}))
+    assert len(kept) <= 360
+    assert kept[-1].at - kept[0].at == pytest.approx(6 * 3600, abs=120)
+    assert [point.retained for point in kept].count(99) == 1
+    assert set(kept[-1].lags.values()) == set(range(92, 100))
+    assert trend.extended(kept, TrendPoint(100)) == (TrendPoint(100),)  # the clock was set back
+
+
+def test_the_trend_survives_a_restart_and_a_file_without_it_is_read(tmp_path: Path) -> None:
+    file, past = tmp_path / "history.json", watched(stopped_for(120)).history
+    history.save(file, history.remember(past, later(HEALTHY, 130)))
+    assert history.load(file).trend == past.trend != ()
+    older = json.loads(file.read_text())
+    del older["trend"]
+    file.write_text(json.dumps(older))
+    assert history.load(file).points
+
+
+def test_a_stage_is_rated_by_its_own_state() -> None:
+    assert [(stage.kind, stage.severity) for stage in stages.judged(STOPPED)] == [
+        ("table", Severity.OK),
+        ("slot", Severity.CRITICAL),
+        ("connector", Severity.CRITICAL),
+        ("topic", Severity.OK),
+        ("group", Severity.OK),
+    ]
+    assert "✗ └ slot" in on_terminal(STOPPED)
+    unseen = answer_after([HEALTHY, replace(later(HEALTHY, 2), connect=CONNECT_GONE)])
+    assert stages.judged(unseen)[2].severity is None
+
+
+def test_only_the_group_with_the_problem_is_marked_and_each_is_below_its_topic() -> None:
+    answer = answer_after([crowded()])
+    assert [stage.name[:2] for stage in stages.judged(answer) if stage.severity is not Severity.OK] == [
+        "請求"
+    ]
+    pairs = re.findall(
+        r'topic <b>(\d+)(?:(?!<li).)*"Read by">.*?group <b>(?:reader-)?(..)', page.fragment(answer, ())
+    )
+    assert pairs == [("00", "請求"), *((f"0{number}",) * 2 for number in range(1, 6))]
+
+
+def test_topics_that_are_left_out_are_no_stage() -> None:
+    answer = answer_after([crowded()])
+    assert not any("more" in stage.name for stage in stages.judged(answer))
+    for text in (page.fragment(answer, ()), on_terminal(answer), stages.lines(answer.facts)[-1]):
+        assert "and 25 more topics" in text
+
+
+def test_text_is_measured_in_columns() -> None:
+    facts = answer_after([crowded()]).facts
+    assert max(map(cell_len, stages.lines(facts, 40))) == 40
+    table, slot, *_ = stages.lines(facts)
+    assert cell_len(table.partition("rate unknown")[0]) == cell_len(slot.partition("active")[0])
+
+
+def test_a_change_of_severity_is_listed() -> None:
+    state = watched(stopped_for(600))
+    assert [change.verdict.severity for change in state.changes] == [Severity.WARNING, Severity.CRITICAL]
+    assert state.counts.changes == 1  # the metric counts verdicts
+    assert page.fragment(state.answer, state.changes).count("<p>The connector is stopped</p>") == 2
+
+
+def test_status_breaks_its_headline_between_words(
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.setenv("COLUMNS", "80")
+    status._print(STOPPED, evidence=False)
+    headline, _, rest = capsys.readouterr().out.partition("  do: ")
+    assert max(map(len, headline.splitlines())) <= 80 < len(headline)
+    assert headline.split() == f"critical: connector_stopped: {STOPPED.verdict.cause}".split()
+    assert rest.splitlines()[0] == STOPPED.verdict.next_step
+
+
+def test_a_stopped_connector_stays_the_verdict_and_explains_the_unused_slot() -> None:
+    verdict = answer_after(stopped_for(600)).verdict
+    [unused] = verdict.findings
+    assert (verdict.key.value, verdict.severity) == ("connector_stopped", Severity.CRITICAL)
+    assert ": connector shop is stopped;" in unused.cause
+    assert unused.next_step == verdict.next_step
