@@ -15,6 +15,7 @@ from typing import NoReturn
 
 from local_stack import credentials, logs, postgres, services
 from local_stack.accounts import server_account
+from local_stack.cluster import BROKER_COUNTS, BROKERS, WORKERS
 from local_stack.errors import StackError
 from local_stack.exports import exports
 from local_stack.instance import DEFAULT_NAME, Instance, load
@@ -82,6 +83,7 @@ def parser() -> Parser:
     shared.add_argument(
         "--postgres", type=int, choices=MAJORS, metavar="N", help="PostgreSQL major version, 14 to 18"
     )
+    _add_cluster_options(shared)
     top = Parser(
         prog="scripts/stack",
         description=DESCRIPTION,
@@ -130,6 +132,12 @@ def parser() -> Parser:
         single = command(name, text)
         single.add_argument("services", nargs="+", metavar="SERVICE", type=_service, help=", ".join(NAMES))
     return top
+
+
+def _add_cluster_options(shared: Parser) -> None:
+    workers = range(1, len(WORKERS) + 1)
+    shared.add_argument("--brokers", type=int, choices=BROKER_COUNTS, help="Kafka brokers of a new stack")
+    shared.add_argument("--workers", type=int, choices=workers, help="Connect workers of a new stack")
 
 
 def _service(text: str) -> str:
@@ -187,6 +195,7 @@ def up(instance: Instance, options: argparse.Namespace, progress: ProgressLog) -
     if options.secured and instance.exists and not instance.secured:
         raise StackError(f"stack {instance.name} was created without --secured", "take another --name")
     instance.secured |= options.secured
+    _set_cluster_size(instance, options)
     alive = [name for name in NAMES if services.running(instance, name)]
     before = instance.major, dict(instance.settings)
     instance.major = getattr(options, "postgres", instance.major)
@@ -195,6 +204,8 @@ def up(instance: Instance, options: argparse.Namespace, progress: ProgressLog) -
         instance.settings.pop(name, None)
         if value:
             instance.settings[name] = value
+    if set(options.services) & set(BROKERS):  # no broker starts without a quorum
+        options.services += BROKERS[: instance.brokers]
     wanted = services.with_needs(instance, options.services or services.names_of(instance))
     instance.wanted = [name for name in NAMES if name in {*wanted, *alive}]
     instance.make_folders()
@@ -205,6 +216,16 @@ def up(instance: Instance, options: argparse.Namespace, progress: ProgressLog) -
         progress.say("postgres", "restarting with the new settings")
         services.stop(instance, ["postgres"], progress)
     services.start(instance, wanted, progress)
+
+
+def _set_cluster_size(instance: Instance, options: argparse.Namespace) -> None:
+    size = getattr(options, "brokers", instance.brokers), getattr(options, "workers", instance.workers)
+    if instance.exists and size != (instance.brokers, instance.workers):
+        created = f"--brokers {instance.brokers} --workers {instance.workers}"
+        raise StackError(f"stack {instance.name} was created with {created}", "take another --name")
+    if instance.secured and size != (1, 1):
+        raise StackError("a secured stack has one broker and one worker", "leave out --brokers and --workers")
+    instance.brokers, instance.workers = size
 
 
 def down(instance: Instance, _options: argparse.Namespace, progress: ProgressLog) -> None:

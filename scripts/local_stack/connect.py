@@ -1,20 +1,23 @@
-"""Kafka Connect: one distributed worker with the Debezium plug-in."""
+"""Kafka Connect: up to four distributed workers in one group, with the Debezium plug-in."""
 
 from __future__ import annotations
 
 import base64
+import dataclasses
 import http.client
 import json
 import signal
 import ssl
+from functools import partial
 
 from confluent_kafka import KafkaException
 from confluent_kafka.admin import AdminClient
 
 from local_stack import acls, credentials, java, kafka, oidc
+from local_stack.cluster import BROKERS, WORKERS
 from local_stack.errors import NotReady, StackError
 from local_stack.instance import Instance
-from local_stack.ports import HOST
+from local_stack.ports import HOST, bootstrap_servers
 from local_stack.processes import Launch, replace
 from local_stack.programs import Say, ensure_debezium, ensure_kafka
 from local_stack.service import CHECK_SECONDS, Service
@@ -23,14 +26,17 @@ PLUGIN = "io.debezium.connector.postgresql.PostgresConnector"
 LOGIN_MODULE = "org.apache.kafka.connect.rest.basic.auth.extension.PropertyFileLoginModule"
 
 
-def prepare(instance: Instance, say: Say) -> Launch:
+def prepare(instance: Instance, say: Say, name: str = "connect") -> Launch:
     libraries = ensure_kafka(instance.layout, say)
     plugins = ensure_debezium(instance.layout, say)
     passwords = instance.passwords()
     replace(instance.connector_secrets_file, f"cdc={passwords['cdc']}\n", mode=0o600)
     config = instance.render(
         "connect.properties",
-        "connect.properties",
+        f"{name}.properties",
+        connect_port=instance.ports[name],
+        bootstrap=bootstrap_servers(instance),
+        replicas=instance.brokers,
         plugins=plugins,
         secrets=instance.connector_secrets_file,
         **credentials.template_values(instance),
@@ -41,10 +47,10 @@ def prepare(instance: Instance, say: Say) -> Launch:
         flags = _login_flags(instance)
     main = "org.apache.kafka.connect.cli.ConnectDistributed"
     return Launch(
-        argv=java.server(instance, "connect", libraries, main, str(config), flags=flags),
+        argv=java.server(instance, name, libraries, main, str(config), flags=flags),
         environ={**java.environment(), "OUTBOX_CDC_PASSWORD": passwords["cdc"]},
         cwd=instance.folder,
-        log=instance.log("connect"),
+        log=instance.log(name),
     )
 
 
@@ -64,19 +70,19 @@ def _login_flags(instance: Instance) -> list[str]:
     return [f"-Djava.security.auth.login.config={jaas}", f"{java.OAUTH_URLS}={oidc.token_url(instance)}"]
 
 
-def check(instance: Instance) -> str:
+def check(instance: Instance, name: str = "connect") -> str:
     """Check that the worker has the Debezium plug-in and has joined its group."""
-    plugins = _get(instance, "/connector-plugins")
+    plugins = _get(instance, name, "/connector-plugins")
     versions = [plugin["version"] for plugin in plugins if plugin["class"] == PLUGIN]
     if not versions:
         raise NotReady(f"the worker does not have {PLUGIN}")
-    _get(instance, "/connectors")
+    _get(instance, name, "/connectors")
     return f"Kafka Connect with Debezium {versions[0]}"
 
 
-def _connection(instance: Instance) -> tuple[http.client.HTTPConnection, dict[str, str]]:
+def _connection(instance: Instance, name: str) -> tuple[http.client.HTTPConnection, dict[str, str]]:
     """Return a connection to the REST API and the headers that log in."""
-    port = instance.ports["connect"]
+    port = instance.ports[name]
     if not instance.secured:
         return http.client.HTTPConnection(HOST, port, timeout=CHECK_SECONDS), {}
     context = ssl.create_default_context(cafile=instance.tls / "ca.crt")
@@ -85,8 +91,8 @@ def _connection(instance: Instance) -> tuple[http.client.HTTPConnection, dict[st
     return connection, {"Authorization": f"Basic {login}"}
 
 
-def _get(instance: Instance, path: str) -> list[dict[str, str]]:
-    connection, headers = _connection(instance)
+def _get(instance: Instance, name: str, path: str) -> list[dict[str, str]]:
+    connection, headers = _connection(instance, name)
     try:
         connection.request("GET", path, headers=headers)
         response = connection.getresponse()
@@ -104,9 +110,19 @@ def _get(instance: Instance, path: str) -> list[dict[str, str]]:
 SERVICE = Service(
     name="connect",
     ports=("connect",),
-    needs=("kafka", "oidc"),
+    needs=(*BROKERS, "oidc"),
     prepare=prepare,
     check=check,
     failure=("Caused by:", "Exception", "Error", " FATAL ", " ERROR "),
     stop_signal=signal.SIGTERM,
+)
+FURTHER_WORKERS = tuple(
+    dataclasses.replace(
+        SERVICE,
+        name=name,
+        ports=(name,),
+        prepare=partial(prepare, name=name),
+        check=partial(check, name=name),
+    )
+    for name in WORKERS[1:]
 )

@@ -7,7 +7,7 @@ import shlex
 
 from local_stack import credentials, oidc
 from local_stack.instance import Instance
-from local_stack.ports import HOST
+from local_stack.ports import HOST, bootstrap_servers
 from local_stack.postgres import SUPERUSER, tls_settings
 
 
@@ -20,7 +20,7 @@ def variables(instance: Instance) -> dict[str, str]:
         "PGUSER": SUPERUSER,
         "PGPASSWORD": passwords["postgres"],
         "PGDATABASE": "shop",
-        "OUTBOX_KAFKA_BOOTSTRAP": f"{HOST}:{ports['kafka']}",
+        "OUTBOX_KAFKA_BOOTSTRAP": bootstrap_servers(instance),
         "OUTBOX_CONNECT_URL": f"http://{HOST}:{ports['connect']}",
         "OUTBOX_CDC_HOST": HOST,
         "OUTBOX_CDC_PORT": str(ports["postgres"]),

@@ -11,6 +11,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from string import Template
 
+from local_stack.cluster import BROKERS, WORKERS
 from local_stack.errors import StackError
 from local_stack.layout import Layout, checked_name
 from local_stack.processes import create, replace
@@ -33,6 +34,8 @@ class Instance:
     wanted: list[str] = field(default_factory=list)
     postgres_base: Path | None = None
     secured: bool = False
+    brokers: int = 1
+    workers: int = 1
 
     @property
     def folder(self) -> Path:
@@ -61,6 +64,11 @@ class Instance:
         """The folder with the certificates and keys of a secured stack."""
         return self.folder / "tls"
 
+    @property
+    def absent_nodes(self) -> tuple[str, ...]:
+        """The brokers and workers that only a larger stack has."""
+        return (*BROKERS[self.brokers :], *WORKERS[self.workers :])
+
     def log(self, service: str) -> Path:
         return self.folder / "logs" / f"{service}.log"
 
@@ -88,6 +96,8 @@ class Instance:
             "settings": self.settings,
             "wanted": self.wanted,
             "secured": self.secured,
+            "brokers": self.brokers,
+            "workers": self.workers,
             "postgres_base": None if self.postgres_base is None else str(self.postgres_base),
         }
         replace(self._state, json.dumps(content, indent=2) + "\n")
@@ -163,6 +173,7 @@ def load(layout: Layout, name: str, *, damaged: bool = False) -> Instance:
         instance.settings = content["settings"]
         instance.wanted = content["wanted"]
         instance.secured = content.get("secured", False)
+        instance.brokers, instance.workers = content.get("brokers", 1), content.get("workers", 1)
         base = content["postgres_base"]
     except (KeyError, TypeError) as error:
         if damaged:

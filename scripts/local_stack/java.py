@@ -11,6 +11,7 @@ import os
 import re
 import shlex
 import shutil
+import string
 import subprocess
 from collections.abc import Sequence
 from pathlib import Path
@@ -95,9 +96,12 @@ def _flags(instance: Instance, heap: str) -> list[str]:
 
 def _archive(instance: Instance, libraries: Path, service: str, version: str) -> str:
     """Return the flag that uses the class archive of a service or, when there is none, writes it on exit."""
-    name = f"{service}-{version}.jsa"
+    first = service.rstrip(string.digits)
+    name = f"{first}-{version}.jsa"
     if (libraries / name).exists():
         return f"-XX:SharedArchiveFile={libraries / name}"
+    if service != first:  # the first broker or worker writes the archive for all of them
+        return "-Xshare:auto"
     draft = instance.folder / "run" / name
     draft.unlink(missing_ok=True)
     return f"-XX:ArchiveClassesAtExit={draft}"

@@ -1,12 +1,14 @@
-"""Kafka: one KRaft node, broker and controller in one Java process."""
+"""Kafka: one or three KRaft nodes, each broker and controller in one Java process."""
 
 from __future__ import annotations
 
+import dataclasses
 import shutil
 import signal
 import subprocess
 import uuid
 from base64 import urlsafe_b64encode
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -14,22 +16,27 @@ from confluent_kafka import KafkaException
 from confluent_kafka.admin import AdminClient
 
 from local_stack import credentials, java, oidc
+from local_stack.cluster import BROKERS, controller_of, node_id
 from local_stack.errors import NotReady, StackError
 from local_stack.instance import Instance
-from local_stack.ports import HOST, is_open
+from local_stack.ports import HOST, bootstrap_servers, is_open
 from local_stack.processes import Launch, replace
 from local_stack.programs import Say, ensure_kafka, pinned_version
 from local_stack.service import CHECK_SECONDS, Service
 
 
-def prepare(instance: Instance, say: Say) -> Launch:
+def prepare(instance: Instance, say: Say, name: str = "kafka") -> Launch:
     java.find()
     libraries = ensure_kafka(instance.layout, say)
-    data = instance.data("kafka")
+    data = instance.data(name)
     config = instance.render(
-        "kafka.properties", "kafka.properties", data=data, **credentials.template_values(instance)
+        "kafka.properties",
+        f"{name}.properties",
+        data=data,
+        **_node_values(instance, name),
+        **credentials.template_values(instance),
     )
-    formatted = data.with_name("kafka.formatted")
+    formatted = data.with_name(f"{name}.formatted")
     if not formatted.exists():
         say("formatting Kafka's storage")
         shutil.rmtree(data, ignore_errors=True)
@@ -37,11 +44,23 @@ def prepare(instance: Instance, say: Say) -> Launch:
         formatted.touch()
     flags = [f"{java.OAUTH_URLS}={oidc.key_set_url(instance)}"] if instance.secured else []
     return Launch(
-        argv=java.server(instance, "kafka", libraries, "kafka.Kafka", str(config), flags=flags),
+        argv=java.server(instance, name, libraries, "kafka.Kafka", str(config), flags=flags),
         environ=java.environment(),
         cwd=instance.folder,
-        log=instance.log("kafka"),
+        log=instance.log(name),
     )
+
+
+def _node_values(instance: Instance, name: str) -> dict[str, object]:
+    ports, brokers = instance.ports, BROKERS[: instance.brokers]
+    return {
+        "node_id": node_id(name),
+        "kafka_port": ports[name],
+        "controller_port": ports[controller_of(name)],
+        "voters": ",".join(f"{node_id(one)}@{HOST}:{ports[controller_of(one)]}" for one in brokers),
+        "replicas": instance.brokers,
+        "min_insync": instance.brokers // 2 + 1,
+    }
 
 
 def cluster_id(drawn: bytes) -> str:
@@ -51,11 +70,14 @@ def cluster_id(drawn: bytes) -> str:
 
 
 def _format(instance: Instance, libraries: Path, config: Path) -> None:
-    """Format the storage with a new cluster id, as kafka-storage.sh does."""
+    """Format the storage as kafka-storage.sh does, with the cluster id that all brokers share."""
+    id_file = instance.config("kafka.cluster-id")
+    if not id_file.exists():
+        replace(id_file, cluster_id(uuid.uuid4().bytes))
     arguments = (
         "format",
         "--cluster-id",
-        cluster_id(uuid.uuid4().bytes),
+        id_file.read_text(),
         "--config",
         str(config),
         "--ignore-formatted",
@@ -90,7 +112,7 @@ def _scram_arguments(instance: Instance) -> Path:
 def admin_settings(instance: Instance) -> dict[str, Any]:
     """Return librdkafka's properties for a client that has every right."""
     settings = {
-        "bootstrap.servers": f"{HOST}:{instance.ports['kafka']}",
+        "bootstrap.servers": bootstrap_servers(instance),
         "log_level": 0,
         "topic.metadata.refresh.interval.ms": 1000,  # a broker that has just started names no controller
     }
@@ -105,9 +127,9 @@ def admin_settings(instance: Instance) -> dict[str, Any]:
     }
 
 
-def check(instance: Instance) -> str:
-    """Check that the broker answers a metadata request."""
-    port = instance.ports["kafka"]
+def check(instance: Instance, name: str = "kafka") -> str:
+    """Check that the broker listens and that the cluster lists it."""
+    port = instance.ports[name]
     if not is_open(port):
         raise NotReady(f"nothing listens on port {port}")
     admin = AdminClient({**admin_settings(instance), "socket.timeout.ms": int(CHECK_SECONDS * 1000)})
@@ -115,8 +137,8 @@ def check(instance: Instance) -> str:
         metadata = admin.list_topics(timeout=CHECK_SECONDS)
     except KafkaException as error:
         raise NotReady(error.args[0].str()) from error
-    if not metadata.brokers:
-        raise NotReady("no broker in the metadata")
+    if node_id(name) not in metadata.brokers:
+        raise NotReady("the broker is not in the metadata")
     return f"Kafka {pinned_version(instance.layout, 'kafka')}"
 
 
@@ -128,4 +150,14 @@ SERVICE = Service(
     check=check,
     failure=("Caused by:", "Exception", "Error", " FATAL ", " ERROR "),
     stop_signal=signal.SIGTERM,
+)
+FURTHER_BROKERS = tuple(
+    dataclasses.replace(
+        SERVICE,
+        name=name,
+        ports=(name, controller_of(name)),
+        prepare=partial(prepare, name=name),
+        check=partial(check, name=name),
+    )
+    for name in BROKERS[1:]
 )

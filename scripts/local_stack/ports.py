@@ -7,6 +7,7 @@ import socket
 import zlib
 from collections.abc import Iterator
 
+from local_stack.cluster import BROKERS, WORKERS, controller_of
 from local_stack.errors import StackError
 from local_stack.instance import DEFAULT_NAME, Instance, file_lock, load
 
@@ -44,6 +45,7 @@ def assign(instance: Instance, *, idle: bool) -> list[str]:
     default name: its ports are documented, so a taken one is an error when its service starts.
     """
     defaults = SECURED_PORTS if instance.secured else DEFAULT_PORTS
+    defaults = defaults | _cluster_ports(instance)
     if instance.name == DEFAULT_NAME:
         instance.ports = dict(defaults)
         instance.save()
@@ -64,6 +66,18 @@ def assign(instance: Instance, *, idle: bool) -> list[str]:
             instance.ports[name] = port
         instance.save()
     return moved
+
+
+def _cluster_ports(instance: Instance) -> dict[str, int]:
+    """Return the default ports of all brokers and workers: each is 100 above that of the one before."""
+    brokers = BROKERS[: instance.brokers]
+    kinds = (brokers, tuple(map(controller_of, brokers)), WORKERS[: instance.workers])
+    return {name: DEFAULT_PORTS[names[0]] + 100 * at for names in kinds for at, name in enumerate(names)}
+
+
+def bootstrap_servers(instance: Instance) -> str:
+    """Return the addresses of all brokers, so that a client can start while one is down."""
+    return ",".join(f"{HOST}:{instance.ports[name]}" for name in BROKERS[: instance.brokers])
 
 
 def _ports_of_other_stacks(instance: Instance) -> set[int]:

@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from typing import TextIO
 
 from local_stack import connect, kafka, oidc, postgres
+from local_stack.cluster import BROKERS, WORKERS
 from local_stack.errors import NotReady, StackError
 from local_stack.instance import Instance
 from local_stack.java import share_archive
@@ -18,9 +19,17 @@ from local_stack.service import START_SECONDS, STOP_SECONDS, Service
 
 # Kafka first: it takes longest, and PostgreSQL starts while it does.
 SERVICES = {
-    service.name: service for service in (kafka.SERVICE, postgres.SERVICE, oidc.SERVICE, connect.SERVICE)
+    service.name: service
+    for service in (
+        kafka.SERVICE,
+        *kafka.FURTHER_BROKERS,
+        postgres.SERVICE,
+        oidc.SERVICE,
+        connect.SERVICE,
+        *connect.FURTHER_WORKERS,
+    )
 }
-NAMES = ("postgres", "kafka", "connect", "oidc")
+NAMES = ("postgres", *BROKERS, *WORKERS, "oidc")
 ROOM = 200 * 2**20
 RETRY_SECONDS = 1.0
 
@@ -56,7 +65,8 @@ def running(instance: Instance, name: str) -> Process | None:
 
 def names_of(instance: Instance) -> list[str]:
     """Return the services that a stack has: only a secured one has an OIDC server."""
-    return [name for name in NAMES if instance.secured or name != "oidc"]
+    names = [name for name in NAMES if name not in instance.absent_nodes]
+    return [name for name in names if instance.secured or name != "oidc"]
 
 
 def with_needs(instance: Instance, names: Collection[str]) -> list[str]:
@@ -66,6 +76,8 @@ def with_needs(instance: Instance, names: Collection[str]) -> list[str]:
     """
     if "oidc" in names and not instance.secured:
         raise StackError("only a secured stack has an OIDC server", "take another --name and add --secured")
+    if absent := [name for name in names if name in instance.absent_nodes]:
+        raise StackError(f"stack {instance.name} has no {absent[0]}", "see --brokers and --workers of `up`")
     wanted = set(names)
     for name in names:
         wanted.update(SERVICES[name].needs)
@@ -157,7 +169,7 @@ def failure_reason(instance: Instance, service: Service, process: Process) -> st
 
 def stop(instance: Instance, names: Collection[str], progress: ProgressLog) -> None:
     """Stop services gracefully, dependents first; kill those that do not exit in time."""
-    for group in (("connect",), ("kafka", "postgres", "oidc")):
+    for group in (WORKERS, (*BROKERS, "postgres", "oidc")):
         ending = [(name, process) for name in group if name in names and (process := running(instance, name))]
         for name, process in ending:
             progress.say(name, "stopping")
