@@ -15,6 +15,7 @@ Every error is one line: what is wrong, where, and what to do next. The other pa
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from enum import IntEnum
 from typing import ClassVar
 
@@ -47,6 +48,10 @@ class OutboxError(Exception):
         place = f"{self.where}: " if self.where else ""
         advice = f"; {self.remedy}" if self.remedy else ""
         return f"{place}{self.problem}{advice}"
+
+    def in_file(self, file: str) -> str:
+        """Return the line of this error so that it begins with the definition file that it concerns."""
+        return str(self) if self.where.startswith(file) else f"{file}: {self}"
 
 
 class DefinitionError(OutboxError):
@@ -89,3 +94,11 @@ class Refused(OutboxError):
 
 class Failed(OutboxError):
     """The operation was attempted and failed."""
+
+
+def error_documents(errors: Mapping[str, OutboxError]) -> list[dict[str, str]]:
+    """Convert the errors of several definition files to JSON documents."""
+    return [
+        {"file": file, "problem": error.problem, "where": error.where, "remedy": error.remedy}
+        for file, error in errors.items()
+    ]

@@ -64,13 +64,32 @@ _WITHOUT_FILE = (*_READ_ROWS, "doctor", "tail", "alerts", "connectors", "adopt")
 class Invocation:
     """The values of the global options, which every command gets."""
 
-    file: Path
+    files: tuple[Path, ...]
     json: bool
     debug: bool
     connector: str | None = None
     url: str | None = field(default=None, repr=False)
     command: str | None = None
     _definition: Definition | None = field(default=None, repr=False)
+
+    @property
+    def several(self) -> bool:
+        """Whether -f names a folder or more than one file."""
+        return not self.connector and (len(self.files) > 1 or os.path.isdir(self.files[0]))
+
+    @property
+    def file(self) -> Path:
+        """The definition file. Raises UsageError if -f names several."""
+        if self.several:
+            remedy = "name one file with -f; only plan, status and watch take a folder or several files"
+            raise UsageError(f"{self.command} works on one pipeline", remedy=remedy)
+        return self.files[0]
+
+    def refuse_for_several(self, options: dict[str, bool]) -> None:
+        """Raise UsageError if -f names several pipelines and one of these options is set."""
+        for option, given in options.items():
+            if given and self.several:
+                raise UsageError(f"{option} works on one pipeline", remedy="name one file with -f")
 
     def definition(self) -> Definition:
         """Load the definition file, or describe the connector of --connector; only at the first call."""
@@ -129,12 +148,14 @@ class LazyGroup(click.Group):
 @click.option(
     "-f",
     "--file",
-    type=click.Path(path_type=Path, dir_okay=False),
+    "files",
+    type=click.Path(path_type=Path, readable=False),
+    multiple=True,
     envvar="OUTBOX_FILE",
-    default=Path("outbox.yaml"),
+    default=[Path("outbox.yaml")],
     show_default=True,
     show_envvar=True,
-    help="Definition file.",
+    help="Definition file. For plan, status and watch also a folder, and repeatable.",
 )
 @click.option("--connector", metavar="NAME", help="Look at this connector instead of a definition file.")
 @click.option("--url", metavar="URL", help="With --connector: address of Kafka Connect.")
@@ -143,7 +164,12 @@ class LazyGroup(click.Group):
 @click.version_option(package_name="outbox-pipeline", prog_name="outboxctl")
 @click.pass_context
 def cli(
-    ctx: click.Context, file: Path, connector: str | None, url: str | None, as_json: bool, debug: bool
+    ctx: click.Context,
+    files: tuple[Path, ...],
+    connector: str | None,
+    url: str | None,
+    as_json: bool,
+    debug: bool,
 ) -> None:
     """Provision, watch and run a transactional outbox: PostgreSQL -> Debezium -> Kafka."""
     command, url = ctx.invoked_subcommand, checked_url(url)
@@ -153,7 +179,7 @@ def cli(
             raise UsageError(f"{command} needs a definition file", remedy="write one with outboxctl adopt")
     if bool(connector) != bool(url) and (connector or command not in ("connectors", "adopt")):
         raise UsageError("--connector and --url belong together", remedy="give both")
-    ctx.obj = Invocation(file, as_json, debug, connector, url, command)
+    ctx.obj = Invocation(files, as_json, debug, connector, url, command)
 
 
 def checked_url(url: str | None) -> str | None:
@@ -225,7 +251,7 @@ def interrupted(*, as_json: bool) -> int:
     return ExitCode.FAILED
 
 
-def _spoken(error: Exception) -> Exception:
+def as_own_error(error: Exception) -> Exception:
     """Convert an error of psycopg or confluent-kafka to one of ours, without importing these libraries."""
     if isinstance(error, ImportError) and "no pq wrapper" in str(error):
         return Failed(
@@ -257,7 +283,7 @@ def _explain(error: Exception, as_json: bool) -> int:
     if isinstance(error, UnicodeEncodeError) and error.encoding == "utf-8":
         # Python keeps such bytes as lone surrogates, which fail wherever the text is sent.
         error = UsageError("an argument, a variable or a name is not UTF-8 text", remedy="write it in UTF-8")
-    error = _spoken(error)
+    error = as_own_error(error)
     if isinstance(error, OutboxError):
         _report(error, as_json, error.exit_code)
         return error.exit_code

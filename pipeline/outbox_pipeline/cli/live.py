@@ -4,22 +4,26 @@ from __future__ import annotations
 
 import os
 import time
+from collections.abc import Callable
 from contextlib import nullcontext
+from dataclasses import replace
 from datetime import timedelta
 from functools import partial
 
 from rich.console import Console
 from rich.live import Live
 
+from outbox_connectors.definition import Definition
 from outbox_connectors.errors import ExitCode, Failed, UsageError
 from outbox_connectors.service.http_port import listen_address
 from outbox_connectors.service.signals import Stopping
 from outbox_connectors.text import quantities
 from outbox_connectors.text.escaping import excerpt, json_text
-from outbox_pipeline.cli import Invocation, output
+from outbox_pipeline.cli import Invocation, output, several_pipelines
 from outbox_pipeline.operations import maintenance
 from outbox_pipeline.standard_output import reader_gone
 from outbox_pipeline.watch.assess import Assessment
+from outbox_pipeline.watch.combined import CombinedWatch
 from outbox_pipeline.watch.live import RunningWatch, WatchOptions
 from outbox_pipeline.watch.long_running import VerdictChange
 from outbox_pipeline.watch.output import document, notify, view
@@ -38,13 +42,13 @@ def run(
     repeat: str,
     tick: bool,
     observe: bool | None,
+    tidy: bool | None,
     tidy_every: str,
     keep_history: bool,
     restart_failed: bool,
     dry_run: bool,
 ) -> int:
     """Run the watch until SIGTERM or Ctrl-C."""
-    definition = invocation.definition()
     if serve:
         listen_address(serve, "--serve")
     options = WatchOptions(
@@ -55,14 +59,45 @@ def run(
         repeat_seconds=_seconds(repeat, "--repeat"),
         tick=tick,
         observe=observe,
-        tidy=partial(maintenance.maintain, definition, _discard) if tidy_every else None,
         tidy_seconds=_seconds(tidy_every, "--tidy-every") if tidy_every else 0.0,
         restart_failed=restart_failed,
         restart_dry_run=dry_run,
-        history_file=history.file_of(os.environ, definition.pipeline, definition.source)
-        if keep_history
-        else None,
     )
+
+    def options_for(definition: Definition) -> WatchOptions:
+        tidies = tidy_every and (not definition.connect.adopted if tidy is None else tidy)
+        file = history.file_of(os.environ, definition.pipeline, definition.source)
+        return replace(
+            options,
+            tidy=partial(maintenance.maintain, definition, _discard) if tidies else None,
+            history_file=file if keep_history else None,
+        )
+
+    if invocation.several:
+        return _watch_several(invocation, options_for, serve)
+    definition = invocation.definition()
+    return _watch_one(invocation, definition, options_for(definition))
+
+
+def _watch_several(
+    invocation: Invocation, options_for: Callable[[Definition], WatchOptions], serve: str
+) -> int:
+    def new_watch(definition: Definition) -> tuple[RunningWatch, Callable[[Assessment], None]]:
+        prefix, options = f"{definition.pipeline}: ", replace(options_for(definition), serve="")
+        watch = RunningWatch(definition, options, lambda line: output.progress(prefix + line))
+        return watch, _Lines(watch, invocation.json, prefix).show
+
+    found = several_pipelines.load(invocation)
+    several_pipelines.print_errors(found.rejected)
+    if found.definitions:
+        combined = CombinedWatch(found, new_watch, output.progress)
+        with Stopping(combined.stop) as stopping:
+            combined.run(serve)
+        output.progress(f"the watch ended: {stopping.received}")
+    return several_pipelines.exit_code((), found.rejected)
+
+
+def _watch_one(invocation: Invocation, definition: Definition, options: WatchOptions) -> int:
     console = Console()
     drawn = console.is_terminal and not invocation.json
     watch = RunningWatch(definition, options, output.progress)
@@ -100,8 +135,8 @@ def _seconds(text: str, option: str) -> float:
 class _Lines:
     """Writes each change of verdict or severity, and the status at intervals in between."""
 
-    def __init__(self, watch: RunningWatch, as_json: bool) -> None:
-        self._watch, self._json = watch, as_json
+    def __init__(self, watch: RunningWatch, as_json: bool, prefix: str = "") -> None:
+        self._watch, self._json, self._prefix = watch, as_json, prefix
         self._change_written: VerdictChange | None = None
         self._reader_gone = False
         self._written_at = float("-inf")
@@ -120,7 +155,7 @@ class _Lines:
         if self._json:
             output.line(json_text(document.status(answer.facts, answer.verdict)))
         else:
-            output.line(excerpt(line))
+            output.line(excerpt(self._prefix + line))
         if reader_gone() and not self._reader_gone:
             self._reader_gone = True
             output.progress("stdout was closed by its reader; the watch continues until SIGTERM or Ctrl-C")

@@ -13,13 +13,13 @@ from psycopg.rows import TupleRow
 from outbox_connectors.connector import strimzi
 from outbox_connectors.definition import Definition
 from outbox_connectors.definition_file import kept_properties
-from outbox_connectors.errors import ExitCode, Failed, Unreachable, UsageError
+from outbox_connectors.errors import ExitCode, Failed, Unreachable, UsageError, error_documents
 from outbox_connectors.profile import Version, reasons
 from outbox_connectors.profile import render as render_connector
 from outbox_connectors.text import masking
 from outbox_connectors.text.masking import HIDDEN
 from outbox_pipeline import provision
-from outbox_pipeline.cli import Invocation, output, pass_invocation
+from outbox_pipeline.cli import Invocation, output, pass_invocation, several_pipelines
 from outbox_pipeline.cli.confirmation import confirm
 from outbox_pipeline.connect.client import ConnectClient
 from outbox_pipeline.provision import delivery_check
@@ -72,12 +72,15 @@ def plan(invocation: Invocation, as_sql: bool, verifier: bool, add_partitions: b
     """Show what differs between the definition and the live system. Changes nothing.
 
     Exits 0 when nothing differs, 3 when something does, 6 when an object could not be read.
+
+    With a folder or several -f it shows the differences of each pipeline, and exits 3 if any has some.
     """
     if verifier and not as_sql:
         raise UsageError("--verifier requires --sql")
-    definition = invocation.definition()
-    with systems(definition, only_look=True) as (conn, client):
-        found = provision.plan(conn, client, definition, add_partitions=add_partitions)
+    invocation.refuse_for_several({"--sql": as_sql})
+    if invocation.several:
+        return _plan_of_several(invocation, add_partitions)
+    found = _plan(invocation.definition(), add_partitions)
     if invocation.json:
         output.json_document(found.document())
     elif as_sql:
@@ -85,6 +88,29 @@ def plan(invocation: Invocation, as_sql: bool, verifier: bool, add_partitions: b
     else:
         _print_plan(found)
     return found.exit_code
+
+
+def _plan(definition: Definition, add_partitions: bool) -> Plan:
+    with systems(definition, only_look=True) as (conn, client):
+        return provision.plan(conn, client, definition, add_partitions=add_partitions)
+
+
+def _plan_of_several(invocation: Invocation, add_partitions: bool) -> int:
+    plans, errors = several_pipelines.run_each(invocation, lambda one, _: _plan(one, add_partitions))
+    if invocation.json:
+        documents = [{"pipeline": one.pipeline, **found.document()} for one, found in plans]
+        differences = sum(found.differences for _, found in plans)
+        output.json_document(
+            {"pipelines": documents, "differences": differences, "errors": error_documents(errors)}
+        )
+    else:
+        for definition, found in plans:
+            output.line(f"== {definition.pipeline} ({definition.source})")
+            _print_plan(
+                Plan(tuple(one for one in found.objects if one.state is not State.PRESENT or one.warnings))
+            )
+    several_pipelines.print_errors(errors)
+    return several_pipelines.exit_code((found.exit_code for _, found in plans), errors)
 
 
 @click.command()
@@ -316,7 +342,7 @@ def _print_reasons(invocation: Invocation, definition: Definition, version: Vers
 
 
 def _print_plan(found: Plan) -> None:
-    width = max(len(planned.kind) for planned in found.objects)
+    width = max((len(planned.kind) for planned in found.objects), default=0)
     for planned in found.objects:
         title = f"  {planned.kind.ljust(width)}  {planned.name}"
         output.labelled(planned.state.ljust(9), title, colour=_COLOURS[planned.state])

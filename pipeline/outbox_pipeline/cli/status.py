@@ -4,20 +4,22 @@ from __future__ import annotations
 
 import os
 import time
+from collections.abc import Callable
 from dataclasses import asdict
 from typing import Any
 
 import click
 
+from outbox_connectors.definition import Definition
 from outbox_connectors.errors import ExitCode, UsageError
 from outbox_connectors.findings import Severity
 from outbox_connectors.text.escaping import escaped, excerpt
-from outbox_pipeline.cli import Invocation, output, pass_invocation
+from outbox_pipeline.cli import Invocation, output, pass_invocation, several_pipelines
 from outbox_pipeline.cli.finite_range import FiniteRange
 from outbox_pipeline.watch.assess import Assessment
 from outbox_pipeline.watch.gap_memory import GapMemory, StoredGaps
 from outbox_pipeline.watch.one_shot import look
-from outbox_pipeline.watch.output import document, stages
+from outbox_pipeline.watch.output import document, overview, stages
 from outbox_pipeline.watch.output.text_width import wrapped
 from outbox_pipeline.watch.past import history
 from outbox_pipeline.watch.sampling import Sampler
@@ -47,26 +49,54 @@ def status(invocation: Invocation, interval: float, evidence: bool, nagios: bool
     Changes nothing on the servers, except that it records in the table OUTBOX_gap when events may have been
     skipped.
     Exits 0 when nothing is wrong, 4 for a warning, 5 when critical, 6 when no server answers.
+
+    With a folder or several -f it prints one line for each pipeline, the worst first.
     """
     if nagios and invocation.json:
         raise UsageError("--nagios and --json exclude each other")
-    definition = invocation.definition()
-    file = None if no_history else history.file_of(os.environ, definition.pipeline, definition.source)
-    with Sampler.of(definition) as sampler:
-        answer = look(
-            sampler,
-            thresholds_of(definition.watch),
-            interval_seconds=interval,
-            history_file=file,
-            sleep=time.sleep,
-            note_gaps=GapMemory(StoredGaps(definition)).noted,
-        )
+    invocation.refuse_for_several({"--nagios": nagios, "--evidence": evidence})
+    if invocation.several:
+        return _status_of_several(invocation, interval, no_history)
+    answer = _look(invocation.definition(), interval, no_history, time.sleep)
     if nagios:
         return _nagios(answer)
     if invocation.json:
         output.json_document(_document(answer, evidence))
     else:
         _print(answer, evidence)
+    return _exit_code(answer)
+
+
+def _look(
+    definition: Definition, interval: float, no_history: bool, sleep: Callable[[float], None]
+) -> Assessment:
+    file = None if no_history else history.file_of(os.environ, definition.pipeline, definition.source)
+    with Sampler.of(definition) as sampler:
+        return look(
+            sampler,
+            thresholds_of(definition.watch),
+            interval_seconds=interval,
+            history_file=file,
+            sleep=sleep,
+            note_gaps=GapMemory(StoredGaps(definition)).noted,
+        )
+
+
+def _status_of_several(invocation: Invocation, interval: float, no_history: bool) -> int:
+    results, errors = several_pipelines.run_each(
+        invocation, lambda one, turns: _look(one, interval, no_history, turns.sleep)
+    )
+    answers = overview.worst_first(answer for _, answer in results)
+    if invocation.json:
+        output.json_document(overview.statuses(answers, errors))
+    elif answers:
+        output.table([overview.row(answer) for answer in answers], overview.HEADER)
+        output.line(overview.summary(answers, len(errors)))
+    several_pipelines.print_errors(errors)
+    return several_pipelines.exit_code(map(_exit_code, answers), errors)
+
+
+def _exit_code(answer: Assessment) -> int:
     return ExitCode.UNREACHABLE if answer.nothing_seen else answer.verdict.severity.exit_code
 
 

@@ -115,9 +115,8 @@ def watch(
     --dry-run restarts are only announced.
 
     The role of postgres.admin needs only to connect to the database; as a member of pg_monitor it sees more.
-    Maintenance needs the privileges of the table's owner.
+    Maintenance needs the privileges of the table's owner. With a folder or several -f, all are watched.
     """
-    definition = invocation.definition()
     _check_options(observe, restart_failed=restart_failed, dry_run=dry_run, tick_only=tick_only, once=once)
     if not tick_only:
         from outbox_pipeline.cli import live  # imports rich and the HTTP server
@@ -131,12 +130,13 @@ def watch(
             repeat=repeat,
             tick=not no_tick,
             observe=observe,
-            tidy_every=tidy_every if (not definition.connect.adopted if tidy is None else tidy) else "",
+            tidy=tidy,
+            tidy_every=tidy_every,
             keep_history=not no_history,
             restart_failed=restart_failed,
             dry_run=dry_run,
         )
-    return _tick_only(invocation, definition, once, observe)
+    return _tick_only(invocation, once, observe)
 
 
 def _check_options(
@@ -152,7 +152,9 @@ def _check_options(
         raise UsageError("--restart-failed excludes --observe and --tick-only")
 
 
-def _tick_only(invocation: Invocation, definition: Definition, once: bool, observe: bool | None) -> int:
+def _tick_only(invocation: Invocation, once: bool, observe: bool | None) -> int:
+    invocation.refuse_for_several({"--tick-only": True})
+    definition = invocation.definition()
     if definition.watch.ticker is None:
         raise UsageError(
             "watch.ticker is off: the connector sends its own heartbeat",

@@ -76,6 +76,7 @@ class RunningWatch:
         self.state = WatchState(
             self._take, thresholds_of(definition.watch), history=past, note_gaps=memory.noted
         )
+        self.pages = StatusPages(self.state, self.counts, 3 * options.interval_seconds + LONGEST_SECONDS)
         self._notification = NotificationState()
         self._restarts = FailedTaskRestarts(
             definition.connect.connector,
@@ -116,11 +117,8 @@ class RunningWatch:
             stack.callback(self._sampler.close)
             self._refuse_pooler()
             if self._options.serve:
-                site = StatusPages(
-                    self.state, self.counts, 3 * self._options.interval_seconds + LONGEST_SECONDS
-                )
                 server = stack.enter_context(
-                    StatusServer(site, *listen_address(self._options.serve, "--serve"))
+                    StatusServer(self.pages, *listen_address(self._options.serve, "--serve"))
                 )
                 self.url = server.url
                 self._report(f"serving {server.url}")

@@ -7,7 +7,7 @@ vanished with a lost slot would resolve its own alert.
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from typing import TypeAlias
 
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
@@ -27,9 +27,29 @@ BOUNDS = ("earliest", "expected")
 
 def exposition(answer: Assessment | None, counts: WatchCounts) -> bytes:
     """Return the metrics in Prometheus' text format."""
+    return combined_exposition([(answer, counts)])
+
+
+def combined_exposition(watches: Iterable[tuple[Assessment | None, WatchCounts]]) -> bytes:
+    """Return the metrics of several pipelines in Prometheus' text format."""
     registry = CollectorRegistry()
-    registry.register(_AssessmentCollector(answer, counts))
+    registry.register(_MergingCollector([_AssessmentCollector(*watch) for watch in watches]))
     return generate_latest(registry)
+
+
+class _MergingCollector(Collector):
+    """Joins the metrics of the same name, because the text format allows each name only once."""
+
+    def __init__(self, collectors: Iterable[Collector]) -> None:
+        self._collectors = collectors
+
+    def collect(self) -> Iterable[Metric]:
+        merged: dict[str, Metric] = {}
+        for collector in self._collectors:
+            for family in collector.collect():
+                if merged.setdefault(family.name, family) is not family:
+                    merged[family.name].samples += family.samples
+        return merged.values()
 
 
 class _AssessmentCollector(Collector):

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import dataclass
 from http import HTTPStatus
+from typing import Protocol
 
 from outbox_connectors.service.http_port import JSON, PLAIN, HttpPort, Reply
 from outbox_connectors.text.escaping import json_text
@@ -31,9 +32,9 @@ class StatusPages:
             case "/metrics":
                 return Reply(HTTPStatus.OK, METRICS, metrics.exposition(answer, self.counts()))
             case "/healthz":
-                return self._health(answer is None or self.state.age() <= self.stale_seconds, "sampling")
+                return health_reply(answer is None or self.state.age() <= self.stale_seconds, "sampling")
             case "/readyz":
-                return self._health(answer is not None and not answer.nothing_seen, "ready")
+                return health_reply(answer is not None and not answer.nothing_seen, "ready")
             case "/status.json" if answer is not None:
                 found = document.status(answer.facts, answer.verdict)
                 return Reply(HTTPStatus.OK, JSON, _json(found))
@@ -47,19 +48,27 @@ class StatusPages:
                 return Reply(HTTPStatus.OK, HTML, text.encode())
         return Reply(HTTPStatus.NOT_FOUND, PLAIN, b"try / /metrics /healthz /readyz /status.json\n")
 
-    def _health(self, good: bool, word: str) -> Reply:
-        status = HTTPStatus.OK if good else HTTPStatus.SERVICE_UNAVAILABLE
-        return Reply(status, PLAIN, f"{word}\n".encode() if good else f"not {word}\n".encode())
+
+def health_reply(good: bool, word: str) -> Reply:
+    """Build the response to a probe: 200 and the word, or 503."""
+    status = HTTPStatus.OK if good else HTTPStatus.SERVICE_UNAVAILABLE
+    return Reply(status, PLAIN, f"{word}\n".encode() if good else f"not {word}\n".encode())
 
 
 def _json(content: object) -> bytes:
     return json_text(content).encode()
 
 
+class ServedPaths(Protocol):
+    """The pages of one pipeline, or of several."""
+
+    def reply(self, path: str) -> Reply: ...
+
+
 class StatusServer(HttpPort):
     """The HTTP port of the watch. Raises Failed if it cannot listen."""
 
-    def __init__(self, site: StatusPages, host: str, port: int) -> None:
+    def __init__(self, site: ServedPaths, host: str, port: int) -> None:
         try:
             super().__init__(host, port, site.reply)
         except OSError as error:

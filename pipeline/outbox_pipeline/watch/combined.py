@@ -1,0 +1,87 @@
+"""Watch several pipelines in one process. Each has its own threads and sessions, so none delays another."""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable
+from contextlib import ExitStack
+from functools import partial
+
+from outbox_connectors.definition import Definition
+from outbox_connectors.definition_set import DefinitionSet
+from outbox_connectors.service.http_port import Reply, listen_address
+from outbox_pipeline.errors import Failed, OutboxError
+from outbox_pipeline.provision import background_thread
+from outbox_pipeline.watch.assess import Assessment
+from outbox_pipeline.watch.live import RunningWatch
+from outbox_pipeline.watch.output.combined_pages import CombinedPages
+from outbox_pipeline.watch.output.serve import StatusServer
+
+START_GAP_SECONDS = 0.07  # between two pipelines, so that they do not all connect and sample at once
+RESTART_SECONDS = 30.0
+
+# Creates the watch of a pipeline, and the function that gets its assessments.
+NewWatch = Callable[[Definition], tuple[RunningWatch, Callable[[Assessment], None]]]
+
+
+class CombinedWatch:
+    """The watches of several pipelines. One that fails is reported and started again; the others continue.
+
+    `stop` may be called from a signal handler or another thread.
+    """
+
+    def __init__(self, found: DefinitionSet, new_watch: NewWatch, report: Callable[[str], None]) -> None:
+        self._definitions, self._new_watch, self._report = found.definitions, new_watch, report
+        self._stopped = threading.Event()
+        self._running: dict[str, RunningWatch] = {}
+        self._errors: dict[str, OutboxError] = dict(found.rejected)
+
+    def stop(self) -> None:
+        """Make `run` return soon."""
+        self._stopped.set()
+        for watch in self._running.copy().values():
+            watch.stop()
+
+    def run(self, serve: str) -> None:
+        """Watch until stopped, and serve all pipelines at HOST:PORT. Raises Failed if the port is in use."""
+        with ExitStack() as stack:
+            if serve:
+                server = StatusServer(self, *listen_address(serve, "--serve"))
+                self._report(f"serving {stack.enter_context(server).url}")
+            watching = [
+                background_thread.start(partial(self._keep_watching, definition, number * START_GAP_SECONDS))
+                for number, definition in enumerate(self._definitions)
+            ]
+            for one in watching:
+                one.result()
+
+    def reply(self, path: str) -> Reply:
+        """Build the response for a path from the watches that run now."""
+        sites = {name: watch.pages for name, watch in self._running.copy().items()}
+        return CombinedPages(sites, self._errors.copy()).reply(path)
+
+    def _keep_watching(self, definition: Definition, pause_seconds: float) -> None:
+        while not self._stopped.wait(pause_seconds):
+            pause_seconds = RESTART_SECONDS
+            try:
+                self._watch(definition)
+            except Exception as error:
+                known = (
+                    error if isinstance(error, OutboxError) else Failed(f"{type(error).__name__}: {error}")
+                )
+                self._errors[definition.source] = known
+                self._report(
+                    f"{definition.pipeline}: not watched for the next {RESTART_SECONDS:g} s: {known}"
+                )
+
+    def _watch(self, definition: Definition) -> None:
+        watch, show = self._new_watch(definition)
+        self._running[definition.pipeline] = watch
+        self._errors.pop(definition.source, None)
+        try:
+            if not self._stopped.is_set():  # otherwise `stop` may have missed this watch
+                watch.run(show)
+        finally:
+            del self._running[definition.pipeline]
+        if watch.failure:
+            raise Failed(watch.failure)

@@ -1,0 +1,52 @@
+"""Serve several pipelines on one port: an index, the metrics of all, and each one below /pipelines/NAME/."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass
+from http import HTTPStatus
+
+from outbox_connectors.service.http_port import JSON, PLAIN, Reply
+from outbox_connectors.text.escaping import json_text
+from outbox_pipeline.errors import OutboxError
+from outbox_pipeline.watch.assess import Assessment
+from outbox_pipeline.watch.output import index_page, metrics, overview, page
+from outbox_pipeline.watch.output.serve import HTML, METRICS, StatusPages, health_reply
+
+_OF_ONE = re.compile(r"/pipelines/([^/]+)(/.*)")
+_PATHS = b"try / /metrics /healthz /readyz /status.json /pipelines/NAME/\n"
+
+
+@dataclass(frozen=True, slots=True)
+class CombinedPages:
+    """The pages of each pipeline by its name, and why other files are not watched."""
+
+    sites: Mapping[str, StatusPages]
+    errors: Mapping[str, OutboxError]
+
+    def reply(self, path: str) -> Reply:
+        """Build the response for a path. Healthy: no watch is stuck. Ready: at least one sees a server."""
+        if (found := _OF_ONE.fullmatch(path)) and found[1] in self.sites:
+            return self.sites[found[1]].reply(found[2])
+        match path:
+            case "/metrics":
+                watches = [(site.state.answer, site.counts()) for site in self.sites.values()]
+                return Reply(HTTPStatus.OK, METRICS, metrics.combined_exposition(watches))
+            case "/healthz":
+                return health_reply(bool(self.sites) and all(self._passed(path)), "sampling")
+            case "/readyz":
+                return health_reply(any(self._passed(path)), "ready")
+            case "/status.json":
+                content = overview.statuses(self._answers(), self.errors)
+                return Reply(HTTPStatus.OK, JSON, json_text(content).encode())
+            case "/" | "/fragment":
+                write = index_page.page if path == "/" else index_page.fragment
+                return Reply(HTTPStatus.OK, HTML, write(self._answers(), self.errors).encode(), page.ALLOWS)
+        return Reply(HTTPStatus.NOT_FOUND, PLAIN, _PATHS)
+
+    def _answers(self) -> list[Assessment]:
+        return [answer for site in self.sites.values() if (answer := site.state.answer) is not None]
+
+    def _passed(self, path: str) -> Iterator[bool]:
+        return (site.reply(path).status is HTTPStatus.OK for site in self.sites.values())

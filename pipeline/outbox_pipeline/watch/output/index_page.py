@@ -1,0 +1,40 @@
+"""The page that lists several pipelines, the worst first, and leads to the page of each. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+
+from outbox_connectors.findings import Severity
+from outbox_pipeline.errors import OutboxError
+from outbox_pipeline.watch.assess import Assessment
+from outbox_pipeline.watch.output import overview
+from outbox_pipeline.watch.output.headlines import HEADLINES
+from outbox_pipeline.watch.output.page import badge, html_document, html_text
+
+
+def page(answers: Sequence[Assessment], errors: Mapping[str, OutboxError]) -> str:
+    """Write the whole page."""
+    return html_document(overview.summary(answers, len(errors)), fragment(answers, errors))
+
+
+def fragment(answers: Sequence[Assessment], errors: Mapping[str, OutboxError]) -> str:
+    """Write the part of the page that is updated."""
+    title = overview.summary(answers, len(errors))
+    rows = [_not_watched(error.in_file(file)) for file, error in errors.items()]
+    rows += map(_pipeline, overview.worst_first(answers))
+    return (
+        f'<header data-title="{title}"><h1>{title}</h1>'
+        '<nav><a href="status.json">JSON</a><a href="metrics">Metrics</a></nav></header>'
+        f'<ul class="card rows changes index">{"".join(rows)}</ul>'
+    )
+
+
+def _not_watched(reason: str) -> str:
+    return f"<li>{badge(Severity.CRITICAL)}<b>Not watched</b><p>{html_text(reason)}</p></li>"
+
+
+def _pipeline(answer: Assessment) -> str:
+    name, verdict = html_text(answer.facts.names.pipeline), answer.verdict
+    cause = "" if verdict.severity is Severity.OK else f"<small>{html_text(verdict.cause)}</small>"
+    link = f'<b><a href="pipelines/{name}/">{name}</a></b>'
+    return f"<li>{badge(verdict.severity)}{link}<p>{HEADLINES[verdict.key]}{cause}</p></li>"

@@ -1,0 +1,54 @@
+"""The command line with several pipelines, as far as it needs no server."""
+
+from __future__ import annotations
+
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+import pytest
+
+from outbox_connectors.errors import DefinitionError, ExitCode
+from outbox_pipeline import cli
+from outbox_pipeline.cli.several_pipelines import AT_ONCE, PRECEDENCE, Turns, exit_code
+from outbox_pipeline.interruption import Interruption
+
+
+@pytest.mark.parametrize(
+    ("command", "message"),
+    [
+        ("apply", "apply works on one pipeline"),
+        ("destroy --yes", "destroy works on one pipeline"),
+        ("connectors list", "connectors works on one pipeline"),
+        ("plan --sql", "--sql works on one pipeline"),
+        ("status --nagios", "--nagios works on one pipeline"),
+        ("watch --tick-only", "--tick-only works on one pipeline"),
+        ("plan", "has no *.yaml"),
+        ("status", "has no *.yaml"),
+        ("watch", "has no *.yaml"),
+    ],
+)
+def test_bad_input_is_one_line(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str], command: str, message: str
+) -> None:
+    assert cli.run(["-f", str(tmp_path), *command.split()], Interruption()) == ExitCode.USAGE
+    [line] = capsys.readouterr().err.splitlines()
+    assert message in line
+
+
+def test_exit_codes_are_combined() -> None:
+    assert set(PRECEDENCE) == set(ExitCode)
+    assert exit_code([0, 3, 0], {}) == 3
+    assert exit_code([4, 6, 5], {}) == 5
+    assert exit_code([5], {"a.yaml": DefinitionError("is empty")}) == 2
+
+
+def test_pipelines_that_hang_do_not_keep_others_from_starting() -> None:
+    turns, all_started = Turns(), threading.Barrier(AT_ONCE + 1, timeout=120)
+
+    def hang(_: int) -> int:
+        with turns:
+            return all_started.wait()
+
+    with ThreadPoolExecutor(AT_ONCE + 1) as threads:
+        assert len(set(threads.map(hang, range(AT_ONCE + 1)))) == AT_ONCE + 1
