@@ -3,9 +3,6 @@
 A slot stops at a random moment. From then on its forecast is compared with the time that was really left.
 `earliest` must never be late. Both times must be close, unless the limit is passed at about the end of a
 checkpoint: then chance decides between that checkpoint and the next, and the range has to cover both.
-
-A known limit, seen in 60 runs of each case: after a batch that has triggered checkpoints by its WAL, their
-phase is uncertain. With checkpoints of 30 minutes `earliest` was then down to 0.27 and `expected` up to 4.5.
 """
 
 from __future__ import annotations
@@ -22,6 +19,7 @@ import pytest
 from outbox_pipeline.watch.estimates.forecast import forecasts
 from outbox_pipeline.watch.past.history import BUCKET_SECONDS, DAY_SECONDS, KEPT_SECONDS, Bucket
 from outbox_pipeline.watch.past.points import Point
+from support.run_length import sized
 from support.watch_samples import HEALTHY, MIB, SLOT, with_server, with_settings
 
 SEED = 20261130
@@ -104,7 +102,8 @@ def _server(load: str, timeout: int) -> SimulatedServer:
 def test_the_forecast_is_never_late_and_close(load: str, timeout: int) -> None:
     server, chance, watched = _server(load, timeout), random.Random(SEED), LOADS[load][1]
     earliest, at_middle, expected = [], [], []
-    for _ in range(8):
+    # The hardest case: during the batch, checkpoints are triggered by WAL instead of by time.
+    for _ in range(sized(60 if (load, timeout) == ("nightly batch", 1800) else 8, 100)):
         stopped = chance.randrange(DAY_SECONDS + HOUR, 2 * DAY_SECONDS + HOUR) // STEP
         limit = server.wal[stopped] + chance.randrange(2000, 30_000) * MIB
         lost = server.lost_at(limit)
@@ -123,5 +122,5 @@ def test_the_forecast_is_never_late_and_close(load: str, timeout: int) -> None:
         f"least {min(at_middle):.2f}, expected {min(expected):.2f} to {max(expected):.2f}"
     )
     assert max(earliest) <= 1
-    assert min(at_middle) >= (0.4 if (load, timeout) == ("nightly batch", 1800) else 0.5)  # see above
+    assert min(at_middle) >= 0.5
     assert 0.75 <= min(expected) <= max(expected) <= 1.25

@@ -8,16 +8,17 @@ writes over the share checkpoint_completion_target of both, or ends earlier if i
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from dataclasses import replace
+from collections.abc import Iterator, Sequence
 from itertools import pairwise
 
-from outbox_pipeline.watch.estimates.wal_pattern import WalPattern
+from outbox_pipeline.watch.estimates.wal_pattern import WalPattern, interpolated
 from outbox_pipeline.watch.past.points import Point
 from outbox_pipeline.watch.sources.sample import ServerSample
 
 MAX_FOLLOWED = 50  # after this many checkpoints, the wait for one more makes no difference
 NEARLY = 0.8
+DISTANCE_ERROR = 0.02  # the share by which the WAL between two checkpoints may differ from the forecast
+ROUNDING_BYTES = 32 * 1024 * 1024  # PostgreSQL counts that WAL in whole segments, usually of 16 MB
 
 
 def next_start(server: ServerSample, rate: float | None) -> float:
@@ -25,38 +26,56 @@ def next_start(server: ServerSample, rate: float | None) -> float:
     return end_after(0.0, server, WalPattern.of([rate or 0.0], 1.0), duration=0.0)
 
 
-def end_after(seconds: float, server: ServerSample, wal: WalPattern, duration: float) -> float:
+def end_after(
+    seconds: float, server: ServerSample, wal: WalPattern, duration: float, points: Sequence[Point] = ()
+) -> float:
     """Return the end of the first checkpoint that ends at `seconds` or later, both counted from now.
 
-    `duration` is how long a checkpoint takes unless much WAL makes it hurry.
+    `duration` is how long a checkpoint takes unless much WAL makes it hurry. `points` show when a running
+    checkpoint started; without them, WAL is assumed to have been written at an even rate.
     """
-    settings, distance = server.settings, _distance(server)
-    # The last checkpoint that has ended. Times and positions are relative to now, so these are negative.
-    start, position = server.checkpoint_at - server.clock, float(server.redo_position - server.wal_position)
-    past_rate = position / start if start < 0 and position < 0 else 0.0
-    for _ in range(MAX_FOLLOWED):
-        due = position + distance
-        by_wal = due / past_rate if due < 0 and past_rate else wal.seconds_until(due)
-        start = min(start + settings.checkpoint_timeout, by_wal)
-        position = start * past_rate if start < 0 else wal.bytes_after(start)
-        hurried = wal.seconds_until(position + distance * settings.checkpoint_completion_target)
-        if (end := max(0.0, min(start + duration, hurried))) >= seconds:
-            return end
-    return seconds
+    ends = _ends(server, wal, points, duration, _distance(server))
+    return next((end for end in ends if end >= seconds), seconds)
 
 
 def earliest_end_after(
-    seconds: float, server: ServerSample, wal: WalPattern, duration: float | None
+    seconds: float, server: ServerSample, wal: WalPattern, duration: float | None, points: Sequence[Point]
 ) -> float:
-    """Return a lower bound for `end_after`. It is 0 unless checkpoints are timed and one was seen to end."""
+    """Return a lower bound for `end_after`; 0 if no checkpoint was seen to end.
+
+    It is the earliest possible end of the first checkpoint that may still be running at `seconds`.
+    """
     if duration is None:
         return 0.0
+    longest = server.settings.checkpoint_timeout * server.settings.checkpoint_completion_target
+    distance = _distance(server)
+    error = min(distance, DISTANCE_ERROR * distance + ROUNDING_BYTES)
+    soonest = _ends(server, wal, points, duration, distance - error)
+    latest = _ends(server, wal, points, longest, distance + error)
+    return next((soon for soon, late in zip(soonest, latest, strict=True) if late >= seconds), 0.0)
+
+
+def _ends(
+    server: ServerSample, wal: WalPattern, points: Sequence[Point], duration: float, distance: float
+) -> Iterator[float]:
+    """Yield in how many seconds each of the next checkpoints ends, if `distance` bytes of WAL trigger one."""
     settings = server.settings
-    sooner = replace(server, settings=replace(settings, max_wal_bytes=int(settings.max_wal_bytes * NEARLY)))
-    if end_after(seconds, sooner, wal, duration) != end_after(seconds, server, wal, duration):
-        return 0.0  # the amount of WAL decides, so a small error shifts every later checkpoint
-    longest = settings.checkpoint_timeout * settings.checkpoint_completion_target
-    return end_after(seconds, server, wal, longest) - (longest - duration)
+    times, positions = zip(*_since_checkpoint(server, points), strict=True)
+    start, position = times[0], positions[0]
+    for _ in range(MAX_FOLLOWED):
+        due = position + distance
+        by_wal = interpolated(positions, times, due) if due < 0 else wal.seconds_until(due)
+        start = min(start + settings.checkpoint_timeout, by_wal)
+        position = interpolated(times, positions, start) if start < 0 else wal.bytes_after(start)
+        hurried = wal.seconds_until(position + distance * settings.checkpoint_completion_target)
+        yield max(0.0, min(start + duration, hurried))
+
+
+def _since_checkpoint(server: ServerSample, points: Sequence[Point]) -> list[tuple[float, float]]:
+    """List times and WAL positions, relative to now, since the start of the last completed checkpoint."""
+    start, redo = server.checkpoint_at - server.clock, server.redo_position - server.wal_position
+    seen = ((p.at - points[-1].at, p.wal - server.wal_position) for p in points if p.wal is not None)
+    return [(start, redo), *((at, wal) for at, wal in seen if start < at < 0 and redo <= wal <= 0), (0, 0)]
 
 
 def observed_duration(points: Sequence[Point], server: ServerSample) -> float | None:

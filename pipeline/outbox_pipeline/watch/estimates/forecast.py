@@ -15,14 +15,13 @@ after that (measured on PostgreSQL 13 to 18), so checkpoints are forecast too.
 
 from __future__ import annotations
 
-from bisect import bisect_right
 from collections.abc import Sequence
 from dataclasses import dataclass
 from itertools import pairwise
 from math import inf
 
 from outbox_pipeline.watch.estimates import checkpoints
-from outbox_pipeline.watch.estimates.wal_pattern import WalPattern, period_of
+from outbox_pipeline.watch.estimates.wal_pattern import WalPattern, interpolated, period_of
 from outbox_pipeline.watch.past.history import (
     BUCKET_SECONDS,
     BUCKETS,
@@ -89,17 +88,9 @@ def _lately(known: Sequence[Point]) -> tuple[float, ...]:
     end = known[-1].at
     known = [*(p for p in known[:-1] if p.at < end), known[-1]]  # a clock may have been set back
     count = int(min(end - known[0].at, KEPT_SECONDS) // COARSE_SECONDS)
-    times = [point.at for point in known]
-    ends = [_written(known, times, end - n * COARSE_SECONDS) for n in range(count, -1, -1)]
+    times, positions = [point.at for point in known], [point.wal or 0 for point in known]
+    ends = [interpolated(times, positions, end - n * COARSE_SECONDS) for n in range(count, -1, -1)]
     return tuple(max(0.0, after - before) for before, after in pairwise(ends))
-
-
-def _written(known: Sequence[Point], times: Sequence[float], at: float) -> float:
-    """Return the WAL position at the time `at`, interpolated between two samples."""
-    right = min(max(bisect_right(times, at), 1), len(known) - 1)
-    before, after = known[right - 1], known[right]
-    part = (at - before.at) / (after.at - before.at)
-    return (before.wal or 0) + part * ((after.wal or 0) - (before.wal or 0))
 
 
 def _profile(buckets: Sequence[Bucket]) -> list[float]:
@@ -146,7 +137,9 @@ def _pattern(rates: Rates, now: float, headroom: float) -> tuple[WalPattern, boo
     elif recent * BUCKET_SECONDS > SURGE * max(profile):
         return WalPattern.of([recent], 1.0), False
     as_yesterday = recent * KEPT_SECONDS <= SURGE * day.bytes_after(KEPT_SECONDS)
-    return day, as_yesterday and headroom > sum(rates.lately)
+    # Five-minute means hide short bursts. That matters only if little is left and the load is uneven.
+    even = max(rates.lately, default=0.0) * len(rates.lately) <= SURGE * sum(rates.lately)
+    return day, as_yesterday and (even or headroom > sum(rates.lately))
 
 
 def expected_seconds(rates: Rates, now: float, headroom: float) -> float | None:
@@ -241,11 +234,11 @@ def _invalidation(rates: Rates, points: Sequence[Point], server: ServerSample, s
     expected = expected_seconds(rates, server.clock, float(safe))
     if earliest is not None and rates.recent:
         passed = pattern.seconds_until(safe * BYTES_MARGIN) - COARSE_SECONDS if followed else earliest
-        ended = checkpoints.earliest_end_after(passed - COARSE_SECONDS, server, pattern, duration)
-        started = checkpoints.end_after(0.0, server, pattern, 0.0)
+        ended = checkpoints.earliest_end_after(passed - COARSE_SECONDS, server, pattern, duration, points)
+        started = checkpoints.end_after(0.0, server, pattern, 0.0, points)
         earliest = max(earliest, started * BYTES_MARGIN, min(ended * TIME_MARGIN, ended - COARSE_SECONDS))
     if expected is not None:
-        expected = checkpoints.end_after(expected, server, pattern, duration or 0.0)
+        expected = checkpoints.end_after(expected, server, pattern, duration or 0.0, points)
         earliest = earliest and min(earliest, expected)
     return SecondsLeft(
         end=End.INVALIDATION, earliest=earliest, expected=expected, history_seconds=rates.seconds

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from bisect import bisect_left
+from bisect import bisect_left, bisect_right
 from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import lru_cache
@@ -49,6 +49,13 @@ class WalPattern:
         return (
             cycles * self.totals[-1] + self.totals[step] + part * (self.totals[step + 1] - self.totals[step])
         )
+
+
+def interpolated(xs: Sequence[float], ys: Sequence[float], x: float) -> float:
+    """Return the y at `x` on the line through the two nearest points. `xs` ascend; there are at least two."""
+    right = min(max(bisect_right(xs, x), 1), len(xs) - 1)
+    width = xs[right] - xs[right - 1]
+    return ys[right - 1] + (x - xs[right - 1]) / width * (ys[right] - ys[right - 1]) if width else ys[right]
 
 
 @lru_cache(maxsize=1)  # `slots` asks for each slot of a server
