@@ -10,6 +10,7 @@ import re
 import threading
 import time
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from pathlib import Path
 
@@ -20,6 +21,7 @@ from fixtures.pipeline_under_watch import QUICK, Scene, applied
 from fixtures.stack import Stack
 from outbox_connectors.findings import Severity
 from outbox_pipeline import outbox
+from outbox_pipeline.watch.sources.sample import ArrivalProof
 from outbox_pipeline.watch.verdict import Verdict, VerdictKey
 from support.kafka_admin import administrator
 from support.waiting import until
@@ -70,6 +72,16 @@ def follow(scene: Scene, verdict: Verdict) -> None:
         until(run, f"outboxctl {' '.join(words)}", pause_seconds=2)
 
 
+def commits_wait(scene: Scene, pool: ThreadPoolExecutor) -> bool:
+    def commit() -> None:
+        with scene.connect() as conn:
+            conn.execute("CREATE TEMPORARY TABLE written ()")
+
+    pool.submit(commit)
+    with scene.connect() as conn:
+        return bool(conn.execute("SELECT 1 FROM pg_stat_activity WHERE wait_event = 'SyncRep'").fetchall())
+
+
 def nothing_missing(scene: Scene) -> bool:
     return scene.outboxctl("audit").returncode == 0
 
@@ -115,6 +127,32 @@ def test_a_slot_that_was_moved_forward_by_hand(scene: Scene) -> None:
         follow(scene, verdict)
         scene.expect(VerdictKey.HEALTHY, steady=5)
     until(lambda: nothing_missing(scene), "an audit without missing events", pause_seconds=2)
+
+
+def test_rows_that_reach_kafka_before_they_are_visible(scene: Scene) -> None:
+    """A commit that waits for a synchronous standby is decoded at once, but no snapshot sees its rows yet."""
+
+    def proof() -> ArrivalProof:
+        scene.look()
+        assert scene.sample is not None
+        return scene.sample.proof or ArrivalProof(readable=False)
+
+    def records() -> int:
+        scene.look()
+        return scene.history.points[-1].produced or 0
+
+    with scene.load(events=False), ThreadPoolExecutor(32) as pool:
+        scene.write()
+        until(lambda: (now := proof()).proven and not now.pending, "a first proof", pause_seconds=0.5)
+        before = records()
+        with scene.setting(synchronous_standby_names="absent"):
+            until(lambda: commits_wait(scene, pool), "a commit that waits for the standby", pause_seconds=1)
+            pool.submit(scene.write)
+            until(lambda: records() > before, "the records", pause_seconds=0.5)
+            proven = max(proof().proven for _ in range(3))
+        until(lambda: (now := proof()).proven > proven or now.missed, "a conclusion", pause_seconds=0.5)
+        assert not proof().missed
+        assert not scene.critical
 
 
 def test_a_topic_that_is_missing(scene: Scene) -> None:

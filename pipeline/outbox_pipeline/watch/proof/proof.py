@@ -50,7 +50,7 @@ class Probe:
     topic: str
     seen_at: float  # the sampler's wall clock
     log_end: int  # the WAL position of its COMMIT record is lower
-    exact: bool  # its record cannot lie before `starts`
+    exact: bool  # it became visible after `starts` were noted
     starts: Mapping[int, int]
     read_to: Mapping[int, int] = field(default_factory=dict)
     absent_since: float | None = None  # since then it must be in the topic but is not
@@ -260,6 +260,20 @@ def conclude(state: ProofState, searched: Searched, confirmed: int | None, at: f
         found_types=frozenset(found_types),
         unfound_types=frozenset(unfound_types - found_types),
     )
+
+
+def earlier_places(before: ProofState, after: ProofState) -> list[Probe]:
+    """Return the rows that have just been concluded missing, to be searched for before their `starts`.
+
+    PostgreSQL sends a transaction to a slot as soon as its commit is flushed. If the commit then waits for a
+    synchronous standby, its records are in Kafka before its rows become visible (measured on 18).
+    """
+    known = {probe.id for probe in before.missing}
+    return [
+        replace(probe, read_to={number: max(0, start - TAIL) for number, start in probe.starts.items()})
+        for probe in after.missing
+        if probe.id not in known
+    ]
 
 
 def _read_on(probe: Probe, searched: Searched) -> Probe:

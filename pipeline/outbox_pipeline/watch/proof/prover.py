@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import replace
+from functools import partial
 
 from confluent_kafka import KafkaException
 
@@ -61,17 +62,26 @@ class Prover:
         )
         refused = ""
         try:
-            searched = self._reader.search(proof.wanted(state), kafka.ends, kafka.starts, self._names(sample))
+            state = self._searched(state, sample, kafka, _settled(sample, slot))
         except AccessDenied as error:
             refused, state = f"{error.problem}; {error.remedy}", replace(state, pending=())
         except (OutboxError, KafkaException):
             self._reader.close()
-        else:
-            state = proof.conclude(state, searched, _settled(sample, slot), sample.at)
         self._state = state
         topics = {topic for topic, _ in kafka.ends}
         found = proof.summary(state, topics, readable=postgres.recent is not None)
         self.proof = replace(found, refused=refused)
+
+    def _searched(
+        self, state: ProofState, sample: Sample, kafka: KafkaSample, settled: int | None
+    ) -> ProofState:
+        """Search for the wanted rows, and once more among earlier records before one counts as missing."""
+        search = partial(self._reader.search, ends=kafka.ends, starts=kafka.starts, names=self._names(sample))
+        searched = search(proof.wanted(state))
+        earlier = search(proof.earlier_places(state, proof.conclude(state, searched, settled, sample.at)))
+        return proof.conclude(
+            state, replace(searched, found=searched.found | earlier.found), settled, sample.at
+        )
 
     def _names(self, sample: Sample) -> HeaderNames:
         """Return which headers hold the event id, according to the live connector and the definition."""
