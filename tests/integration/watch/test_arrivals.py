@@ -101,6 +101,20 @@ def test_a_row_that_is_nowhere_is_absent_and_reading_goes_on_from_there(place: S
     assert searched.read_to[place.ids[1]] == {OURS: 1}
 
 
+def test_a_record_that_arrives_during_the_search_for_another_row_is_not_skipped(place: Searching) -> None:
+    place.write(0, 1)
+    before_the_second = {(place.topic, number): int(number == OURS) for number in range(PARTITIONS)}
+    probes = place.probe(2), place.probe(1, {OURS: 1})
+
+    def search() -> Searched | None:
+        searched = place.reader.search(probes, before_the_second, {}, HeaderNames())
+        return searched if searched.read_to[place.ids[2]] == {OURS: 2} else None
+
+    searched = until(search, "the end of the partition")
+    assert searched is not None
+    assert searched.found == {place.ids[1]}, f"it would be searched for from {searched.read_to[place.ids[1]]}"
+
+
 def test_every_partition_is_read_before_an_absence_counts(place: Searching) -> None:
     place.write(0, partition=ANOTHER)
     assert place.search(place.probe(0)).complete == {place.ids[0]}

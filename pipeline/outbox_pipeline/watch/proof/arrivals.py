@@ -202,17 +202,21 @@ def _start(probe: Probe, number: int, ends: Offsets, starts: Offsets) -> int:
 def _reads(
     probes: Sequence[Probe], parts: Mapping[bytes, Sequence[int]], ends: Offsets, starts: Offsets
 ) -> dict[Partition, _Read]:
-    """Plan which partitions to read, without those in which nothing has arrived since the last search."""
+    """Plan which partitions to read, without those in which nothing has arrived since the last search.
+
+    A partition that is read is searched for all of its probes, because reading goes on beyond `ends`.
+    """
     found: dict[Partition, _Read] = {}
+    needed: set[Partition] = set()
     for probe in probes:
         for number in parts[probe.id]:
             at, start = (probe.topic, number), _start(probe, number, ends, starts)
-            if probe.exact and not probe.everywhere and ends.get(at, 0) <= start:
-                continue
+            if not probe.exact or probe.everywhere or ends.get(at, 0) > start:
+                needed.add(at)
             read = found.setdefault(at, _Read(start, [], start))
             read.start = read.next = min(read.start, start)
             read.probes.append(probe)
-    return found
+    return {at: read for at, read in found.items() if at in needed}
 
 
 def _result(
