@@ -43,6 +43,7 @@ COLUMNS = st.one_of(
         st.just("occurred_at"), st.sampled_from(("infinity", "-infinity", "4000-01-01 BC", "99999-01-01"))
     ),
 )
+TOPIC_TOO_LONG: list[tuple[str, Any]] = [("aggregate_type", "a" * 300)]
 
 
 def test_events_of_a_writer(relayed: Relayed) -> None:
@@ -95,7 +96,7 @@ def test_rows_of_a_table_without_checks(relayed: Relayed) -> None:
                 st.lists(st.lists(COLUMNS, min_size=1, max_size=2), min_size=1, max_size=3),
                 check,
                 examples=25,
-                regressions=[[[("aggregate_type", "a" * 300)]]],
+                regressions=[[TOPIC_TOO_LONG]],
             )
         finally:
             stop.set()
