@@ -2,7 +2,7 @@
 .DEFAULT_GOAL := help
 STACK ?= local
 
-.PHONY: help install demo check test test-matrix lint bench compose-test soak lock pin-images sbom clean
+.PHONY: help install demo docs check test test-matrix lint bench compose-test soak lock pin-images sbom clean
 
 help: ## list the targets
 	@grep -hE '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | awk -F ':.*## ' '{printf "  %-14s %s\n", $$1, $$2}'
@@ -14,6 +14,9 @@ install: .venv/installed ## create .venv with pinned versions and outboxctl
 
 demo: install ## 10,000 orders through the whole pipeline, processes killed meanwhile, event ids compared (STACK=local|compose)
 	@scripts/demo --stack $(STACK)
+
+docs: install ## build the documentation site into build/docs; warnings and broken links are errors
+	@scripts/docs
 
 check: install ## lint, unit and architecture tests: no server, under a minute
 	@scripts/check

@@ -3,7 +3,7 @@
 # One pipeline: from the outbox of the shop's database to Kafka, through Debezium.
 #
 # The demo, Docker Compose and the tests use this file; your own file looks the same. Keys that have a default
-# may be omitted: README.md lists every key with its default.
+# may be omitted: docs/reference/definition.md lists every key with its default.
 #
 # ${NAME} and ${NAME:-default} come from the environment of the process that reads this file. References like
 # ${env:NAME} or ${file:/path:key} are left as they are: Kafka Connect resolves them on its worker, so that the

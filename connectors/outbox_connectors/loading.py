@@ -77,9 +77,7 @@ def loads(text: str, *, source: str, environ: Mapping[str, str]) -> Definition:
     except RecursionError:
         raise DefinitionError("is nested too deeply", where=source) from None
     if root is None:
-        raise DefinitionError(
-            "is empty", where=source, remedy="connectors/README.md shows what belongs in it"
-        )
+        raise DefinitionError("is empty", where=source, remedy="remove it and run outboxctl init NAME")
     try:
         tree = _Tree(source, environ).node(root)
     except RecursionError:

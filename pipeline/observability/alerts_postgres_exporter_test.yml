@@ -15,7 +15,7 @@ tests:
           - exp_labels: {severity: critical, instance: db:9187, slot_name: shop_outbox, slot_type: logical, wal_status: lost}
             exp_annotations:
               summary: "slot shop_outbox is lost: events after its position must be sent again from the table"
-              runbook: pipeline/README.md#outboxeventsatrisk
+              runbook: outboxctl runbook OutboxSlotLost
   - name: OutboxSlotLost keeps quiet
     interval: 1m
     input_series:
@@ -39,7 +39,7 @@ tests:
           - exp_labels: {severity: critical, instance: db:9187, slot_name: shop_outbox, slot_type: logical, wal_status: lost}
             exp_annotations:
               summary: "slot shop_outbox is lost: events after its position must be sent again from the table"
-              runbook: pipeline/README.md#outboxeventsatrisk
+              runbook: outboxctl runbook OutboxSlotLost
   - name: OutboxSlotMissing fires when the slot's metric vanishes
     interval: 1m
     input_series:
@@ -54,7 +54,7 @@ tests:
           - exp_labels: {severity: critical, instance: db:9187}
             exp_annotations:
               summary: "slot shop_outbox does not exist on db:9187"
-              runbook: pipeline/README.md#outboxeventsatrisk
+              runbook: outboxctl runbook OutboxSlotMissing
   - name: OutboxSlotMissing keeps quiet while the slot is there
     interval: 1m
     input_series:
@@ -89,7 +89,7 @@ tests:
           - exp_labels: {severity: critical, instance: db:9187, slot_name: shop_outbox, slot_type: logical}
             exp_annotations:
               summary: "slot shop_outbox is lost at the next checkpoint and can be saved until then"
-              runbook: pipeline/README.md#outboxrescuewindow
+              runbook: outboxctl runbook OutboxSlotRescueWindow
   - name: OutboxSlotRescueWindow keeps quiet
     interval: 1m
     input_series:
@@ -135,7 +135,7 @@ tests:
           - exp_labels: {severity: warning, instance: db:9187, slot_name: shop_outbox}
             exp_annotations:
               summary: "slot shop_outbox passes max_slot_wal_keep_size in 2h 23m 20s"
-              runbook: pipeline/README.md#outboxtimerunsout
+              runbook: outboxctl runbook OutboxSlotDiesSoon
   - name: OutboxSlotDiesSoon keeps quiet while there is time
     interval: 1m
     input_series:
@@ -181,7 +181,7 @@ tests:
           - exp_labels: {severity: warning, instance: db:9187, slot_name: shop_outbox, slot_type: logical}
             exp_annotations:
               summary: "nobody has used slot shop_outbox for 15 minutes"
-              runbook: pipeline/README.md#outboxdeliverystopped
+              runbook: outboxctl runbook OutboxSlotUnused
   - name: OutboxSlotUnused keeps quiet through a restart
     interval: 1m
     input_series:
@@ -214,7 +214,7 @@ tests:
           - exp_labels: {severity: warning, instance: db:9187}
             exp_annotations:
               summary: "max_slot_wal_keep_size is -1 on db:9187: a slot that stands still fills the disk"
-              runbook: pipeline/README.md#outboxhousekeeping
+              runbook: outboxctl runbook OutboxSlotUnbounded
   - name: OutboxSlotUnbounded keeps quiet
     interval: 1m
     input_series:

@@ -15,7 +15,7 @@ tests:
           - exp_labels: {severity: critical, pipeline: shop, key: slot_lost}
             exp_annotations:
               summary: "slot_lost: events of pipeline shop are being lost or were lost"
-              runbook: pipeline/README.md#outboxeventsatrisk
+              runbook: outboxctl runbook OutboxEventsAtRisk
   - name: OutboxEventsAtRisk keeps quiet
     interval: 1m
     input_series:
@@ -46,7 +46,7 @@ tests:
           - exp_labels: {severity: critical, pipeline: shop, key: time_running_out}
             exp_annotations:
               summary: "time_running_out: pipeline shop is about to lose its slot or to fill the disk; outboxctl status names what keeps the WAL"
-              runbook: pipeline/README.md#outboxendisnear
+              runbook: outboxctl runbook OutboxEndIsNear
   - name: OutboxEndIsNear keeps quiet
     interval: 1m
     input_series:
@@ -77,7 +77,7 @@ tests:
           - exp_labels: {severity: critical, pipeline: shop, key: events_not_arriving}
             exp_annotations:
               summary: "events_not_arriving: events of pipeline shop do not arrive in their topics"
-              runbook: pipeline/README.md#outboxeventsnotarriving
+              runbook: outboxctl runbook OutboxEventsNotArriving
   - name: OutboxEventsNotArriving keeps quiet
     interval: 1m
     input_series:
@@ -108,7 +108,7 @@ tests:
           - exp_labels: {severity: critical, pipeline: shop}
             exp_annotations:
               summary: "the slot of pipeline shop is lost at the next checkpoint and can be saved until then"
-              runbook: pipeline/README.md#outboxrescuewindow
+              runbook: outboxctl runbook OutboxRescueWindow
   - name: OutboxRescueWindow keeps quiet
     interval: 1m
     input_series:
@@ -139,7 +139,7 @@ tests:
           - exp_labels: {severity: critical, pipeline: shop}
             exp_annotations:
               summary: "pipeline shop may lose its slot or fill the disk in 30m 0s"
-              runbook: pipeline/README.md#outboxtimerunsout
+              runbook: outboxctl runbook OutboxTimeRunsOut
   - name: OutboxTimeRunsOut keeps quiet
     interval: 1m
     input_series:
@@ -170,7 +170,7 @@ tests:
           - exp_labels: {severity: warning, pipeline: shop}
             exp_annotations:
               summary: "pipeline shop may lose its slot or fill the disk in 2h 0m 0s"
-              runbook: pipeline/README.md#outboxtimerunsout
+              runbook: outboxctl runbook OutboxTimeRunsOutSoon
   - name: OutboxTimeRunsOutSoon keeps quiet
     interval: 1m
     input_series:
@@ -201,7 +201,7 @@ tests:
           - exp_labels: {severity: critical, pipeline: shop}
             exp_annotations:
               summary: "pipeline shop has delivered nothing for 5 minutes; outboxctl status says why"
-              runbook: pipeline/README.md#outboxdeliverystopped
+              runbook: outboxctl runbook OutboxDeliveryStopped
   - name: OutboxDeliveryStopped keeps quiet
     interval: 1m
     input_series:
@@ -232,7 +232,7 @@ tests:
           - exp_labels: {severity: critical, pipeline: shop}
             exp_annotations:
               summary: "the connector of pipeline shop stops at every start at a message or row that is too large; outboxctl recover gets past it"
-              runbook: pipeline/README.md#outboxmessagetoolarge
+              runbook: outboxctl runbook OutboxMessageTooLarge
   - name: OutboxMessageTooLarge keeps quiet
     interval: 1m
     input_series:
@@ -263,7 +263,7 @@ tests:
           - exp_labels: {severity: warning, pipeline: shop, key: connector_paused}
             exp_annotations:
               summary: "connector_paused in pipeline shop for an hour: resume it if it was forgotten"
-              runbook: pipeline/README.md#outboxconnectorleftstopped
+              runbook: outboxctl runbook OutboxConnectorLeftStopped
   - name: OutboxConnectorLeftStopped keeps quiet
     interval: 1m
     input_series:
@@ -294,7 +294,7 @@ tests:
           - exp_labels: {severity: warning, pipeline: shop}
             exp_annotations:
               summary: "an open transaction makes the slot of pipeline shop keep WAL; outboxctl status names it"
-              runbook: pipeline/README.md#outboxpinned
+              runbook: outboxctl runbook OutboxPinned
   - name: OutboxPinned keeps quiet
     interval: 1m
     input_series:
@@ -325,7 +325,7 @@ tests:
           - exp_labels: {severity: warning, pipeline: shop}
             exp_annotations:
               summary: "nothing keeps the slot of the quiet pipeline shop moving"
-              runbook: pipeline/README.md#outboxheartbeatmissing
+              runbook: outboxctl runbook OutboxHeartbeatMissing
   - name: OutboxHeartbeatMissing keeps quiet
     interval: 1m
     input_series:
@@ -356,7 +356,7 @@ tests:
           - exp_labels: {severity: warning, pipeline: shop, key: group_lagging}
             exp_annotations:
               summary: "group_lagging: a consumer group of pipeline shop does not keep up"
-              runbook: pipeline/README.md#outboxgroupbehind
+              runbook: outboxctl runbook OutboxGroupBehind
   - name: OutboxGroupBehind keeps quiet
     interval: 1m
     input_series:
@@ -387,7 +387,7 @@ tests:
           - exp_labels: {severity: critical, pipeline: shop, key: relay_not_running}
             exp_annotations:
               summary: "relay_not_running: events of pipeline shop wait for the relay; outboxctl status says why"
-              runbook: pipeline/README.md#outboxrelaystopped
+              runbook: outboxctl runbook OutboxRelayStopped
   - name: OutboxRelayStopped keeps quiet
     interval: 1m
     input_series:
@@ -418,7 +418,7 @@ tests:
           - exp_labels: {severity: warning, pipeline: shop}
             exp_annotations:
               summary: "events of pipeline shop could not be published and are in no topic until a person decides"
-              runbook: pipeline/README.md#outboxrelaydeadletters
+              runbook: outboxctl runbook OutboxRelayDeadLetters
   - name: OutboxRelayDeadLetters keeps quiet
     interval: 1m
     input_series:
@@ -449,7 +449,7 @@ tests:
           - exp_labels: {severity: critical, pipeline: shop}
             exp_annotations:
               summary: "a relay of pipeline shop lacks a worker, its database, or hangs"
-              runbook: pipeline/README.md#outboxrelayunhealthy
+              runbook: outboxctl runbook OutboxRelayUnhealthy
   - name: OutboxRelayUnhealthy keeps quiet
     interval: 1m
     input_series:
@@ -480,7 +480,7 @@ tests:
           - exp_labels: {severity: warning, pipeline: shop, key: wal_unbounded}
             exp_annotations:
               summary: "wal_unbounded in pipeline shop"
-              runbook: pipeline/README.md#outboxhousekeeping
+              runbook: outboxctl runbook OutboxHousekeeping
   - name: OutboxHousekeeping keeps quiet
     interval: 1m
     input_series:
@@ -511,7 +511,7 @@ tests:
           - exp_labels: {severity: warning, pipeline: shop}
             exp_annotations:
               summary: "the watch of pipeline shop cannot run the maintenance of the outbox, which grows; its log says why"
-              runbook: pipeline/README.md#outboxnottidied
+              runbook: outboxctl runbook OutboxNotTidied
   - name: OutboxNotTidied keeps quiet
     interval: 1m
     input_series:
@@ -542,7 +542,7 @@ tests:
           - exp_labels: {severity: warning, pipeline: shop}
             exp_annotations:
               summary: "a tick of pipeline shop takes 9s from commit to Kafka"
-              runbook: pipeline/README.md#outboxslow
+              runbook: outboxctl runbook OutboxSlow
   - name: OutboxSlow keeps quiet
     interval: 1m
     input_series:
@@ -573,7 +573,7 @@ tests:
           - exp_labels: {severity: critical, consumer: billing}
             exp_annotations:
               summary: "consumer billing does not get past an event: 7 records wait behind it"
-              runbook: pipeline/README.md#outboxconsumerblocked
+              runbook: outboxctl runbook OutboxConsumerBlocked
   - name: OutboxConsumerBlocked keeps quiet
     interval: 1m
     input_series:
@@ -604,7 +604,7 @@ tests:
           - exp_labels: {severity: critical, consumer: billing}
             exp_annotations:
               summary: "a process of consumer billing does not poll, or has no database"
-              runbook: pipeline/README.md#outboxconsumerunhealthy
+              runbook: outboxctl runbook OutboxConsumerUnhealthy
   - name: OutboxConsumerUnhealthy keeps quiet
     interval: 1m
     input_series:
@@ -635,7 +635,7 @@ tests:
           - exp_labels: {severity: warning, consumer: billing}
             exp_annotations:
               summary: "consumer billing has put events among the dead letters: a person must decide"
-              runbook: pipeline/README.md#outboxconsumerdeadletters
+              runbook: outboxctl runbook OutboxConsumerDeadLetters
   - name: OutboxConsumerDeadLetters keeps quiet
     interval: 1m
     input_series:
@@ -666,7 +666,7 @@ tests:
           - exp_labels: {severity: warning, consumer: billing}
             exp_annotations:
               summary: "consumer billing goes on parking events: their aggregates wait"
-              runbook: pipeline/README.md#outboxconsumerparked
+              runbook: outboxctl runbook OutboxConsumerParked
   - name: OutboxConsumerParked keeps quiet
     interval: 1m
     input_series:
@@ -697,7 +697,7 @@ tests:
           - exp_labels: {severity: warning, consumer: billing}
             exp_annotations:
               summary: "handlers of consumer billing have failed again and again for 15 minutes"
-              runbook: pipeline/README.md#outboxconsumerfailing
+              runbook: outboxctl runbook OutboxConsumerFailing
   - name: OutboxConsumerFailing keeps quiet
     interval: 1m
     input_series:
@@ -728,7 +728,7 @@ tests:
           - exp_labels: {severity: warning, consumer: billing}
             exp_annotations:
               summary: "jobs of durable inbox billing are dead: a person must decide"
-              runbook: pipeline/README.md#outboxjobsdead
+              runbook: outboxctl runbook OutboxJobsDead
   - name: OutboxJobsDead keeps quiet
     interval: 1m
     input_series:
@@ -759,7 +759,7 @@ tests:
           - exp_labels: {severity: warning, pipeline: shop, source: kafka}
             exp_annotations:
               summary: "the watch of pipeline shop has not seen kafka for 15 minutes"
-              runbook: pipeline/README.md#outboxwatchblind
+              runbook: outboxctl runbook OutboxWatchBlind
   - name: OutboxWatchBlind keeps quiet
     interval: 1m
     input_series:
@@ -792,7 +792,7 @@ tests:
           - exp_labels: {severity: critical, pipeline: shop}
             exp_annotations:
               summary: "pipeline shop has delivered nothing for 5 minutes; outboxctl status says why"
-              runbook: pipeline/README.md#outboxdeliverystopped
+              runbook: outboxctl runbook OutboxDeliveryStopped
   - name: OutboxEventsAtRisk leaves other pipelines alone
     interval: 1m
     input_series:
@@ -816,7 +816,7 @@ tests:
           - exp_labels: {severity: critical, pipeline: shop}
             exp_annotations:
               summary: "nobody watches pipeline shop: outboxctl watch is down or stuck, and the slot gets no ticks from it"
-              runbook: pipeline/README.md#outboxwatchgone
+              runbook: outboxctl runbook OutboxWatchGone
   - name: OutboxWatchGone fires when the watch is stuck
     interval: 1m
     input_series:
@@ -831,7 +831,7 @@ tests:
           - exp_labels: {severity: critical, pipeline: shop}
             exp_annotations:
               summary: "nobody watches pipeline shop: outboxctl watch is down or stuck, and the slot gets no ticks from it"
-              runbook: pipeline/README.md#outboxwatchgone
+              runbook: outboxctl runbook OutboxWatchGone
   - name: OutboxWatchGone keeps quiet
     interval: 1m
     input_series:

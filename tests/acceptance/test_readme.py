@@ -1,8 +1,4 @@
-"""Every command line and every Python snippet that a README shows is run as it is written.
-
-Blocks marked `sh` are run line by line in one shell on a stack of their own; blocks marked `python` are run
-with their imports. Blocks without a mark are pictures and output, and commands that only make runs.
-"""
+"""The `sh` blocks without a mark, of READMEs, site and runbooks, run in one shell on a stack of their own."""
 
 from __future__ import annotations
 
@@ -14,37 +10,31 @@ from pathlib import Path
 
 import pytest
 
+from support import pages
+from support.pages import ROOT
 from support.waiting import PATIENCE_SECONDS
 
-ROOT = Path(__file__).parents[2]
-READMES = [
-    "README.md",
-    "pipeline/README.md",
-    "connectors/README.md",
-    "consumers/README.md",
-    "scripts/README.md",
-]
 STACK = "readme"
-# Run by other tests (a consumer runs until it is told to stop), or the very thing that runs this test.
-ELSEWHERE = re.compile(r"^(make |scripts/stack down|docker |outboxctl consume )")
+STOPS_THE_STACK = "scripts/stack down"  # the fixture does that, after the last page
 
 pytestmark = pytest.mark.slow
 
 
-def blocks(readme: str, language: str) -> list[str]:
-    """Return the fenced blocks of one language, in order."""
-    text = (ROOT / readme).read_text("utf-8")
-    return re.findall(rf"^```{language}\n(.*?)^```$", text, re.M | re.S)
+def unmarked_commands(paths: list[Path]) -> list[str]:
+    return [
+        line
+        for path in paths
+        for block in pages.blocks(path.read_text("utf-8"))
+        if block.language == "sh" and not block.mark
+        for line in block.commands()
+        if line != STOPS_THE_STACK
+    ]
 
 
 def expecting(line: str) -> str:
     """Turn a comment `# exits N` behind a command into a check of its exit code."""
     command, _, code = line.partition("# exits ")
     return f"{command} || test $? -eq {code.split()[0]}" if code else line
-
-
-def make_targets() -> set[str]:
-    return set(re.findall(r"^([a-z-]+):", (ROOT / "Makefile").read_text("utf-8"), re.M))
 
 
 @pytest.fixture(scope="module")
@@ -59,14 +49,11 @@ def shell_environment() -> Iterator[dict[str, str]]:
 @pytest.mark.kafka
 @pytest.mark.connect
 def test_commands_run_as_written(shell_environment: dict[str, str]) -> None:
-    lines = [
-        expecting(line)
-        for readme in READMES
-        for block in blocks(readme, "sh")
-        for line in re.sub(r"\\\n\s*", " ", block).splitlines()
-        if line.strip() and not line.startswith("#") and not ELSEWHERE.match(line)
-    ]
+    lines = [expecting(line) for line in unmarked_commands([*pages.READMES, *pages.SITE])]
     assert len(lines) > 5
+    lines += ["export OUTBOX_FILE=connectors/outbox.yaml", "outboxctl inbox init --durable"]
+    # The runbooks share most of their commands. These may find a warning, since no watch runs.
+    lines += [expecting(f"{line} # exits 4") for line in dict.fromkeys(unmarked_commands(pages.RUNBOOKS))]
     script = "\n".join(['eval "$(scripts/stack env)"', "set -e", *lines])
     run = subprocess.run(
         ["bash", "-x", "-c", script],
@@ -79,12 +66,6 @@ def test_commands_run_as_written(shell_environment: dict[str, str]) -> None:
         check=False,
     )
     assert run.returncode == 0, f"{run.stdout[-1500:]}\n{run.stderr[-3000:]}"
-
-
-@pytest.mark.parametrize("readme", READMES)
-def test_make_targets_exist(readme: str) -> None:
-    named = set(re.findall(r"(?:`|^)make ([a-z-]+)", (ROOT / readme).read_text("utf-8"), re.M))
-    assert named - make_targets() == set()
 
 
 def test_first_screen() -> None:

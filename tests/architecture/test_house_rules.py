@@ -135,7 +135,7 @@ def test_text_speaks_only_of_the_project() -> None:
 def test_exit_codes_are_documented() -> None:
     from outbox_connectors.errors import ExitCode
 
-    guide = (ROOT / "pipeline" / "README.md").read_text("utf-8")
+    guide = (ROOT / "docs" / "reference" / "exit-codes.md").read_text("utf-8")
     rows = re.findall(r"^\| (\d) \| ([A-Z]+) \|", guide, re.M)
     assert {int(code): name for code, name in rows} == {int(code): code.name for code in ExitCode}
 

@@ -268,6 +268,7 @@ STATUS_FIELDS = {
     "findings",
     "groups",
     "next_step",
+    "runbook",
     "notes",
     "outbox",
     "pipeline",

@@ -1,17 +1,17 @@
-"""Read pipeline/SECURED.md, so that tests run what it says."""
+"""Read docs/how-to/secure.md, so that tests run what it says."""
 
 from __future__ import annotations
 
 import re
 from dataclasses import dataclass
-from pathlib import Path
 from typing import Any
 
 import yaml
 
 from local_stack.acls import Acl
+from support import pages
 
-PAGE = (Path(__file__).parents[2] / "pipeline" / "SECURED.md").read_text("utf-8")
+PAGE = pages.read("how-to/secure")
 TOKEN_LOGINS = {"oidc": "Tokens from an OIDC server", "oauth_cb": "Tokens from your own code"}
 LOGINS = ("scram", *TOKEN_LOGINS)
 

@@ -1,4 +1,4 @@
-"""Generate the reference of the definition's keys: `outbox.schema.json` and the README's table.
+"""Generate the reference of the definition's keys: `outbox.schema.json` and the site's table.
 
 Run it after a change of `keys`: `python -m outbox_connectors.definition_file.key_reference connectors`.
 """
@@ -6,7 +6,6 @@ Run it after a change of `keys`: `python -m outbox_connectors.definition_file.ke
 from __future__ import annotations
 
 import json
-import re
 import sys
 from pathlib import Path
 from typing import Any, Final
@@ -18,7 +17,6 @@ _ABOUT: Final = (
     "topics. ${NAME} and ${NAME:-default} come from the environment, ${provider:path:key} is resolved by "
     "Kafka Connect, $${ stands for a literal ${."
 )
-_TABLE = re.compile(r"^\| key \| default \| meaning \|\n(?:\|.*\n)+", re.MULTILINE)
 
 
 def json_schema() -> dict[str, Any]:
@@ -52,8 +50,8 @@ def _described(key: Key) -> dict[str, Any]:
     return schema
 
 
-def readme_table() -> str:
-    """Build the README's table: a row for each key that holds a value; a star marks the required ones."""
+def markdown_table() -> str:
+    """Build the site's table: a row for each key that holds a value; a star marks the required ones."""
     rows = [
         f"| `{key.path}`{'' if key.default is not None else ' *'} |{_shown(key)}| {key.meaning} |\n"
         for key in KEYS
@@ -69,11 +67,9 @@ def _shown(key: Key) -> str:
 
 
 def write(folder: Path) -> None:
-    """Write outbox.schema.json in `folder` and replace the table in its README.md."""
+    """Write outbox.schema.json in `folder`."""
     text = json.dumps(json_schema(), indent=2, ensure_ascii=False) + "\n"
     folder.joinpath("outbox.schema.json").write_text(text, "utf-8")
-    readme = folder / "README.md"
-    readme.write_text(_TABLE.sub(lambda _: readme_table(), readme.read_text("utf-8"), count=1), "utf-8")
 
 
 if __name__ == "__main__":

@@ -1,6 +1,6 @@
 """The keys of a definition file: one row each, with type, default and meaning.
 
-The reader (`nodes`, `sections`), `outbox.schema.json` and the README's table (`key_reference`) all derive
+The reader (`nodes`, `sections`), `outbox.schema.json` and the site's table (`key_reference`) all derive
 from this table. A new key needs a row here, a field in `definition` and a line in `sections`.
 """
 
@@ -76,7 +76,7 @@ KEYS: Final = (
     Key("postgres.connector.database", types.IDENTIFIER, None, "Database that holds the outbox."),
     Key("postgres.connector.user", types.IDENTIFIER, None,
         "Role that Connect logs in as. apply creates it with LOGIN, REPLICATION and SELECT on the outbox. "
-        "REPLICATION can read all data of the server: see pipeline/SECURED.md."),
+        "REPLICATION can read all data of the server: see docs/how-to/secure.md."),
     Key("postgres.connector.password", types.REFERENCE, None,
         "Reference that Connect resolves on its worker: ${env:VARIABLE} or ${file:/path:key}. A literal "
         "password is refused, because Connect's REST API would show it. Required unless there is a client "

@@ -39,6 +39,7 @@ COMMANDS: dict[str, tuple[str, str]] = {
     "slots": ("slots:slots", "List every slot on the server and the WAL it keeps."),
     "watch": ("watch:watch", "Monitor the pipeline and keep its slot moving."),
     "alerts": ("alerts:alerts", "Print Prometheus alert rules with the definition's names and limits."),
+    "runbook": ("runbook:runbook_", "Print what to do about a verdict or an alert."),
     "tail": ("tail:tail", "Print the events that arrive on Kafka."),
     "send": ("send:send", "Write one event into the outbox."),
     "audit": ("audit:audit_", "Compare the ids of outbox, topics and inbox."),
@@ -57,7 +58,7 @@ COMMANDS: dict[str, tuple[str, str]] = {
 
 # The commands that work with --connector instead of a definition file. Some of them read rows of the outbox.
 _READ_ROWS = ("status", "slots", "audit")
-_WITHOUT_FILE = (*_READ_ROWS, "doctor", "tail", "alerts", "connectors", "adopt")
+_WITHOUT_FILE = (*_READ_ROWS, "doctor", "tail", "alerts", "runbook", "connectors", "adopt")
 
 
 @dataclass(slots=True)

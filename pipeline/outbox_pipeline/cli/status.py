@@ -19,7 +19,7 @@ from outbox_pipeline.cli.finite_range import FiniteRange
 from outbox_pipeline.watch.assess import Assessment
 from outbox_pipeline.watch.gap_memory import GapMemory, StoredGaps
 from outbox_pipeline.watch.one_shot import look
-from outbox_pipeline.watch.output import document, overview, stages
+from outbox_pipeline.watch.output import document, overview, runbook, stages
 from outbox_pipeline.watch.output.text_width import wrapped
 from outbox_pipeline.watch.past import history
 from outbox_pipeline.watch.sampling import Sampler
@@ -125,6 +125,8 @@ def _print(answer: Assessment, evidence: bool) -> None:
         output.line(line)
     if verdict.next_step:
         output.line(f"  do: {verdict.next_step}")  # in one line, so that it can be copied
+    if verdict.severity is not Severity.OK:
+        output.line(f"  read: {runbook.command(verdict.key)}")
     for found in verdict.findings:
         _print_wrapped(f"  also {found.severity}: {found.code}: {found.cause}")
     for unseen in verdict.unseen:

@@ -164,7 +164,7 @@ def _refuse_to_skip_slot(conn: Connection, client: ConnectClient, definition: De
         raise Refused(
             f"{cause}; a recovery would skip changes that only the slot holds, because {reason}",
             where=f"connector {definition.connect.connector}",
-            remedy="nothing was changed; see pipeline/ADOPTING.md, section 4",
+            remedy="nothing was changed; see docs/how-to/adopt.md, section 4",
         )
 
 

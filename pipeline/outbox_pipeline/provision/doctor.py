@@ -201,7 +201,7 @@ def _heartbeat_findings(
         remedy = (
             "run outboxctl doctor again when it answers"
             if client is None
-            else "see outboxctl plan, and pipeline/README.md on a connector that apply did not create"
+            else "see outboxctl plan, and docs/explanation/slots.md on connectors that apply did not create"
         )
     yield Finding("no-ticker", Severity.WARNING, cause, remedy, "measured on PostgreSQL 15 and 18")
 

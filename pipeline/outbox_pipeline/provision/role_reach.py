@@ -17,7 +17,7 @@ from outbox_connectors.findings import Finding, FindingKind, Severity
 from outbox_pipeline import sql as statements
 from outbox_pipeline.provision.hba import HbaRule, admitting
 
-SOURCE = "pipeline/SECURED.md, The connector's role"
+SOURCE = "docs/how-to/secure.md, The connector's role"
 SHOWN_NAMES = 5
 
 

@@ -1,9 +1,8 @@
-"""The example in consumers/README.md is a program: it runs, and does what the text says."""
+"""The example in docs/how-to/consume.md is a program: it runs, and does what the text says."""
 
 from __future__ import annotations
 
 import os
-import re
 import signal
 import subprocess
 import sys
@@ -12,20 +11,13 @@ from pathlib import Path
 import psycopg
 
 from fixtures.consumer import Bench
+from support import pages
 from support.secret_files import from_file
 from support.waiting import PATIENCE_SECONDS, until
 
-README = (Path(__file__).parents[3] / "consumers" / "README.md").read_text("utf-8")
-
-
-def snippet(language: str) -> str:
-    found = re.search(rf"```{language}\n(.*?)```", README, re.S)
-    assert found is not None
-    return found[1]
-
 
 def test_the_twenty_lines_run_as_written(bench: Bench, tmp_path: Path) -> None:
-    code = snippet("python")
+    code = pages.code("how-to/consume", "python")[0]
     assert sum(1 for line in code.splitlines() if line.strip() and not line.startswith("#")) <= 20
     (tmp_path / "billing.py").write_text(code.replace('"outbox.event.order"', f'"{bench.topic}"'))
     bench.run("CREATE TABLE invoice (order_id text, total numeric)")
@@ -39,7 +31,7 @@ def test_the_twenty_lines_run_as_written(bench: Bench, tmp_path: Path) -> None:
         "BILLING_DSN": bench.dsn,
         "PATH": f"{folder}:{os.environ['PATH']}",
     }
-    for line in snippet("sh").splitlines():
+    for line in pages.code("how-to/consume", "sh")[0].splitlines():
         command = line.partition("#")[0].strip()
         if command.startswith("outboxctl inbox"):
             command += f' --dsn "{from_file(bench.dsn)}"'
@@ -61,5 +53,5 @@ def test_the_table_in_the_text_is_the_one_that_is_made(bench: Bench) -> None:
     with psycopg.connect(bench.dsn, autocommit=True) as conn:
         made = conn.execute(columns.encode(), ("inbox",)).fetchall()
         conn.execute("DROP TABLE inbox")
-        conn.execute(snippet("sql").encode())
+        conn.execute(pages.code("how-to/maintain-the-inbox", "sql")[0].encode())
         assert conn.execute(columns.encode(), ("inbox",)).fetchall() == made

@@ -10,7 +10,6 @@ from collections.abc import Iterator
 from datetime import UTC, datetime
 from http.server import BaseHTTPRequestHandler, HTTPServer
 from io import BytesIO
-from pathlib import Path
 from typing import Any
 
 import fastavro
@@ -26,10 +25,11 @@ from outbox_consumers.errors import Failed, UsageError
 from outbox_consumers.inbox import job_tables, schema
 from outbox_pipeline import cli
 from outbox_pipeline.interruption import Interruption
+from support import pages
 from support.secret_files import from_file
 from support.waiting import until
 
-README = (Path(__file__).parents[3] / "consumers" / "README.md").read_text("utf-8")
+GUIDE = pages.read("how-to/consume-other-outboxes")
 IN_VALUE = RecordLayout(
     id="value:id", type="value:type", key="value:of", version="value:v", data="value:body"
 )
@@ -38,8 +38,8 @@ AVRO = {"type": "record", "name": "Order", "fields": [{"name": n, "type": t} for
 
 
 def documented(name: str, registry: str = "") -> RecordLayout:
-    """Run the README's example that defines a layout."""
-    (code,) = [block for block in re.findall(r"```python\n(.*?)```", README, re.S) if f"\n{name} = " in block]
+    """Run the guide's example that defines a layout."""
+    (code,) = [block for block in re.findall(r"```python\n(.*?)```", GUIDE, re.S) if f"\n{name} = " in block]
     names: dict[str, Any] = {"RecordLayout": RecordLayout}
     exec(code.replace('"http://registry:8081"', f'"{registry}", "max.retries": 0'), names)
     layout: RecordLayout = names[name]

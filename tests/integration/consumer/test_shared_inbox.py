@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from pathlib import Path
 from uuid import uuid4
 
 import psycopg
@@ -17,10 +16,11 @@ from outbox_consumers import DurableInbox, claim
 from outbox_consumers.errors import InboxUnusable
 from outbox_pipeline import cli
 from outbox_pipeline.interruption import Interruption
+from support import pages
 from support.secret_files import from_file
 from support.waiting import until
 
-README = (Path(__file__).parents[3] / "consumers" / "README.md").read_text("utf-8")
+GUIDE = pages.read("how-to/maintain-the-inbox")
 OWN_ROWS = "inbox init --durable --grant billing_app --consumer billing"
 OWN_TABLES = "inbox init --table mail_inbox --grant mail_app"
 TABLES = ("", "_dead_letter", "_parked", "_member", "_attempt", "_job", "_worker")
@@ -53,7 +53,7 @@ def outboxctl(command: str, dsn: str, role: str = "") -> int:
 
 
 def test_a_restricted_role_reaches_no_row_of_another_consumer(role: str, database: Database) -> None:
-    assert OWN_ROWS in README
+    assert OWN_ROWS in GUIDE
     for _ in range(2):
         assert outboxctl(OWN_ROWS, database.conninfo, role) == 0
     with database.connect() as owner, psycopg.connect(login(database, role), autocommit=True) as conn:
@@ -104,7 +104,7 @@ def test_a_restricted_role_does_all_of_its_own_work(role: str, bench: Bench) -> 
 
 
 def test_the_journal_cannot_be_changed_and_other_tables_are_closed(role: str, database: Database) -> None:
-    assert OWN_TABLES in README
+    assert OWN_TABLES in GUIDE
     for command in "inbox init", OWN_TABLES:
         assert outboxctl(command, database.conninfo, role) == 0
     with database.connect() as owner:

@@ -214,9 +214,9 @@ def test_every_property_has_a_reason() -> None:
     assert by_key["database.password"].value == "${env:CDC}"
 
 
-def test_the_readme_lists_every_property() -> None:
-    readme = (ROOT / "connectors/README.md").read_text("utf-8")
-    rows = re.findall(r"^\| `([a-zA-Z.]+)` \| (.*?) \| (.*) \|$", readme, re.MULTILINE)
+def test_the_reference_lists_every_property() -> None:
+    reference = (ROOT / "docs/reference/connector.md").read_text("utf-8")
+    rows = re.findall(r"^\| `([a-zA-Z.]+)` \| (.*?) \| (.*) \|$", reference, re.MULTILINE)
     listed = {(key, why) for key, _, why in rows}
     missing = [prop.key for prop in properties() if (prop.key, prop.why) not in listed]
     assert missing == []

@@ -12,7 +12,7 @@ import jsonschema
 import pytest
 import yaml
 
-from outbox_connectors.definition_file.key_reference import json_schema, readme_table, write
+from outbox_connectors.definition_file.key_reference import json_schema, markdown_table, write
 from outbox_connectors.definition_file.keys import KEYS, SECTIONS
 from outbox_connectors.errors import DefinitionError
 from outbox_connectors.loading import loads
@@ -32,16 +32,15 @@ def test_the_written_schema_is_that_of_the_keys() -> None:
     assert json_schema() == SCHEMA, WRITE_ANEW
 
 
-def test_the_readme_has_the_table_of_the_keys() -> None:
-    assert readme_table() in (ROOT / "connectors/README.md").read_text("utf-8"), WRITE_ANEW
+def test_the_table_has_every_key_that_holds_a_value() -> None:
+    listed = [row.split("`")[1] for row in markdown_table().splitlines()[2:]]
+    assert listed == [key.path for key in KEYS if key.path not in SECTIONS]
 
 
 def test_writing_anew_changes_nothing(tmp_path: Path) -> None:
-    for name in ("README.md", "outbox.schema.json"):
-        tmp_path.joinpath(name).write_bytes((ROOT / "connectors" / name).read_bytes())
     write(tmp_path)
-    for name in ("README.md", "outbox.schema.json"):
-        assert tmp_path.joinpath(name).read_bytes() == (ROOT / "connectors" / name).read_bytes()
+    name = "outbox.schema.json"
+    assert tmp_path.joinpath(name).read_bytes() == (ROOT / "connectors" / name).read_bytes()
 
 
 def test_every_key_says_what_it_means() -> None:

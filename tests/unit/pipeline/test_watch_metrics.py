@@ -169,18 +169,13 @@ def test_the_shipped_rules_are_those_of_the_shipped_definition(file: str) -> Non
 @pytest.mark.parametrize("file", FILES)
 def test_every_rule_has_a_test_that_fires_keeps_quiet_and_vanishes_and_a_runbook(file: str) -> None:
     tests = (FOLDER / file.replace(".yml", "_test.yml")).read_text()
-    readme = (ROOT / "pipeline" / "README.md").read_text()
     text = (FOLDER / file).read_text()
     for alert in rules(file):
         cases = [line for line in tests.splitlines() if f"- name: {alert} " in line]
         assert any("fires" in case for case in cases), alert
         assert any("keeps quiet" in case for case in cases), alert
     assert tests.count("vanish") >= len(rules(file)) - 2
-    headings = {
-        heading.strip().lower().replace(" ", "-")
-        for heading in re.findall(r"^#+ (.*)$", readme, re.MULTILINE)
-    }
-    assert set(re.findall(r"README\.md#(\S+)", text)) <= headings
+    assert re.findall(r"runbook: outboxctl runbook (.+)", text) == list(rules(file))
 
 
 def test_every_key_has_an_alert_or_is_fine() -> None:

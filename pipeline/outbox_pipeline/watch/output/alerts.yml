@@ -1,5 +1,5 @@
 # Alert rules for the metrics of `outboxctl watch --serve`, pipeline $pipeline. Each has a runbook of its
-# name in pipeline/README.md and a unit test. The verdict names the cause, so there is one alert per cause.
+# name (outboxctl runbook) and a unit test. The verdict names the cause, so there is one alert per cause.
 groups:
   - name: outbox-$pipeline
     rules:
@@ -8,28 +8,28 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "{{ $$labels.key }}: events of pipeline {{ $$labels.pipeline }} are being lost or were lost"
-          runbook: pipeline/README.md#outboxeventsatrisk
+          runbook: outboxctl runbook OutboxEventsAtRisk
 
       - alert: OutboxEventsNotArriving
         expr: max by (pipeline, key) (outbox_finding{pipeline="$pipeline", key=~"events_not_arriving|configuration_drift"}) == 2
         labels: {severity: critical}
         annotations:
           summary: "{{ $$labels.key }}: events of pipeline {{ $$labels.pipeline }} do not arrive in their topics"
-          runbook: pipeline/README.md#outboxeventsnotarriving
+          runbook: outboxctl runbook OutboxEventsNotArriving
 
       - alert: OutboxRescueWindow
         expr: max by (pipeline) (outbox_finding{pipeline="$pipeline", key="rescue_window"}) == 2
         labels: {severity: critical}
         annotations:
           summary: "the slot of pipeline {{ $$labels.pipeline }} is lost at the next checkpoint and can be saved until then"
-          runbook: pipeline/README.md#outboxrescuewindow
+          runbook: outboxctl runbook OutboxRescueWindow
 
       - alert: OutboxEndIsNear
         expr: max by (pipeline, key) (outbox_finding{pipeline="$pipeline", key=~"time_running_out|wal_kept_by_other_slot|pinned_by_transaction"}) == 2
         labels: {severity: critical}
         annotations:
           summary: "{{ $$labels.key }}: pipeline {{ $$labels.pipeline }} is about to lose its slot or to fill the disk; outboxctl status names what keeps the WAL"
-          runbook: pipeline/README.md#outboxendisnear
+          runbook: outboxctl runbook OutboxEndIsNear
 
       - alert: OutboxTimeRunsOut
         expr: max by (pipeline) (outbox_time_left_seconds{pipeline="$pipeline", bound="earliest"}) < $critical_seconds
@@ -37,7 +37,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "pipeline {{ $$labels.pipeline }} may lose its slot or fill the disk in {{ $$value | humanizeDuration }}"
-          runbook: pipeline/README.md#outboxtimerunsout
+          runbook: outboxctl runbook OutboxTimeRunsOut
 
       - alert: OutboxTimeRunsOutSoon
         expr: max by (pipeline) (outbox_time_left_seconds{pipeline="$pipeline", bound="earliest"}) < $warn_seconds
@@ -45,7 +45,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "pipeline {{ $$labels.pipeline }} may lose its slot or fill the disk in {{ $$value | humanizeDuration }}"
-          runbook: pipeline/README.md#outboxtimerunsout
+          runbook: outboxctl runbook OutboxTimeRunsOutSoon
 
       - alert: OutboxDeliveryStopped
         expr: max by (pipeline) (outbox_verdict{pipeline="$pipeline", key=~"task_failed|message_too_large|consumer_down|consumer_frozen|sink_not_acking|kafka_unreachable|connect_unreachable|slot_taken|decode_loop|consumer_flapping|postgres_unreachable"}) == 1
@@ -53,7 +53,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "pipeline {{ $$labels.pipeline }} has delivered nothing for 5 minutes; outboxctl status says why"
-          runbook: pipeline/README.md#outboxdeliverystopped
+          runbook: outboxctl runbook OutboxDeliveryStopped
 
       - alert: OutboxMessageTooLarge
         expr: max by (pipeline) (outbox_verdict{pipeline="$pipeline", key="message_too_large"}) == 1
@@ -61,7 +61,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "the connector of pipeline {{ $$labels.pipeline }} stops at every start at a message or row that is too large; outboxctl recover gets past it"
-          runbook: pipeline/README.md#outboxmessagetoolarge
+          runbook: outboxctl runbook OutboxMessageTooLarge
 
       - alert: OutboxConnectorLeftStopped
         expr: max by (pipeline, key) (outbox_finding{pipeline="$pipeline", key=~"connector_paused|connector_stopped"}) >= 1
@@ -69,7 +69,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $$labels.key }} in pipeline {{ $$labels.pipeline }} for an hour: resume it if it was forgotten"
-          runbook: pipeline/README.md#outboxconnectorleftstopped
+          runbook: outboxctl runbook OutboxConnectorLeftStopped
 
       - alert: OutboxPinned
         expr: max by (pipeline) (outbox_finding{pipeline="$pipeline", key="pinned_by_transaction"}) >= 1
@@ -77,7 +77,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "an open transaction makes the slot of pipeline {{ $$labels.pipeline }} keep WAL; outboxctl status names it"
-          runbook: pipeline/README.md#outboxpinned
+          runbook: outboxctl runbook OutboxPinned
 
       - alert: OutboxHeartbeatMissing
         expr: max by (pipeline) (outbox_finding{pipeline="$pipeline", key="heartbeat_missing"}) >= 1
@@ -85,7 +85,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "nothing keeps the slot of the quiet pipeline {{ $$labels.pipeline }} moving"
-          runbook: pipeline/README.md#outboxheartbeatmissing
+          runbook: outboxctl runbook OutboxHeartbeatMissing
 
       - alert: OutboxGroupBehind
         expr: max by (pipeline, key) (outbox_finding{pipeline="$pipeline", key=~"group_stopped|group_lagging"}) >= 1
@@ -93,7 +93,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $$labels.key }}: a consumer group of pipeline {{ $$labels.pipeline }} does not keep up"
-          runbook: pipeline/README.md#outboxgroupbehind
+          runbook: outboxctl runbook OutboxGroupBehind
 
       - alert: OutboxRelayStopped
         expr: max by (pipeline, key) (outbox_finding{pipeline="$pipeline", key=~"relay_not_running|relay_behind|relay_shard_unowned|switch_unfinished|two_publishers"}) >= 1
@@ -101,7 +101,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "{{ $$labels.key }}: events of pipeline {{ $$labels.pipeline }} wait for the relay; outboxctl status says why"
-          runbook: pipeline/README.md#outboxrelaystopped
+          runbook: outboxctl runbook OutboxRelayStopped
 
       - alert: OutboxRelayDeadLetters
         expr: max by (pipeline) (outbox_finding{pipeline="$pipeline", key="relay_dead_letters"}) >= 1
@@ -109,7 +109,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "events of pipeline {{ $$labels.pipeline }} could not be published and are in no topic until a person decides"
-          runbook: pipeline/README.md#outboxrelaydeadletters
+          runbook: outboxctl runbook OutboxRelayDeadLetters
 
       - alert: OutboxRelayUnhealthy
         expr: min by (pipeline) (outbox_relay_healthy{pipeline="$pipeline"}) == 0
@@ -117,7 +117,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "a relay of pipeline {{ $$labels.pipeline }} lacks a worker, its database, or hangs"
-          runbook: pipeline/README.md#outboxrelayunhealthy
+          runbook: outboxctl runbook OutboxRelayUnhealthy
 
       - alert: OutboxHousekeeping
         expr: max by (pipeline, key) (outbox_finding{pipeline="$pipeline", key=~"outbox_not_vacuumable|catalog_xmin_old|unexplained_wal|wal_unbounded|wal_kept_by_other_slot|slots_nearly_full|failover_not_ready|configuration_drift"}) >= 1
@@ -125,14 +125,14 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $$labels.key }} in pipeline {{ $$labels.pipeline }}"
-          runbook: pipeline/README.md#outboxhousekeeping
+          runbook: outboxctl runbook OutboxHousekeeping
 
       - alert: OutboxNotTidied
         expr: max by (pipeline) (outbox_watch_failed_tidies_in_a_row{pipeline="$pipeline"}) >= 2
         labels: {severity: warning}
         annotations:
           summary: "the watch of pipeline {{ $$labels.pipeline }} cannot run the maintenance of the outbox, which grows; its log says why"
-          runbook: pipeline/README.md#outboxnottidied
+          runbook: outboxctl runbook OutboxNotTidied
 
       - alert: OutboxSlow
         expr: max by (pipeline) (outbox_commit_to_kafka_seconds{pipeline="$pipeline"}) > 5
@@ -140,7 +140,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "a tick of pipeline {{ $$labels.pipeline }} takes {{ $$value | humanizeDuration }} from commit to Kafka"
-          runbook: pipeline/README.md#outboxslow
+          runbook: outboxctl runbook OutboxSlow
 
       - alert: OutboxConsumerBlocked
         expr: max by (consumer) (outbox_consumer_held_records{}) > 0
@@ -148,7 +148,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "consumer {{ $$labels.consumer }} does not get past an event: {{ $$value }} records wait behind it"
-          runbook: pipeline/README.md#outboxconsumerblocked
+          runbook: outboxctl runbook OutboxConsumerBlocked
 
       - alert: OutboxConsumerUnhealthy
         expr: min by (consumer) (outbox_consumer_healthy{}) == 0
@@ -156,14 +156,14 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "a process of consumer {{ $$labels.consumer }} does not poll, or has no database"
-          runbook: pipeline/README.md#outboxconsumerunhealthy
+          runbook: outboxctl runbook OutboxConsumerUnhealthy
 
       - alert: OutboxConsumerDeadLetters
         expr: sum by (consumer) (increase(outbox_consumer_events_total{outcome="dead_letters"}[15m])) > 0
         labels: {severity: warning}
         annotations:
           summary: "consumer {{ $$labels.consumer }} has put events among the dead letters: a person must decide"
-          runbook: pipeline/README.md#outboxconsumerdeadletters
+          runbook: outboxctl runbook OutboxConsumerDeadLetters
 
       - alert: OutboxConsumerParked
         expr: sum by (consumer) (increase(outbox_consumer_events_total{outcome="parked"}[1h])) > 0
@@ -171,7 +171,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "consumer {{ $$labels.consumer }} goes on parking events: their aggregates wait"
-          runbook: pipeline/README.md#outboxconsumerparked
+          runbook: outboxctl runbook OutboxConsumerParked
 
       - alert: OutboxConsumerFailing
         expr: sum by (consumer) (increase(outbox_consumer_events_total{outcome="failures"}[5m])) > 0
@@ -179,14 +179,14 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "handlers of consumer {{ $$labels.consumer }} have failed again and again for 15 minutes"
-          runbook: pipeline/README.md#outboxconsumerfailing
+          runbook: outboxctl runbook OutboxConsumerFailing
 
       - alert: OutboxJobsDead
         expr: sum by (consumer) (increase(outbox_durable_jobs_total{outcome="dead"}[15m])) > 0
         labels: {severity: warning}
         annotations:
           summary: "jobs of durable inbox {{ $$labels.consumer }} are dead: a person must decide"
-          runbook: pipeline/README.md#outboxjobsdead
+          runbook: outboxctl runbook OutboxJobsDead
 
       - alert: OutboxWatchBlind
         expr: min by (pipeline, source) (outbox_source_up{pipeline="$pipeline"}) == 0
@@ -194,7 +194,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "the watch of pipeline {{ $$labels.pipeline }} has not seen {{ $$labels.source }} for 15 minutes"
-          runbook: pipeline/README.md#outboxwatchblind
+          runbook: outboxctl runbook OutboxWatchBlind
 
       - alert: OutboxWatchGone
         expr: absent(outbox_severity{pipeline="$pipeline"}) or (time() - outbox_last_sample_timestamp_seconds{pipeline="$pipeline"} > 120)
@@ -202,4 +202,4 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "nobody watches pipeline $pipeline: outboxctl watch is down or stuck, and the slot gets no ticks from it"
-          runbook: pipeline/README.md#outboxwatchgone
+          runbook: outboxctl runbook OutboxWatchGone

@@ -8,7 +8,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "slot {{ $$labels.slot_name }} is lost: events after its position must be sent again from the table"
-          runbook: pipeline/README.md#outboxeventsatrisk
+          runbook: outboxctl runbook OutboxSlotLost
 
       - alert: OutboxSlotMissing
         expr: (pg_up == 1) unless on (instance) pg_replication_slots_slot_is_active{slot_name="$slot"}
@@ -16,14 +16,14 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "slot $slot does not exist on {{ $$labels.instance }}"
-          runbook: pipeline/README.md#outboxeventsatrisk
+          runbook: outboxctl runbook OutboxSlotMissing
 
       - alert: OutboxSlotRescueWindow
         expr: (pg_replication_slots_safe_wal_size_bytes{slot_name="$slot"} <= 0) and on (instance, slot_name) (pg_replication_slots_wal_status{wal_status="unreserved"} == 1)
         labels: {severity: critical}
         annotations:
           summary: "slot {{ $$labels.slot_name }} is lost at the next checkpoint and can be saved until then"
-          runbook: pipeline/README.md#outboxrescuewindow
+          runbook: outboxctl runbook OutboxSlotRescueWindow
 
       - alert: OutboxSlotDiesSoon
         expr: (pg_replication_slots_safe_wal_size_bytes{slot_name="$slot"} / on (instance, slot_name) clamp_min(rate(pg_replication_slots_slot_current_wal_lsn{slot_name="$slot"}[1h]), 1) < $warn_seconds) and on (instance, slot_name) (delta(pg_replication_slots_safe_wal_size_bytes{slot_name="$slot"}[30m]) < 0)
@@ -31,7 +31,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "slot {{ $$labels.slot_name }} passes max_slot_wal_keep_size in {{ $$value | humanizeDuration }}"
-          runbook: pipeline/README.md#outboxtimerunsout
+          runbook: outboxctl runbook OutboxSlotDiesSoon
 
       - alert: OutboxSlotUnused
         expr: max_over_time(pg_replication_slots_slot_is_active{slot_name="$slot"}[5m]) == 0
@@ -39,7 +39,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "nobody has used slot {{ $$labels.slot_name }} for 15 minutes"
-          runbook: pipeline/README.md#outboxdeliverystopped
+          runbook: outboxctl runbook OutboxSlotUnused
 
       - alert: OutboxSlotUnbounded
         expr: (pg_settings_max_slot_wal_keep_size_bytes < 0) and on (instance) pg_replication_slots_slot_is_active{slot_name="$slot"}
@@ -47,4 +47,4 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "max_slot_wal_keep_size is -1 on {{ $$labels.instance }}: a slot that stands still fills the disk"
-          runbook: pipeline/README.md#outboxhousekeeping
+          runbook: outboxctl runbook OutboxSlotUnbounded

@@ -9,6 +9,7 @@ from typing import Any
 from outbox_connectors.findings import Finding
 from outbox_pipeline.servers import lsn
 from outbox_pipeline.watch.facts import Facts, retained_bytes, unconfirmed_bytes
+from outbox_pipeline.watch.output import runbook
 from outbox_pipeline.watch.rules.arrival import balance
 from outbox_pipeline.watch.rules.relay import oldest_event_seconds, relayed
 from outbox_pipeline.watch.sources.sample import PostgresSample, Slot
@@ -24,6 +25,7 @@ def status(facts: Facts, verdict: Verdict) -> dict[str, Any]:
         "severity": verdict.severity.value,
         "cause": verdict.cause,
         "next_step": verdict.next_step,
+        "runbook": runbook.command(verdict.key),
         "unseen": [asdict(unseen) for unseen in verdict.unseen],
         "findings": [finding(found) for found in verdict.findings],
         "notes": list(verdict.notes),

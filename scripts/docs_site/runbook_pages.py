@@ -1,0 +1,76 @@
+"""The package's runbooks as pages of the site, and the tables that lead to them."""
+
+from __future__ import annotations
+
+import re
+import shutil
+from functools import cache
+from pathlib import Path
+from typing import Any
+
+import yaml
+
+from outbox_pipeline.watch.output import runbook
+from outbox_pipeline.watch.verdict import VerdictKey
+
+OBSERVABILITY = Path(__file__).parents[2] / "pipeline" / "observability"
+NOT_IN_SIDEBAR = "---\norphan: true\n---\n"  # they are too many; the tables lead to them
+
+
+@cache
+def alert_rules() -> dict[str, dict[str, Any]]:
+    """Return the alert rules of the example pipeline by name."""
+    return {
+        rule["alert"]: rule
+        for path in sorted(OBSERVABILITY.glob("alerts*.yml"))
+        if not path.stem.endswith("_test")
+        for group in yaml.safe_load(path.read_text("utf-8"))["groups"]
+        for rule in group["rules"]
+    }
+
+
+def write(folder: Path) -> None:
+    """Replace the subfolders `alerts` and `verdicts` with one page for each runbook."""
+    for kind in ("alerts", "verdicts"):
+        shutil.rmtree(folder / kind, ignore_errors=True)
+        (folder / kind).mkdir()
+    for name in runbook.names():
+        (folder / _path(name)).write_text(NOT_IN_SIDEBAR + _page(name), "utf-8")
+
+
+def verdict_table() -> str:
+    """Return a table of all verdicts."""
+    rows = [f"| {_link(key)} | {runbook.summary(key)} |" for key in VerdictKey]
+    return "\n".join(["| verdict | meaning |", "|---|---|", *rows])
+
+
+def alert_table() -> str:
+    """Return a table of all alerts."""
+    rows = [
+        f"| {_link(name)} | {rule['labels']['severity']} | {rule.get('for', '0m')} "
+        f"| {runbook.summary(name)} |"
+        for name, rule in alert_rules().items()
+    ]
+    return "\n".join(["| alert | severity | after | meaning |", "|---|---|---|---|", *rows])
+
+
+def _page(name: str) -> str:
+    """Link the runbooks and pages that a runbook names, and add the rule of an alert."""
+    others = "|".join(other for other in runbook.names() if other != name)
+    text = re.sub(
+        rf"`(?:outboxctl runbook )?({others})`",
+        lambda found: f"[{found[0]}](../{_path(found[1])})",
+        runbook.read(name),
+    )
+    text = re.sub(r"`docs/(\S+\.md)`", r"[](/\1)", text)
+    if rule := alert_rules().get(name):
+        text += f"\n## The rule\n\nFor the example pipeline `shop`:\n\n```promql\n{rule['expr']}\n```\n"
+    return text
+
+
+def _path(name: str) -> str:
+    return f"{'alerts' if name in alert_rules() else 'verdicts'}/{name}.md"
+
+
+def _link(name: str) -> str:
+    return f"[`{name}`](/runbooks/{_path(name)})"

@@ -1,0 +1,109 @@
+"""What can be checked of the documentation without building it or running its commands."""
+
+from __future__ import annotations
+
+import re
+from pathlib import Path
+
+import click
+import pytest
+
+from docs_site import command_help, runbook_pages
+from outbox_pipeline.watch.output import runbook
+from outbox_pipeline.watch.verdict import VerdictKey
+from support import pages
+from support.pages import ROOT
+
+COMMANDS = {context.command_path: context for context in command_help.contexts()}
+RUNBOOK_HEADINGS = [
+    "What you see",
+    "What it means",
+    "Is data at risk?",
+    "Look here",
+    "Do this",
+    "When it is over",
+]
+OTHER_TEXTS = [
+    ROOT / name for name in ("CONTRIBUTING.md", "SECURITY.md", "scripts/README.md", "examples/README.md")
+]
+TEXTS = {path.relative_to(ROOT): path.read_text("utf-8") for path in (*pages.ALL, *OTHER_TEXTS)}
+BLOCKS = [(path.name, block) for path in pages.ALL for block in pages.blocks(path.read_text("utf-8"))]
+
+
+def unknown_word(arguments: str) -> str | None:
+    """Return the first command or option that outboxctl does not have."""
+    context, takes_value = COMMANDS["outboxctl"], dict[str, bool]()
+    words = iter(arguments.split())
+    for word in words:
+        for option in context.command.get_params(context):
+            if isinstance(option, click.Option):
+                takes_value |= dict.fromkeys([*option.opts, *option.secondary_opts], not option.is_flag)
+        if re.match(r"--?[a-z]", word):
+            if word.partition("=")[0] not in takes_value:
+                return word
+            if takes_value.get(word):
+                next(words, None)
+        elif isinstance(context.command, click.Group) and word.islower():
+            if f"{context.command_path} {word}" not in COMMANDS:
+                return word
+            context = COMMANDS[f"{context.command_path} {word}"]
+        elif context.info_name == "runbook" and not word.isupper() and word not in runbook.names():
+            return word
+    return None
+
+
+@pytest.mark.parametrize("arguments", ["pln", "-f x plan --sq", "connectors halt", "runbook slot_gone"])
+def test_a_wrong_command_is_noticed(arguments: str) -> None:
+    assert unknown_word(arguments) == arguments.split()[-1]
+
+
+def test_commands_and_options_exist() -> None:
+    lines = [line for _, block in BLOCKS if block.language == "sh" for line in block.commands()]
+    lines += [line for text in TEXTS.values() for line in re.findall(r"`(outboxctl\s[^`]+)`", text)]
+    used = {arguments for line in lines for arguments in re.findall(r"outboxctl\s([^#|&>;)`]+)", line)}
+    messages = {arguments for arguments in used if arguments.startswith("needs a session")}
+    assert {arguments: word for arguments in used - messages if (word := unknown_word(arguments))} == {}
+
+
+def test_commands_are_in_sh_blocks() -> None:
+    """In any other block they would be neither executed nor marked."""
+    command = re.compile(r"(\$ )?(outboxctl|psql|pip|python3?|make|docker|kubectl|scripts/\S+) ")
+    assert [
+        (page, block.text)
+        for page, block in BLOCKS
+        if block.language in ("bash", "console", "shell")
+        or (block.language != "sh" and command.match(block.text))
+        if page != "README.md"
+    ] == []
+
+
+def test_marks_name_tests_that_exist() -> None:
+    named = {block.mark.split()[2] for _, block in BLOCKS if block.mark.startswith("tested by")}
+    assert [name for name in named if not (ROOT / name).is_file()] == []
+
+
+def test_make_targets_exist() -> None:
+    named = {name for text in TEXTS.values() for name in re.findall(r"`make ([a-z-]+)", text)}
+    named |= {name for _, block in BLOCKS for name in re.findall(r"^make ([a-z-]+)", block.text, re.M)}
+    assert named <= set(re.findall(r"^([a-z-]+):", (ROOT / "Makefile").read_text("utf-8"), re.M))
+
+
+def test_links_work_in_the_repository() -> None:
+    assert [
+        (path, target)
+        for path, text in TEXTS.items()
+        for target in re.findall(r"\]\((?!https?:)([^)#\s]+)", text)
+        if not (ROOT / path.parent / target).exists()
+    ] == []
+
+
+def test_every_verdict_and_alert_has_a_runbook() -> None:
+    assert set(runbook.names()) == {*VerdictKey, *runbook_pages.alert_rules()}
+
+
+@pytest.mark.parametrize("path", pages.RUNBOOKS, ids=lambda path: path.stem)
+def test_runbooks_have_one_form(path: Path) -> None:
+    text = path.read_text("utf-8")
+    assert text.startswith(f"# {path.stem}\n\n")
+    assert runbook.summary(path.stem).endswith(".")
+    assert re.findall(r"^## (.+)", text, re.M) == RUNBOOK_HEADINGS

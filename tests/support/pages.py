@@ -1,0 +1,52 @@
+"""Read the documentation, so that tests run what it says. CONTRIBUTING.md describes the marks."""
+
+from __future__ import annotations
+
+import re
+from dataclasses import dataclass
+from pathlib import Path
+from textwrap import dedent
+
+ROOT = Path(__file__).parents[2]
+DOCS = ROOT / "docs"
+READMES = [ROOT / folder / "README.md" for folder in (".", "pipeline", "connectors", "consumers")]
+SITE = sorted([*DOCS.glob("*.md"), *DOCS.glob("*/*.md")])
+RUNBOOKS = sorted((ROOT / "pipeline/outbox_pipeline/watch/output/runbooks").glob("*.md"))
+ALL = [*READMES, *SITE, *RUNBOOKS]
+
+_BLOCK = re.compile(
+    r"(?:<!-- ((?:tested by|not executed:) [^\n]+) -->\n+)?^ *```(\S*)[^\n]*\n(.*?)^ *```$", re.M | re.S
+)
+
+
+@dataclass(frozen=True, slots=True)
+class CodeBlock:
+    """A fenced block. Its `mark` is "tested by FILE", "not executed: REASON" or empty."""
+
+    language: str
+    text: str
+    mark: str
+
+    def commands(self) -> list[str]:
+        """Return the command lines, with continued lines joined."""
+        lines = re.sub(r"\\\n\s*", " ", self.text).splitlines()
+        return [line for line in lines if line.strip() and not line.startswith("#")]
+
+
+def read(page: str) -> str:
+    """Return the text of a page such as "how-to/consume"."""
+    return (DOCS / f"{page}.md").read_text("utf-8")
+
+
+def blocks(text: str) -> list[CodeBlock]:
+    """Return the fenced blocks of a text, in order."""
+    of_page = re.search(r"<!-- page (tested by \S+) -->", text)
+    return [
+        CodeBlock(language, dedent(body), mark or (of_page[1] if of_page else ""))
+        for mark, language, body in _BLOCK.findall(text)
+    ]
+
+
+def code(page: str, language: str) -> list[str]:
+    """Return the content of a page's blocks in one language."""
+    return [block.text for block in blocks(read(page)) if block.language == language]
