@@ -5,10 +5,14 @@ Nothing here reads files or the environment (`loading` does), so tests can const
 
 from __future__ import annotations
 
+import re
 from collections.abc import Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from datetime import timedelta
 from enum import StrEnum
+from typing import Final, Self
+
+MAX_SHARDS: Final = 64
 
 
 @dataclass(frozen=True, slots=True)
@@ -73,6 +77,32 @@ class Postgres:
     publication: str
     failover: bool  # the configured value; has an effect on PostgreSQL 17 and later
     restrict_messages: bool  # revoke pg_logical_emit_message from PUBLIC
+    shards: int = 1
+
+
+@dataclass(frozen=True, slots=True)
+class CaptureShard:
+    """One of `count` parts of the capture, each with its own publication, slot and connector."""
+
+    number: int  # from 1
+    count: int
+
+    def __str__(self) -> str:
+        return f"shard {self.number} of {self.count}"
+
+    @property
+    def suffix(self) -> str:
+        """The end of its objects' names. It includes the count: during a reshard, two sets exist."""
+        return f"{self.number}of{self.count}"
+
+    @classmethod
+    def named(cls, name: str, base: str) -> Self | None:
+        """Return the shard of a slot or publication; None if its name is not derived from `base`."""
+        if name == base:
+            return cls(1, 1)
+        match = re.fullmatch(rf"{re.escape(base)}_([1-9]\d?)of([1-9]\d?)", name)
+        found = match and cls(int(match[1]), int(match[2]))
+        return found if found and max(2, found.number) <= found.count <= MAX_SHARDS else None
 
 
 @dataclass(frozen=True, slots=True)
@@ -239,6 +269,47 @@ class Definition:
     connect: Connect
     watch: WatchSection
     record: RecordFormat = RecordFormat()
+    shard: CaptureShard | None = None  # set in the definitions that `shards` derives
+
+    @property
+    def shards(self) -> tuple[Definition, ...]:
+        """One definition for each slot with its publication and connector; itself if there is only one."""
+        count = self.postgres.shards
+        if count == 1 or self.shard is not None:
+            return (self,)
+        return tuple(self._of_shard(CaptureShard(number, count)) for number in range(1, count + 1))
+
+    @property
+    def whole(self) -> Definition:
+        """The definition from which that of a shard was derived; otherwise itself."""
+        return self if self.shard is None else self._of_shard(None)
+
+    def with_shards(self, count: int) -> Definition:
+        """Return the definition of the whole pipeline with another value of postgres.shards."""
+        return replace(self.whole, postgres=replace(self.whole.postgres, shards=count))
+
+    def _of_shard(self, shard: CaptureShard | None) -> Definition:
+        def renamed(name: str, separator: str) -> str:
+            base = name.removesuffix(separator + self.shard.suffix) if self.shard else name
+            return base + separator + shard.suffix if shard else base
+
+        slot, publication = renamed(self.postgres.slot, "_"), renamed(self.postgres.publication, "_")
+        return replace(
+            self,
+            shard=shard,
+            topic_prefix=renamed(self.topic_prefix, "-"),
+            postgres=replace(self.postgres, slot=slot, publication=publication),
+            connect=replace(self.connect, connector=renamed(self.connect.connector, "-")),
+        )
+
+    def about(self, text: str) -> str:
+        """Begin a message with the shard that it is about, if this is the definition of a shard."""
+        return f"{self.shard}: {text}" if self.shard else text
+
+    @property
+    def capture_name(self) -> str:
+        """The pipeline's name; for a shard, with the shard's suffix."""
+        return f"{self.pipeline}-{self.shard.suffix}" if self.shard else self.pipeline
 
     @property
     def follows_contract(self) -> bool:
@@ -248,12 +319,12 @@ class Definition:
     @property
     def heartbeat_prefix(self) -> str:
         """Return the prefix of the logical messages that advance an idle slot."""
-        return f"{self.pipeline}.heartbeat"
+        return f"{self.capture_name}.heartbeat"
 
     @property
     def canary_prefix(self) -> str:
         """Return the prefix of the logical messages that prove delivery from PostgreSQL to Kafka."""
-        return f"{self.pipeline}.canary"
+        return f"{self.capture_name}.canary"
 
     @property
     def message_topic(self) -> str:

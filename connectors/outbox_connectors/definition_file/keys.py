@@ -10,6 +10,7 @@ from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from typing import Final
 
+from outbox_connectors.definition import MAX_SHARDS
 from outbox_connectors.definition_file import value_types as types
 from outbox_connectors.definition_file.value_types import ValueType
 
@@ -98,6 +99,9 @@ KEYS: Final = (
         "Reference to the password of the key, resolved by Connect."),
     Key("postgres.slot", types.SLOT, "<pipeline>_outbox", "Name of the replication slot."),
     Key("postgres.publication", types.PUBLICATION, "<pipeline>_outbox", "Name of the publication."),
+    Key("postgres.shards", types.whole_number(1, MAX_SHARDS), "1",
+        "Number of slots and connectors among which the aggregates are divided. More than one needs "
+        "PostgreSQL 15 or later. `outboxctl reshard` changes it for a live outbox."),
     Key("postgres.failover", types.FLAG, "true", "Create a failover slot on PostgreSQL 17 and later."),
     Key("postgres.restrict_messages", types.FLAG, "true",
         "Revoke pg_logical_emit_message from PUBLIC and grant it to the roles that send the heartbeat."),

@@ -28,7 +28,7 @@ from outbox_connectors.definition import (
     TopicSpec,
     WatchSection,
 )
-from outbox_connectors.definition_file import value_types
+from outbox_connectors.definition_file import shard_limits, value_types
 from outbox_connectors.definition_file.interpolation import refers_to_provider
 from outbox_connectors.definition_file.kept_properties import ABSENT, SECRET
 from outbox_connectors.definition_file.keys import SECTIONS
@@ -45,7 +45,7 @@ def definition_of(tree: Members, source: str) -> Definition:
     connect = root.section("connect")
     prefix = connect.text("topic_prefix", pipeline=pipeline)
     adopted = connect.flag("adopted")
-    return Definition(
+    definition = Definition(
         pipeline=pipeline,
         topic_prefix=prefix,
         source=source,
@@ -56,6 +56,9 @@ def definition_of(tree: Members, source: str) -> Definition:
         watch=_watch(root.section("watch")),
         record=_record(root.section("record")),
     )
+    if found := shard_limits.obstacle(definition):
+        raise postgres.fault("shards", f"is not usable: {found[0]}", found[1])
+    return definition
 
 
 def _postgres(section: Section, pipeline: str, adopted: bool) -> Postgres:
@@ -67,6 +70,7 @@ def _postgres(section: Section, pipeline: str, adopted: bool) -> Postgres:
         publication=section.text("publication", pipeline=pipeline),
         failover=section.flag("failover"),
         restrict_messages=section.flag("restrict_messages"),
+        shards=section.integer("shards"),
     )
 
 

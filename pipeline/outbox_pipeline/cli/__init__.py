@@ -59,6 +59,7 @@ COMMANDS: dict[str, tuple[str, str]] = {
 # The commands that work with --connector instead of a definition file. Some of them read rows of the outbox.
 _READ_ROWS = ("status", "slots", "audit")
 _WITHOUT_FILE = (*_READ_ROWS, "doctor", "tail", "alerts", "runbook", "connectors", "adopt")
+_ONE_SHARD = ("status", "watch", "alerts", "connectors", "recover", "switch")
 
 
 @dataclass(slots=True)
@@ -102,6 +103,10 @@ class Invocation:
             from outbox_connectors import loading
 
             self._definition = loading.load(self.file, os.environ)
+        if self._definition.postgres.shards > 1 and self.command in _ONE_SHARD:
+            raise UsageError(
+                f"{self.command} does not support postgres.shards", remedy="use outboxctl doctor"
+            )
         return self._definition
 
 

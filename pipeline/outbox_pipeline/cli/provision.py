@@ -14,7 +14,7 @@ from outbox_connectors.connector import strimzi
 from outbox_connectors.definition import Definition
 from outbox_connectors.definition_file import kept_properties
 from outbox_connectors.errors import ExitCode, Failed, Unreachable, UsageError, error_documents
-from outbox_connectors.profile import Version, reasons
+from outbox_connectors.profile import Reason, Version, reasons
 from outbox_connectors.profile import render as render_connector
 from outbox_connectors.text import masking
 from outbox_connectors.text.masking import HIDDEN
@@ -149,7 +149,7 @@ def _print_left_to_operator(invocation: Invocation, done: Plan) -> int:
         _print_applied(invocation, done, None)
     else:
         output.line("applied, except for the connector, which an operator manages:")
-        _print_plan(Plan(done.objects[-1:]))
+        _print_plan(Plan(done.objects[-invocation.definition().postgres.shards :]))
     return ExitCode.DIFFERENT
 
 
@@ -267,7 +267,8 @@ def render(
 ) -> int:
     """Print the connector's configuration.
 
-    Asks Connect and PostgreSQL for their versions unless --debezium and --postgres are given.
+    Asks Connect and PostgreSQL for their versions unless --debezium and --postgres are given. With several
+    shards, prints a JSON array or several YAML documents.
     """
     if explain and show_secrets:
         raise UsageError("--explain and --show-secrets exclude each other")
@@ -277,19 +278,31 @@ def render(
     if explain:
         _print_reasons(invocation, definition, version, postgres_major)
         return ExitCode.OK
-    config = render_connector(definition, debezium=version, postgres_major=postgres_major)
-    name, keep = definition.connect.connector, definition.connect.keep
+    configs = {
+        shard.connect.connector: _printable(shard, version, postgres_major, show_secrets)
+        for shard in definition.shards
+    }
+    if file_format == "json":
+        _print_documents([{"name": name, "config": config} for name, config in configs.items()])
+        return ExitCode.OK
+    resources = [strimzi.resource(name, config, cluster) for name, config in configs.items()]
+    if invocation.json:
+        _print_documents(resources)
+    else:
+        output.lines("---\n".join(map(strimzi.as_yaml, resources)).rstrip())
+    return ExitCode.OK
+
+
+def _print_documents(documents: list[dict[str, Any]]) -> None:
+    output.json_document(documents[0] if len(documents) == 1 else documents)
+
+
+def _printable(shard: Definition, version: Version, major: int, show_secrets: bool) -> dict[str, str]:
+    config, keep = render_connector(shard, debezium=version, postgres_major=major), shard.connect.keep
     config = kept_properties.to_store(config, keep, dict.fromkeys(keep, HIDDEN))
     for key in (key for key in keep if config.get(key) == HIDDEN):
         output.warning(f"only Kafka Connect has {key}: replace {HIDDEN} before you use the output")
-    config = config if show_secrets else _masked(config)
-    if file_format == "json":
-        output.json_document({"name": name, "config": config})
-    elif invocation.json:
-        output.json_document(strimzi.resource(name, config, cluster))
-    else:
-        output.lines(strimzi.as_yaml(strimzi.resource(name, config, cluster)).rstrip())
-    return ExitCode.OK
+    return config if show_secrets else _masked(config)
 
 
 def _masked(config: dict[str, str]) -> dict[str, str]:
@@ -322,20 +335,24 @@ def _postgres_major(definition: Definition) -> int:
 
 
 def _print_reasons(invocation: Invocation, definition: Definition, version: Version, major: int) -> None:
-    found = reasons(definition, debezium=version, postgres_major=major)
+    found = {
+        one.connect.connector: reasons(one, debezium=version, postgres_major=major)
+        for one in definition.shards
+    }
     if invocation.json:
-        output.json_document(
-            {
-                "name": definition.connect.connector,
-                "properties": [
-                    {"key": r.key, "value": r.value, "why": r.why, "overridden": r.overridden} for r in found
-                ],
-            }
-        )
+        _print_documents([_reasons_document(name, explained) for name, explained in found.items()])
         return
-    for reason in found:
-        output.line(f"{reason.key} = {reason.value}")
-        output.line(f"    {reason.why}")
+    for name, explained in found.items():
+        if len(found) > 1:
+            output.line(f"# {name}")
+        for reason in explained:
+            output.line(f"{reason.key} = {reason.value}")
+            output.line(f"    {reason.why}")
+
+
+def _reasons_document(name: str, found: tuple[Reason, ...]) -> dict[str, Any]:
+    properties = [{"key": r.key, "value": r.value, "why": r.why, "overridden": r.overridden} for r in found]
+    return {"name": name, "properties": properties}
 
 
 # -- rendering ---------------------------------------------------------------------------------------

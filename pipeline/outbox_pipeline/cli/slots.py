@@ -51,10 +51,10 @@ def slots(invocation: Invocation, interval: float) -> int:
         ends = forecasts(past.buckets, points, sample, slot)
         nearest = min(ends, key=lambda end: (end.earliest is None, end.earliest or 0.0)) if ends else None
         rows.append((slot, nearest))
-    rows.sort(key=lambda row: (row[0].name != definition.postgres.slot, row[0].name))
+    ours = {shard.postgres.slot for shard in definition.shards}
+    rows.sort(key=lambda row: (row[0].name not in ours, row[0].name))
     found = [
-        document.slot_row(postgres, slot, slot.name == definition.postgres.slot, document.left(nearest))
-        for slot, nearest in rows
+        document.slot_row(postgres, slot, slot.name in ours, document.left(nearest)) for slot, nearest in rows
     ]
     if invocation.json:
         output.json_document({"slots": found, "max_replication_slots": _limit(postgres)})

@@ -13,6 +13,7 @@ from outbox_connectors.record import HEADERS
 from outbox_connectors.record_format import headers_of
 from outbox_pipeline.cli import Invocation, output, pass_invocation
 from outbox_pipeline.cli.finite_range import FiniteRange
+from outbox_pipeline.ids.in_topics import internal_topics
 from outbox_pipeline.servers import topic_reader as reading
 from outbox_pipeline.standard_output import reader_gone
 
@@ -90,8 +91,7 @@ def _pattern(definition: Definition, topics: tuple[str, ...], aggregates: tuple[
     names = [*topics, *(definition.kafka.topic_of(aggregate) for aggregate in aggregates)]
     if names:
         return re.compile("|".join(map(re.escape, names)))
-    # The pipeline's own topics, which the template may match although they hold no events.
-    others = "|".join(map(re.escape, (definition.message_topic, f"{definition.pipeline}.relay")))
+    others = "|".join(map(re.escape, internal_topics(definition)))
     return re.compile(f"(?!(?:{others})\\Z){reading.topic_pattern(definition.kafka.topic).pattern}")
 
 

@@ -22,10 +22,11 @@ def refuse_other_form(definition: Definition, client: ConnectClient | None) -> N
     If `client` is None, no connector publishes, so only the definition is checked. The message names the
     property and its effect. Raises Unreachable.
     """
-    refuse(render_for_oldest(definition), definition, "connect.config")
-    live = client.config(definition.connect.connector) if client is not None else None
-    if live is not None:
-        refuse(live, definition, f"connector {definition.connect.connector}")
+    for shard in definition.shards:
+        refuse(render_for_oldest(shard), shard, "connect.config")
+        live = client.config(shard.connect.connector) if client is not None else None
+        if live is not None:
+            refuse(live, shard, f"connector {shard.connect.connector}")
 
 
 def refuse(config: Mapping[str, str], definition: Definition, where: str) -> None:

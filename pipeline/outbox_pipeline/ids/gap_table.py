@@ -74,10 +74,11 @@ def usable(conn: Connection, definition: Definition) -> bool:
 def open_gaps(conn: Connection, definition: Definition) -> tuple[Gap, ...]:
     """Read the gaps that are not closed, oldest first; none if the table is missing or may not be read."""
     try:
-        row = _run(conn, definition, "gap_read_open") if usable(conn, definition) else None
+        shards = definition.shards if usable(conn, definition) else ()
+        rows = [_run(conn, shard, "gap_read_open") for shard in shards]
     except psycopg.errors.InsufficientPrivilege:
         return ()
-    return tuple(read_gap(raw) for raw in row[0]) if row else ()
+    return tuple(read_gap(raw) for row in rows if row for raw in row[0])
 
 
 def diverged_offsets(conn: Connection, definition: Definition) -> frozenset[int]:
@@ -153,7 +154,8 @@ def moment(conn: Connection) -> AuditedMoment:
 def end_all(conn: Connection, definition: Definition) -> None:
     """Store that all gaps end now, because their causes are repaired. Does nothing without a gap table."""
     if usable(conn, definition):
-        _run(conn, definition, "gap_end_all")
+        for shard in definition.shards:
+            _run(conn, shard, "gap_end_all")
 
 
 def await_writers(
@@ -167,10 +169,11 @@ def await_writers(
     """Wait until the transactions that were open when the last gap ended are over, `seconds` at most."""
     if not usable(conn, definition):
         return
-    last = _run(conn, definition, "gap_read_last_end")
     deadline = clock() + seconds
-    while last and moment(conn).oldest < last[0] and clock() < deadline:
-        sleep(POLL_SECONDS)
+    for shard in definition.shards:
+        last = _run(conn, shard, "gap_read_last_end")
+        while last and moment(conn).oldest < last[0] and clock() < deadline:
+            sleep(POLL_SECONDS)
 
 
 def close(
@@ -191,7 +194,7 @@ def close(
     if not usable(conn, definition):
         return 0
     values = {"since": since, "at": upto.at, "oldest": upto.oldest, "next": upto.next, "by": by}
-    return len(_execute(conn, definition, "gap_close", **values).fetchall())
+    return sum(len(_execute(conn, shard, "gap_close", **values).fetchall()) for shard in definition.shards)
 
 
 def close_all(conn: Connection, definition: Definition, by: str) -> None:

@@ -102,7 +102,7 @@ class Topics:
 
     def _event_topics(self, names: Iterable[str]) -> set[str]:
         pattern = topic_reader.topic_pattern(self._definition.kafka.topic)
-        matching = set(filter(pattern.fullmatch, names)) - _internal_topics(self._definition)
+        matching = set(filter(pattern.fullmatch, names)) - internal_topics(self._definition)
         again, self._assigned = self._assigned, True
         return matching if self._own is None else self._own.among(matching, again=again)
 
@@ -251,6 +251,6 @@ class Topics:
             raise unreachable(self._servers, [error])
 
 
-def _internal_topics(definition: Definition) -> set[str]:
+def internal_topics(definition: Definition) -> set[str]:
     """Return the pipeline's topics that hold no events, although the template may match them."""
-    return {definition.message_topic, f"{definition.pipeline}.relay"}
+    return {*(shard.message_topic for shard in definition.whole.shards), f"{definition.pipeline}.relay"}

@@ -48,7 +48,7 @@ def read_stored(conn: Connection, definition: Definition) -> Publisher | None:
 
 def read_current(conn: Connection, definition: Definition) -> Publisher | None:
     """Return the current publisher: the connector if its slot exists, even lost, else the stored one."""
-    if slots.read(conn, definition.postgres.slot) is not None:
+    if slots.find_any(conn, definition):
         return Publisher.CDC
     return read_stored(conn, definition)
 
@@ -72,7 +72,7 @@ def write(conn: Connection, definition: Definition, new: Publisher, why: str) ->
     create_table(conn, definition)
     # Another role may have created it since this session began.
     trust.refuse_first(trust.find_untrusted_of_outbox(conn, definition.outbox.table, definition.outbox.owner))
-    _run(conn, definition, "publisher_write", publisher=new, why=why, slot=definition.postgres.slot)
+    _run(conn, definition, "publisher_write", publisher=new, why=why, slot=definition.whole.postgres.slot)
 
 
 def store_connector(conn: Connection, definition: Definition, why: str) -> None:
@@ -129,10 +129,11 @@ def refuse_relay_while_connected(conn: Connection, definition: Definition) -> No
 
     The connector will publish the rows in the outbox, or has published some of them already.
     """
-    slot = slots.read(conn, definition.postgres.slot)
-    if slot is None:
+    found = slots.find_any(conn, definition)
+    if found is None:
         return
-    store_connector(conn, definition, slot_seen(definition.postgres.slot))
+    name, slot = found
+    store_connector(conn, definition, slot_seen(name))
     state = (
         "is running"
         if slot.active
@@ -140,7 +141,7 @@ def refuse_relay_while_connected(conn: Connection, definition: Definition) -> No
     )
     raise Refused(
         f"the connector of pipeline {definition.pipeline} {state}",
-        where=f"slot {definition.postgres.slot}",
+        where=f"slot {name}",
         remedy="run outboxctl switch --to relay",
     )
 
@@ -161,8 +162,8 @@ def refuse_connector_while_relayed(conn: Connection, definition: Definition) -> 
 
     If the connector's slot exists, stores the connector as the publisher and raises nothing.
     """
-    if slots.read(conn, definition.postgres.slot) is not None:
-        store_connector(conn, definition, slot_seen(definition.postgres.slot))
+    if found := slots.find_any(conn, definition):
+        store_connector(conn, definition, slot_seen(found[0]))
     if read_stored(conn, definition) is not Publisher.RELAY:
         return
     empty = _run(conn, definition, "publisher_outbox_is_empty")

@@ -29,7 +29,7 @@ from outbox_pipeline.ids.publisher import Publisher
 from outbox_pipeline.provision import preflight
 from outbox_pipeline.relay import relay_objects
 from outbox_pipeline.relay.names import RelayNames, relay_names
-from outbox_pipeline.servers import logical_messages, lsn, outbox_shape, slots
+from outbox_pipeline.servers import logical_messages, lsn, outbox_shape, shard_layout, slots
 from outbox_pipeline.servers.outbox_shape import OutboxShape
 
 Connection = psycopg.Connection[TupleRow]
@@ -103,7 +103,7 @@ def prune(
     if relayed:
         return run.done  # the rows in the outbox of a relay are not delivered yet
     if run.has_old(run.names.outbox, run.occurred_at):
-        _check_slot(run)
+        _check_slots(run)
         _prune_outbox(run)
     return run.done
 
@@ -161,9 +161,17 @@ class _Run:
 # -- proof -------------------------------------------------------------------------------------------
 
 
-def _check_slot(run: _Run) -> None:
-    """Wait until the slot's confirmed position is beyond every row that is in the table now."""
-    name = run.definition.postgres.slot
+def _check_slots(run: _Run) -> None:
+    """Wait until the confirmed position of each slot is beyond every row that is in the table now."""
+    shard_layout.refuse_other(run.conn, run.definition)
+    ends = {shard.postgres.slot: _ask_to_confirm(run, shard) for shard in run.definition.shards}
+    for name, end in ends.items():
+        _await_confirmed(run, name, end)
+
+
+def _ask_to_confirm(run: _Run, shard: Definition) -> int:
+    """Send a tick, and return the position that the slot has to confirm; 0 in a dry run."""
+    name = shard.postgres.slot
     slot = slots.read(run.conn, name)
     if slot is None or slot.lost:
         raise Refused(
@@ -172,16 +180,19 @@ def _check_slot(run: _Run) -> None:
             remedy="run outboxctl recover, then outboxctl prune again",
         )
     if run.dry_run:
-        return
+        return 0
     values = {"slot": name}
     row = run.conn.execute(statements.get("prune_read_log_end"), values).fetchone()
     end = lsn.parse(row[0]) if row else 0
-    if not message_check.why_harmful(run.definition, run.definition.heartbeat_prefix):
-        logical_messages.emit(
-            run.conn, run.definition.heartbeat_prefix
-        )  # after `end`, so that an idle slot has something to confirm
+    if not message_check.why_harmful(shard, shard.heartbeat_prefix):
+        # After `end`, so that an idle slot has something to confirm.
+        logical_messages.emit(run.conn, shard.heartbeat_prefix)
+    return end
+
+
+def _await_confirmed(run: _Run, name: str, end: int) -> None:
     deadline = time.monotonic() + CONFIRM_SECONDS
-    while (confirmed := _confirmed(run.conn, values)) < end:
+    while (confirmed := _confirmed(run.conn, {"slot": name})) < end:
         if time.monotonic() > deadline:
             raise Refused(
                 f"slot {name} is confirmed up to {lsn.text(confirmed)}, not yet to {lsn.text(end)}",

@@ -7,7 +7,7 @@ a task is shown as RUNNING for half an hour or forever (measured on Debezium 3.7
 from __future__ import annotations
 
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 
 import psycopg
@@ -49,32 +49,48 @@ def check_delivery(
 
     Raises Failed as soon as the task has FAILED, or if another client has deleted the connector or replaced
     its configuration (an operator that owns the connectors does both). After `timeout_seconds` raises Failed
-    with the last state seen.
+    with the last state seen. With several shards, all tasks must run at once; the slowest canary is returned.
     """
-    started, name = clock(), definition.connect.connector
-    wanted = debezium_connector.wanted_config(client, definition, server_major(conn))
-    deadline, since, session = started + timeout_seconds, None, None
+    started, major = clock(), server_major(conn)
+    shards = [(one, debezium_connector.wanted_config(client, one, major)) for one in definition.shards]
+    since: dict[tuple[str, int], float] = {}  # when each session of a slot was first seen
     while True:
-        debezium_connector.refuse_undone(client, name, wanted)
-        status = client.status(name)
-        slot = slots.read(conn, definition.postgres.slot)
-        _refuse_failed(status, definition)
-        current = slot.active_pid if slot is not None and _running(status) else None
-        if current is None or current != session:
-            session, since = current, clock()
-        elif since is not None and clock() - since >= steady_seconds:
+        before, since, steady = since, {}, True
+        for shard, wanted in shards:
+            status, slot = _look(conn, client, shard, wanted)
+            if slot is not None and slot.active_pid is not None and _running(status):
+                session = (shard.postgres.slot, slot.active_pid)
+                since[session] = before.get(session, clock())
+                if session in before and clock() - since[session] >= steady_seconds:
+                    continue
+            if clock() >= started + timeout_seconds:
+                raise _not_steady(status, slot, shard, timeout_seconds)
+            steady = False
+        if steady:
             break
-        if clock() >= deadline:
-            raise _not_steady(status, slot, definition, timeout_seconds)
         sleep(POLL_SECONDS)
-    steady = clock() - started
+    seconds = clock() - started
     if not takes_canaries(definition):
-        return DeliveryCheck(steady, None)
+        return DeliveryCheck(seconds, None)
+    return DeliveryCheck(seconds, max(_canary_seconds(conn, client, *shard) for shard in shards))
+
+
+def _look(
+    conn: psycopg.Connection[TupleRow], client: ConnectClient, shard: Definition, wanted: Mapping[str, str]
+) -> tuple[ConnectorStatus | None, slots.LiveSlot | None]:
+    debezium_connector.refuse_undone(client, shard.connect.connector, wanted)
+    status = client.status(shard.connect.connector)
+    _refuse_failed(status, shard)
+    return status, slots.read(conn, shard.postgres.slot)
+
+
+def _canary_seconds(
+    conn: psycopg.Connection[TupleRow], client: ConnectClient, shard: Definition, wanted: Mapping[str, str]
+) -> float:
     try:
-        sent = canary.send_and_wait(conn, definition, timeout_seconds=time_limits.CANARY_AFTER_APPLY)
+        return canary.send_and_wait(conn, shard, timeout_seconds=time_limits.CANARY_AFTER_APPLY).seconds
     finally:  # if the connector was deleted, report that rather than the missing canary
-        debezium_connector.refuse_undone(client, name, wanted)
-    return DeliveryCheck(steady, sent.seconds)
+        debezium_connector.refuse_undone(client, shard.connect.connector, wanted)
 
 
 def _running(status: ConnectorStatus | None) -> bool:

@@ -29,7 +29,7 @@ from outbox_pipeline.provision import (
     roles,
     tables,
 )
-from outbox_pipeline.servers import admin_rights, slots, topics
+from outbox_pipeline.servers import admin_rights, shard_layout, slots, topics
 from outbox_pipeline.servers.positions import PLUGIN
 from outbox_pipeline.servers.postgres import server_major
 
@@ -94,10 +94,11 @@ def check(conn: psycopg.Connection[TupleRow], definition: Definition, removals: 
     goes = {removal.kind for removal in removals if removal.removes}
     if slots.KIND in goes:
         preflight.slot_rights(conn, definition)
-    publication = publications.read(conn, definition.postgres.publication)
+    named = (shard.postgres.publication for shard in _all_shards(conn, definition))
+    published = {name: publications.read(conn, name) for name in named}
     table = tables.read(conn, definition.outbox.table)
     for kind, name, allowed in (
-        (publications.KIND, definition.postgres.publication, publication is None or publication.ours),
+        *((publications.KIND, name, live is None or live.ours) for name, live in published.items()),
         (roles.KIND, definition.postgres.connector.user, rights.superuser or rights.createrole),
         (tables.KIND, str(definition.outbox.table), table is None or table.ours),
     ):
@@ -154,22 +155,37 @@ def _steps(
     data: bool,
     skip: Collection[str],
 ) -> Iterator[RemovalStep]:
-    connector = RemovalStep(
-        partial(_plan_connector, client, definition), partial(_remove_connector, client, definition)
-    )
-    yield _unless_skipped(connector, skip, CONNECT, debezium_connector.KIND, definition.connect.connector)
-    yield RemovalStep(partial(_plan_slot, conn, definition), partial(_remove_slot, conn, definition))
-    yield RemovalStep(
-        partial(_plan_publication, conn, definition), partial(_remove_publication, conn, definition)
-    )
+    shards = _all_shards(conn, definition)
+    for shard in shards:
+        yield from _capture_steps(conn, client, shard, skip)
     yield RemovalStep(partial(_plan_role, conn, definition), partial(_remove_role, conn, definition))
-    for spec in event_topics.specs(definition):
-        topic = RemovalStep(
-            partial(_plan_topic, definition, spec.name, data),
-            partial(event_topics.remove, definition, spec.name),
-        )
-        yield _unless_skipped(topic, skip, KAFKA, event_topics.KIND, spec.name)
+    for name in dict.fromkeys(spec.name for shard in shards for spec in event_topics.specs(shard)):
+        yield _unless_skipped(_topic_step(definition, name, data), skip, KAFKA, event_topics.KIND, name)
     yield RemovalStep(partial(_plan_table, conn, definition, data), partial(_remove_table, conn, definition))
+
+
+def _all_shards(conn: psycopg.Connection[TupleRow], definition: Definition) -> list[Definition]:
+    """List the definition's shards and any others that exist, so that no slot stays behind and keeps WAL."""
+    live = shard_layout.read(conn, definition).shards
+    others = (one.definition(definition) for one in live if one.shard.count != definition.postgres.shards)
+    return [*definition.shards, *others]
+
+
+def _capture_steps(
+    conn: psycopg.Connection[TupleRow], client: ConnectClient, shard: Definition, skip: Collection[str]
+) -> Iterator[RemovalStep]:
+    connector = RemovalStep(
+        partial(_plan_connector, client, shard), partial(_remove_connector, client, shard)
+    )
+    yield _unless_skipped(connector, skip, CONNECT, debezium_connector.KIND, shard.connect.connector)
+    yield RemovalStep(partial(_plan_slot, conn, shard), partial(_remove_slot, conn, shard))
+    yield RemovalStep(partial(_plan_publication, conn, shard), partial(_remove_publication, conn, shard))
+
+
+def _topic_step(definition: Definition, name: str, data: bool) -> RemovalStep:
+    return RemovalStep(
+        partial(_plan_topic, definition, name, data), partial(event_topics.remove, definition, name)
+    )
 
 
 def _unless_skipped(

@@ -31,7 +31,7 @@ from outbox_pipeline.provision import (
     role_reach,
     server,
 )
-from outbox_pipeline.servers import slots
+from outbox_pipeline.servers import shard_layout, slots
 from outbox_pipeline.servers.plan import ObjectPlan, State
 from outbox_pipeline.servers.positions import RECOVER, PositionCode
 from outbox_pipeline.servers.postgres import server_major
@@ -88,23 +88,27 @@ def examine(conn: psycopg.Connection[TupleRow], client: ConnectClient, definitio
     """
     plan = provision.compare(conn, client, definition)
     found = [finding for planned in plan.objects for finding in _plan_findings(planned)]
+    if plan.objects[0].kind == shard_layout.KIND:  # the definition does not name the live objects
+        return Report(tuple(found), ())
     found += server.findings(server.read(conn))
     found += checks.retention(definition)
     found += message_rights.findings(message_rights.read(conn, definition))
     found += role_reach.findings(role_reach.read(conn, definition), definition)
-    found += _slot_findings(conn, definition)
-    found += known_gaps.findings(conn, definition)
+    for shard in definition.shards:
+        found += _slot_findings(conn, shard)
+        found += known_gaps.findings(conn, shard)
     found += _transport_findings(conn, definition)
     unseen = [f"{planned.kind} {planned.name}: {planned.why}" for planned in plan.objects if planned.unseen]
     connect_answers = not any(
         planned.unseen for planned in plan.objects if planned.kind == debezium_connector.KIND
     )
-    found += _heartbeat_findings(conn, client if connect_answers else None, definition)
-    if connect_answers:
-        try:
-            found += _connector_findings(conn, client, definition)
-        except OutboxError as error:
-            unseen.append(str(error))
+    for shard in definition.shards:
+        found += _heartbeat_findings(conn, client if connect_answers else None, shard)
+        if connect_answers:
+            try:
+                found += _connector_findings(conn, client, shard)
+            except OutboxError as error:
+                unseen.append(str(error))
     unique = dict.fromkeys(_with_position_next_step(found))
     order = list(Severity)
     return Report(tuple(sorted(unique, key=lambda f: -order.index(f.severity))), tuple(unseen))
@@ -240,7 +244,11 @@ def _connector_findings(
     for verdict in offsets.verdicts(_positions(conn, client, definition, config)):
         if verdict.severity is not Severity.OK:
             yield Finding(
-                verdict.code, verdict.severity, verdict.cause, verdict.next_step, "offset against slot"
+                verdict.code,
+                verdict.severity,
+                definition.about(verdict.cause),
+                verdict.next_step,
+                "offset against slot",
             )
     yield from _status_findings(client.status(name))
 

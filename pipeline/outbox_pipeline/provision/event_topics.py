@@ -37,10 +37,15 @@ def specs(definition: Definition) -> tuple[TopicSpec, ...]:
         # The broker's retention applies, because the topic may have existed before.
         messages = TopicSpec(definition.message_topic, 1, replicas, {})
         return (*found, messages) if takes_canaries(definition) else tuple(found)
-    found.append(TopicSpec(definition.message_topic, 1, replicas, own))
-    if definition.watch.ticker is None:
-        found.append(TopicSpec(heartbeat_topic(definition), 1, replicas, own))
-    return tuple(found)
+    return (*found, *(TopicSpec(name, 1, replicas, own) for name in message_topics(definition)))
+
+
+def message_topics(definition: Definition) -> Iterator[str]:
+    """Name the topics of each connector that hold its logical messages and heartbeats, and no events."""
+    for shard in definition.shards:
+        yield shard.message_topic
+        if shard.watch.ticker is None:
+            yield heartbeat_topic(shard)
 
 
 def heartbeat_topic(definition: Definition) -> str:

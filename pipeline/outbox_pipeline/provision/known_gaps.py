@@ -87,7 +87,8 @@ def warned(conn: Connection, definition: Definition, planned: ObjectPlan) -> Obj
     """Add a warning about the open gaps to the plan of the slot."""
     if planned.kind != slots.KIND:
         return planned
-    return replace(planned, warnings=(*planned.warnings, *warnings(conn, definition)))
+    shard = next(one for one in definition.shards if one.postgres.slot == planned.name)
+    return replace(planned, warnings=(*planned.warnings, *warnings(conn, shard)))
 
 
 def findings(conn: Connection, definition: Definition) -> tuple[Finding, ...]:

@@ -25,9 +25,10 @@ from outbox_pipeline.provision import (
     publications,
     roles,
     server,
+    sharding,
     tables,
 )
-from outbox_pipeline.servers import admin_rights, slots, topics, trust
+from outbox_pipeline.servers import admin_rights, shard_layout, slots, topics, trust
 from outbox_pipeline.servers.plan import ObjectPlan, Plan, State, blocked
 from outbox_pipeline.servers.postgres import server_major
 from outbox_pipeline.servers.topics import TopicState
@@ -68,14 +69,19 @@ def steps(
     major = server_major(conn)
     yield from postgres_steps(conn, definition, say=say)
     yield from _topic_steps(definition, add_partitions)
-    yield ProvisioningStep(
-        debezium_connector.KIND,
-        definition.connect.connector,
-        partial(debezium_connector.compare, client, definition, major),
-        lambda _: debezium_connector.register(client, definition, major),
-        # It takes time until the task's state is known; `delivery_check` waits for it.
-        partial(debezium_connector.compare_registered, client, definition, major),
-    )
+    for shard in definition.shards:
+        yield ProvisioningStep(
+            debezium_connector.KIND,
+            shard.connect.connector,
+            partial(debezium_connector.compare, client, shard, major),
+            partial(_register, client, shard, major),
+            # It takes time until the task's state is known; `delivery_check` waits for it.
+            partial(debezium_connector.compare_registered, client, shard, major),
+        )
+
+
+def _register(client: ConnectClient, definition: Definition, major: int, _: ObjectPlan) -> None:
+    debezium_connector.register(client, definition, major)
 
 
 def postgres_steps(
@@ -85,6 +91,10 @@ def postgres_steps(
     user, table = definition.postgres.connector.user, str(definition.outbox.table)
     execute = partial(_execute, conn)
     yield ProvisioningStep(server.KIND, "PostgreSQL", partial(_plan_server, conn, definition), execute)
+    if definition.postgres.shards > 1:
+        yield ProvisioningStep(
+            shard_layout.KIND, definition.pipeline, partial(sharding.plan, conn, definition), execute
+        )
     yield ProvisioningStep(roles.KIND, user, partial(_plan_role, conn, definition), execute)
     yield ProvisioningStep(tables.KIND, table, partial(_plan_table, conn, definition), execute)
     yield ProvisioningStep(roles.GRANTS, user, partial(_plan_connector_grants, conn, definition), execute)
@@ -95,12 +105,12 @@ def postgres_steps(
     yield ProvisioningStep(
         message_rights.KIND, message_rights.NAME, partial(_plan_message_rights, conn, definition), execute
     )
-    name = definition.postgres.publication
-    yield ProvisioningStep(publications.KIND, name, partial(_plan_publication, conn, definition), execute)
-    make_slot = partial(_make_slot, conn, definition, say)
-    yield ProvisioningStep(
-        slots.KIND, definition.postgres.slot, partial(_plan_slot, conn, definition), make_slot
-    )
+    for shard in definition.shards:
+        name = shard.postgres.publication
+        yield ProvisioningStep(publications.KIND, name, partial(_plan_publication, conn, shard), execute)
+    for shard in definition.shards:
+        make_slot = partial(_make_slot, conn, shard, say)
+        yield ProvisioningStep(slots.KIND, shard.postgres.slot, partial(_plan_slot, conn, shard), make_slot)
 
 
 def _topic_steps(definition: Definition, add_partitions: bool) -> Iterator[ProvisioningStep]:
@@ -134,9 +144,8 @@ def plan(
     found = Plan(tuple(known_gaps.warned(conn, definition, one) for one in compared.objects))
     if definition.watch.ticker is None or slots.has_ticker(conn):
         return found
-    return Plan(
-        tuple(_with_heartbeat_warning(one) if one.kind == slots.KIND else one for one in found.objects)
-    )
+    first = next((one for one in found.objects if one.kind == slots.KIND), None)
+    return Plan(tuple(_with_heartbeat_warning(one) if one is first else one for one in found.objects))
 
 
 def compare(
@@ -150,7 +159,10 @@ def compare(
 
     Queries PostgreSQL, Kafka and Connect at the same time, so that systems that do not answer cost only one
     time-out. If Kafka or Connect does not answer, its objects are blocked with the reason (`unseen`).
+    If the live pipeline has other shards, the plan says only that: none of its statements may be run.
     """
+    if other := sharding.other_layout(conn, definition):
+        return Plan((other,))
     steps_to_apply = tuple(steps(conn, client, definition, add_partitions=add_partitions))
     remote = [
         background_thread.start(
@@ -202,17 +214,19 @@ def apply(
     with pipeline_lock.hold(conn, definition.pipeline, say=say):
         publisher.refuse_connector_while_relayed(conn, definition)
         check(conn, client, definition, add_partitions=add_partitions)
-        debezium_connector.check_start(conn, client, definition, server_major(conn))
+        for shard in definition.shards:
+            debezium_connector.check_start(conn, client, shard, server_major(conn))
         _limit_locks(conn, DDL_LOCK_TIMEOUT_SECONDS)
-        foreseen = known_gaps.foresee(conn, definition)
+        foreseen = [(shard, known_gaps.foresee(conn, shard)) for shard in definition.shards]
         steps_to_apply = steps(conn, client, definition, add_partitions=add_partitions, say=say)
         left = partial(debezium_connector.is_left_to_operator, definition)
         done = Plan(
             tuple(step.plan() if left(step.kind) else _apply_step(step, say) for step in steps_to_apply)
         )
         # Until the operator has corrected it, an adopted connector might capture the gap table too.
-        if foreseen or not awaits_operator(definition, done):
-            known_gaps.remember(conn, definition, foreseen, say)
+        for shard, gaps in foreseen:
+            if gaps or not awaits_operator(definition, done):
+                known_gaps.remember(conn, shard, gaps, say)
         return done
 
 
@@ -240,6 +254,7 @@ def apply_postgres(
     database.
     """
     with pipeline_lock.hold(conn, definition.pipeline, say=say):
+        shard_layout.refuse_other(conn, definition)
         _limit_locks(conn, DDL_LOCK_TIMEOUT_SECONDS)
         return Plan(tuple(_apply_step(step, say) for step in postgres_steps(conn, definition, say=say)))
 
@@ -275,7 +290,8 @@ def check(
         for planned in found.objects
         if planned.kind in (roles.KIND, roles.GRANTS) and planned.name == user
     )
-    debezium_connector.check(client, definition, server_major(conn), logs_in=logs_in)
+    for shard in definition.shards:
+        debezium_connector.check(client, shard, server_major(conn), logs_in=logs_in)
 
 
 def refuse_blocked(objects: Iterable[ObjectPlan], error: type[OutboxError] = Failed) -> None:
@@ -376,9 +392,9 @@ def _make_slot(
 
 
 def _plan_server(conn: psycopg.Connection[TupleRow], definition: Definition) -> ObjectPlan:
-    slot = slots.read(conn, definition.postgres.slot)
-    active = slot is not None and slot.active
-    return server.plan(server.read(conn), slot_exists=slot is not None, slot_active=active)
+    live = [slots.read(conn, shard.postgres.slot) for shard in definition.shards]
+    unread = sum(slot is None or not slot.active for slot in live)
+    return server.plan(server.read(conn), new_slots=live.count(None), new_senders=unread)
 
 
 def _rights(conn: psycopg.Connection[TupleRow], definition: Definition) -> admin_rights.Rights:

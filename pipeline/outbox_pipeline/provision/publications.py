@@ -18,6 +18,7 @@ from psycopg.rows import TupleRow, class_row
 from outbox_connectors.definition import Definition, Partitioning
 from outbox_pipeline import sql as statements
 from outbox_pipeline.provision.tables import identifier
+from outbox_pipeline.servers import shard_filter
 from outbox_pipeline.servers.admin_rights import Rights
 from outbox_pipeline.servers.plan import FieldChange, ObjectPlan, State, blocked, text_of
 from outbox_pipeline.servers.positions import PLUGIN
@@ -85,12 +86,14 @@ def plan(
         )
     filtered = _filter_on_outbox(live, definition)
     if filtered is not None:
+        shard = definition.shard
+        problem = f"does not publish exactly {shard}" if shard else "publishes only part of the outbox"
         return blocked(
             KIND,
             name,
-            f"publishes only part of the outbox: {filtered.field} {filtered.have}",
+            f"{problem}: {filtered.field} {filtered.have}",
             f"BEGIN; ALTER PUBLICATION {_quoted(name)} DROP TABLE {_table(definition)}; "
-            f"ALTER PUBLICATION {_quoted(name)} ADD TABLE {_table(definition)}; COMMIT",
+            f"ALTER PUBLICATION {_quoted(name)} ADD TABLE {member(definition).as_string(None)}; COMMIT",
             changes=[filtered],
         )
     safe = list(_safe_changes(live, definition))
@@ -120,6 +123,12 @@ def contains(live: LivePublication, definition: Definition) -> bool:
     )
 
 
+def member(definition: Definition) -> sql.Composed:
+    """Compose the outbox table as a member of the publication: for a shard, with its row filter."""
+    row_filter = shard_filter.where(definition.shard, shard_filter.key_of(definition))
+    return identifier(definition.outbox.table) + row_filter
+
+
 def _plan_missing(definition: Definition, rights: Rights, owns_table: bool) -> ObjectPlan:
     name = definition.postgres.publication
     if not rights.create_in_database:
@@ -141,9 +150,7 @@ def _plan_missing(definition: Definition, rights: Rights, owns_table: bool) -> O
     if definition.outbox.partition is Partitioning.DAILY:
         text = "create_publication_via_root"
     found = (
-        sql.SQL(statements.get(text)).format(
-            publication=sql.Identifier(name), table=identifier(definition.outbox.table)
-        ),
+        sql.SQL(statements.get(text)).format(publication=sql.Identifier(name), table=member(definition)),
     )
     return ObjectPlan(KIND, name, State.MISSING, statement=text_of(found), sql=found)
 
@@ -178,11 +185,16 @@ def _entry(live: LivePublication, definition: Definition) -> Mapping[str, Any] |
 
 def _filter_on_outbox(live: LivePublication, definition: Definition) -> FieldChange | None:
     entry = _entry(live, definition)
-    if entry is None:
+    if not contains(live, definition):
         return None
-    if entry["filter"] is not None:
-        return FieldChange("row filter", str(entry["filter"]), "none")
-    if entry["columns"] is not None:
+    shard, key = definition.shard, shard_filter.key_of(definition)
+    # PostgreSQL ignores a table's row filter if the publication also contains the table's schema.
+    ignored = shard is not None and definition.outbox.table.schema in live.schemas
+    have = None if entry is None or ignored else entry["filter"]
+    if not shard_filter.matches(have, shard, key):
+        want = shard_filter.condition(shard, key).as_string(None) if shard else "none"
+        return FieldChange("row filter", have or "none", want)
+    if entry is not None and entry["columns"] is not None:
         return FieldChange("column list", f"columns number {entry['columns']}", "none")
     return None
 
@@ -195,7 +207,7 @@ def _safe_changes(
         yield (
             FieldChange("tables", other_tables(live, definition) or "none", str(definition.outbox.table)),
             sql.SQL(statements.get("add_table_to_publication")).format(
-                publication=publication, table=identifier(definition.outbox.table)
+                publication=publication, table=member(definition)
             ),
         )
     if not live.inserts:

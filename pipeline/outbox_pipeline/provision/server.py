@@ -56,10 +56,10 @@ def read(conn: psycopg.Connection[TupleRow]) -> LiveServer:
     return replace(found, major=server_major(conn))
 
 
-def plan(live: LiveServer, *, slot_exists: bool, slot_active: bool) -> ObjectPlan:
-    """Compare the settings with what logical decoding needs. Pure."""
+def plan(live: LiveServer, *, new_slots: int, new_senders: int) -> ObjectPlan:
+    """Compare the settings with what logical decoding needs for that many more slots and senders. Pure."""
     name = f"PostgreSQL {live.major}"
-    wrong = list(_wrong_settings(live, slot_exists, slot_active))
+    wrong = list(_wrong_settings(live, new_slots, new_senders))
     if not wrong:
         return ObjectPlan(KIND, name, State.PRESENT)
     changes = [change for change, _ in wrong]
@@ -101,9 +101,7 @@ def _set_wal_level(managed_by: str) -> str:
     return "ALTER SYSTEM SET wal_level = 'logical', and restart"
 
 
-def _wrong_settings(
-    live: LiveServer, slot_exists: bool, slot_active: bool
-) -> Iterator[tuple[FieldChange, str]]:
+def _wrong_settings(live: LiveServer, new_slots: int, new_senders: int) -> Iterator[tuple[FieldChange, str]]:
     if live.major < OLDEST_POSTGRES:
         yield (
             FieldChange("version", str(live.major), f"{OLDEST_POSTGRES} or later"),
@@ -123,7 +121,7 @@ def _wrong_settings(
             FieldChange("output_plugin_libraries", libraries or "empty", f"with {PLUGIN}"),
             f"add {PLUGIN} to output_plugin_libraries and reload",
         )
-    yield from _full_limits(live, slot_exists, slot_active)
+    yield from _full_limits(live, new_slots, new_senders)
 
 
 def findings(live: LiveServer) -> Iterator[Finding]:
@@ -194,15 +192,17 @@ def _warning(code: str, cause: str, remedy: str) -> Finding:
     return Finding(code, Severity.WARNING, cause, remedy, "PostgreSQL docs, Replication settings")
 
 
-def _full_limits(live: LiveServer, slot_exists: bool, slot_active: bool) -> Iterator[tuple[FieldChange, str]]:
+def _full_limits(live: LiveServer, new_slots: int, new_senders: int) -> Iterator[tuple[FieldChange, str]]:
     for setting, used, needed in (
-        ("max_replication_slots", live.slots, not slot_exists),
-        ("max_wal_senders", live.senders, not slot_active),
+        ("max_replication_slots", live.slots, new_slots),
+        ("max_wal_senders", live.senders, new_senders),
     ):
         limit = live.number(setting)
-        if needed and limit is not None and used >= limit:
+        if needed and limit is not None and used + needed > limit:
+            in_use = "all" if used >= limit else used
+            want = f"more than {used}" if needed == 1 else f"at least {used + needed}"
             yield (
-                FieldChange(setting, f"{limit}, all in use", f"more than {used}"),
-                _set(live, setting, str(limit + 4), then="restart")
+                FieldChange(setting, f"{limit}, {in_use} in use", want),
+                _set(live, setting, str(used + needed + 3), then="restart")
                 + (", or drop a slot that is no longer needed" if setting == "max_replication_slots" else ""),
             )

@@ -21,7 +21,7 @@ from outbox_connectors.definition import Definition
 from outbox_connectors.findings import Finding
 from outbox_pipeline import sql as statements
 from outbox_pipeline.errors import Failed
-from outbox_pipeline.servers import lsn, postgres, time_limits
+from outbox_pipeline.servers import lsn, postgres, shard_layout, time_limits
 from outbox_pipeline.servers.admin_rights import Rights
 from outbox_pipeline.servers.plan import FieldChange, ObjectPlan, State, blocked, text_of
 from outbox_pipeline.servers.positions import (
@@ -86,6 +86,15 @@ def read(conn: psycopg.Connection[TupleRow], name: str) -> LiveSlot | None:
     """Read a slot; None if it does not exist. One query."""
     with conn.cursor(row_factory=class_row(LiveSlot)) as cursor:
         return cursor.execute(statements.get("read_slot", server_major(conn)), {"name": name}).fetchone()
+
+
+def find_any(conn: psycopg.Connection[TupleRow], definition: Definition) -> tuple[str, LiveSlot] | None:
+    """Find a slot of the pipeline and its name, whatever number of shards the definition states."""
+    live = (one.definition(definition) for one in shard_layout.read(conn, definition).shards)
+    for name in dict.fromkeys(shard.postgres.slot for shard in (*live, definition.whole)):
+        if slot := read(conn, name):
+            return name, slot
+    return None
 
 
 def state_of(live: LiveSlot, holder: HolderKind, *, task_runs: bool = True) -> SlotState:
@@ -313,10 +322,11 @@ def steps_past_publication(definition: Definition) -> str:
 
     The rows in that WAL are skipped.
     """
+    name = f" {definition.connect.connector}" if definition.shard else ""
     return (
-        "outboxctl connectors stop; "
+        f"outboxctl connectors stop{name}; "
         f"SELECT pg_replication_slot_advance({_literal(definition.postgres.slot)}, pg_current_wal_lsn()); "
-        "outboxctl connectors offsets reset; outboxctl connectors resume"
+        f"outboxctl connectors offsets reset{name}; outboxctl connectors resume{name}"
     )
 
 

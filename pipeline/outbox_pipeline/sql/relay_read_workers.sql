@@ -3,7 +3,7 @@ SELECT
     count(*) FILTER (WHERE objid = 0) AS workers,
     coalesce(array_agg(objid::bigint - 1) FILTER (WHERE objid > 0), ARRAY[]::bigint[]) AS held,
     coalesce(array_agg(objid::bigint - 1) FILTER (WHERE objid > 0 AND pid = pg_backend_pid()), ARRAY[]::bigint[]) AS mine,
-    EXISTS (SELECT FROM pg_replication_slots WHERE slot_name = %(slot)s) AS slot
+    EXISTS (SELECT FROM pg_replication_slots WHERE slot_name ~ ('^' || %(slot)s || '(_[0-9]+of[0-9]+)?$')) AS slot
 FROM pg_locks
 WHERE locktype = 'advisory' AND objsubid = 2 AND granted
     AND database = (SELECT oid FROM pg_database WHERE datname = current_database())

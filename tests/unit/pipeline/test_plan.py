@@ -90,7 +90,7 @@ def live_server(**settings: str) -> LiveServer:
 
 def test_a_sound_server_has_nothing_to_say() -> None:
     live = live_server()
-    assert server.plan(live, slot_exists=False, slot_active=False).state is State.PRESENT
+    assert server.plan(live, new_slots=1, new_senders=1).state is State.PRESENT
     assert list(server.findings(live)) == []
 
 
@@ -106,7 +106,7 @@ def test_a_sound_server_has_nothing_to_say() -> None:
     ],
 )
 def test_a_server_that_cannot_decode_is_blocked(live: LiveServer, field: str) -> None:
-    found = server.plan(live, slot_exists=False, slot_active=False)
+    found = server.plan(live, new_slots=1, new_senders=1)
     assert found.state is State.BLOCKED
     assert [change.field for change in found.changes] == [field]
     assert found.remedy
@@ -114,13 +114,13 @@ def test_a_server_that_cannot_decode_is_blocked(live: LiveServer, field: str) ->
 
 def test_no_room_is_needed_for_what_is_there_already() -> None:
     live = live_server(max_replication_slots="1", max_wal_senders="1")
-    assert server.plan(live, slot_exists=True, slot_active=True).state is State.PRESENT
+    assert server.plan(live, new_slots=0, new_senders=0).state is State.PRESENT
 
 
 def test_a_setting_we_may_not_see_is_no_difference() -> None:
     live = live_server()
     hidden = {name: value for name, value in live.settings.items() if name != "output_plugin_libraries"}
-    found = server.plan(replace(live, settings=hidden), slot_exists=False, slot_active=False)
+    found = server.plan(replace(live, settings=hidden), new_slots=1, new_senders=1)
     assert found.state is State.PRESENT
 
 

@@ -1,0 +1,38 @@
+"""Tell whether a definition can have the number of shards that it asks for. Pure."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from outbox_connectors.definition import Definition
+
+_NAME_BYTES: Final = 63
+# An override would give all connectors the same value.
+_PER_SHARD: Final = (
+    "name",
+    "slot.name",
+    "publication.name",
+    "topic.prefix",
+    "message.prefix.include.list",
+    "predicates.isOutbox.pattern",
+)
+
+
+def obstacle(definition: Definition) -> tuple[str, str] | None:
+    """Return why the definition must have only one shard, and what to do; None if its number is usable."""
+    if definition.postgres.shards == 1:
+        return None
+    config, last = definition.connect.config, definition.shards[-1].postgres
+    if definition.connect.adopted:
+        return "an adopted connector has one slot", "keep one shard"
+    if definition.record.context_headers:
+        return "record.context_headers would differ between shards", "turn them off, or keep one shard"
+    if config.get("snapshot.mode", "no_data") != "no_data":
+        return "each shard would take a snapshot of all rows", "remove snapshot.mode from connect.config"
+    for key in _PER_SHARD:
+        if key in config:
+            return f"each shard needs its own {key}", "remove it from connect.config"
+    for key, name in (("slot", last.slot), ("publication", last.publication)):
+        if len(name.encode()) > _NAME_BYTES:
+            return f"the name {name} is longer than {_NAME_BYTES} bytes", f"choose a shorter postgres.{key}"
+    return None

@@ -1,0 +1,36 @@
+"""What keeps a pipeline from having the shards of its definition: server, table, or other live shards."""
+
+from __future__ import annotations
+
+import psycopg
+from psycopg.rows import TupleRow
+
+from outbox_connectors.definition import Definition
+from outbox_pipeline.servers import outbox_shape, shard_filter, shard_layout
+from outbox_pipeline.servers.plan import ObjectPlan, State, blocked
+from outbox_pipeline.servers.postgres import server_major
+from outbox_pipeline.servers.shard_layout import KIND
+
+
+def other_layout(conn: psycopg.Connection[TupleRow], definition: Definition) -> ObjectPlan | None:
+    """Return a blocked object if the live shards are not those of the definition."""
+    found = shard_layout.judge(shard_layout.read(conn, definition), definition.postgres.shards)
+    if found is None:
+        return None
+    name = definition.pipeline
+    return ObjectPlan(KIND, name, State.BLOCKED, why=found.cause, remedy=found.next_step, guarded=True)
+
+
+def plan(conn: psycopg.Connection[TupleRow], definition: Definition) -> ObjectPlan:
+    """Check that server and table allow the row filters of several shards."""
+    name, major, table = definition.pipeline, server_major(conn), definition.outbox.table
+    if major < shard_filter.OLDEST_POSTGRES:
+        why = f"shards need the row filters of PostgreSQL {shard_filter.OLDEST_POSTGRES}, and this is {major}"
+        return blocked(KIND, name, why, "upgrade PostgreSQL, or keep postgres.shards: 1")
+    columns, key = outbox_shape.read_columns(conn, table), shard_filter.key_of(definition)
+    column = columns.get(key)
+    # A row whose key is NULL would pass no filter.
+    if columns and (column is None or column.nullable or column.base_type not in shard_filter.KEY_TYPES):
+        why = f"table {table} has no column {key} that is text or varchar and NOT NULL"
+        return blocked(KIND, name, why, "correct it or outbox.columns.aggregate_id, or keep one shard")
+    return ObjectPlan(KIND, name, State.PRESENT)

@@ -1,0 +1,44 @@
+"""The condition that selects the rows of a shard: in its publication, and in queries. Pure.
+
+A row filter may call only immutable built-in functions. `hashtext` is one, and it is cheap, which matters
+because every slot evaluates its filter for every row. It gives the same result on every major version: hash
+indexes store it, and pg_upgrade keeps them. The mask removes the sign; `abs` would fail for -2**31.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from psycopg import sql
+
+from outbox_connectors.definition import CaptureShard, Definition
+
+OLDEST_POSTGRES: Final = 15  # the first version with row filters
+KEY_TYPES: Final = ("text", "character varying")  # a row filter may not cast other types to text
+
+
+def condition(shard: CaptureShard | None, key: str) -> sql.Composable:
+    """Compose the condition for the key column `key`. Without a shard it is true for every row."""
+    return sql.SQL(_text(shard, sql.Identifier(key).as_string(None)) if shard else "true")
+
+
+def where(shard: CaptureShard | None, key: str) -> sql.Composable:
+    """Compose what follows the table in a publication: the shard's row filter, or nothing."""
+    return sql.SQL(" WHERE {}").format(condition(shard, key)) if shard else sql.SQL("")
+
+
+def key_of(definition: Definition) -> str:
+    """Return the name of the column whose hash decides the shard."""
+    return definition.outbox.column("aggregate_id")
+
+
+def matches(live: str | None, shard: CaptureShard | None, key: str) -> bool:
+    """Tell whether a row filter, as pg_get_expr prints it, selects exactly the rows of the shard."""
+    if shard is None:
+        return live is None
+    names = (key, sql.Identifier(key).as_string(None))
+    return any(live == _text(shard, value) for name in names for value in (name, f"({name})::text"))
+
+
+def _text(shard: CaptureShard, value: str) -> str:
+    return f"(((hashtext({value}) & 2147483647) % {shard.count}) = {shard.number - 1})"

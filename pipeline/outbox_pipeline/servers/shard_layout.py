@@ -1,0 +1,117 @@
+"""Which shards of a pipeline exist on the server, whatever its definition says, and how far a reshard is.
+
+The names of slots and publications tell the shard. `reshard` stores the phase of a shard as the comment on
+its publication, so that the phase changes in the same transaction as the rows that the publication selects.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass
+from enum import StrEnum
+from typing import Any, Final
+
+import psycopg
+
+from outbox_connectors.definition import CaptureShard, Definition
+from outbox_connectors.findings import Finding, Severity
+from outbox_pipeline import sql as statements
+from outbox_pipeline.errors import Refused
+
+KIND: Final = "shards"
+SHARDS_DIFFER: Final = "shards_differ"
+RESHARD_UNFINISHED: Final = "reshard_unfinished"
+
+
+class ShardPhase(StrEnum):
+    """The phases of a shard, in their order."""
+
+    PREPARED = "prepared"  # its publication is still empty
+    ACTIVE = "active"
+    DRAINING = "draining"  # it gets no new rows, but its slot may hold older ones
+    DRAINED = "drained"  # all its rows are in Kafka
+
+    @property
+    def comment(self) -> str:
+        """The comment on a publication that stores this phase."""
+        return f"outboxctl reshard: {self}"
+
+
+@dataclass(frozen=True, slots=True)
+class LiveShard:
+    """A shard whose slot or publication exists. A pipeline without shards is shard 1 of 1."""
+
+    shard: CaptureShard
+    phase: ShardPhase = ShardPhase.ACTIVE
+
+    def definition(self, pipeline: Definition) -> Definition:
+        """Derive its definition from that of its pipeline."""
+        return pipeline.with_shards(self.shard.count).shards[self.shard.number - 1]
+
+
+@dataclass(frozen=True, slots=True)
+class ShardLayout:
+    """All shards of a pipeline that exist."""
+
+    shards: tuple[LiveShard, ...] = ()
+
+    def having(self, *phases: ShardPhase) -> list[LiveShard]:
+        """List the shards that are in one of these phases."""
+        return [one for one in self.shards if one.phase in phases]
+
+    def counts(self, *phases: ShardPhase) -> list[int]:
+        """List the values of postgres.shards that the shards in these phases belong to."""
+        return sorted({one.shard.count for one in self.having(*phases)})
+
+    def serves(self, count: int) -> bool:
+        """Tell whether only the shards of a definition with `count` shards have rows to deliver."""
+        return self.counts(ShardPhase.ACTIVE, ShardPhase.DRAINING, ShardPhase.DRAINED) in ([], [count])
+
+
+def read(conn: psycopg.Connection[Any], definition: Definition) -> ShardLayout:
+    """Read the shards of a pipeline. One query on catalogs."""
+    base = definition.whole.postgres
+    names = {"base_slot": base.slot, "base_publication": base.publication}
+    row = conn.execute(statements.get("read_shard_layout"), names).fetchone()
+    assert row is not None  # a SELECT without FROM
+    return parse(row[0], **names)
+
+
+def parse(document: Mapping[str, Any], base_slot: str, base_publication: str) -> ShardLayout:
+    """Turn the statement's document into a layout. Pure."""
+    comments = {CaptureShard.named(name, base_slot): "" for name in document["slots"]}
+    for name, text in document["publications"].items():
+        comments[CaptureShard.named(name, base_publication)] = text or ""
+    phases = {phase.comment: phase for phase in ShardPhase}
+    found = [
+        LiveShard(shard, phases.get(text, ShardPhase.ACTIVE)) for shard, text in comments.items() if shard
+    ]
+    return ShardLayout(tuple(sorted(found, key=lambda one: (one.shard.count, one.shard.number))))
+
+
+def judge(layout: ShardLayout, count: int) -> Finding | None:
+    """Return why a definition with `count` shards does not describe the layout; None if it does. Pure."""
+    active = layout.counts(ShardPhase.ACTIVE)
+    live = active[0] if active else count
+    if len(active) > 1:
+        cause = f"there are slots or publications for both {active[0]} and {active[1]} shards"
+        step = "outboxctl slots  # find out who created the set that is not in use"
+        return Finding(SHARDS_DIFFER, Severity.CRITICAL, cause, step)
+    if layout.having(ShardPhase.DRAINING, ShardPhase.DRAINED):
+        cause = f"a reshard to {live} is running or was interrupted; new events wait until it is finished"
+        return Finding(RESHARD_UNFINISHED, Severity.CRITICAL, cause, f"outboxctl reshard {live}")
+    if prepared := layout.counts(ShardPhase.PREPARED):
+        cause = f"a reshard to {prepared[0]} is running or was interrupted; its new slots keep WAL"
+        step = f"outboxctl reshard {prepared[0]}  # or cancel it: outboxctl reshard {live}"
+        return Finding(RESHARD_UNFINISHED, Severity.WARNING, cause, step)
+    if live != count:
+        cause = f"postgres.shards is {count}, but the live pipeline has {live}"
+        step = f"set postgres.shards: {live}, or change the live pipeline: outboxctl reshard {count}"
+        return Finding(SHARDS_DIFFER, Severity.CRITICAL, cause, step)
+    return None
+
+
+def refuse_other(conn: psycopg.Connection[Any], definition: Definition) -> None:
+    """Raise Refused during a reshard, and if the live pipeline has another number of shards."""
+    if found := judge(read(conn, definition), definition.postgres.shards):
+        raise Refused(found.cause, where=f"pipeline {definition.pipeline}", remedy=found.next_step)

@@ -1,0 +1,118 @@
+"""The publications and slots of several shards, on each major version of PostgreSQL."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import LiteralString
+
+import psycopg
+import pytest
+from psycopg.rows import TupleRow
+
+from fixtures.provision import MAJORS, NewSite, Pipeline, Site
+from fixtures.stack import Stack
+from outbox_connectors.definition import Definition
+from outbox_pipeline import outbox, provision
+from outbox_pipeline.connect import offsets
+from outbox_pipeline.errors import Failed, Refused
+from outbox_pipeline.ids import publisher
+from outbox_pipeline.servers.plan import ObjectPlan, State
+
+Connection = psycopg.Connection[TupleRow]
+
+
+@pytest.fixture(params=[major for major in MAJORS if major >= 15], ids=lambda major: f"pg{major}")
+def filtering(request: pytest.FixtureRequest, postgres_server: Callable[[int], Stack]) -> Stack:
+    """A PostgreSQL of each major that has row filters."""
+    return postgres_server(request.param)
+
+
+@pytest.fixture
+def sharded(new_site: NewSite, filtering: Stack) -> Site:
+    site = new_site(filtering, postgres={"shards": 3})
+    with site.admin() as conn:
+        provision.apply_postgres(conn, site.definition)
+    return site
+
+
+def write(conn: Connection, count: int) -> None:
+    with conn.transaction():
+        for key in range(count):
+            outbox.add(conn, aggregate_type="order", aggregate_id=f"k{key}", event_type="Placed", payload={})
+
+
+def rows_in_slots(conn: Connection, definition: Definition) -> list[int]:
+    names = (shard.postgres for shard in definition.shards)
+    return [sum(held.rows for held in offsets.peek(conn, one.slot, one.publication, 0)) for one in names]
+
+
+def differing(conn: Connection, definition: Definition) -> list[ObjectPlan]:
+    plans = (step.plan() for step in provision.postgres_steps(conn, definition))
+    return [one for one in plans if one.state is not State.PRESENT]
+
+
+def test_every_major_divides_the_rows_alike(sharded: Site) -> None:
+    with sharded.admin() as conn:
+        write(conn, 100)
+        assert differing(conn, sharded.definition) == []
+        assert rows_in_slots(conn, sharded.definition) == [35, 33, 32]
+
+
+@pytest.mark.parametrize("row_filter", ["", "WHERE ((hashtext(aggregate_id) & 2147483647) % 3 = 0)"])
+def test_a_changed_filter_is_found_and_the_remedy_restores_it(sharded: Site, row_filter: str) -> None:
+    name = sharded.definition.shards[1].postgres.publication
+    with sharded.admin() as conn:
+        conn.execute(f"ALTER PUBLICATION {name} SET TABLE outbox {row_filter}")
+        (found,) = differing(conn, sharded.definition)
+        assert found.why.startswith("does not publish exactly shard 2 of 3")
+        conn.execute(found.remedy)
+        assert differing(conn, sharded.definition) == []
+
+
+def test_an_outdated_definition_creates_no_slot_and_admits_no_relay(sharded: Site) -> None:
+    outdated = sharded.definition.with_shards(1)
+    with sharded.admin() as conn:
+        with pytest.raises(Refused, match=r"the live pipeline has 3; .* outboxctl reshard 1"):
+            provision.apply_postgres(conn, outdated)
+        with pytest.raises(Refused, match=r"_1of3: .* has a slot"):
+            publisher.admit_relay(conn, outdated)
+
+
+@pytest.mark.parametrize("column", ["other text", "aggregate_id text", "aggregate_id uuid NOT NULL"])
+def test_a_table_without_a_usable_key(new_site: NewSite, filtering: Stack, column: LiteralString) -> None:
+    site = new_site(filtering, postgres={"shards": 2})
+    with site.admin() as conn:
+        conn.execute(f"CREATE TABLE outbox (id uuid PRIMARY KEY, {column})")
+        with pytest.raises(Failed, match="has no column aggregate_id that is text or varchar and NOT NULL"):
+            provision.apply_postgres(conn, site.definition)
+
+
+def test_a_key_with_another_name_and_type(new_site: NewSite, filtering: Stack) -> None:
+    columns = {"columns": {"aggregate_id": "Key"}}
+    site = new_site(filtering, postgres={"shards": 2}, outbox=columns, record={"headers": []})
+    with site.admin() as conn:
+        conn.execute(
+            "CREATE TABLE outbox (id uuid PRIMARY KEY, aggregate_type text NOT NULL, payload jsonb,"
+            ' "Key" varchar(40) NOT NULL)'
+        )
+        provision.apply_postgres(conn, site.definition)
+        assert differing(conn, site.definition) == []
+
+
+def test_postgresql_14(new_site: NewSite, postgres_server: Callable[[int], Stack]) -> None:
+    site = new_site(postgres_server(14), postgres={"shards": 2})
+    with site.admin() as conn, pytest.raises(Failed, match="row filters of PostgreSQL 15, and this is 14"):
+        provision.apply_postgres(conn, site.definition)
+
+
+def test_apply_and_destroy(own_pipeline: Pipeline) -> None:
+    pipeline = own_pipeline.changed(postgres={"shards": 2})
+    applied = pipeline.run("apply")
+    assert applied.code == 0, applied.err
+    assert pipeline.plan() == {}
+    with pipeline.site.admin() as conn:
+        write(conn, 50)
+    assert pipeline.run("--json", "audit", "--settle", "200").document()["delivered"] == 50
+    assert own_pipeline.run("apply").code == 7
+    assert own_pipeline.run("destroy", "--yes").code == 0
+    assert pipeline.sql("SELECT pubname FROM pg_publication") == []
