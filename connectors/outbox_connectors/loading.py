@@ -41,7 +41,7 @@ def load(path: Path, environ: Mapping[str, str]) -> Definition:
         with path.open("rb") as file:
             content = file.read(MAX_FILE_BYTES + 1)
     except FileNotFoundError:
-        remedy = "name another with -f FILE or $OUTBOX_FILE"
+        remedy = "run outboxctl init PIPELINE, or name another with -f FILE or $OUTBOX_FILE"
         raise DefinitionError("no such file", where=where, remedy=remedy) from None
     except IsADirectoryError:
         raise DefinitionError("is a directory", where=where, remedy="name the file in it") from None

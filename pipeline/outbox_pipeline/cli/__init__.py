@@ -60,6 +60,7 @@ COMMANDS: dict[str, tuple[str, str]] = {
 _READ_ROWS = ("status", "slots", "audit")
 _WITHOUT_FILE = (*_READ_ROWS, "doctor", "tail", "alerts", "runbook", "connectors", "adopt")
 _ONE_SHARD = ("status", "watch", "alerts", "connectors", "recover", "switch")
+_OWN_FILE_OPTION = frozenset({"connectors", "adopt"})  # after these, --file names a connector's file
 
 
 @dataclass(slots=True)
@@ -127,6 +128,15 @@ class LazyGroup(click.Group):
         command = getattr(importlib.import_module(f"{__name__}.{module}"), attribute)
         assert isinstance(command, click.Command)
         return command
+
+    def resolve_command(
+        self, ctx: click.Context, args: list[str]
+    ) -> tuple[str | None, click.Command | None, list[str]]:
+        if args[0] not in COMMANDS and not ctx.resilient_parsing:
+            from outbox_connectors.text.nearest_word import nearest
+
+            raise UsageError(f"No such command {args[0]!r}", remedy=nearest(args[0], COMMANDS))
+        return super().resolve_command(ctx, args)
 
     def invoke(self, ctx: click.Context) -> object:
         try:
@@ -199,10 +209,19 @@ def checked_url(url: str | None) -> str | None:
 
 
 def _hoisted(arguments: list[str]) -> list[str]:
-    """Move --json and --debug to the front, so that they are also accepted after the command."""
+    """Move -f, --json and --debug to the front, so that they are also accepted after the command."""
     end = arguments.index("--") if "--" in arguments else len(arguments)
-    flags = [word for word in arguments[:end] if word in ("--json", "--debug")]
-    return [*flags, *(word for word in arguments[:end] if word not in flags), *arguments[end:]]
+    file_options = ("-f", "--file") if _OWN_FILE_OPTION.isdisjoint(arguments) else ("-f",)
+    front, rest, words = [], [], arguments[:end]
+    while words:
+        word = words.pop(0)
+        if word in file_options and words:
+            front += [word, words.pop(0)]
+        elif word in ("--json", "--debug") or (word.startswith("--file=") and "--file" in file_options):
+            front.append(word)
+        else:
+            rest.append(word)
+    return [*front, *rest, *arguments[end:]]
 
 
 def _report(error: OutboxError, as_json: bool, code: ExitCode) -> None:

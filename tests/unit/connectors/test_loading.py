@@ -233,7 +233,11 @@ def test_a_client_certificate_needs_no_password() -> None:
 @pytest.mark.parametrize(
     ("name", "content", "problem"),
     [
-        ("missing.yaml", None, "no such file; name another with -f FILE or $OUTBOX_FILE"),
+        (
+            "missing.yaml",
+            None,
+            "no such file; run outboxctl init PIPELINE, or name another with -f FILE or $OUTBOX_FILE",
+        ),
         (".", None, "is a directory"),
         ("bad\0name", None, "cannot be read"),
         ("latin.yaml", b"pipeline: shop\n# gr\xfc\xdfe\n", ":2: is not UTF-8 text; save it as UTF-8"),

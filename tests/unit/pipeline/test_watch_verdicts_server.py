@@ -282,6 +282,19 @@ def test_a_backlog_that_shrinks_is_catching_up_with_a_time() -> None:
     assert answer.seconds_left is None
 
 
+def test_a_backlog_with_little_time_left_has_a_next_step() -> None:
+    steps = []
+    for second in range(0, 300, 10):
+        step = later(HEALTHY, second, wal=second * 10 * MIB)
+        steps.append(
+            with_slot(step, confirmed_lsn=WAL + second * MIB, safe_wal_bytes=(3500 - 10 * second) * MIB)
+        )
+    answer = verdict(*steps)
+    assert answer.severity is Severity.CRITICAL
+    assert answer.next_step
+    assert [f.severity for f in answer.findings if f.code == VerdictKey.CATCHING_UP] == [Severity.OK]
+
+
 # --- the table ---------------------------------------------------------------------------------
 
 

@@ -1,0 +1,57 @@
+"""What a new user types first is understood, or answered with what to type instead."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+
+import pytest
+
+from outbox_pipeline import cli
+from outbox_pipeline.interruption import Interruption
+
+Capture = pytest.CaptureFixture[str]
+
+
+@pytest.fixture(autouse=True)
+def empty_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.delenv("OUTBOX_FILE", raising=False)
+    monkeypatch.delenv("OUTBOX_CONNECT_URL", raising=False)
+
+
+def outboxctl(line: str) -> int:
+    return cli.run(line.split(), Interruption())
+
+
+@pytest.mark.parametrize(
+    "line", ["plan -f a.yaml", "plan --file a.yaml", "plan --file=a.yaml", "connectors list -f a.yaml"]
+)
+def test_the_file_may_follow_the_command(line: str, capsys: Capture) -> None:
+    Path("a.yaml").touch()
+    assert outboxctl(line) == 2
+    assert "a.yaml: is empty" in capsys.readouterr().err
+
+
+def test_a_misspelt_command_gets_a_suggestion(capsys: Capture) -> None:
+    assert outboxctl("pln") == 2
+    assert capsys.readouterr().err == "error: No such command 'pln'; did you mean plan?\n"
+
+
+def test_a_missing_definition_leads_to_init(capsys: Capture) -> None:
+    assert outboxctl("plan") == 2
+    assert "run outboxctl init PIPELINE," in capsys.readouterr().err
+    assert outboxctl("init shop") == 0
+    assert Path("outbox.yaml").exists()
+
+
+def test_a_finding_has_one_severity(capsys: Capture) -> None:
+    config = {
+        "connector.class": "io.debezium.connector.postgresql.PostgresConnector",
+        "slot.drop.on.stop": "true",
+    }
+    Path("connector.json").write_text(json.dumps({"name": "shop", "config": config}))
+    assert outboxctl("connectors validate --file connector.json") == 5
+    said = capsys.readouterr().err
+    assert any(line.startswith("critical") for line in said.splitlines())
+    assert "warning: critical" not in said
