@@ -47,11 +47,12 @@ from outbox_consumers.inbox.claims import DEFAULT_TABLE, Inbox
 from outbox_consumers.loop import trial
 from outbox_consumers.loop.batches import Batches
 from outbox_consumers.loop.event_reader import EventReader
-from outbox_consumers.loop.group_member import GroupMember
+from outbox_consumers.loop.group_member import OPEN_SECONDS, GroupMember
 from outbox_consumers.loop.kafka_settings import Start, checked, connection_settings, poll_budget
 from outbox_consumers.loop.loop import Loop, LoopSettings
 from outbox_consumers.loop.mapped_reader import MappedReader
 from outbox_consumers.loop.outage import Clock
+from outbox_consumers.loop.topic_listing import TopicListing
 from outbox_consumers.loop.topic_retention import retentions
 from outbox_consumers.loop.transaction import EventTransaction, Stores
 from outbox_consumers.loop.trial import Result
@@ -295,6 +296,8 @@ class Consumer:
         loop = self._loop(source, session, crashes, database)
         with Stopping(self.stop), _rare_collections(20 * self._loop_settings.batch_size):
             try:
+                if topic := self._dead_letter_topic:
+                    TopicListing(self._settings, OPEN_SECONDS).require_dead_letter_topic(topic)
                 source.open()
             except BaseException:
                 with suppress(psycopg.Error):

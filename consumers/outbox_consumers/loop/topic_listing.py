@@ -45,6 +45,15 @@ class TopicListing:
                 raise missing_acl("READ", f"topic {name}", self.where)
         return known
 
+    def require_dead_letter_topic(self, name: str) -> None:
+        """Raise Failed if the topic does not exist: the first dead letter would block its partition.
+
+        A forbidden topic may exist; its missing ACL is logged when a dead letter is sent.
+        """
+        if name not in self._listed() and not self._is_forbidden(name):
+            remedy = 'create it, or correct dead_letter="..."'
+            raise Failed(f"no such dead letter topic: {name}", where=self.where, remedy=remedy)
+
     def unreachable(self, reason: KafkaError) -> Unreachable:
         """Build the error for a request that failed."""
         return failed_connection(reason.name(), reason.str(), self.where, setting=_SETTING)

@@ -12,7 +12,7 @@ from confluent_kafka.admin import NewTopic
 
 from fixtures.consumer import Bench, running, write_effect
 from outbox_consumers import Consumer, DeadLetterLimit, Event, Reject, RetryStrategy
-from outbox_consumers.errors import Stopped, TooManyDeadLetters, UnknownEventType
+from outbox_consumers.errors import Failed, Stopped, TooManyDeadLetters, UnknownEventType
 from outbox_consumers.failures import dead_letter
 from outbox_consumers.handlers.routes import OnFailure
 from support.kafka_admin import administrator
@@ -264,14 +264,22 @@ def test_a_copy_of_a_dead_letter_goes_to_its_topic_before_the_offset_is_stored(b
     topic = f"{bench.topic}.dead"
     broken = Broken(1)
     event_id = bench.send({"n": 0}, partition=2)
-    bad = bench.send(b'{"n": 1}', partition=2, key="k1")
     bench.flush()
     limit = DeadLetterLimit(in_a_row=1)  # of letters that are written, not of those the topic did not take
     app = failing(bench, broken, "dead_letter", dead_letter=topic, dead_letter_limit=limit)
+    with pytest.raises(Failed, match=f"no such dead letter topic: {topic}; create it"):
+        app.run()
+    admin = administrator({"bootstrap.servers": bench.server.kafka})
+    admin.create_topics([NewTopic(topic, 1, 1)])[topic].result(PATIENCE_SECONDS)
+    until(lambda: topic in admin.list_topics(timeout=PATIENCE_SECONDS).topics)
     with running(app):
-        until(lambda: app.counters.failures >= 4)  # the topic is not there yet: nothing is given up
+        until(lambda: app.counters.processed == 1)
+        admin.delete_topics([topic])[topic].result(PATIENCE_SECONDS)
+        until(lambda: topic not in admin.list_topics(timeout=PATIENCE_SECONDS).topics)
+        bad = bench.send(b'{"n": 1}', partition=2, key="k1")
+        bench.flush()
+        until(lambda: app.counters.failures >= 4)  # the topic is gone: nothing is given up
         assert letters(bench) == []
-        admin = administrator({"bootstrap.servers": bench.server.kafka})
         admin.create_topics([NewTopic(topic, 1, 1)])[topic].result(PATIENCE_SECONDS)
         until(lambda: app.counters.dead_letters == 1)
     reader = KafkaConsumer(
