@@ -223,8 +223,11 @@ def register(
             words = ("outboxctl", "connectors", "register", target.name, "--file", str(kept), "--force")
             back = shlex.join(words)
             output.progress(f"the previous configuration is saved in {kept}; to restore it: {back}")
+        had_failed = plan.exists and target.status().failed
         target.client.put_config(target.name, config)
         output.progress(f"{target.name}: {plan.action}d, watching its task for {wait_seconds:g} s")
+        if had_failed:
+            registration.await_restart(target.client, target.name, wait_seconds)
         found = registration.watch_start(target.client, target.name, wait_seconds)
     if invocation.json:
         output.json_document({**_plan_document(plan, dry_run), "status": status_document(found)})
@@ -342,7 +345,7 @@ def _show_findings(plan: Registration, *, everything: bool = False) -> None:
         names = ", ".join(plan.literal_secrets)
         output.warning(
             f"{names} would be readable through Connect's REST API; use ${{env:NAME}} or "
-            "${{file:path:key}} of a provider that the worker has (config.providers)"
+            "${file:path:key} of a provider that the worker has (config.providers)"
         )
 
 

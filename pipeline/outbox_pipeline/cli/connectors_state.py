@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Callable
 from typing import Any
 
@@ -23,8 +22,6 @@ from outbox_pipeline.cli.connect_target import (
 from outbox_pipeline.connect import offsets, registration, restart_guard
 from outbox_pipeline.connect.client import ConnectorStatus
 from outbox_pipeline.errors import Failed, Refused, Unreachable
-
-TAKEN_UP_SECONDS = 5.0  # within this time Connect shows that it has begun a restart
 
 
 @click.command()
@@ -189,9 +186,7 @@ def _preflight(target: Target, action: str) -> None:
 def _restarted(target: Target, *, only_failed: bool) -> None:
     """Restart, and wait until the old failure disappears from Connect's status, which lags briefly."""
     target.client.restart(target.name, only_failed=only_failed)
-    deadline = time.monotonic() + TAKEN_UP_SECONDS
-    while target.status().failed and time.monotonic() < deadline:
-        time.sleep(0.2)
+    registration.await_restart(target.client, target.name)
 
 
 def _watched(target: Target, act: Callable[[], None], seconds: float) -> Callable[[], None]:

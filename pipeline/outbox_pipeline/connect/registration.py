@@ -25,6 +25,7 @@ from outbox_pipeline.connect.configuration import Difference, differences, liter
 from outbox_pipeline.errors import Failed
 
 POLL_SECONDS = 0.5
+RESTART_SECONDS = 5.0  # within this time Connect shows that it has begun a restart
 
 
 @dataclass(frozen=True, slots=True)
@@ -177,6 +178,16 @@ def save_copy(folder: Path, name: str, config: Mapping[str, str], now: datetime)
             remedy="choose a folder with --backup-dir; nothing was changed",
         ) from error
     return path
+
+
+def await_restart(client: ConnectClient, name: str, seconds: float = 0.0) -> None:
+    """Wait until the failure from before a restart or update has left Connect's status, which lags.
+
+    Gives up after `seconds`, but not before RESTART_SECONDS: the task may have failed again at once.
+    """
+    deadline = time.monotonic() + max(seconds, RESTART_SECONDS)
+    while (status := client.status(name)) and status.failed and time.monotonic() < deadline:
+        time.sleep(0.2)
 
 
 def watch_start(

@@ -21,7 +21,7 @@ from outbox_pipeline.connect.client import (
     ConnectorStatus,
 )
 from outbox_pipeline.connect.configuration import differences
-from outbox_pipeline.connect.registration import foreign, is_working, require_debezium
+from outbox_pipeline.connect.registration import await_restart, foreign, is_working, require_debezium
 from outbox_pipeline.errors import Failed
 from outbox_pipeline.ids import gap_table
 from outbox_pipeline.servers import postgres
@@ -203,6 +203,7 @@ def register(client: ConnectClient, definition: Definition, postgres_major: int)
     status = client.status(name)
     if status is not None and status.failed:
         client.restart(name, only_failed=True)
+        await_restart(client, name)
 
 
 def wanted_config(client: ConnectClient, definition: Definition, postgres_major: int) -> dict[str, str]:

@@ -12,6 +12,8 @@ import pytest
 
 from fixtures.connector import Pipeline
 from fixtures.stack import Stack
+from outbox_pipeline.provision.debezium_connector import wanted_config
+from outbox_pipeline.servers.postgres import server_major
 from support.waiting import PATIENCE_SECONDS, until
 
 
@@ -152,6 +154,16 @@ def test_a_failed_task_shows_the_line_that_matters_and_is_restarted_alone(pipeli
     pipeline.conn.execute(f'CREATE PUBLICATION "{publication}" FOR TABLE outbox'.encode())
     ran = pipeline.outboxctl("restart", "--failed", "--wait", "1")
     assert until(lambda: pipeline.outboxctl("status").code == 0), ran.text
+
+
+def test_a_corrected_configuration_is_not_blamed_for_the_old_failure(pipeline: Pipeline) -> None:
+    wanted = wanted_config(pipeline.client, pipeline.definition, server_major(pipeline.conn))
+    pipeline.client.put_config(pipeline.connector, {**wanted, "publication.name": "misspelt"})
+    pipeline.wait_until_failed()
+    ran = pipeline.outboxctl("register", "--wait", "10")
+    assert ran.code == 0, ran.text
+    assert "FAILED" not in ran.text
+    pipeline.wait_until_running()
 
 
 def test_a_restart_is_refused_where_the_guard_cannot_look(pipeline: Pipeline) -> None:
