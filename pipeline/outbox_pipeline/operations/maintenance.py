@@ -87,7 +87,8 @@ def create_partitions(
         return ()
     live, today = tables.read(conn, outbox.table), now.date()
     taken = tables.days_in_default(conn, live, outbox, today)
-    planned = tables.plan(live, outbox, admin_rights.read(conn, outbox.table.schema), today, taken)
+    rights = admin_rights.read(conn, outbox.table.schema)
+    planned = tables.plan(live, outbox, rights, today, taken, require_spare=True)
     if live is None or planned.state is State.BLOCKED:
         raise Refused(
             planned.why or "does not exist",

@@ -25,7 +25,7 @@ from outbox_pipeline.servers.trust import Untrusted
 
 KIND = "table"
 TRIGGER = "keep_copy_rows_apart"
-DAYS_AHEAD = 7  # partitions are created this many days in advance
+DAYS_AHEAD = 8  # partitions are created for a week in advance, and for one spare day
 
 _OTHER_TABLE = "choose another outbox.table, or let outboxctl adopt describe this one and its connector"
 _ADDED_CHECKS = (  # name, statement, column, limit
@@ -89,8 +89,14 @@ def plan(
     rights: Rights,
     today: date,
     taken: frozenset[str] = frozenset(),
+    *,
+    require_spare: bool = False,
 ) -> ObjectPlan:
-    """Compare a table with the definition. Pure. `taken` is the result of `days_in_default`."""
+    """Compare a table with the definition. Pure. `taken` is the result of `days_in_default`.
+
+    The partition of the spare day is missing from each midnight until the next maintenance. That alone is no
+    difference, unless `require_spare` is set.
+    """
     if outbox.columns is not None:
         return _plan_adopted(live, outbox, rights)
     if live is None:
@@ -106,9 +112,12 @@ def plan(
             changes=changes,
         )
     safe = list(_safe_changes(live, outbox, today, taken))
+    spare = expected_partitions(outbox, today)[-1]
+    if not require_spare and all(change.subject == spare for change, _ in safe):
+        safe = []
     warnings = tuple(
         f"rows of {day} are in {outbox.table.name}_default, so no partition can be created for that day: "
-        f"run apply at least every {DAYS_AHEAD} days"
+        f"run apply at least every {DAYS_AHEAD - 1} days"
         for day in sorted(taken)
     )
     return replace(_plan_changes(live, outbox, rights, safe), warnings=warnings)
@@ -409,7 +418,7 @@ def expected_options() -> dict[str, str]:
 
 
 def expected_partitions(outbox: Outbox, today: date) -> tuple[str, ...]:
-    """Return the partitions that have to exist today: the default, today's and those of the next days."""
+    """Return the partitions to create today: the default, today's and those of the next days."""
     days = (today + timedelta(days=ahead) for ahead in range(DAYS_AHEAD + 1))
     return f"{outbox.table.name}_default", *(f"{outbox.table.name}_{day:%Y%m%d}" for day in days)
 

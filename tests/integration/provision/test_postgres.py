@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from datetime import UTC, date, datetime
+from datetime import UTC, date, datetime, timedelta
 from typing import Any
 from uuid import uuid4
 
@@ -15,8 +15,9 @@ from fixtures.provision import PASSWORD, NewSite, Site
 from fixtures.stack import Stack
 from outbox_connectors import record
 from outbox_pipeline import provision
+from outbox_pipeline.operations.maintenance import create_partitions
 from outbox_pipeline.provision import publications, tables
-from outbox_pipeline.servers import slots
+from outbox_pipeline.servers import admin_rights, slots
 from outbox_pipeline.servers.plan import State, text_of
 
 pytestmark = pytest.mark.matrix
@@ -185,6 +186,22 @@ def test_daily_partitions_are_added_as_time_goes_by(server: Stack, new_site: New
         provision.apply_postgres(conn, site.definition)
     assert before["table public.outbox"] == "different"
     assert set(states(site).values()) == {"present"}
+
+
+def test_midnight_is_no_difference_and_the_maintenance_adds_the_day(
+    postgres: Stack, new_site: NewSite
+) -> None:
+    site, now = new_site(postgres, outbox={"partition": "daily"}), datetime.now(UTC)
+    outbox = site.definition.outbox
+    with site.admin() as conn:
+        for statement in tables.ddl(outbox, now.date()):
+            conn.execute(statement)
+        live, rights = tables.read(conn, outbox.table), admin_rights.read(conn, outbox.table.schema)
+        found = [
+            tables.plan(live, outbox, rights, now.date() + timedelta(days)).state.value for days in (1, 2)
+        ]
+        assert found == ["present", "different"]
+        assert len(create_partitions(conn, site.definition, now + timedelta(1))) == 1
 
 
 def test_a_day_that_went_to_the_default_partition_does_not_stop_the_others(
