@@ -26,11 +26,12 @@ from collections.abc import Callable, Iterable, Iterator
 from datetime import UTC, datetime
 from functools import lru_cache
 from operator import attrgetter
-from typing import Any, Literal, LiteralString, TypeAlias, TypeVar, Unpack, overload
+from typing import Any, Literal, LiteralString, NoReturn, TypeAlias, TypeVar, Unpack, overload
 from uuid import UUID
 
 import psycopg
 from psycopg import sql
+from psycopg.errors import DatatypeMismatch
 from psycopg.pq import TransactionStatus
 from uuid_utils.compat import uuid7
 
@@ -123,7 +124,8 @@ def add(
 
     `table` is the name of the outbox, or an OutboxTable if its columns differ from the contract's; an id that
     the database generates there is not returned. `traceparent` is not taken from the current trace context.
-    Raises EventError before anything is sent, UsageError in autocommit mode, and psycopg's errors unchanged.
+    Raises EventError before anything is sent, UsageError in autocommit mode, and psycopg's errors unchanged,
+    except that a payload of the wrong type for its column is a UsageError, which aborts the transaction.
     """
     one = event(event_id=event_id, occurred_at=occurred_at, **fields)
     query, values = _one(one, table)
@@ -131,7 +133,10 @@ def add(
     _check_connection(conn, psycopg.Connection, allow_autocommit)
     # psycopg.Cursor, because the connection's own cursor_factory may not support %(name)s.
     with psycopg.Cursor(conn) as cursor:
-        cursor.execute(query, values)
+        try:
+            cursor.execute(query, values)
+        except DatatypeMismatch as error:
+            _explain_mismatch(error)
         if removal:
             cursor.execute(*removal)
     return one.id
@@ -154,7 +159,10 @@ async def add_async(
     removal = None if keep else _removal([one.id], table)
     _check_connection(conn, psycopg.AsyncConnection, allow_autocommit)
     async with psycopg.AsyncCursor(conn) as cursor:
-        await cursor.execute(query, values)
+        try:
+            await cursor.execute(query, values)
+        except DatatypeMismatch as error:
+            _explain_mismatch(error)
         if removal:
             await cursor.execute(*removal)
     return one.id
@@ -178,7 +186,10 @@ def add_many(
     _check_connection(conn, psycopg.Connection, allow_autocommit)
     with psycopg.Cursor(conn) as cursor:
         for query, values in chunks:
-            cursor.execute(query, values)
+            try:
+                cursor.execute(query, values)
+            except DatatypeMismatch as error:
+                _explain_mismatch(error)
         if removal:
             cursor.execute(*removal)
     return ids
@@ -198,7 +209,10 @@ async def add_many_async(
     _check_connection(conn, psycopg.AsyncConnection, allow_autocommit)
     async with psycopg.AsyncCursor(conn) as cursor:
         for query, values in chunks:
-            await cursor.execute(query, values)
+            try:
+                await cursor.execute(query, values)
+            except DatatypeMismatch as error:
+                _explain_mismatch(error)
         if removal:
             await cursor.execute(*removal)
     return ids
@@ -345,6 +359,21 @@ def _parts(table: str | TableName) -> tuple[str, ...]:
     if len(parts) > 2 or not all(parts):
         raise UsageError(f"{table!r} is not a table name", remedy="write it as schema.table, without quotes")
     return parts
+
+
+def _explain_mismatch(error: DatatypeMismatch) -> NoReturn:
+    """Raise UsageError if the payload has the wrong type for its column, otherwise the error itself."""
+    # The server names the column's type first. Not an EventError: after that the transaction is still usable.
+    match re.findall(r"\b(?:bytea|jsonb)\b", error.diag.message_primary or ""):
+        case ["bytea", "jsonb"]:
+            problem = "the payload is JSON, but the outbox stores bytea"
+            remedy = "pass bytes, such as json.dumps(payload).encode()"
+        case ["jsonb", "bytea"]:
+            problem = "the payload is bytes, but the outbox stores jsonb"
+            remedy = "pass a JSON value, or a JsonText if it is encoded already"
+        case _:
+            raise error
+    raise UsageError(problem, remedy=f"roll back, and {remedy}") from error
 
 
 def _check_connection(conn: object, kind: type[Connection], allow_autocommit: bool) -> None:

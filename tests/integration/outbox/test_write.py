@@ -7,6 +7,7 @@ import json
 from collections.abc import Iterator
 from dataclasses import replace
 from datetime import UTC, date, datetime, timedelta, timezone
+from functools import partial
 from pathlib import Path
 from typing import Any
 from uuid import UUID
@@ -178,12 +179,16 @@ def test_bytes_go_into_a_bytea_outbox(conn: psycopg.Connection) -> None:
     assert stored == [b"\x00\xff\\", b"", None, b"\x00", None, b"", None, None]
 
 
-def test_a_payload_of_the_other_kind_is_the_servers_error(conn: psycopg.Connection) -> None:
-    with pytest.raises(psycopg.errors.DatatypeMismatch):
+def test_a_payload_of_the_other_kind_is_explained(conn: psycopg.Connection) -> None:
+    with pytest.raises(UsageError, match="is bytes, but the outbox stores jsonb; roll back, and pass a JSON"):
         outbox.add_many(conn, [placed(1, b"bytes")])
     conn.rollback()
-    with pytest.raises(psycopg.errors.DatatypeMismatch):
-        outbox.add_many(conn, [placed(1, {"json": 1})], table=BINARY.table)
+    add = partial(outbox.add, conn, aggregate_type="a", aggregate_id="1", event_type="A", table=BINARY.table)
+    with pytest.raises(UsageError, match="is JSON, but the outbox stores bytea; roll back, and pass bytes"):
+        add(payload={"json": 1})
+    conn.rollback()
+    add(payload=b'{"json": 1}')
+    assert len(rows(conn, BINARY.table)) == 1
 
 
 def test_psycopg_errors_pass_through(conn: psycopg.Connection) -> None:
