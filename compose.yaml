@@ -80,6 +80,7 @@ services:
       - -cwal_level=logical
       # Limits the disk that an abandoned slot can use.
       - -cmax_slot_wal_keep_size=4GB
+      - -cidle_in_transaction_session_timeout=1h
     environment:
       POSTGRES_DB: shop
       POSTGRES_PASSWORD_FILE: /passwords/postgres/password

@@ -373,7 +373,7 @@ def test_the_doctor_finds_a_sound_pipeline_and_a_sick_one(pipeline: Pipeline) ->
     assert sound.code == 4
     exposed = {"role-physical-replication", "role-other-databases", "role-other-plugins"}  # server defaults
     assert exposed <= codes
-    assert codes - exposed <= {"no-ticker", "idle-transactions", "wal-unbounded", "wal-sender-timeout"}
+    assert codes - exposed <= {"no-ticker", "wal-unbounded", "wal-sender-timeout"}
     pipeline.sql("ALTER TABLE outbox ALTER COLUMN payload SET DEFAULT '{{}}'")
     pipeline.sql("DROP PUBLICATION {publication}")
     pipeline.sql("DROP TRIGGER keep_copy_rows_apart ON outbox")
