@@ -161,9 +161,9 @@ async def claim_async(
         raise inbox_missing(table) from None
 
 
-def inbox_missing(table: str) -> InboxUnusable:
+def inbox_missing(table: str, where: str = "") -> InboxUnusable:
     """Return the error for a missing inbox table."""
-    return InboxUnusable(f"there is no table {table}", remedy="run outboxctl inbox init")
+    return InboxUnusable(f"there is no table {table}", where=where, remedy="run outboxctl inbox init")
 
 
 def _claim(consumer: str, table: str, ids: Sequence[bytes]) -> tuple[bytes, dict[str, object]]:

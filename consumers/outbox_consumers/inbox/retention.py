@@ -208,6 +208,12 @@ def forget(
     return forgotten
 
 
+def last_forgotten(conn: psycopg.Connection[Any], table: str) -> list[dict[str, Any]]:
+    """Return when, by whom and why `forget` was last used, newest first."""
+    query = sql.compose("read_forgotten", journal=sql.journal(table))
+    return psycopg.Cursor(conn, row_factory=dict_row).execute(query).fetchall()
+
+
 def _day(bounds: str) -> date | None:
     match = _BOUND.search(bounds)
     return day_of(UUID(match[1])) if match else None

@@ -17,6 +17,8 @@ from outbox_consumers.errors import InboxUnusable
 from outbox_consumers.inbox.claims import DEFAULT_TABLE
 from outbox_consumers.inbox.retention import AHEAD, create_day
 
+RELATIONS = ("table", "partition", "index")  # steps of other kinds are applied anew each time
+
 
 @dataclass(frozen=True, slots=True)
 class Step:
@@ -75,6 +77,20 @@ def missing(conn: psycopg.Connection[Any], table: str = DEFAULT_TABLE) -> tuple[
     found = cursor.execute(sql.get("find_tables"), {"tables": list(names)})
     there = {name for (name,) in found}
     return tuple(name for quoted, name in names.items() if quoted not in there)
+
+
+def existing(conn: psycopg.Connection[Any], table: str, todo: Sequence[Step]) -> set[Step]:
+    """Return the steps whose table, partition or index exists already."""
+    schema = table[: table.find(".") + 1]  # an index is in the schema of its table
+    names = {
+        sql.table(schema + step.name if step.kind == "index" else step.name).as_string(None): step
+        for step in todo
+        if step.kind in RELATIONS
+    }
+    found = psycopg.Cursor(conn, row_factory=tuple_row).execute(
+        sql.get("find_tables"), {"tables": list(names)}
+    )
+    return {names[name] for (name,) in found}
 
 
 def apply(conn: psycopg.Connection[Any], todo: Sequence[Step]) -> None:

@@ -11,6 +11,11 @@ from outbox_consumers.inbox import job_tables as jobs
 from outbox_pipeline.servers import postgres, trust
 
 
+def location(conn: psycopg.Connection[TupleRow]) -> str:
+    """Name the database of a session, which may come from the environment."""
+    return f"database {conn.info.dbname} at {conn.info.host}:{conn.info.port}"
+
+
 def connect(dsn: str, command: str, table: str) -> psycopg.Connection[TupleRow]:
     """Open a session, also through a pooler, after checking that the inbox tables are trusted.
 

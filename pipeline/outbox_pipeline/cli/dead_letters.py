@@ -95,12 +95,12 @@ def list_(invocation: Invocation, dsn: str, table: str, wanted: dead_letter.Dead
     with _session(dsn, "list", table) as conn:
         paging.print_page(
             lambda limit: _find(conn, replace(wanted, limit=limit), table),
-            lambda found: _print_list(invocation, found),
+            lambda found: _print_list(invocation, found, f"{table} in {consumer_database.location(conn)}"),
             wanted.limit,
         )
 
 
-def _print_list(invocation: Invocation, found: list[dict[str, Any]]) -> None:
+def _print_list(invocation: Invocation, found: list[dict[str, Any]], inbox: str) -> None:
     if invocation.json:
         output.json_document([_summary(letter) for letter in found])
         return
@@ -109,6 +109,7 @@ def _print_list(invocation: Invocation, found: list[dict[str, Any]]) -> None:
          _short(_text(x["key"]) or "-"), str(x["event_id"]), str(x["attempts"]), _short(x["error"])]
         for x in found
     ]  # fmt: skip
+    output.progress(f"dead letters of {inbox}")
     output.table(rows, ["FAILED", "KIND", "CONSUMER", "TYPE", "KEY", "ID", "TRIES", "ERROR"])
 
 
@@ -196,7 +197,7 @@ def _find(conn: psycopg.Connection, wanted: dead_letter.DeadLetterFilter, table:
     try:
         return administration.find(conn, wanted, table)
     except psycopg.errors.UndefinedTable:
-        raise inbox_missing(f"{table}_dead_letter") from None
+        raise inbox_missing(f"{table}_dead_letter", consumer_database.location(conn)) from None
     except psycopg.errors.InsufficientPrivilege as error:
         raise AccessDenied(
             str(error).splitlines()[0], remedy="run outboxctl inbox init --grant <this role>"

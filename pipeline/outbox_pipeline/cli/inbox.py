@@ -73,7 +73,7 @@ def init(
         _show_sql(invocation, todo + row_security.steps(table, roles, consumers, jobs=with_jobs))
         return
     with _session(dsn, "init", table) as conn:
-        missing = schema.missing(conn, table) + durable.missing(conn, table)
+        existing = schema.existing(conn, table, todo)
         todo += row_security.steps(
             table, roles, consumers, jobs=with_jobs or not durable.missing(conn, table)
         )
@@ -82,7 +82,7 @@ def init(
                 _apply(conn, todo)
             if consumers:
                 row_security.check_roles(conn, table, roles)
-    _show(invocation, todo, missing, dry_run)
+    _show(invocation, todo, existing, dry_run)
 
 
 @inbox.command()
@@ -96,10 +96,11 @@ def init(
 @pass_invocation
 def status(invocation: Invocation, dsn: str, table: str) -> None:
     """Show an inbox's consumers, partitions and jobs, and since when it keeps ids. Reads the whole table."""
-    with _session(dsn, "status", table) as conn, _explained(table):
+    with _session(dsn, "status", table) as conn, _explained(conn, table):
         parts = retention.partitions(conn, table)
         who = retention.consumers(conn, table)
         window = retention.window_start(conn, table)
+        forgotten = retention.last_forgotten(conn, table)
         queues = _queues(conn, table)
     since = retention.day_of(UUID(bytes=window)).isoformat() if window else None
     if invocation.json:
@@ -107,6 +108,7 @@ def status(invocation: Invocation, dsn: str, table: str) -> None:
             {
                 "table": table,
                 "forgotten_before": since,
+                "last_forgotten": forgotten,
                 "consumers": who,
                 "partitions": [
                     {"name": p.name, "day": p.day, "bytes": p.bytes, "rows": p.rows} for p in parts
@@ -126,7 +128,9 @@ def status(invocation: Invocation, dsn: str, table: str) -> None:
         ["PARTITION", "DAY", "ROWS", "SIZE"],
     )
     output.line()
-    output.line(f"forgotten: everything before {since}" if since else "forgotten: nothing yet")
+    output.line(f"expired: all ids before {since}" if since else "expired: nothing yet")
+    for entry in forgotten:
+        output.line(f"forgotten on {entry['at']:%Y-%m-%d %H:%M} by {entry['by']}: {entry['detail']}")
     for queue in queues:
         output.line()
         output.line(f"jobs of {queue['consumer']}, {queue['workers']} workers running")
@@ -176,7 +180,7 @@ def maintain(invocation: Invocation, reference: str, keep: str | None, dry_run: 
     app = application.load(reference)
     window = app.window(_duration(keep) if keep else None)
     pruned = 0
-    with _session(app.dsn.value, "maintain", app.table) as conn, _explained(app.table):
+    with _session(app.dsn.value, "maintain", app.table) as conn, _explained(conn, app.table):
         todo = retention.plan(retention.partitions(conn, app.table), datetime.now(UTC), window)
         if not dry_run:
             pruned = retention.maintain(conn, app.table, todo)
@@ -242,7 +246,7 @@ def forget(
 ) -> None:
     """Forget that events were handled.
 
-    When Kafka delivers these events again, the consumer handles them again.
+    When Kafka delivers these events again, as after outboxctl replay, the consumer handles them again.
     """
     if bool(ids) == bool(since or until):
         raise UsageError("no events are selected", remedy="give --id, or --since and --until")
@@ -253,12 +257,21 @@ def forget(
         "since": moment(since, "--since") if since else None,
         "until": moment(until, "--until") if until else None,
     }
-    with _session(dsn, "forget", table) as conn, _explained(table), conn.transaction(force_rollback=dry_run):
+    with (
+        _session(dsn, "forget", table) as conn,
+        _explained(conn, table),
+        conn.transaction(force_rollback=dry_run),
+    ):
         forgotten = retention.forget(conn, table, consumer, reason, ids=ids, **limits)
     if invocation.json:
         output.json_document({"forgotten": forgotten, "applied": not dry_run})
         return
     output.line(f"{forgotten} events " + ("would be forgotten" if dry_run else "forgotten"))
+    if forgotten:
+        output.progress(
+            "Kafka does not deliver them again by itself: publish them again with outboxctl replay, "
+            "or stop the consumer and move the offsets of its group back"
+        )
 
 
 def _session(dsn: str, verb: str, table: str) -> psycopg.Connection:
@@ -273,12 +286,12 @@ def _duration(text: str) -> timedelta:
 
 
 @contextmanager
-def _explained(table: str) -> Iterator[None]:
+def _explained(conn: psycopg.Connection, table: str) -> Iterator[None]:
     """Turn errors of PostgreSQL into one line with a remedy."""
     try:
         yield
     except psycopg.errors.UndefinedTable:
-        raise inbox_missing(table) from None
+        raise inbox_missing(table, consumer_database.location(conn)) from None
     except psycopg.errors.InsufficientPrivilege as error:
         raise AccessDenied(str(error).splitlines()[0], remedy="run it as the owner of the inbox") from None
     except psycopg.errors.LockNotAvailable:
@@ -306,19 +319,21 @@ def _show_sql(invocation: Invocation, todo: tuple[schema.Step, ...]) -> None:
 
 
 def _show(
-    invocation: Invocation, todo: tuple[schema.Step, ...], missing: tuple[str, ...], dry_run: bool
+    invocation: Invocation, todo: tuple[schema.Step, ...], existing: set[schema.Step], dry_run: bool
 ) -> None:
     objects = [
-        {"kind": step.kind, "name": step.name, "state": _state(step, missing), "statement": step.statement}
+        {
+            "kind": step.kind,
+            "name": step.name,
+            "state": "present" if step in existing else "missing",
+            "statement": step.statement,
+        }
         for step in todo
     ]
     if invocation.json:
         output.json_document({"objects": objects, "applied": not dry_run})
         return
-    words = {"present": "present", "missing": "would be created" if dry_run else "created"}
-    for found in objects:
-        output.line(f"{found['kind']} {found['name']}: {words[found['state']]}")
-
-
-def _state(step: schema.Step, missing: tuple[str, ...]) -> str:
-    return "missing" if step.kind != "table" or step.name in missing else "present"
+    would = "would be " if dry_run else ""
+    for step in todo:
+        done = "created" if step.kind in schema.RELATIONS else "set"
+        output.line(f"{step.kind} {step.name}: {'present' if step in existing else would + done}")

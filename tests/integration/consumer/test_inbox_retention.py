@@ -14,6 +14,7 @@ from confluent_kafka.admin import AlterConfigOpType, ConfigEntry, ConfigResource
 from uuid_utils.compat import uuid7
 
 from fixtures.consumer import Bench, running
+from fixtures.stack import Database
 from outbox_consumers import claim
 from outbox_consumers.failures import dead_letter
 from outbox_consumers.inbox import retention, schema
@@ -37,7 +38,7 @@ def outboxctl(capsys: pytest.CaptureFixture[str], *arguments: str, code: int = 0
         main(list(arguments))
     captured = capsys.readouterr()
     assert caught.value.code == code, captured.err
-    return captured.out if code == 0 else captured.err
+    return captured.out + captured.err if code == 0 else captured.err
 
 
 @pytest.fixture
@@ -140,7 +141,11 @@ def test_forgetting_on_purpose_lets_events_be_handled_again_and_keeps_the_reason
         ]
         assert "no events are selected" in outboxctl(capsys, *base, code=2)
         assert "1 events would be forgotten" in outboxctl(capsys, *base, "--id", str(event_id), "--dry-run")
-        assert "1 events forgotten" in outboxctl(capsys, *base, "--since", f"{NOW - DAY:%Y-%m-%d}", "--yes")
+        said = outboxctl(capsys, *base, "--since", f"{NOW - DAY:%Y-%m-%d}", "--yes")
+        assert "1 events forgotten" in said
+        assert "publish them again with outboxctl replay" in said
+        status = outboxctl(capsys, "inbox", "status", "--dsn", from_file(bench.dsn))
+        assert status.count("forgotten") == status.count("1 events of billing") == 1
         bench.send({"n": 1}, id=event_id)
         bench.flush()
         until(lambda: app.counters.processed == 2)
@@ -159,7 +164,25 @@ def test_status_shows_consumers_partitions_and_window(
     assert found["forgotten_before"] is None
     text = outboxctl(capsys, "inbox", "status", "--dsn", from_file(bench.dsn))
     assert "other ids" in text
-    assert "forgotten: nothing yet" in text
+    assert "expired: nothing yet" in text
+
+
+def test_init_says_created_only_once(database: Database, capsys: pytest.CaptureFixture[str]) -> None:
+    with database.connect() as conn:
+        conn.execute("CREATE SCHEMA mail")
+    init = ("inbox", "init", "--durable", "--table", "mail.inbox", "--grant", "postgres")
+    assert ": present" not in outboxctl(capsys, *init, "--dsn", from_file(database.conninfo))
+    assert "created" not in outboxctl(capsys, *init, "--dsn", from_file(database.conninfo))
+
+
+def test_commands_name_the_database_that_they_read(
+    database: Database, capsys: pytest.CaptureFixture[str]
+) -> None:
+    dsn, named = ("--dsn", from_file(database.conninfo)), f"database {database.name} at 127.0.0.1:"
+    assert named in outboxctl(capsys, "dead-letters", "list", *dsn, code=1)
+    assert named in outboxctl(capsys, "inbox", "status", *dsn, code=1)
+    outboxctl(capsys, "inbox", "init", *dsn)
+    assert f"dead letters of inbox in {named}" in outboxctl(capsys, "dead-letters", "list", *dsn)
 
 
 def test_an_inbox_of_the_earlier_layout_is_recognised(
