@@ -82,19 +82,19 @@ class DemoStack(ABC):
 class LocalStack(DemoStack):
     """scripts/stack, and the applications as processes of this machine."""
 
-    def __init__(self, name: str) -> None:
-        self.name = name
+    def __init__(self, name: str, watch_options: Sequence[str] = ("--tick-only",)) -> None:
+        self.name, self._watch_options = name, watch_options
         self.environ: Mapping[str, str] = {}
         self._logs: list[IO[bytes]] = []
         self._billing: subprocess.Popen[bytes] | None = None
         self._ticker: subprocess.Popen[bytes] | None = None
 
     def up(self) -> None:
-        self._stack("up")
+        self.control("up")
         self.environ = variables(load(Layout(), self.name))
         self.outboxctl("apply")
         self.outboxctl("inbox", "init", PGDATABASE="billing", **self._login("billing_app"))
-        self._ticker = self._spawn("ticker", [*OUTBOXCTL, "watch", "--tick-only"], {})
+        self._ticker = self._spawn("ticker", [*OUTBOXCTL, "watch", *self._watch_options], {})
 
     def start_shop(self, *options: str) -> subprocess.Popen[bytes]:
         command = [sys.executable, "examples/shop.py", *options]
@@ -117,10 +117,10 @@ class LocalStack(DemoStack):
         return f"billing exited, see {log.relative_to(ROOT)}: {_last_line(log.read_text('utf-8', 'replace'))}"
 
     def kill_connect(self) -> None:
-        self._stack("kill", "connect", quiet=True)
+        self.control("kill", "connect", quiet=True)
 
     def start_connect(self) -> None:
-        self._stack("start", "connect", quiet=True)
+        self.control("start", "connect", quiet=True)
 
     def stop_applications(self) -> None:
         for child in (self._billing, self._ticker):
@@ -158,7 +158,8 @@ class LocalStack(DemoStack):
             command, cwd=ROOT, env=environ, stdin=subprocess.DEVNULL, stdout=log, stderr=log
         )
 
-    def _stack(self, *arguments: str, quiet: bool = False) -> None:
+    def control(self, *arguments: str, quiet: bool = False) -> None:
+        """Run a command of scripts/stack on this stack."""
         _run(["scripts/stack", "--name", self.name, *arguments], os.environ, quiet=quiet)
 
 
