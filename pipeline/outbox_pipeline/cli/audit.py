@@ -68,7 +68,7 @@ def audit_(
 ) -> int:
     """Compare the ids of outbox, topics and inbox. Writes only to the table OUTBOX_gap.
 
-    That table lists the periods in which events may have been skipped. If no event is missing, those that
+    That table lists the periods in which events may have been skipped. If no event is missing, periods that
     ended before the audit are marked as checked and no longer reported; with --since only those that began
     after that time.
 

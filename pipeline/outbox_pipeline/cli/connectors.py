@@ -134,7 +134,7 @@ def validate(
     Connect validates it, and so do our own checks, because Connect does not find all mistakes
     (outboxctl doctor runs all checks). A harmless difference from this project's settings is not an error.
     With --file, and neither a definition nor --url, only our own checks run.
-    Exit code 1 if Connect refuses it, 5 or 4 by the worst finding of our own checks.
+    Exits 1 if Connect refuses the configuration, 5 on a critical finding and 4 on a warning.
     """
     if json_file is not None and connect.url is None and not invocation.file.exists():
         return _validate_alone(invocation, name, json_file, everything=everything)

@@ -112,10 +112,8 @@ def restart(
 ) -> int:
     """Restart a connector and its task.
 
-    Compares the stored offset with the slot first.
-
-    Refused (exit code 7) for the reasons of `resume`, and while rows of an open outbox transaction could
-    be lost, unless --force is given.
+    Without --force, the restart is refused (exit code 7) if it could lose events: if the stored offset does
+    not match the slot, or while a transaction that has written to the outbox is open.
     """
     with connect.target(name) as target:
         before = target.status()

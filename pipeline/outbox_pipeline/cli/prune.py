@@ -17,7 +17,7 @@ from outbox_pipeline.servers import postgres
 def prune_(invocation: Invocation, dry_run: bool) -> int:
     """Remove rows older than outbox.keep that are proven delivered.
 
-    The slot's confirmed position and the ids in the topics prove that. In a table partitioned by day whole
+    Delivery is proven by the slot's position and the ids in the topics. In a table partitioned by day whole
     partitions are dropped; otherwise rows are deleted in small batches. Refused (exit code 7) while an old
     snapshot would keep the deleted rows, and if no old row is proven delivered.
     """

@@ -32,8 +32,9 @@ delivered_until_option = click.option(
 def switch_(invocation: Invocation, publisher: str, delivered_until: int | None, dry_run: bool) -> int:
     """Switch a live outbox from the connector to the relay, or back.
 
-    No event is lost or published by both. Run it again after an interruption. After --to relay, start
-    outboxctl relay; --to cdc ends the relay's workers itself and starts the connector.
+    Each event is published by either the connector or the relay; none is lost. If the command is interrupted,
+    run it again. After --to relay, start outboxctl relay; --to cdc ends the relay's workers itself and starts
+    the connector.
     """
     if delivered_until is not None and publisher != "relay":
         raise UsageError("--delivered-until requires --to relay")

@@ -1,7 +1,7 @@
 """The data of a plan: objects, their state, and the statements that apply would run. No I/O.
 
 missing     apply creates the object
-different   apply changes it, without dropping or restricting anything
+different   apply changes it, without dropping any data
 blocked     apply cannot or must not change it; `why` is the reason and `remedy` what to do
 present     nothing to do
 """
