@@ -8,7 +8,7 @@ from pathlib import Path
 import click
 import pytest
 
-from docs_site import command_help, runbook_pages
+from docs_site import command_help, metric_tables, runbook_pages
 from outbox_pipeline.watch.output import runbook
 from outbox_pipeline.watch.verdict import VerdictKey
 from support import pages
@@ -95,6 +95,13 @@ def test_links_work_in_the_repository() -> None:
         for target in re.findall(r"\]\((?!https?:)([^)#\s]+)", text)
         if not (ROOT / path.parent / target).exists()
     ] == []
+
+
+def test_the_reference_has_every_metric_of_the_watch() -> None:
+    """If one is missing, give metric_tables a sample in which the watch knows its value."""
+    modules = (ROOT / "pipeline/outbox_pipeline/watch/output").glob("*metrics.py")
+    names = {name for path in modules for name in re.findall(r'"(outbox_\w+)"', path.read_text("utf-8"))}
+    assert names - set(re.findall(r"`(\w+?)(?:_total)?`", metric_tables.sections())) == set()
 
 
 def test_every_verdict_and_alert_has_a_runbook() -> None:

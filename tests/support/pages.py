@@ -6,6 +6,7 @@ import re
 from dataclasses import dataclass
 from pathlib import Path
 from textwrap import dedent
+from typing import Any
 
 ROOT = Path(__file__).parents[2]
 DOCS = ROOT / "docs"
@@ -50,3 +51,10 @@ def blocks(text: str) -> list[CodeBlock]:
 def code(page: str, language: str) -> list[str]:
     """Return the content of a page's blocks in one language."""
     return [block.text for block in blocks(read(page)) if block.language == language]
+
+
+def example(page: str, heading: str, **given: object) -> dict[str, Any]:
+    """Run the first block below a heading, with `given` as its globals; return the names that it defines."""
+    names = dict(given)
+    exec(blocks(read(page).split(f"# {heading}\n")[1])[0].text, names)
+    return names

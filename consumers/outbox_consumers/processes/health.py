@@ -24,6 +24,17 @@ _OUTCOMES: Final = (
     "failures",
     "transient",
 )
+_HELP = {
+    "batches": "Transactions that held a whole batch",
+    "singles": "Transactions for one event, after a batch failed",
+    "without_id": "Records without a usable id",
+    "falling_ids": "Numeric ids that are lower than an earlier one of their partition",
+    "revoked": "Partitions revoked or lost",
+    "fenced": "Offsets not stored because the partition was no longer assigned",
+    "commit_errors": "Offset commits that Kafka refused",
+    "stalls": "Times that Kafka accepted no offset commits for too long",
+    "evictions": "Times that max.poll.interval.ms was exceeded",
+}
 
 
 @dataclass(slots=True)
@@ -89,7 +100,7 @@ class MonitoredConsumer:
             events.add_metric([self.name, outcome], numbers.pop(outcome))
         yield events
         for name, value in numbers.items():
-            family = CounterMetricFamily(f"outbox_consumer_{name}", name.replace("_", " "), labels=label)
+            family = CounterMetricFamily(f"outbox_consumer_{name}", _HELP[name], labels=label)
             family.add_metric([self.name], value)
             yield family
         health = self.health()

@@ -6,6 +6,7 @@ import os
 import signal
 import subprocess
 import sys
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import psycopg
@@ -55,3 +56,24 @@ def test_the_table_in_the_text_is_the_one_that_is_made(bench: Bench) -> None:
         conn.execute("DROP TABLE inbox")
         conn.execute(pages.code("how-to/maintain-the-inbox", "sql")[0].encode())
         assert conn.execute(columns.encode(), ("inbox",)).fetchall() == made
+
+
+def test_the_examples_of_batches_and_claim(bench: Bench) -> None:
+    page, app = "how-to/consume-in-your-own-loop", bench.app()
+    bench.run("CREATE TABLE invoice (order_id text, total numeric)")
+    first = bench.send({"total": 5}, kind="OrderPlaced", key="1")
+    bench.send({"total": 5}, kind="OrderPlaced", key="1", id=first)
+    bench.send({}, kind="OrderPaid", key="1")
+    bench.flush()
+    with ThreadPoolExecutor() as threads:
+        loop = threads.submit(pages.example(page, "With `batches()`")["write_invoices"], app)
+        try:
+            until(lambda: loop.done() or bench.query("SELECT count(*) FROM inbox") == [(2,)])
+        finally:
+            app.stop()
+        loop.result()
+    bill = pages.example(page, "With `claim`")["bill"]
+    with psycopg.connect(bench.dsn, autocommit=True) as conn:
+        for event_id in (first, "new", "new"):
+            bill(conn, event_id, "2", 7)
+    assert bench.query("SELECT * FROM invoice ORDER BY 1") == [("1", 5), ("2", 7)]

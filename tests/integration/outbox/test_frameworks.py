@@ -13,16 +13,18 @@ import psycopg
 import pytest
 import sqlalchemy as sa
 from django.conf import settings as django_settings
-from django.db import connections, transaction
+from django.db import connections, models, transaction
 from django.db.backends.base.base import BaseDatabaseWrapper
 from psycopg.conninfo import conninfo_to_dict
 from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column
 
 from fixtures.stack import Database
 from outbox_connectors import loading
+from outbox_consumers.inbox import schema
 from outbox_pipeline import outbox
 from outbox_pipeline.errors import UsageError
 from outbox_pipeline.provision import tables
+from support import pages
 
 DEFINITION = loading.load(Path(__file__).parents[3] / "connectors" / "outbox.yaml", {})
 
@@ -177,3 +179,25 @@ def test_django_on_its_own_psycopg_connection(django: BaseDatabaseWrapper, shop:
     with transaction.atomic():
         outbox.add_many(django.connection, [placed(2, 5), placed(3, 5)])
     assert [aggregate_id for aggregate_id, _ in committed(shop)[1]] == ["2", "3"]
+
+
+def follow_the_guides(shop: Database, framework: str, model: type, *session: Session) -> None:
+    """Place order 1 with its event, and copy order 2 from an event that arrives twice."""
+    with shop.connect() as conn:
+        schema.apply(conn, schema.steps())
+    pages.example("how-to/write-events", f"With {framework}", Order=model)["place_order"](*session, 1, 99)
+    copy = pages.example("how-to/consume-in-your-own-loop", f"In {framework}", Order=model)["copy_order"]
+    for event_id in [outbox.new_id()] * 2:
+        copy(*session, event_id, 2, 5)
+    assert committed(shop) == ([1, 2], [("1", {"total": 99})])
+
+
+def test_the_guides_for_sqlalchemy(engine: sa.Engine, shop: Database) -> None:
+    with Session(engine) as session:
+        follow_the_guides(shop, "SQLAlchemy", Order, session)
+
+
+def test_the_guides_for_django(django: BaseDatabaseWrapper, shop: Database) -> None:
+    meta = type("Meta", (), {"app_label": "shop", "db_table": "orders"})
+    members = {"__module__": __name__, "Meta": meta, "total": models.IntegerField()}
+    follow_the_guides(shop, "Django", type("Order", (models.Model,), members))

@@ -1,0 +1,56 @@
+"""The reference of the metrics, collected from the code that serves them."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from dataclasses import replace
+
+from prometheus_client.core import Metric
+from prometheus_client.parser import text_string_to_metric_families
+
+from outbox_consumers.durable.counters import WorkCounters
+from outbox_consumers.durable.health import MonitoredWorker
+from outbox_consumers.processes.counters import ConsumerCounters
+from outbox_consumers.processes.health import MonitoredConsumer, ProcessState
+from outbox_pipeline.relay.health import MonitoredRelay
+from outbox_pipeline.watch.assess import Assessment, verdict_of
+from outbox_pipeline.watch.facts import facts_of
+from outbox_pipeline.watch.long_running import WatchCounts
+from outbox_pipeline.watch.output.metrics import exposition
+from outbox_pipeline.watch.thresholds import Thresholds
+from support.watch_samples import HEALTHY, MIB, WAL, history_of, later, relayed, with_slot
+
+
+def sections() -> str:
+    """Return a section with a table for each kind of process."""
+    state = ProcessState(lag={("topic", 0): 0})
+    served = {
+        "The watch": _of_the_watch(),
+        "A consumer": MonitoredConsumer("", ConsumerCounters(), state, 1.0, lambda: 0.0).collect(),
+        "A worker of a durable inbox": MonitoredWorker("", WorkCounters(), lambda: None).collect(),
+        "The relay": MonitoredRelay("", 1, lambda: ()).collect(),
+    }
+    return "\n".join(f"## {process}\n\n{_table(metrics)}\n" for process, metrics in served.items())
+
+
+def _of_the_watch() -> Iterator[Metric]:
+    """The watch omits what it does not know, so give it the tests' samples of both publishers."""
+    first = replace(HEALTHY, disk_free_bytes=10**12, canary_seconds=0.025)
+    second = with_slot(later(first, 10, wal=MIB), confirmed_lsn=WAL + 1)
+    for samples in ([relayed(first)], [first, second]):
+        facts = facts_of(history_of(samples), samples[-1], Thresholds())
+        text = exposition(Assessment(facts, verdict_of(facts)), WatchCounts())
+        yield from text_string_to_metric_families(text.decode())
+
+
+def _table(metrics: Iterable[Metric]) -> str:
+    rows = {metric.name: _row(metric) for metric in metrics}
+    return "\n".join(
+        ["| metric | type | further labels | meaning |", "|---|---|---|---|", *sorted(rows.values())]
+    )
+
+
+def _row(metric: Metric) -> str:
+    name = metric.name + ("_total" if metric.type == "counter" else "")
+    labels = {label for sample in metric.samples for label in sample.labels} - {"pipeline", "consumer", "le"}
+    return f"| `{name}` | {metric.type} | {', '.join(sorted(labels))} | {metric.documentation} |"

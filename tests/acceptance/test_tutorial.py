@@ -1,0 +1,77 @@
+"""The tutorial, followed from top to bottom in an empty folder.
+
+The long form repeats it on each Python with nothing but the wheel installed, and continues with the guides
+that change the tutorial's pipeline.
+"""
+
+from __future__ import annotations
+
+import subprocess
+from collections.abc import Iterator
+from pathlib import Path
+
+import psycopg
+import pytest
+
+from fixtures.stack import run, running_stack
+from support import pages
+from support.reader_terminal import ReaderTerminal
+from support.run_length import LONG
+
+pytestmark = [pytest.mark.slow, pytest.mark.postgres, pytest.mark.kafka, pytest.mark.connect]
+
+STACK = "test-tutorial"  # not the stack of somebody who is following the tutorial
+TUTORIAL = pages.read("tutorial").replace("=tutorial", f"={STACK}").replace("name tutorial", f"name {STACK}")
+_, _, START, *STEPS, CLEAN_UP, _ = TUTORIAL.split("\n## ")
+
+
+def pythons() -> list[str]:
+    return subprocess.check_output([pages.ROOT / "scripts/try-pythons", "--list"], text=True).splitlines()
+
+
+@pytest.fixture
+def reader(tmp_path: Path) -> Iterator[ReaderTerminal]:
+    run(STACK, "reset")
+    yield ReaderTerminal(tmp_path)
+    run(STACK, "reset")
+
+
+@pytest.mark.parametrize("python", ["clone", *(pythons() if LONG else ())], ids=lambda path: Path(path).name)
+def test_tutorial(reader: ReaderTerminal, python: str) -> None:
+    reader.follow(START)
+    if python != "clone":
+        install_wheel(reader, python)
+    for step in STEPS:
+        reader.follow(step)
+    if LONG and python == "clone":
+        follow_guides(reader)
+    reader.follow(CLEAN_UP)
+
+
+def install_wheel(reader: ReaderTerminal, python: str) -> None:
+    reader.run('python -m pip wheel --quiet --no-deps --no-build-isolation --wheel-dir ~/dist "$CLONE"')
+    reader.run(f"'{python}' -m venv ~/venv && . ~/venv/bin/activate && unset PYTHONPATH")
+    reader.run('pip install --quiet --constraint "$CLONE/constraints.txt" "$(echo ~/dist/*.whl)[binary]"')
+    reader.run('test "$(command -v outboxctl)" = ~/venv/bin/outboxctl')
+
+
+def follow_guides(reader: ReaderTerminal) -> None:
+    stack = running_stack(STACK)
+    reader.follow(pages.read("how-to/add-a-topic"))
+    reader.follow(pages.read("how-to/change-partitions"))
+
+    before, after = pages.read("how-to/upgrade-debezium").split("## 2.")
+    reader.follow(before)
+    stack.stop("connect")
+    reader.run("python shop.py 4 10")
+    stack.start("connect")
+    reader.follow(after)
+
+    before, after = pages.read("how-to/move-a-database").split("## 3.")
+    reader.follow(before)
+    with psycopg.connect(stack.conninfo(), autocommit=True) as conn:
+        conn.execute("CREATE DATABASE shop_new TEMPLATE shop")
+    reader.follow(after)
+    reader.run("outboxctl send order 4 OrderPaid '{}'")
+    reader.run("outboxctl consume billing:app  # Ctrl-C", "order 4 is paid")
+    assert reader.run("python invoices.py") == "[('1', 99, 'paid'), ('3', 25, 'open'), ('4', 10, 'paid')]\n"

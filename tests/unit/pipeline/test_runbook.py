@@ -1,0 +1,44 @@
+"""`outboxctl runbook` needs neither a definition file nor the repository."""
+
+from __future__ import annotations
+
+import json
+
+import pytest
+
+from outbox_connectors.errors import ExitCode
+from outbox_pipeline import cli
+from outbox_pipeline.interruption import Interruption
+from outbox_pipeline.watch.verdict import VerdictKey
+
+
+def runbook(*arguments: str) -> int:
+    return cli.run(["-f", "missing.yaml", "runbook", *arguments], Interruption())
+
+
+def test_it_is_printed_without_code_fences(capsys: pytest.CaptureFixture[str]) -> None:
+    assert runbook("slot_lost") == ExitCode.OK
+    assert "## Look here\n\noutboxctl status\n" in capsys.readouterr().out
+
+
+def test_json_has_the_markdown(capsys: pytest.CaptureFixture[str]) -> None:
+    assert runbook("OutboxPinned", "--json") == ExitCode.OK
+    assert json.loads(capsys.readouterr().out)["markdown"].startswith("# OutboxPinned\n")
+
+
+def test_both_lists_have_every_verdict(capsys: pytest.CaptureFixture[str]) -> None:
+    runbook()
+    names = [line.split()[0] for line in capsys.readouterr().out.splitlines()]
+    runbook("--json")
+    assert [entry["name"] for entry in json.loads(capsys.readouterr().out)["runbooks"]] == names
+    assert set(names) > set(VerdictKey)
+
+
+@pytest.mark.parametrize(
+    ("name", "remedy"),
+    [("slot-lost", "did you mean slot_lost?"), ("../../../../README", "lists them"), ("", "lists them")],
+)
+def test_an_unknown_name(name: str, remedy: str, capsys: pytest.CaptureFixture[str]) -> None:
+    assert runbook(name) == ExitCode.USAGE
+    (line,) = capsys.readouterr().err.splitlines()
+    assert remedy in line
