@@ -12,6 +12,7 @@ import pytest
 
 from support import pages
 from support.pages import ROOT
+from support.run_length import LONG
 from support.waiting import PATIENCE_SECONDS
 
 STACK = "readme"
@@ -51,9 +52,10 @@ def shell_environment() -> Iterator[dict[str, str]]:
 def test_commands_run_as_written(shell_environment: dict[str, str]) -> None:
     lines = [expecting(line) for line in unmarked_commands([*pages.READMES, *pages.SITE])]
     assert len(lines) > 5
-    lines += ["export OUTBOX_FILE=connectors/outbox.yaml", "outboxctl inbox init --durable"]
-    # The runbooks share most of their commands. These may find a warning, since no watch runs.
-    lines += [expecting(f"{line} # exits 4") for line in dict.fromkeys(unmarked_commands(pages.RUNBOOKS))]
+    if LONG:
+        lines += ["export OUTBOX_FILE=connectors/outbox.yaml", "outboxctl inbox init --durable"]
+        # The runbooks share most of their commands. These may find a warning, since no watch runs.
+        lines += [expecting(f"{line} # exits 4") for line in dict.fromkeys(unmarked_commands(pages.RUNBOOKS))]
     script = "\n".join(['eval "$(scripts/stack env)"', "set -e", *lines])
     run = subprocess.run(
         ["bash", "-x", "-c", script],

@@ -16,7 +16,7 @@ import pytest
 from fixtures.stack import run, running_stack
 from support import pages
 from support.reader_terminal import ReaderTerminal
-from support.run_length import LONG
+from support.run_length import LONG, sized
 
 pytestmark = [pytest.mark.slow, pytest.mark.postgres, pytest.mark.kafka, pytest.mark.connect]
 
@@ -36,6 +36,7 @@ def reader(tmp_path: Path) -> Iterator[ReaderTerminal]:
     run(STACK, "reset")
 
 
+@pytest.mark.timeout(sized(900, 1800))
 @pytest.mark.parametrize("python", ["clone", *(pythons() if LONG else ())], ids=lambda path: Path(path).name)
 def test_tutorial(reader: ReaderTerminal, python: str) -> None:
     reader.follow(START)

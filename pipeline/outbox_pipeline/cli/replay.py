@@ -60,7 +60,8 @@ def replay_(
     if invocation.json:
         output.json_document({"events": count, "published": not dry_run, "selection": str(selection)})
     else:
-        output.line(f"{count:,} events {'would be ' if dry_run else ''}published again")
+        events = "1 event" if count == 1 else f"{count:,} events"
+        output.line(f"{events} {'would be ' if dry_run else ''}published again")
     return ExitCode.OK
 
 

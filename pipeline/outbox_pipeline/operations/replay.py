@@ -101,7 +101,7 @@ def replay(
     for chunk in found:
         _publish(producer, [_record(rows, row) for row in chunk])
         sent += len(chunk)
-        say(f"{sent:,} events published again")
+        say(f"sent so far: {sent:,}")
         sleep(max(0.0, sent / rate - (clock() - started)))
     end = sql.SQL(statements.get("replay_end")).format(**log)
     conn.execute(end, {"events": sent, "id": log_entry[0] if log_entry else None})

@@ -133,7 +133,7 @@ def test_looking_at_it(own_pipeline: Pipeline, adopted: Adopted) -> None:
     assert tailed.code == ExitCode.OK
     assert all(f'"{one}"' in tailed.out for one in adopted.ids)
     replayed = pipeline.run("replay", "--id", adopted.ids[0], "--reason", "test")
-    assert replayed.out == "1 events published again\n", replayed.err
+    assert replayed.out == "1 event published again\n", replayed.err
     for arguments in (("recover", "--dry-run"), ("relay", "--init", "--dry-run")):
         done = pipeline.run(*arguments)
         assert (done.code == ExitCode.REFUSED) == (adopted is not NUMBERED), done.err
