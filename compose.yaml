@@ -3,6 +3,7 @@
 #   docker compose up --build --wait                 postgres, kafka, connect, provisioned
 #   docker compose --profile demo up --build --wait  the same with the sample shop and billing
 #   docker compose --profile observability up --wait the same with Prometheus and Grafana
+#   docker compose --profile rabbitmq up --wait postgres rabbitmq   the servers for a relay to RabbitMQ
 #   docker compose exec watch outboxctl status       the state of the pipeline
 #   docker compose exec watch outboxctl tail         the events as they arrive
 #   docker compose --profile '*' down                stops all of it; --volumes also deletes the data
@@ -11,10 +12,11 @@
 #
 #   OUTBOX_POSTGRES_PORT  OUTBOX_KAFKA_PORT  OUTBOX_CONNECT_PORT   ports on this machine
 #   OUTBOX_WATCH_PORT  OUTBOX_PROMETHEUS_PORT  OUTBOX_GRAFANA_PORT
+#   OUTBOX_RABBITMQ_PORT  OUTBOX_RABBITMQ_MANAGEMENT_PORT
 #   OUTBOX_POSTGRES_PASSWORD   the superuser, used by `provision` alone
 #   OUTBOX_CDC_PASSWORD        the role of Kafka Connect: the worker reads it from its environment,
 #                              its stored configuration holds only the reference
-#   OUTBOX_APP_PASSWORD        the roles of the two applications
+#   OUTBOX_APP_PASSWORD        the roles of the two applications, and RabbitMQ's user `outbox`
 #
 # A password that is not set is generated at the first `up`; PostgreSQL keeps those with which its volume was
 # created. To read one: docker compose exec postgres cat /passwords/postgres/password
@@ -289,6 +291,42 @@ services:
     logging: *logging
     restart: unless-stopped
 
+  # A broker for `outboxctl relay`: amqp://outbox@127.0.0.1:25673/, management at http://127.0.0.1:25675/.
+  rabbitmq:
+    <<: *unprivileged
+    image: rabbitmq:4.1-management
+    profiles: [rabbitmq]
+    user: rabbitmq
+    hostname: rabbitmq  # the data is stored under the node's name
+    read_only: true
+    tmpfs: [/tmp]
+    entrypoint: [bash, -c, 'RABBITMQ_DEFAULT_PASS="$$(cat /passwords/app/password)" exec "$$@"', bash]
+    command: [docker-entrypoint.sh, rabbitmq-server]
+    depends_on:
+      passwords: {condition: service_completed_successfully}
+    environment:
+      RABBITMQ_DEFAULT_USER: outbox
+      # No busy waiting. The memory alarm has to come before mem_limit, which RabbitMQ does not detect.
+      RABBITMQ_SERVER_ADDITIONAL_ERL_ARGS: >-
+        +sbwt none +sbwtdcpu none +sbwtdio none -rabbit total_memory_available_override_value 2147483648
+    ports:
+      - 127.0.0.1:${OUTBOX_RABBITMQ_PORT:-25673}:5672
+      - 127.0.0.1:${OUTBOX_RABBITMQ_MANAGEMENT_PORT:-25675}:15672
+    volumes:
+      - rabbitmq:/var/lib/rabbitmq
+      - password-app:/passwords/app:ro
+    healthcheck:
+      # The port opens last, when the node has started.
+      test: [CMD, bash, -c, "exec 3<>/dev/tcp/127.0.0.1/5672"]
+      interval: 10s
+      timeout: 5s
+      start_period: 2m
+      start_interval: 1s
+    mem_limit: 2g
+    stop_grace_period: 30s
+    restart: unless-stopped
+    logging: *logging
+
   # The sample shop: five orders a second, each committed with its event.
   shop:
     <<: *outbox
@@ -319,6 +357,7 @@ volumes:
   prometheus:
   postgres:
   kafka:
+  rabbitmq:
   password-postgres:
   password-cdc:
   password-app:

@@ -96,13 +96,13 @@ def parser() -> Parser:
     def command(name: str, text: str) -> Parser:
         return commands.add_parser(name, help=text, description=text, parents=[shared])
 
-    up = command("up", "start services (default: all) and wait until they are ready")
+    up = command("up", "start services and wait until they are ready")
     up.add_argument(
         "services",
         nargs="*",
         metavar="SERVICE",
         type=_service,
-        help=f"services to start: {', '.join(NAMES)} (default: all)",
+        help=f"services to start: {', '.join(NAMES)} (default: all but rabbitmq)",
     )
     up.add_argument(
         *("--set", "-s"), action="append", default=[], metavar="NAME=VALUE", type=_setting, dest="settings",
@@ -206,7 +206,8 @@ def up(instance: Instance, options: argparse.Namespace, progress: ProgressLog) -
             instance.settings[name] = value
     if set(options.services) & set(BROKERS):  # no broker starts without a quorum
         options.services += BROKERS[: instance.brokers]
-    wanted = services.with_needs(instance, options.services or services.names_of(instance))
+    usual = [name for name in services.names_of(instance) if name != "rabbitmq"]
+    wanted = services.with_needs(instance, options.services or usual)
     instance.wanted = [name for name in NAMES if name in {*wanted, *alive}]
     instance.make_folders()
     assign(instance, idle=not alive)

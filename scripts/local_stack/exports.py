@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import shlex
 
-from local_stack import credentials, oidc
+from local_stack import credentials, oidc, rabbitmq
 from local_stack.instance import Instance
 from local_stack.ports import HOST, bootstrap_servers
 from local_stack.postgres import SUPERUSER, tls_settings
@@ -26,6 +26,7 @@ def variables(instance: Instance) -> dict[str, str]:
         "OUTBOX_CDC_PORT": str(ports["postgres"]),
         "OUTBOX_CDC_PASSWORD": passwords["cdc"],
         "OUTBOX_APP_PASSWORD": passwords["app"],
+        **rabbitmq.variables(instance),
         **(_secured_variables(instance) if instance.secured else {}),
     }
 

@@ -14,6 +14,13 @@ from local_stack.instance import DEFAULT_NAME, Instance, file_lock, load
 HOST = "127.0.0.1"
 DEFAULT_PORTS = {"postgres": 15432, "kafka": 19092, "controller": 19093, "connect": 18083}
 SECURED_PORTS = {**DEFAULT_PORTS, "oidc": 18443}
+RABBITMQ_PORTS = {
+    "rabbitmq": 15673,
+    "rabbitmq_tls": 15674,
+    "rabbitmq_management": 15675,
+    "rabbitmq_node": 15676,
+    "epmd": 15677,
+}
 # Below the range that kernels hand out to outgoing connections (32768 and up on Linux, 49152 on macOS).
 FIRST, LAST = 20000, 32000
 
@@ -46,6 +53,8 @@ def assign(instance: Instance, *, idle: bool) -> list[str]:
     """
     defaults = SECURED_PORTS if instance.secured else DEFAULT_PORTS
     defaults = defaults | _cluster_ports(instance)
+    if "rabbitmq" in (*instance.wanted, *instance.ports):
+        defaults = defaults | RABBITMQ_PORTS
     if instance.name == DEFAULT_NAME:
         instance.ports = dict(defaults)
         instance.save()

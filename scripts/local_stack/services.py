@@ -7,7 +7,7 @@ from collections.abc import Collection, Iterator, Sequence
 from dataclasses import dataclass
 from typing import TextIO
 
-from local_stack import connect, kafka, oidc, postgres
+from local_stack import connect, kafka, oidc, postgres, rabbitmq
 from local_stack.cluster import BROKERS, WORKERS
 from local_stack.errors import NotReady, StackError
 from local_stack.instance import Instance
@@ -27,9 +27,10 @@ SERVICES = {
         oidc.SERVICE,
         connect.SERVICE,
         *connect.FURTHER_WORKERS,
+        rabbitmq.SERVICE,
     )
 }
-NAMES = ("postgres", *BROKERS, *WORKERS, "oidc")
+NAMES = ("postgres", *BROKERS, *WORKERS, "oidc", "rabbitmq")
 ROOM = 200 * 2**20
 RETRY_SECONDS = 1.0
 
@@ -64,9 +65,9 @@ def running(instance: Instance, name: str) -> Process | None:
 
 
 def names_of(instance: Instance) -> list[str]:
-    """Return the services that a stack has: only a secured one has an OIDC server."""
-    names = [name for name in NAMES if name not in instance.absent_nodes]
-    return [name for name in names if instance.secured or name != "oidc"]
+    """Return the services that a stack has: an OIDC server if it is secured, RabbitMQ once it was named."""
+    optional = {"oidc": instance.secured, "rabbitmq": "rabbitmq" in instance.ports}
+    return [name for name in NAMES if optional.get(name, True) and name not in instance.absent_nodes]
 
 
 def with_needs(instance: Instance, names: Collection[str]) -> list[str]:
@@ -78,10 +79,12 @@ def with_needs(instance: Instance, names: Collection[str]) -> list[str]:
         raise StackError("only a secured stack has an OIDC server", "take another --name and add --secured")
     if absent := [name for name in names if name in instance.absent_nodes]:
         raise StackError(f"stack {instance.name} has no {absent[0]}", "see --brokers and --workers of `up`")
+    if "rabbitmq" in names:
+        rabbitmq.require_usable(instance)
     wanted = set(names)
     for name in names:
         wanted.update(SERVICES[name].needs)
-    return [name for name in SERVICES if name in wanted and name in names_of(instance)]
+    return [name for name in SERVICES if name in wanted and name in (*names, *names_of(instance))]
 
 
 def start(instance: Instance, names: Sequence[str], progress: ProgressLog) -> None:
@@ -90,6 +93,8 @@ def start(instance: Instance, names: Sequence[str], progress: ProgressLog) -> No
     A service starts when its dependencies are ready. Raises StackError for the first that fails to start; the
     others keep running, and the next start finds them.
     """
+    if "rabbitmq" in names and "rabbitmq" not in instance.ports:
+        raise StackError("the stack has no RabbitMQ yet", f"scripts/stack --name {instance.name} up rabbitmq")
     instance.make_folders()
     require_room(instance.folder, ROOM)
     for name in names:
@@ -169,7 +174,7 @@ def failure_reason(instance: Instance, service: Service, process: Process) -> st
 
 def stop(instance: Instance, names: Collection[str], progress: ProgressLog) -> None:
     """Stop services gracefully, dependents first; kill those that do not exit in time."""
-    for group in (WORKERS, (*BROKERS, "postgres", "oidc")):
+    for group in (WORKERS, (*BROKERS, "postgres", "oidc", "rabbitmq")):
         ending = [(name, process) for name in group if name in names and (process := running(instance, name))]
         for name, process in ending:
             progress.say(name, "stopping")
