@@ -17,6 +17,7 @@ pytest_plugins = [
     "fixtures.verdicts",
     "fixtures.pipeline_under_watch",
     "fixtures.relay",
+    "fixtures.rabbitmq",
     "fixtures.existing_outbox",
     "fixtures.secured",
 ]

@@ -243,6 +243,29 @@ class Connect:
 
 
 @dataclass(frozen=True, slots=True)
+class RabbitMQ:
+    """The broker and the exchange to which the relay publishes instead of Kafka."""
+
+    host: str
+    port: int
+    virtual_host: str
+    user: str  # empty: the client certificate names the user
+    password: Secret  # or a reference to it
+    tls: bool
+    ca_file: str
+    cert_file: str
+    key_file: str
+    exchange: str
+    exchange_type: str
+    routing_key: str  # a template
+    declare: bool
+    management_url: str
+
+    def __str__(self) -> str:
+        return f"RabbitMQ at {self.host}:{self.port}"
+
+
+@dataclass(frozen=True, slots=True)
 class WatchSection:
     """How the pipeline is watched. `ticker` is None if the connector sends its own heartbeat."""
 
@@ -269,6 +292,7 @@ class Definition:
     connect: Connect
     watch: WatchSection
     record: RecordFormat = RecordFormat()
+    rabbitmq: RabbitMQ | None = None  # if set, `kafka` names no broker and the connector's login no role
     shard: CaptureShard | None = None  # set in the definitions that `shards` derives
 
     @property

@@ -20,13 +20,14 @@ _PLAIN = re.compile(r"[A-Za-z_][A-Za-z0-9_.-]*")
 _NO_TEXT = frozenset({"on", "off", "yes", "no", "y", "n", "true", "false", "null"})
 
 
-def text(pipeline: str, *, database: str) -> str:
+def text(pipeline: str, *, database: str, destination: str = "kafka") -> str:
     """Return a commented definition for a pipeline of that name, with defaults for everything else.
 
     Topic names begin with the pipeline's name, which is shortened if the longest topic name would be too
     long. Raises UsageError for an invalid name.
     """
-    template = files(__package__).joinpath("starting_file.yaml").read_text("utf-8")
+    name = "starting_file_rabbitmq.yaml" if destination == "rabbitmq" else "starting_file.yaml"
+    template = files(__package__).joinpath(name).read_text("utf-8")
     _check_names(pipeline, database)
     template = template.replace("pipeline: <pipeline>", f"pipeline: {scalar(pipeline)}")
     template = template.replace("<topic_scope>", pipeline[: MAX_TOPIC_AROUND_TYPE - len(".event.")])

@@ -96,7 +96,7 @@ groups:
           runbook: outboxctl runbook OutboxGroupBehind
 
       - alert: OutboxRelayStopped
-        expr: max by (pipeline, key) (outbox_finding{pipeline="shop", key=~"relay_not_running|relay_behind|relay_shard_unowned|switch_unfinished|two_publishers"}) >= 1
+        expr: max by (pipeline, key) (outbox_finding{pipeline="shop", key=~"relay_not_running|relay_behind|relay_shard_unowned|switch_unfinished|two_publishers|rabbitmq_unreachable|rabbitmq_blocked|exchange_unwritable"}) >= 1
         for: 5m
         labels: {severity: critical}
         annotations:
@@ -104,7 +104,7 @@ groups:
           runbook: outboxctl runbook OutboxRelayStopped
 
       - alert: OutboxRelayDeadLetters
-        expr: max by (pipeline) (outbox_finding{pipeline="shop", key="relay_dead_letters"}) >= 1
+        expr: max by (pipeline) (outbox_finding{pipeline="shop", key=~"relay_dead_letters|events_unroutable"}) >= 1
         for: 5m
         labels: {severity: warning}
         annotations:

@@ -47,7 +47,7 @@ BESIDE = {
     ),
     "test-acceptance": ("acceptance", "integration/stack"),
     "test-consumer": ("integration/consumer",),
-    "test-adopt": ("conformance", "integration/adopt"),
+    "test-adopt": ("conformance", "integration/adopt", "integration/rabbitmq"),
     "test-hostile": ("fuzz", "integration/secured"),
 }
 STARTED_EARLY = (FIRST, "test-connect")  # while lint runs; the others when their first test needs a server

@@ -23,7 +23,8 @@ import pytest, sys
 class List:
     def pytest_collection_finish(self, session):
         for item in session.items:
-            markers = {mark.name for mark in item.iter_markers()} & {"postgres", "kafka", "connect", "stack"}
+            markers = {mark.name for mark in item.iter_markers()}
+            markers &= {"postgres", "kafka", "connect", "rabbitmq", "stack"}
             print("item", item.nodeid, ",".join(sorted(markers)), ",".join(item.fixturenames), sep="\\t")
 
 sys.exit(pytest.main(["--collect-only", "-qq", *sys.argv[1:]], plugins=[List()]))
@@ -91,11 +92,11 @@ def test_unit_and_architecture_tests_have_no_server_marker(request: pytest.Fixtu
     assert [item.nodeid for item in tests if marked_servers(item)] == []
 
 
-def test_postgres_and_not_kafka_selects_what_starts_postgresql_alone(collected: Collected) -> None:
+def test_postgres_and_no_broker_selects_what_starts_postgresql_alone(collected: Collected) -> None:
     selected = [
         fixtures
         for markers, fixtures in collected.values()
-        if "postgres" in markers and "kafka" not in markers
+        if "postgres" in markers and not markers & {"kafka", "rabbitmq"}
     ]
     assert len(selected) > 100
     assert set().union(*map(servers_of, selected)) == {"postgres"}

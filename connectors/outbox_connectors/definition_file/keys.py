@@ -71,7 +71,10 @@ KEYS: Final = (
     Key("postgres.admin", types.TEXT, "",
         "libpq connection string of a role that may create the objects. If it is empty, libpq's PG* "
         "environment variables apply."),
-    Key("postgres.connector", types.SECTION, None, "How Kafka Connect reaches the database."),
+    Key("postgres.database", types.TEXT, "",
+        "With RabbitMQ: database that holds the outbox. It replaces the section postgres.connector."),
+    Key("postgres.connector", types.SECTION, None, "How Kafka Connect reaches the database.",
+        unless="postgres.database"),
     Key("postgres.connector.host", types.SOME_TEXT, None, "Host name, as Connect's workers see it."),
     Key("postgres.connector.port", types.whole_number(1, 65_535), "5432", "Port."),
     Key("postgres.connector.database", types.IDENTIFIER, None, "Database that holds the outbox."),
@@ -144,7 +147,7 @@ KEYS: Final = (
         "Column of type timestamp that becomes the record's timestamp. Empty: the time of publishing."),
     Key("record.tombstone_on_empty", types.FLAG, "false", "Publish a NULL or blank payload as a tombstone."),
 
-    Key("kafka", types.SECTION, None, "The Kafka side."),
+    Key("kafka", types.SECTION, None, "The Kafka side.", unless="relay.url"),
     Key("kafka.client", types.KAFKA_CLIENT, None,
         "Any property of librdkafka, passed to Python clients unchanged; bootstrap.servers is required. "
         "oauth_cb names a module whose function oauth_cb returns tokens."),
@@ -182,6 +185,24 @@ KEYS: Final = (
     Key("connect.managed_by", types.MANAGED_BY, "outboxctl",
         "Who registers the connector: outboxctl, or operator (such as Strimzi). With operator, plan compares "
         "the connector and apply does not change it."),
+
+    Key("relay", types.SECTION, "", "Where `outboxctl relay` publishes."),
+    Key("relay.destination", types.DESTINATION, "kafka",
+        "kafka or rabbitmq. The other keys here are for RabbitMQ, which needs no section kafka or connect."),
+    Key("relay.url", types.TEXT, "", "The broker: amqp://user@host:5672/vhost, or amqps:// for TLS."),
+    Key("relay.password", types.TEXT, "",
+        "The user's password: ${VARIABLE}, or a reference that is resolved for each new connection: "
+        "${env:VARIABLE}, ${file:/path} or ${file:/path.properties:key}."),
+    Key("relay.ca_file", types.TEXT, "", "CA certificate to verify the broker with. Empty: the system's."),
+    Key("relay.cert_file", types.TEXT, "", "Client certificate. It is the login if url names no user."),
+    Key("relay.key_file", types.TEXT, "", "Key of the client certificate."),
+    Key("relay.exchange", types.EXCHANGE, "outbox.event", "Exchange to which every event is published."),
+    Key("relay.exchange_type", types.EXCHANGE_TYPE, "topic", "Type with which the exchange is declared."),
+    Key("relay.routing_key", types.ROUTING_KEY, '"{aggregate_type}"',
+        "Routing key of an event; may contain {aggregate_type}, {aggregate_id} and {event_type}."),
+    Key("relay.declare", types.FLAG, "true", "Let apply and relay --init declare the exchange, durable."),
+    Key("relay.management_url", types.TEXT, "",
+        "Management API, such as http://host:15672. With it, status and watch show the bound queues."),
 
     Key("watch", types.SECTION, "", "How the pipeline is watched."),
     Key("watch.ticker", types.TICKER, "10s",

@@ -126,7 +126,7 @@ class Section:
         if scalar is None:
             if default is None:
                 raise self._required(key)
-            value = default.replace("<pipeline>", pipeline)
+            value = default.strip('"').replace("<pipeline>", pipeline)
         else:
             value = _text(scalar, self.fault, key)
             if not value and default is None:

@@ -5,6 +5,7 @@ The keys with their types and defaults are listed in `keys`.
 
 from __future__ import annotations
 
+from dataclasses import replace
 from datetime import timedelta
 
 from outbox_connectors.clients import client_properties
@@ -24,6 +25,7 @@ from outbox_connectors.definition import (
     Placement,
     Postgres,
     RecordFormat,
+    Secret,
     TableName,
     TopicSpec,
     WatchSection,
@@ -33,8 +35,11 @@ from outbox_connectors.definition_file.interpolation import refers_to_provider
 from outbox_connectors.definition_file.kept_properties import ABSENT, SECRET
 from outbox_connectors.definition_file.keys import SECTIONS
 from outbox_connectors.definition_file.nodes import Members, Section
+from outbox_connectors.definition_file.relay_section import rabbitmq_of
 from outbox_connectors.text import quantities
 from outbox_connectors.text.masking import holds_reference
+
+_NO_KAFKA = Kafka({}, value_types.TOPIC_PLACEHOLDER, TopicSpec("", 1, 1, {}), {})
 
 
 def definition_of(tree: Members, source: str) -> Definition:
@@ -45,27 +50,60 @@ def definition_of(tree: Members, source: str) -> Definition:
     connect = root.section("connect")
     prefix = connect.text("topic_prefix", pipeline=pipeline)
     adopted = connect.flag("adopted")
+    rabbitmq = rabbitmq_of(root.section("relay"))
+    login = _database_only(postgres) if rabbitmq else _login(_connector_section(postgres), adopted)
     definition = Definition(
         pipeline=pipeline,
         topic_prefix=prefix,
         source=source,
-        postgres=_postgres(postgres, pipeline, adopted),
+        postgres=_postgres(postgres, pipeline, login),
         outbox=_outbox(root.section("outbox")),
-        kafka=_kafka(root.section("kafka"), adopted),
+        kafka=_NO_KAFKA if rabbitmq else _kafka(root.section("kafka"), adopted),
         connect=_connect(connect, pipeline),
         watch=_watch(root.section("watch")),
         record=_record(root.section("record")),
+        rabbitmq=rabbitmq,
     )
+    if rabbitmq is not None:
+        return _for_rabbitmq(root, definition)
     if found := shard_limits.obstacle(definition):
         raise postgres.fault("shards", f"is not usable: {found[0]}", found[1])
     return definition
 
 
-def _postgres(section: Section, pipeline: str, adopted: bool) -> Postgres:
-    login = section.section("connector")
+def _for_rabbitmq(root: Section, found: Definition) -> Definition:
+    """Refuse what cannot be published to RabbitMQ, and drop what only applies to Kafka."""
+    if found.postgres.shards > 1:
+        remedy = "remove it; the relay's shards are set by outboxctl relay --init --shards"
+        raise root.section("postgres").fault("shards", "applies only to connectors", remedy)
+    if not found.follows_contract:
+        problem = "publishes only the table that apply creates to RabbitMQ"
+        raise root.fault("relay", problem, "remove outbox.columns and record")
+    return replace(
+        found,
+        connect=replace(found.connect, config={}, keep={}, adopted=False),
+        watch=replace(found.watch, ticker=None, groups=()),
+    )
+
+
+def _database_only(section: Section) -> ConnectorLogin:
+    database = section.text("database")
+    if not database and not section.has("connector"):
+        raise section.fault("database", "is missing", "add it")
+    database = database or section.section("connector").text("database")
+    return ConnectorLogin("", 0, database, "", "", Secret(""), "", {})
+
+
+def _connector_section(section: Section) -> Section:
+    if section.text("database"):
+        raise section.fault("database", "applies only to RabbitMQ", "write postgres.connector.database")
+    return section.section("connector")
+
+
+def _postgres(section: Section, pipeline: str, login: ConnectorLogin) -> Postgres:
     return Postgres(
         admin=section.secret("admin"),
-        connector=_login(login, adopted),
+        connector=login,
         slot=section.text("slot", pipeline=pipeline),
         publication=section.text("publication", pipeline=pipeline),
         failover=section.flag("failover"),

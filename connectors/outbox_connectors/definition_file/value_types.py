@@ -146,6 +146,18 @@ CONNECT_NAME: Final = _matching(r"[A-Za-z0-9._-]{1,200}", "use at most 200 lette
 TOPIC_TEMPLATE: Final = _text(r"[a-zA-Z0-9._-]*(\{aggregate_type\})?[a-zA-Z0-9._-]*", _is_topic_template)
 SSL_MODE: Final = ValueType(("string",), _enum_or_variable(SSL_MODES), _is_ssl_mode)
 URL: Final = _text(r"https?://[^@\s]+")
+DESTINATION: Final = _matching("kafka|rabbitmq", "write kafka or rabbitmq")
+AMQP_URL_PATTERN: Final = r"amqps?://[^\s/?#]+(/[^\s/?#@]{0,255})?"
+EXCHANGE: Final = _matching(
+    r"[A-Za-z0-9._:-]{1,255}", "use at most 255 letters, digits, '.', '_', ':' and '-'"
+)
+EXCHANGE_TYPE: Final = _matching(
+    "topic|direct|fanout|headers|x-[a-z-]{1,60}", "write topic, direct, fanout, headers or a plugin's x-type"
+)
+ROUTING_KEY: Final = _matching(
+    r"([A-Za-z0-9._:/-]|\{(aggregate_type|aggregate_id|event_type)\}){0,200}",
+    "use letters, digits, . _ : / - and {aggregate_type}, {aggregate_id}, {event_type}",
+)
 # A reference that Connect resolves, or one to a variable that may hold such a reference.
 REFERENCE: Final = ValueType(
     ("string",),

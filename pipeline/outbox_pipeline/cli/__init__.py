@@ -47,7 +47,7 @@ COMMANDS: dict[str, tuple[str, str]] = {
     "recover": ("recover:recover_", "Repair a pipeline after a lost slot, a failover or a restore."),
     "switch": ("switch:switch_", "Switch a live outbox from the connector to the relay, or back."),
     "prune": ("prune:prune_", "Remove old rows of the outbox that are proven delivered."),
-    "relay": ("relay:relay_", "Publish rows of the outbox to Kafka without Kafka Connect."),
+    "relay": ("relay:relay_", "Publish rows of the outbox to Kafka or RabbitMQ, without Kafka Connect."),
     "consume": ("consume:consume", "Run a consumer application."),
     "inbox": ("inbox:inbox", "Create, inspect and maintain a consumer's inbox table."),
     "dead-letters": ("dead_letters:dead_letters", "List, redrive and discard dead letters."),
@@ -61,6 +61,17 @@ _READ_ROWS = ("status", "slots", "audit")
 _WITHOUT_FILE = (*_READ_ROWS, "doctor", "tail", "alerts", "runbook", "connectors", "adopt")
 _ONE_SHARD = ("status", "watch", "alerts", "connectors", "recover", "switch")
 _OWN_FILE_OPTION = frozenset({"connectors", "adopt"})  # after these, --file names a connector's file
+
+# The commands that need Kafka or Kafka Connect, with what a pipeline to RabbitMQ does instead.
+_NO_CONNECTOR = "there is no connector or slot: outboxctl relay publishes, outboxctl status shows its state"
+KAFKA_ONLY = {
+    **dict.fromkeys(("render", "connectors", "recover"), _NO_CONNECTOR),
+    "switch": "if a connector still reads this outbox, run it with the connector's definition file",
+    "doctor": "run outboxctl plan and outboxctl status",
+    "destroy": "stop the relay, then remove the objects that outboxctl plan lists yourself",
+    "tail": "look at a queue in RabbitMQ's management UI",
+    "replay": "to publish dead letters again, see outboxctl dead-letters outbox requeue --help",
+}
 
 
 @dataclass(slots=True)
@@ -104,11 +115,18 @@ class Invocation:
             from outbox_connectors import loading
 
             self._definition = loading.load(self.file, os.environ)
+        if self._definition.rabbitmq is not None and self.command in KAFKA_ONLY:
+            raise self.needs_kafka(self.command, KAFKA_ONLY[self.command])
         if self._definition.postgres.shards > 1 and self.command in _ONE_SHARD:
             raise UsageError(
                 f"{self.command} does not support postgres.shards", remedy="use outboxctl doctor"
             )
         return self._definition
+
+    def needs_kafka(self, what: str, remedy: str = "leave it out") -> UsageError:
+        """Build the error for a command or an option that does not apply to RabbitMQ."""
+        problem = f"{what} is for pipelines to Kafka, and relay.destination is rabbitmq"
+        return UsageError(problem, where=str(self.file), remedy=remedy)
 
 
 _DEBUG = "--debug shows the traceback"

@@ -21,6 +21,8 @@ def alerts(invocation: Invocation, postgres_exporter: bool) -> int:
 
     Example: outboxctl alerts > outbox-alerts.yml && promtool check rules outbox-alerts.yml
     """
+    if postgres_exporter and invocation.definition().rabbitmq is not None:
+        raise invocation.needs_kafka("--postgres-exporter")
     file = alerting.POSTGRES_EXPORTER if postgres_exporter else alerting.OWN
     text = alerting.rules(invocation.definition(), file)
     if invocation.json:

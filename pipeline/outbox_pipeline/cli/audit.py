@@ -16,6 +16,7 @@ from outbox_pipeline.cli.audited_consumer import AuditedConsumer, audited_consum
 from outbox_pipeline.cli.finite_range import FiniteRange
 from outbox_pipeline.cli.moments import moment
 from outbox_pipeline.operations import audit
+from outbox_pipeline.operations.confirm_audit import audit_confirms
 from outbox_pipeline.servers import postgres, trust
 
 SHOWN = 20
@@ -74,18 +75,28 @@ def audit_(
 
     Exits 5 when an event is missing in the topics or, with --inbox, was delivered but not applied. Suitable
     for a cron job: its memory use does not grow with the number of events.
+
+    RabbitMQ's queues cannot be read. There an event is missing if the broker has not confirmed or has
+    returned it, and --inbox checks the rows that the relay has archived.
     """
     if reference is None and any(of_inbox.values()):
         raise UsageError("the options that describe a consumer need --inbox", remedy="add --inbox DSN")
     consumer = None if reference is None else audited_consumer(reference, **of_inbox)
     definition = invocation.definition()
+    if definition.rabbitmq is not None and of_inbox["topics"]:
+        raise invocation.needs_kafka("--topic", "name the consumer's event types with --type")
     begin = None if since is None else moment(since)
     with ExitStack() as opened:
         conn = opened.enter_context(postgres.as_admin(definition, "outboxctl audit"))
         inbox = None if consumer is None else _open_inbox(consumer, opened)
-        report = audit.audit(
-            conn, definition, since=begin, inbox=inbox, settle_seconds=settle, say=output.progress
-        )
+        if definition.rabbitmq is None:
+            report = audit.audit(
+                conn, definition, since=begin, inbox=inbox, settle_seconds=settle, say=output.progress
+            )
+        else:
+            report = audit_confirms(
+                conn, definition, since=begin, inbox=inbox, types=of_inbox["types"], settle_seconds=settle
+            )
     if invocation.json:
         output.json_document(report.document())
     else:
@@ -120,10 +131,13 @@ def _show(report: audit.AuditReport) -> None:
         "" if report.applied is None else f"applied {report.applied:,}  unapplied {report.unapplied:,}  "
     )
     applied += f"ignored {report.ignored:,}  " if report.ignored else ""
+    records = "" if report.limits else f"  duplicated {report.duplicated:,}  unexpected {report.unexpected:,}"
     output.line(
-        f"written {report.written:,}  delivered {report.delivered:,}  {applied}missing {report.missing:,}  "
-        f"duplicated {report.duplicated:,}  unexpected {report.unexpected:,}{meanwhile(report)}"
+        f"written {report.written:,}  delivered {report.delivered:,}  {applied}missing {report.missing:,}"
+        f"{records}{meanwhile(report)}"
     )
+    if report.limits:
+        output.line(report.limits)
     for what, ids, count in (
         ("missing", report.missing_ids, report.missing),
         ("unapplied", report.unapplied_ids, report.unapplied),

@@ -12,16 +12,23 @@ from outbox_pipeline.cli import Invocation, output, pass_invocation
 @click.command()
 @click.argument("pipeline")
 @click.option("--database", metavar="NAME", help="Database of the outbox.  [default: PIPELINE]")
+@click.option(
+    "--destination",
+    type=click.Choice(["kafka", "rabbitmq"]),
+    default="kafka",
+    show_default=True,
+    help="Where the events are published.",
+)
 @click.option("--dry-run", is_flag=True, help="Print the file and write nothing.")
 @pass_invocation
-def init(invocation: Invocation, pipeline: str, database: str | None, dry_run: bool) -> int:
+def init(invocation: Invocation, pipeline: str, database: str | None, destination: str, dry_run: bool) -> int:
     """Write a commented definition file for PIPELINE to -f FILE. Never overwrites a file.
 
     The names of slot, publication, connector, topics and the connector's role are derived from PIPELINE.
     Also writes outbox.schema.json beside it, from which editors complete keys and values.
     """
-    content = starting_file.text(pipeline, database=database or pipeline)
     schema = None
+    content = starting_file.text(pipeline, database=database or pipeline, destination=destination)
     if not dry_run:
         starting_file.write(invocation.file, content)
         schema = starting_file.write_schema(invocation.file.parent)

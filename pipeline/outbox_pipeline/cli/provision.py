@@ -22,7 +22,7 @@ from outbox_pipeline import provision
 from outbox_pipeline.cli import Invocation, output, pass_invocation, several_pipelines
 from outbox_pipeline.cli.confirmation import confirm
 from outbox_pipeline.connect.client import ConnectClient
-from outbox_pipeline.provision import delivery_check
+from outbox_pipeline.provision import delivery_check, pipeline_lock
 from outbox_pipeline.provision import destroy as destruction
 from outbox_pipeline.provision.pipeline import awaits_operator
 from outbox_pipeline.servers import postgres, time_limits
@@ -91,6 +91,9 @@ def plan(invocation: Invocation, as_sql: bool, verifier: bool, add_partitions: b
 
 
 def _plan(definition: Definition, add_partitions: bool) -> Plan:
+    if definition.rabbitmq is not None:
+        with systems(definition) as (conn, _):
+            return _set_up_relay(conn, definition, dry_run=True)
     with systems(definition, only_look=True) as (conn, client):
         return provision.plan(conn, client, definition, add_partitions=add_partitions)
 
@@ -124,10 +127,12 @@ def apply(invocation: Invocation, dry_run: bool, no_wait: bool, add_partitions: 
     Creates and changes one object at a time and stops at the first that fails; run it again to continue.
     Never drops anything; the only right it revokes is PUBLIC's right to write logical messages. Afterwards
     waits until the connector's task has run for 15 s without interruption and a canary (a logical message)
-    has arrived in Kafka.
+    has arrived in Kafka. For RabbitMQ it creates the outbox, the relay's tables and the exchange.
     """
     definition = invocation.definition()
     with systems(definition) as (conn, client):
+        if definition.rabbitmq is not None:
+            return _print_relay_set_up(invocation, _set_up_relay(conn, definition, dry_run=dry_run), dry_run)
         if dry_run:
             found = provision.plan(conn, client, definition, add_partitions=add_partitions)
             if not invocation.json:
@@ -142,6 +147,26 @@ def apply(invocation: Invocation, dry_run: bool, no_wait: bool, add_partitions: 
         delivery = None if no_wait else _check_delivery(conn, client, definition, done)
     _print_applied(invocation, done, delivery)
     return ExitCode.OK
+
+
+def _set_up_relay(conn: psycopg.Connection[TupleRow], definition: Definition, *, dry_run: bool) -> Plan:
+    from outbox_pipeline.relay import relay_objects  # imports the whole relay
+
+    if dry_run:
+        return relay_objects.plan(conn, definition, relay_objects.current_options(conn, definition))
+    with pipeline_lock.hold(conn, definition.pipeline, say=output.progress):
+        options = relay_objects.current_options(conn, definition)
+        return relay_objects.init(conn, definition, options, say=output.progress)
+
+
+def _print_relay_set_up(invocation: Invocation, found: Plan, dry_run: bool) -> int:
+    if not dry_run:
+        _print_applied(invocation, found, None)
+    elif invocation.json:
+        output.json_document(found.document())
+    else:
+        _print_plan(found)
+    return found.exit_code if dry_run else ExitCode.OK
 
 
 def _print_left_to_operator(invocation: Invocation, done: Plan) -> int:

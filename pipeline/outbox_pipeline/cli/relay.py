@@ -1,4 +1,4 @@
-"""`outboxctl relay`: publish rows of the outbox to Kafka without Connect."""
+"""`outboxctl relay`: publish rows of the outbox to Kafka or RabbitMQ, without Connect."""
 
 from __future__ import annotations
 
@@ -44,21 +44,23 @@ from outbox_pipeline.servers.plan import State
     type=click.Choice(["on", "off"]),
     default="on",
     show_default=True,
-    help="Publish in transactions. off: for brokers that do not allow them; events may be repeated.",
+    help="Use Kafka's transactions. off: for brokers that do not allow them; events may be repeated.",
 )
 @click.option(
     "--batch",
     type=click.IntRange(1, MAX_BATCH),
     default=DEFAULT_BATCH,
     show_default=True,
-    help="Maximum number of events per transaction.",
+    help="Maximum number of events per batch.",
 )
 @click.option(
     "--listen",
     metavar="HOST:PORT",
     help="Serve /health and /metrics of this relay and its workers on this address.",
 )
-@click.option("--init", "set_up", is_flag=True, help="Create the relay's tables and topic, and exit.")
+@click.option(
+    "--init", "set_up", is_flag=True, help="Create the relay's tables and topic or exchange, and exit."
+)
 @click.option(
     "--shards",
     type=click.IntRange(1, MAX_SHARDS),
@@ -83,11 +85,12 @@ def relay_(
     archive: bool,
     dry_run: bool,
 ) -> int:
-    """Publish rows of the outbox to Kafka without Kafka Connect, with the bytes Debezium would write.
+    """Publish rows of the outbox to Kafka or RabbitMQ, without Kafka Connect.
 
-    Readers with isolation.level=read_committed see each event exactly once, in order per aggregate. Several
-    relays may run, also on different machines: the shards are divided among their workers. After SIGTERM or
-    Ctrl-C the relay finishes the batches in flight and exits.
+    Kafka gets the bytes Debezium would write, and read_committed readers see each event exactly once.
+    RabbitMQ (relay.destination) gets each event at least once. Both get them in order per aggregate.
+    Several relays may run, also on different machines: the shards are divided among their workers. After
+    SIGTERM or Ctrl-C the relay finishes the batches in flight and exits.
     """
     if set_up:
         return _init(invocation, shards, notify=not no_notify, archive=archive, dry_run=dry_run)

@@ -14,7 +14,8 @@ import psycopg
 from psycopg.rows import TupleRow
 
 from outbox_connectors import event as contract
-from outbox_connectors.definition import Definition, Payload
+from outbox_connectors.clients.amqp_message import routing_key_of
+from outbox_connectors.definition import Definition, Payload, RabbitMQ
 from outbox_connectors.errors import AccessDenied, ExitCode, Failed, Refused, UsageError
 from outbox_connectors.record import WRITTEN, Event, JsonText
 from outbox_pipeline import outbox
@@ -96,7 +97,10 @@ def send(
         return _send_elsewhere(invocation, definition, event, dry_run=dry_run, own_id=event_id is not None)
     if not dry_run:
         _write(definition, event)
-    _show(invocation, definition, event, dry_run)
+    if definition.rabbitmq is None:
+        _show(invocation, definition, event, dry_run)
+    else:
+        _show_route(invocation, definition.rabbitmq, event, dry_run)
     return ExitCode.OK
 
 
@@ -175,6 +179,19 @@ def _refused(error: psycopg.Error, definition: Definition, event: Event) -> Acce
             problem, where=place, remedy="connect as one of outbox.writers, or add this role there"
         )
     return Failed(problem, where=place)
+
+
+def _show_route(invocation: Invocation, broker: RabbitMQ, event: Event, dry_run: bool) -> None:
+    key = routing_key_of(event, broker.routing_key)
+    route = f"be published to exchange {broker.exchange}, routing key {key}"
+    if invocation.json:
+        shown = {"id": str(event.id), "written": not dry_run, "exchange": broker.exchange, "routing_key": key}
+        output.json_document(shown)
+    elif dry_run:
+        output.line(f"nothing was written; the event would {route}")
+    else:
+        output.progress(f"written; will {route}")
+        output.line(str(event.id))
 
 
 def _show(invocation: Invocation, definition: Definition, event: Event, dry_run: bool) -> None:

@@ -36,6 +36,20 @@ def read(
     _read(conn, shape.statement, "ids_read_rows", tables, {"since": since, "until": until}, into)
 
 
+def read_of_types(
+    conn: Connection,
+    shape: OutboxShape,
+    tables: Sequence[sql.Identifier],
+    since: datetime | None,
+    types: Sequence[str],
+    into: Spool,
+) -> None:
+    """Read ids as `read` does, but only those of these event types; of all, if `types` is empty."""
+    _read(
+        conn, shape.statement, "ids_read_rows_of_types", tables, {"since": since, "types": list(types)}, into
+    )
+
+
 def read_applied(conn: Connection, inbox: sql.Identifier, consumer: str | None, into: Spool) -> None:
     """Read the ids of the events that a consumer has applied. Raises Failed if the inbox does not exist."""
     try:

@@ -114,14 +114,20 @@ def _prove_unpublished(
             f"the connector published this outbox last, and slot {definition.postgres.slot} no longer "
             "exists: it is not known which of the rows are in the topics",
             where=table,
-            remedy=TO_RELAY,
+            remedy=_with_kafka(definition, TO_RELAY),
         )
+    if definition.rabbitmq is not None:
+        return  # there is no topic that could hold a row
     count = published(conn, definition)
     # Another relay may have been admitted and have published rows since this one started.
     began = not restored and read_stored(conn, definition) is Publisher.RELAY
     if count and not began:
         why = "; the database is older than the batches in Kafka" if restored else ""
         raise Refused(f"{count:,} rows are in the topics already{why}", where=table, remedy=TO_RELAY)
+
+
+def _with_kafka(definition: Definition, remedy: str) -> str:
+    return f"with the connector's definition file, {remedy}" if definition.rabbitmq else remedy
 
 
 def refuse_relay_while_connected(conn: Connection, definition: Definition) -> None:
@@ -142,7 +148,7 @@ def refuse_relay_while_connected(conn: Connection, definition: Definition) -> No
     raise Refused(
         f"the connector of pipeline {definition.pipeline} {state}",
         where=f"slot {name}",
-        remedy="run outboxctl switch --to relay",
+        remedy=_with_kafka(definition, "run outboxctl switch --to relay"),
     )
 
 

@@ -32,6 +32,7 @@ class AuditReport:
     unexpected_ids: list[bytes] = field(default_factory=list)
     gaps: tuple[Gap, ...] = ()  # gaps that are still open after the audit
     other_topics: tuple[str, ...] = ()  # match the template, but were left out
+    limits: str = ""  # what the counts do not prove, if the destination could not be read
     id_kind: IdKind = IdKind.UUID
     texts: Mapping[bytes, str] = field(default_factory=dict)  # of listed ids that cannot be converted back
 
@@ -65,6 +66,7 @@ class AuditReport:
             "ignored": self.ignored,
             "other_topics": list(self.other_topics),
             "gaps": [gap.document() for gap in self.gaps],
+            **({"duplicated": None, "unexpected": None, "limits": self.limits} if self.limits else {}),
         }
 
     def add(self, part: ComparedIds, *, rows_kept: bool) -> None:

@@ -96,7 +96,7 @@ def prune(
     run = _Run(conn, definition, relay_names(definition), shape, own, before, dry_run, say, PruneResult())
     live = relay_objects.read(conn, run.names)
     current = publisher.read_current(conn, definition)
-    relayed = current is Publisher.RELAY or (current is None and live.settings)
+    relayed = bool(definition.rabbitmq) or current is Publisher.RELAY or (current is None and live.settings)
     _preflight(run, history=live.history, relayed=relayed)
     if live.history and not run.done.stopped:
         _prune_history(run)

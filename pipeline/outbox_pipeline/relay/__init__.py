@@ -10,12 +10,13 @@ writes to an aggregate (because of a row lock, or a version that must match). Ev
 transactions write about one aggregate have no defined order, neither with the relay nor with Debezium.
 
 Exactly once into the topic: a read_committed reader sees every event once, even if processes are killed or
-frozen at any point. With `transactions=False`: at least once.
+frozen at any point. With `transactions=False`, and if the definition names RabbitMQ: at least once.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable
+from dataclasses import replace
 from threading import Event
 
 import psycopg
@@ -55,6 +56,8 @@ def run(
     outbox, and Unreachable, also if the port is in use. If a server becomes unavailable later, the relay
     waits for it.
     """
+    if definition.rabbitmq is not None:
+        settings = replace(settings, transactions=False)
     try:
         with postgres.as_admin(definition, "outboxctl relay") as conn:
             shards = admission.check_start(conn, definition, settings)

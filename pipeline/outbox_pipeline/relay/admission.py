@@ -73,6 +73,10 @@ def check_start(conn: Connection, definition: Definition, settings: RelaySetting
         archive = " --archive" if settings.mode is Mode.ARCHIVE else ""
         raise Failed(f"{what} is missing", where=planned.name, remedy=_SET_UP + archive)
     publisher.refuse_relay_while_connected(conn, definition)
+    if definition.rabbitmq is not None:
+        from outbox_pipeline.servers.rabbitmq import exchange
+
+        exchange.require_writable(definition.rabbitmq)
     published: dict[int, int] = {}
     if settings.transactions:
         _check_progress_topic(definition, names, shards)

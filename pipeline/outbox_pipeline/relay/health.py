@@ -18,10 +18,10 @@ from outbox_pipeline.relay.counters import RelayCounters
 SILENT_SECONDS: Final = 30.0
 REPORT_SECONDS: Final = 1.0  # between two reports of a worker process to its supervisor
 HELP: Final = {
-    "published": "Events whose transaction committed.",
+    "published": "Events that Kafka committed or RabbitMQ confirmed.",
     "batches": "Batches that were published.",
     "sent_again": "Batches of a previous owner that were not in the topics.",
-    "refused": "Batches that Kafka refused.",
+    "refused": "Batches that the broker refused.",
     "fenced": "Producers that were fenced by another.",
     "taken": "Shards that were taken over.",
     "dead_letters": "Rows that could not be published.",

@@ -44,6 +44,14 @@ class RefusedBatch(OutboxError):
         self.spent = spent
 
 
+class BrokenRows(RefusedBatch):
+    """Rows that cannot be delivered, each as its index in the batch and the cause."""
+
+    def __init__(self, found: Sequence[tuple[int, str]]) -> None:
+        super().__init__(0, found[0][1])
+        self.found = found
+
+
 class ShardProducer:
     """The transactional producer of one shard. Used until the shard is released or the producer is fenced."""
 

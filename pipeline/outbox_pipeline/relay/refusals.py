@@ -1,25 +1,18 @@
-"""Decide what to do with a batch that Kafka refused. Pure."""
+"""Decide what to do with a batch that the broker refused. Pure."""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass
 
+from outbox_connectors.clients.amqp_message import UNROUTABLE
 from outbox_connectors.definition import Kafka
 from outbox_connectors.record import Row
 from outbox_pipeline.errors import Failed
 from outbox_pipeline.relay.destinations import TopicUnavailable
 from outbox_pipeline.relay.poison import Fault, OnPoison, Search, fault_of, why_no_topic, why_undeliverable
-from outbox_pipeline.relay.producer import RefusedBatch
+from outbox_pipeline.relay.producer import BrokenRows, RefusedBatch
 from outbox_pipeline.relay.shard_publisher import ShardPublisher
-
-
-class BrokenRows(RefusedBatch):
-    """Rows that cannot become records, detected before anything was sent."""
-
-    def __init__(self, found: Sequence[tuple[int, str]]) -> None:
-        super().__init__(0, found[0][1])
-        self.found = found
 
 
 @dataclass(frozen=True, slots=True)
@@ -81,10 +74,12 @@ def _with_dead_letters(
     rows = owned.rows
     if on_poison is OnPoison.STOP:
         row, cause = rows[found[0][0]], found[0][1]
+        returned = cause.startswith(UNROUTABLE)
+        repair = "bind a queue" if returned else "correct or delete the row"
         raise Failed(
-            f"can never be published: {cause}",
+            cause if returned else f"can never be published: {cause}",
             where=f"row {row.id} of aggregate {row.aggregate_type} {row.aggregate_id}",
-            remedy="correct or delete the row, or run with --on-poison block_aggregate",
+            remedy=f"{repair}, or run with --on-poison block_aggregate",
         )
     causes = dict(found)
     blocked: set[tuple[str, str]] = set()

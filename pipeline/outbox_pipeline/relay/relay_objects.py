@@ -1,4 +1,4 @@
-"""The relay's objects in PostgreSQL and Kafka, planned and created like the objects of a pipeline.
+"""The relay's objects in PostgreSQL and on the broker, planned and created like the objects of a pipeline.
 
 The number of shards is part of an index and decides which worker reads which rows. So it is fixed when the
 relay is set up, and workers read it from the database, not from their command line.
@@ -23,7 +23,7 @@ from outbox_pipeline.errors import Failed, Refused
 from outbox_pipeline.ids import publisher
 from outbox_pipeline.provision import event_topics, roles, tables
 from outbox_pipeline.provision.pipeline import refuse_blocked
-from outbox_pipeline.relay.names import RelayNames, identifiers, relay_names
+from outbox_pipeline.relay.names import DEFAULT_SHARDS, RelayNames, identifiers, relay_names
 from outbox_pipeline.relay.worker_session import read_settings
 from outbox_pipeline.servers import admin_rights, outbox_shape, row_format, topics
 from outbox_pipeline.servers.outbox_shape import OutboxShape
@@ -72,6 +72,15 @@ def read(conn: psycopg.Connection[TupleRow], names: RelayNames) -> RelayObjects:
     return RelayObjects(**(row or {}))
 
 
+def current_options(conn: psycopg.Connection[TupleRow], definition: Definition) -> SetUpOptions:
+    """Return the options with which the relay was set up; the defaults if it was not."""
+    names = relay_names(definition)
+    stored = read_settings(conn, names)
+    return (
+        SetUpOptions(stored[1], notify=read(conn, names).notify) if stored else SetUpOptions(DEFAULT_SHARDS)
+    )
+
+
 def plan(conn: psycopg.Connection[TupleRow], definition: Definition, options: SetUpOptions) -> Plan:
     """Compare the objects that the relay needs with the existing ones. Changes nothing.
 
@@ -102,6 +111,8 @@ def init(
                 problem = error.diag.message_primary or " ".join(str(error).split())
                 raise Failed(problem, where=title, remedy="run the command again to continue") from error
         say(f"{title}: {_DONE.get(found.state, 'present')}")
+        for warning in found.warnings:
+            say(f"warning: {warning}")
         done.append(found)
     return Plan(tuple(done))
 
@@ -147,7 +158,16 @@ def _steps(
         execute(planned)
 
     yield objects, create_objects
-    own = progress_topic(definition, options.shards)
+    if broker := definition.rabbitmq:
+        from outbox_pipeline.servers.rabbitmq import exchange
+
+        yield partial(exchange.plan, broker), lambda _: exchange.declare(broker)
+    else:
+        yield from _topic_steps(definition, options.shards)
+
+
+def _topic_steps(definition: Definition, shards: int) -> Iterator[Step]:
+    own = progress_topic(definition, shards)
     for spec in [*definition.kafka.aggregates.values(), own]:
 
         def topic(spec: TopicSpec = spec) -> ObjectPlan:

@@ -14,6 +14,7 @@ from outbox_connectors.record import MAX_TOPIC, Record, Row
 from outbox_connectors.service import backoff
 from outbox_pipeline.relay.batch_numbers import Progress
 from outbox_pipeline.relay.destinations import Destinations
+from outbox_pipeline.relay.exchange_producer import ExchangeProducer
 from outbox_pipeline.relay.poison import Search, size_of
 from outbox_pipeline.relay.producer import PlainProducer, RefusedBatch, ShardProducer
 from outbox_pipeline.servers.row_format import RowFormat
@@ -36,7 +37,7 @@ class ShardPublisher:
     """A shard that this worker owns."""
 
     shard: int
-    producer: ShardProducer | PlainProducer
+    producer: ShardProducer | PlainProducer | ExchangeProducer
     future: Future[int | None] | None
     phase: Phase = Phase.TAKING
     progress: Progress = field(default_factory=Progress)

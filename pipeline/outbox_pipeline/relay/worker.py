@@ -1,6 +1,6 @@
 """A worker owns some shards and publishes their rows until it has to stop.
 
-One thread uses the session with PostgreSQL and makes all decisions. Calls that wait for Kafka run in other
+One thread uses the session with PostgreSQL and makes all decisions. Calls that wait for a broker run in other
 threads, one per shard, and return a future. So the session is never idle for long, and PostgreSQL ends it,
 which releases its locks, only if the whole process is frozen or has ended.
 """
@@ -11,6 +11,7 @@ import random
 import time
 from collections.abc import Callable
 from concurrent.futures import Future
+from contextlib import closing
 from threading import Event, Thread
 from typing import Any, Final
 
@@ -24,6 +25,7 @@ from outbox_pipeline.relay import admission, refusals
 from outbox_pipeline.relay.batch_numbers import Progress, resume
 from outbox_pipeline.relay.counters import RelayCounters
 from outbox_pipeline.relay.destinations import Destinations, TopicUnavailable
+from outbox_pipeline.relay.exchange_producer import ExchangeProducer, SharedExchange, Unconfirmed
 from outbox_pipeline.relay.health import WorkerReport
 from outbox_pipeline.relay.names import RelayNames
 from outbox_pipeline.relay.producer import Fenced, PlainProducer, RefusedBatch, ShardProducer
@@ -83,6 +85,7 @@ class RelayWorker:
         self._rng = rng or random.Random()
         self._mine: dict[int, ShardPublisher] = {}
         self._destinations = Destinations(definition)
+        self._exchange: SharedExchange | None = None
         self._unwritable = UnwritableTopics()
         self._polling_delay = PollingDelay()
         self._next_rebalance = 0.0
@@ -95,6 +98,13 @@ class RelayWorker:
 
         Waits while the database or a broker is unavailable. Raises OutboxError if waiting does not help.
         """
+        if self._definition.rabbitmq is None:
+            return self._run()
+        self._exchange = SharedExchange(self._definition.rabbitmq, self._definition.pipeline, self._say)
+        with closing(self._exchange.connection):
+            return self._run()
+
+    def _run(self) -> RelayCounters:
         self._started = self._clock()
         failures = 0
         while not self._stop.is_set():
@@ -150,9 +160,14 @@ class RelayWorker:
     def _abandon(self) -> None:
         """Drop all shards, because the session that held their locks is closed or about to be."""
         self._waiter.watch(None)
-        for owned in self._mine.values():
+        for owned in list(self._mine.values()):
             owned.producer.abandoned.set()
-        self._mine.clear()
+            self._forget(owned.shard)
+
+    def _forget(self, shard: int) -> None:
+        del self._mine[shard]
+        if self._exchange is not None:
+            self._exchange.forget(shard)
 
     # -- the loop ------------------------------------------------------------------------------------
 
@@ -212,16 +227,17 @@ class RelayWorker:
 
     def _take_over(self, shard: int) -> None:
         """Start to fence the previous owner of a shard whose lock this session holds."""
+        producer = ExchangeProducer(self._exchange, shard) if self._exchange else self._kafka_producer(shard)
+        self._mine[shard] = ShardPublisher(shard, producer, self._in_thread(producer.take_over))
+
+    def _kafka_producer(self, shard: int) -> ShardProducer | PlainProducer:
         config = producer_config(
             self._definition, self._names, shard, transactions=self._settings.transactions
         )
-        producer: ShardProducer | PlainProducer
         if self._settings.transactions:
             progress = progress_config(self._definition, self._names)
-            producer = ShardProducer(config, progress, self._names.progress_topic, shard)
-        else:
-            producer = PlainProducer(config)
-        self._mine[shard] = ShardPublisher(shard, producer, self._in_thread(producer.take_over))
+            return ShardProducer(config, progress, self._names.progress_topic, shard)
+        return PlainProducer(config)
 
     def _in_thread(self, function: Callable[..., int | None], *args: Any) -> Future[int | None]:
         """Run a call that waits for Kafka in a daemon thread: a hanging call cannot block the exit."""
@@ -237,7 +253,7 @@ class RelayWorker:
         Thread(target=work, daemon=True).start()
         return future
 
-    # -- results from Kafka -----------------------------------------------------------------------
+    # -- results from the broker ------------------------------------------------------------------
 
     def _collect(self, session: RelaySession) -> None:
         for owned in list(self._mine.values()):
@@ -258,11 +274,18 @@ class RelayWorker:
             except (RefusedBatch, TopicUnavailable) as error:
                 self._refused(session, owned, error)
             except Unreachable as error:
-                if owned.phase is Phase.TAKING or isinstance(error, AccessDenied):
-                    raise
-                owned.pause(self._clock())
+                self._wait_for_broker(owned, error)
             else:
                 self._succeeded(session, owned, answer)
+
+    def _wait_for_broker(self, owned: ShardPublisher, error: Unreachable) -> None:
+        if owned.phase is Phase.TAKING or isinstance(error, AccessDenied):
+            raise error
+        if isinstance(error, Unconfirmed):
+            self.counters.refused += 1
+            if error.progressed:
+                owned.attempts = 0
+        owned.pause(self._clock())
 
     def _succeeded(self, session: RelaySession, owned: ShardPublisher, answer: int | None) -> None:
         if owned.phase is Phase.TAKING:
@@ -273,7 +296,7 @@ class RelayWorker:
             if owned.progress.unsent is not None:
                 owned.rows = session.noted_rows(owned.shard)
                 self.counters.sent_again += bool(owned.rows)
-                self._send(session, owned)
+                self._check_and_send(session, owned)
             return
         self.counters.published += len(owned.rows)
         self.counters.batches += 1
@@ -300,7 +323,7 @@ class RelayWorker:
     def _refused(
         self, session: RelaySession, owned: ShardPublisher, error: RefusedBatch | TopicUnavailable
     ) -> None:
-        """Handle a refused batch, of which no record is visible: send it again, in part, or without a row."""
+        """Handle a refused batch: send it again, in part, or without a row."""
         self.counters.refused += 1
         decision = refusals.decide(
             owned, error, self._definition.kafka, self._settings.on_poison, self._clock()
@@ -320,7 +343,7 @@ class RelayWorker:
             owned.rows = list(decision.rows)
         owned.search = decision.search
         # A plain producer cannot be used again after a refusal.
-        if not self._settings.transactions or (isinstance(error, RefusedBatch) and error.spent):
+        if isinstance(owned.producer, PlainProducer) or (isinstance(error, RefusedBatch) and error.spent):
             self._replace_producer(session, owned, Fenced(error.problem))
         elif decision.wait:
             owned.pause(self._clock())
@@ -334,6 +357,9 @@ class RelayWorker:
             self._finished(owned)
             return
         owned.phase = Phase.SENDING
+        if isinstance(owned.producer, ExchangeProducer):
+            owned.future = self._in_thread(owned.producer.send, owned.rows, owned.progress.last)
+            return
         owned.future = self._in_thread(
             publish,
             owned.producer,
@@ -359,6 +385,8 @@ class RelayWorker:
         """Send the next rows of each shard that is ready, or release it."""
         now = self._clock()
         for owned in list(self._mine.values()):
+            if owned.phase is Phase.PAUSING and owned.to_release and self._exchange is not None:
+                owned.phase = Phase.READY  # the next owner sends the batch
             if owned.phase is Phase.PAUSING and now >= owned.resume_at:
                 self._send(session, owned)
             if owned.phase is not Phase.READY:
@@ -380,7 +408,7 @@ class RelayWorker:
         if published is not None:
             session.clear(owned.shard, published, self._settings.mode)
         session.release_shard(owned.shard)
-        del self._mine[owned.shard]
+        self._forget(owned.shard)
 
     def _read(self, session: RelaySession, owned: ShardPublisher) -> None:
         progress = owned.progress
@@ -398,7 +426,10 @@ class RelayWorker:
             owned.progress = Progress(last=progress.last)
             return
         owned.progress, owned.rows = Progress(last=n, unsent=n), rows
-        broken = refusals.broken(rows, contract=self._definition.follows_contract)
+        self._check_and_send(session, owned)
+
+    def _check_and_send(self, session: RelaySession, owned: ShardPublisher) -> None:
+        broken = refusals.broken(owned.rows, contract=self._definition.follows_contract)
         if broken:
             self._refused(session, owned, broken)
         else:

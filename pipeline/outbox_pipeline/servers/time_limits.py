@@ -41,6 +41,13 @@ MESSAGE_CHECK_REBALANCE: Final = 2.0
 SAMPLE_ANSWER: Final = 3.0  # for a sample of the watch
 SAMPLE_REBALANCE: Final = 1.0  # a longer rebalance makes Connect's part of the sample fail
 
+# RabbitMQ
+RABBITMQ_CONNECT: Final = 10.0  # to connect and log in
+RABBITMQ_ANSWER: Final = 15.0  # for an answer about the exchange
+RABBITMQ_HEARTBEAT: Final = 15  # a silent connection is given up after two to three times this
+RABBITMQ_MANAGEMENT: Final = 1.0  # for an answer of the management API; status waits for two
+RABBITMQ_CONFIRM: Final = 60.0  # for the next confirm, unless an alarm blocks the connection
+
 # Delivery
 CANARY_AFTER_APPLY: Final = 60.0  # for a canary through a connector that has been running for a while
 CANARY_AFTER_START: Final = 180.0  # for a canary through a connector that has just been started

@@ -4,6 +4,9 @@ SELECT jsonb_build_object(
     'shards', s.shards,
     'switch_begun', s.until_position IS NOT NULL,
     'dead_letters', (SELECT count(*) FROM (SELECT FROM {dead_letter} LIMIT %(limit)s) AS d),
+    'unroutable', (
+        SELECT count(*) FROM (SELECT cause FROM {dead_letter} LIMIT %(limit)s) AS u WHERE starts_with(cause, {unroutable})
+    ),
     'blocking', (SELECT count(*) FROM (SELECT FROM {dead_letter} WHERE blocks LIMIT %(limit)s) AS b)
 ) AS state
 FROM {settings} AS s

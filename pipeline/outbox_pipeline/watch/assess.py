@@ -8,7 +8,18 @@ from outbox_connectors.findings import Finding, Severity
 from outbox_pipeline.watch.facts import Facts, facts_of
 from outbox_pipeline.watch.past.history import History, remember
 from outbox_pipeline.watch.past.trend import TrendPoint
-from outbox_pipeline.watch.rules import Rule, arrival, consumer, gaps, groups, pins, relay, server, slot
+from outbox_pipeline.watch.rules import (
+    Rule,
+    arrival,
+    consumer,
+    gaps,
+    groups,
+    pins,
+    rabbitmq,
+    relay,
+    server,
+    slot,
+)
 from outbox_pipeline.watch.rules.formatting import duration, number, size
 from outbox_pipeline.watch.sources.sample import PostgresSample, Sample
 from outbox_pipeline.watch.thresholds import Thresholds
@@ -67,6 +78,10 @@ RELAY_RULES: tuple[Rule, ...] = (
     relay.switch_unfinished,
     relay.two_publishers,
     server.postgres_unreachable,
+    rabbitmq.rabbitmq_unreachable,  # no relay can start without the broker and the exchange
+    rabbitmq.exchange_unwritable,
+    rabbitmq.rabbitmq_blocked,
+    rabbitmq.events_unroutable,
     relay.relay_not_running,
     relay.kafka_unreachable,
     relay.relay_behind,
@@ -97,7 +112,11 @@ class Assessment:
     def nothing_seen(self) -> bool:
         """Whether none of the sampled servers answered."""
         sample = self.facts.sample
-        asked = [seen for seen in (sample.postgres, sample.connect, sample.kafka) if seen is not None]
+        asked = [
+            seen
+            for seen in (sample.postgres, sample.connect, sample.kafka, sample.rabbitmq)
+            if seen is not None
+        ]
         return bool(asked) and len(sample.unseen) == len(asked)
 
 
@@ -127,6 +146,7 @@ def verdict_of(facts: Facts) -> Verdict:
         notes=facts.notes
         + _unseen_holder(facts)
         + _no_tick(facts)
+        + _unseen_queues(facts)
         + _missing_rights(facts.postgres)
         + _unstored_gaps(facts),
         seconds_left=facts.left,
@@ -178,6 +198,10 @@ def _no_tick(facts: Facts) -> tuple[str, ...]:
     if facts.sample.foreign and not facts.sample.drift:
         return (f"{facts.sample.foreign}: it gets no ticks, and outboxctl watch only observes it",)
     return (f"no tick is sent: {facts.sample.no_tick}",) if facts.sample.no_tick else ()
+
+
+def _unseen_queues(facts: Facts) -> tuple[str, ...]:
+    return (facts.rabbitmq.queues_note,) if facts.rabbitmq and facts.rabbitmq.queues_note else ()
 
 
 def _unstored_gaps(facts: Facts) -> tuple[str, ...]:

@@ -11,6 +11,7 @@ from outbox_pipeline.watch.estimates.forecast import forecasts
 from outbox_pipeline.watch.estimates.pins import Pin, left_of, other_slot, pin_of, standing_seconds
 from outbox_pipeline.watch.past.history import History, comparable
 from outbox_pipeline.watch.past.points import GroupPoint, Point, lags
+from outbox_pipeline.watch.sources.rabbitmq_sample import RabbitMQSample
 from outbox_pipeline.watch.sources.sample import (
     ConnectSample,
     GroupSample,
@@ -125,6 +126,11 @@ class Facts:
         """Whether the slot is a standby's copy of a failover slot, which is not consumed there."""
         recovering = self.postgres is not None and self.postgres.server.in_recovery
         return recovering and self.slot is not None and (self.slot.synced or self.slot.failover)
+
+    @property
+    def rabbitmq(self) -> RabbitMQSample | None:
+        """RabbitMQ's part of the sample, if it was seen."""
+        return self.sample.rabbitmq if isinstance(self.sample.rabbitmq, RabbitMQSample) else None
 
     def unreachable(self, source: str) -> Unseen | None:
         """Return why a source cannot be reached, once two samples in a row have failed; None otherwise.

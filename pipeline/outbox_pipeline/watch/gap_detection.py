@@ -43,7 +43,7 @@ class GapChanges:
 def changes(facts: Facts, known: Sequence[Gap]) -> GapChanges:
     """Compare what a sample shows with the gaps that are known to be open."""
     postgres = facts.postgres
-    if postgres is None or postgres.server.in_recovery or facts.is_copy:
+    if postgres is None or postgres.server.in_recovery or facts.is_copy or facts.names.exchange:
         return GapChanges()
     at = postgres.server.clock
     present = dict(_present(facts, postgres))

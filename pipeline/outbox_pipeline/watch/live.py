@@ -255,6 +255,8 @@ class RunningWatch:
 
     def _not_ours(self) -> str:
         """Return why the outbox is not maintained; empty if a relay publishes it or the connector is ours."""
+        if self._definition.rabbitmq is not None:
+            return ""
         check = MessageCheck(self._definition)
         try:
             reason = check.why_foreign()

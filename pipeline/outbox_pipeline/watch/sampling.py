@@ -30,6 +30,7 @@ from outbox_pipeline.watch.proof.prover import Prover
 from outbox_pipeline.watch.sources.connect import ConnectSource
 from outbox_pipeline.watch.sources.kafka import KafkaSource
 from outbox_pipeline.watch.sources.postgres import PostgresSource
+from outbox_pipeline.watch.sources.rabbitmq_sample import RabbitMQSample
 from outbox_pipeline.watch.sources.sample import (
     ArrivalProof,
     ConnectSample,
@@ -88,12 +89,21 @@ def names_of(definition: Definition) -> WatchedNames:
         ticker=TICKER_NAME if definition.watch.ticker is not None else "",
         failover=definition.postgres.failover,
         sets_password=bool(definition.postgres.connector.role_password),
+        exchange=definition.rabbitmq.exchange if definition.rabbitmq else "",
         kafka_servers=definition.kafka.client.get("bootstrap.servers", ""),
     )
 
 
 def _kafka_source(definition: Definition, names: WatchedNames) -> KafkaSource:
     return KafkaSource(definition.kafka, names.groups, message_topic=definition.message_topic)
+
+
+def _rabbitmq_source(definition: Definition) -> SampleSource[RabbitMQSample] | None:
+    if definition.rabbitmq is None:
+        return None
+    from outbox_pipeline.watch.sources.rabbitmq import RabbitMQSource
+
+    return RabbitMQSource(definition.rabbitmq)
 
 
 def free_bytes(free_from: str) -> int | None:
@@ -122,6 +132,7 @@ class Sampler:
         connect_source: SampleSource[ConnectSample] | None,
         kafka_source: SampleSource[KafkaSample] | None,
         *,
+        rabbitmq_source: SampleSource[RabbitMQSample] | None = None,
         disk_free_from: str = "unknown",
         definition: Definition | None = None,
         arrivals: ArrivalReader | None = None,
@@ -129,6 +140,7 @@ class Sampler:
     ) -> None:
         self._names = names
         self._postgres, self._connect, self._kafka = postgres_source, connect_source, kafka_source
+        self._rabbitmq = rabbitmq_source
         self._disk = disk_free_from
         self._definition = definition  # what the live connector is compared with
         self._clock = clock
@@ -140,6 +152,7 @@ class Sampler:
     def of(cls, definition: Definition, *, only_postgres: bool = False) -> Self:
         """Create a sampler for the servers of a definition. It connects when the first sample is taken."""
         names, outbox = names_of(definition), definition.outbox
+        no_kafka = only_postgres or definition.rabbitmq is not None
         plain_keys = definition.record.key is Encoding.PLAIN
 
         def connect() -> psycopg.Connection[TupleRow]:
@@ -150,11 +163,12 @@ class Sampler:
         return cls(
             names,
             PostgresSource(connect, names, outbox.table, outbox.columns, outbox.owner),
-            None if only_postgres else ConnectSource(definition.connect),
-            None if only_postgres else _kafka_source(definition, names),
+            None if no_kafka else ConnectSource(definition.connect),
+            None if no_kafka else _kafka_source(definition, names),
+            rabbitmq_source=None if only_postgres else _rabbitmq_source(definition),
             disk_free_from=definition.watch.disk_free_from,
             definition=definition,
-            arrivals=None if only_postgres else ArrivalReader(definition.kafka, plain_keys=plain_keys),
+            arrivals=None if no_kafka else ArrivalReader(definition.kafka, plain_keys=plain_keys),
         )
 
     def take(
@@ -172,6 +186,7 @@ class Sampler:
             "postgres": self._ask("postgres", self._postgres),
             "connect": self._ask("connect", self._connect),
             "kafka": self._ask("kafka", self._kafka),
+            "rabbitmq": self._ask("rabbitmq", self._rabbitmq),
         }
         connect = _seen("connect", asked["connect"], deadline, ConnectSample)
         kafka = _seen("kafka", asked["kafka"], deadline, KafkaSample)
@@ -185,6 +200,7 @@ class Sampler:
             postgres=seen,
             connect=connect,
             kafka=kafka,
+            rabbitmq=_seen("rabbitmq", asked["rabbitmq"], deadline, RabbitMQSample),
             disk_free_bytes=free_bytes(self._disk),
             canary_seconds=canary_seconds,
             no_tick=self._why_no_tick(connect, kafka),
@@ -270,6 +286,7 @@ class Sampler:
             "postgres": self._postgres,
             "connect": self._connect,
             "kafka": self._kafka,
+            "rabbitmq": self._rabbitmq,
             "proof": self._prover,
         }
         for name, source in sources.items():

@@ -58,6 +58,11 @@ class VerdictKey(StrEnum):
     RELAY_SHARD_UNOWNED = "relay_shard_unowned"
     RELAY_BEHIND = "relay_behind"
     RELAY_DEAD_LETTERS = "relay_dead_letters"
+    # RabbitMQ as the relay's destination
+    RABBITMQ_UNREACHABLE = "rabbitmq_unreachable"
+    RABBITMQ_BLOCKED = "rabbitmq_blocked"
+    EXCHANGE_UNWRITABLE = "exchange_unwritable"
+    EVENTS_UNROUTABLE = "events_unroutable"
     # the servers
     POSTGRES_UNREACHABLE = "postgres_unreachable"
     KAFKA_UNREACHABLE = "kafka_unreachable"

@@ -36,6 +36,7 @@ def status(facts: Facts, verdict: Verdict) -> dict[str, Any]:
         "connector": _connector(facts),
         "publisher": _publisher(facts),
         "relay": _relay(facts),
+        "rabbitmq": _rabbitmq(facts),
         "topics": _topics(facts),
         "groups": _groups(facts),
         "server": _server(facts),
@@ -179,6 +180,20 @@ def _relay(facts: Facts) -> dict[str, Any] | None:
         "dead_letters": relay.dead_letters,
         "blocking_dead_letters": relay.blocking,
         "switch_begun": relay.switch_begun,
+    }
+
+
+def _rabbitmq(facts: Facts) -> dict[str, Any] | None:
+    """Return the state of the exchange; None if events go to Kafka or the broker was not seen."""
+    broker, relay = facts.rabbitmq, facts.postgres.relay if facts.postgres else None
+    if broker is None:
+        return None
+    return {
+        "exchange": facts.names.exchange,
+        "writable": not broker.unwritable,
+        "blocked": broker.blocked,
+        "unroutable": relay.unroutable if relay else None,
+        "queues": None if broker.queues is None else [asdict(queue) for queue in broker.queues],
     }
 
 

@@ -39,6 +39,12 @@ _BY_STAGE: dict[str, dict[str, str]] = {
         VerdictKey.RELAY_BEHIND: "The relay is falling behind",
         VerdictKey.RELAY_DEAD_LETTERS: "The relay could not publish some events",
     },
+    "exchange": {
+        VerdictKey.RABBITMQ_UNREACHABLE: "RabbitMQ cannot be reached",
+        VerdictKey.RABBITMQ_BLOCKED: "An alarm of RabbitMQ blocks the relay",
+        VerdictKey.EXCHANGE_UNWRITABLE: "The relay cannot publish to the exchange",
+        VerdictKey.EVENTS_UNROUTABLE: "Some events have reached no queue",
+    },
     "connector": {
         VerdictKey.CONFIGURATION_DRIFT: "The connector differs from the definition",
         VerdictKey.EVENTS_NOT_ARRIVING: "Events are not arriving in Kafka",

@@ -68,6 +68,7 @@ class _AssessmentCollector(Collector):
             yield from _events(self._answer.facts)
             yield from _connector(self._answer.facts)
             yield from relay_metrics.collected(self._answer.facts)
+            yield from relay_metrics.of_queues(self._answer.facts)
             yield from _kafka(self._answer.facts)
 
 
@@ -138,7 +139,7 @@ def _verdict(answer: Assessment) -> Iterator[Metric]:
         "outbox_source_up", "1 if the server could be sampled.", labels=("pipeline", "source")
     )
     unseen = {source.source for source in verdict.unseen}
-    for source in SOURCES:
+    for source in ("postgres", "rabbitmq") if answer.facts.names.exchange else SOURCES:
         if source in unseen or not any(gone.source == source for gone in answer.facts.sample.unseen):
             up.add_metric([pipeline, source], float(source not in unseen))  # none for a server not needed now
     yield up

@@ -35,3 +35,19 @@ def collected(facts: Facts) -> Iterator[Metric]:
         family = GaugeMetricFamily(name, text, labels=LABELS)
         family.add_metric([facts.names.pipeline], value)
         yield family
+
+
+def of_queues(facts: Facts) -> Iterator[Metric]:
+    """Yield the depth and the consumers of the queues that are bound to the exchange, if they are known."""
+    if facts.rabbitmq is None or facts.rabbitmq.queues is None:
+        return
+    labels = (*LABELS, "queue")
+    depth = GaugeMetricFamily("outbox_queue_messages", "Messages in a bound RabbitMQ queue.", labels=labels)
+    readers = GaugeMetricFamily(
+        "outbox_queue_consumers", "Consumers of a bound RabbitMQ queue.", labels=labels
+    )
+    for queue in facts.rabbitmq.queues:
+        for family, value in (depth, queue.messages), (readers, queue.consumers):
+            if value is not None:
+                family.add_metric([facts.names.pipeline, queue.name], value)
+    yield from (depth, readers)

@@ -153,7 +153,7 @@ def _publishers(facts: Facts) -> list[Stage]:
     """Return slot and connector, or the relay; all three if workers or dead letters of a relay remain."""
     relay = facts.postgres.relay if facts.postgres else None
     if relayed(facts):
-        return [_relay(facts, relay)]
+        return [_relay(facts, relay), *_exchange(facts)]
     left = relay is not None and bool(relay.workers or relay.dead_letters)
     return [*([_relay(facts, relay)] if left else []), _slot(facts), _connector(facts)]
 
@@ -170,6 +170,21 @@ def _relay(facts: Facts, relay: RelaySample | None) -> Stage:
     if relay.dead_letters:
         parts.append(count(relay.dead_letters, "dead letter"))
     return Stage(1, "relay", facts.names.pipeline, state, ", ".join(parts))
+
+
+def _exchange(facts: Facts) -> Iterator[Stage]:
+    """Yield RabbitMQ's exchange and its longest queues; nothing if events go to Kafka."""
+    broker, name = facts.rabbitmq, facts.names.exchange
+    if broker is None:
+        yield from [_absent(2, "exchange", name, None)] if name else []
+        return
+    state = "unwritable" if broker.unwritable else "blocked" if broker.blocked else "writable"
+    bound = "" if broker.queues is None else f"{count(len(broker.queues), 'queue')} bound"
+    yield Stage(2, "exchange", name, state, bound)
+    for queue in sorted(broker.queues or (), key=lambda one: -(one.messages or 0))[:TOPICS_SHOWN]:
+        consumers = "" if queue.consumers is None else count(queue.consumers, "consumer")
+        depth = "not counted yet" if queue.messages is None else count(queue.messages, "message")
+        yield Stage(TOPIC_DEPTH, "queue", queue.name, consumers, depth)
 
 
 def _absent(depth: int, kind: str, name: str, sample: object) -> Stage:

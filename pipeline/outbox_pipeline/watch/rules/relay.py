@@ -27,6 +27,8 @@ STEPS_OF_A_SWITCH = frozenset(
 
 def relayed(facts: Facts) -> bool:
     """Whether the relay publishes the outbox; if PostgreSQL is not seen, by the last sample that saw it."""
+    if facts.names.exchange:
+        return True
     if facts.postgres is not None:
         return publishing.by_relay(facts.postgres, facts.names.slot)
     return next((p.relayed for p in reversed(facts.sample_past) if p.relayed is not None), False)
@@ -70,7 +72,8 @@ def switch_unfinished(facts: Facts) -> Finding | None:
     return Finding(
         VerdictKey.SWITCH_UNFINISHED,
         Severity.CRITICAL,
-        f"a switch of the outbox to the {publisher} was interrupted, so nobody publishes{_oldest(relay)}",
+        f"a switch of the outbox to the {publisher} was interrupted, so nobody publishes"
+        f"{longest_wait(relay)}",
         f"outboxctl switch --to {to}",
         evidence={"slot": facts.slot is not None, "stored": relay.stored.publisher if relay.stored else None},
     )
@@ -111,8 +114,8 @@ def relay_not_running(facts: Facts) -> Finding | None:
         return None
     return Finding(
         VerdictKey.RELAY_NOT_RUNNING,
-        _standing(facts, relay),
-        f"the relay publishes outbox {facts.names.table}, but none of its workers runs{_oldest(relay)}",
+        severity_by_wait(facts, relay),
+        f"the relay publishes outbox {facts.names.table}, but none of its workers runs{longest_wait(relay)}",
         START if relay.set_up else "outboxctl relay --init",
         evidence={"workers": 0, "shards": relay.shards, "oldest_seconds": relay.oldest_seconds},
     )
@@ -126,7 +129,8 @@ def _confirmed(facts: Facts) -> bool:
     return not before.relay_workers or not before.relayed
 
 
-def _standing(facts: Facts, relay: RelaySample) -> Severity:
+def severity_by_wait(facts: Facts, relay: RelaySample) -> Severity:
+    """Return warning, or critical if a row has waited for a long time."""
     waited = relay.oldest_free_seconds or 0.0
     return Severity.CRITICAL if waited >= facts.thresholds.stalled_critical else Severity.WARNING
 
@@ -143,9 +147,9 @@ def relay_shard_unowned(facts: Facts) -> Finding | None:
         return None
     return Finding(
         VerdictKey.RELAY_SHARD_UNOWNED,
-        _standing(facts, relay),
+        severity_by_wait(facts, relay),
         f"{count(relay.unowned, 'shard')} of {relay.shards} have no worker{since(lasted)}, though "
-        f"{count(relay.workers, 'worker')} run: the events of their aggregates wait{_oldest(relay)}",
+        f"{count(relay.workers, 'worker')} run: the events of their aggregates wait{longest_wait(relay)}",
         "outboxctl relay  # one more; it takes the free shards. Then end the old ones: SIGTERM, and look at "
         "their log",
         evidence={"shards": relay.shards, "held": sorted(relay.held), "workers": relay.workers},
@@ -166,7 +170,7 @@ def relay_behind(facts: Facts) -> Finding | None:
     why, step = _why_behind(facts)
     return Finding(
         VerdictKey.RELAY_BEHIND,
-        _standing(facts, relay),
+        severity_by_wait(facts, relay),
         f"the relay runs, but the oldest event that it may publish is {duration(oldest)} old: {why}",
         step,
         evidence={"oldest_free_seconds": oldest, "workers": relay.workers, "shards": relay.shards},
@@ -174,6 +178,11 @@ def relay_behind(facts: Facts) -> Finding | None:
 
 
 def _why_behind(facts: Facts) -> tuple[str, str]:
+    if facts.names.exchange:
+        return (
+            "RabbitMQ does not confirm events as fast as they are written",
+            "look at the relay's log: it names a full queue (nack) or another problem; if not, add a worker",
+        )
     arriving = rate(facts.points, lambda point: point.produced)
     unseen = facts.unreachable("kafka")
     if unseen is not None:
@@ -208,7 +217,7 @@ def relay_dead_letters(facts: Facts) -> Finding | None:
         VerdictKey.RELAY_DEAD_LETTERS,
         Severity.WARNING,
         f"{more}{count(relay.dead_letters, 'event')} of outbox {facts.names.table} could not be published "
-        f"and {are} in no topic{behind}",
+        f"and {are} in no {'queue' if facts.names.exchange else 'topic'}{behind}",
         "outboxctl dead-letters outbox list  # the cause of each; then requeue or discard them",
         evidence={"dead_letters": relay.dead_letters, "blocking": relay.blocking},
     )
@@ -219,7 +228,7 @@ def kafka_unreachable(facts: Facts) -> Finding | None:
     unseen, relay = facts.unreachable("kafka"), seen(facts)
     if unseen is None:
         return None
-    waits = _oldest(relay) if relay is not None else ""
+    waits = longest_wait(relay) if relay is not None else ""
     published = relay is not None and not relay.oldest_free_seconds and bool(facts.insert_rate)
     effect = (
         "but the relay still publishes, so only this command cannot reach it"
@@ -228,14 +237,15 @@ def kafka_unreachable(facts: Facts) -> Finding | None:
     )
     return Finding(
         VerdictKey.KAFKA_UNREACHABLE,
-        Severity.WARNING if relay is None or published else _standing(facts, relay),
+        Severity.WARNING if relay is None or published else severity_by_wait(facts, relay),
         f"{unseen.reason}{since(facts.unseen_seconds('kafka'))}; {effect}",
         unseen.remedy or "start the brokers; the relay goes on by itself",
         evidence={"seconds": facts.unseen_seconds("kafka")},
     )
 
 
-def _oldest(relay: RelaySample) -> str:
+def longest_wait(relay: RelaySample) -> str:
+    """Return how long the oldest event has waited, for the end of a cause; empty if none waits."""
     waits = relay.oldest_seconds
     return f"; the oldest event has waited {duration(waits)}" if waits is not None and waits >= 1 else ""
 

@@ -23,10 +23,11 @@ def postgres_unreachable(facts: Facts) -> Finding | None:
     seen = [p.at for p in facts.sample_past if p.wal is not None]
     blind = [p.at for p in facts.sample_past if not seen or p.at > seen[-1]]
     gone = facts.sample.at - blind[0] if blind else 0.0
+    subject = "outbox" if facts.names.exchange else "slot"
     return Finding(
         VerdictKey.POSTGRES_UNREACHABLE,
         Severity.CRITICAL if gone >= facts.thresholds.stuck else Severity.WARNING,
-        f"{unseen.reason}{since(gone)}; nothing is known of the slot",
+        f"{unseen.reason}{since(gone)}; nothing is known of the {subject}",
         unseen.remedy,
     )
 

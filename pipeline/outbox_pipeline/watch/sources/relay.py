@@ -8,6 +8,7 @@ from typing import Any
 import psycopg
 from psycopg import sql as composed
 
+from outbox_connectors.clients.amqp_message import UNROUTABLE
 from outbox_pipeline import sql
 from outbox_pipeline.ids.relay_names import RelayNames, shard_of
 from outbox_pipeline.servers.outbox_shape import OutboxShape
@@ -70,7 +71,9 @@ class RelaySource:
                 return composed.SQL(sql.get("watch_publisher")).format(**places), None
             case "state":
                 limit = {"limit": DEAD_LETTERS_COUNTED}
-                return composed.SQL(sql.get("watch_relay_state")).format(**places), limit
+                return composed.SQL(sql.get("watch_relay_state")).format(
+                    unroutable=UNROUTABLE, **places
+                ), limit
         oldest = shape.statement(
             "watch_relay_oldest", rows=shape.rows(), shard_of=shard_of(self._shards), **places
         )
@@ -116,6 +119,7 @@ class RelaySource:
             switching=objects["switching"],
             switch_begun=bool(state.get("switch_begun")),
             dead_letters=state.get("dead_letters"),
+            unroutable=state.get("unroutable"),
             blocking=state.get("blocking"),
             oldest_seconds=_age(ages.get("oldest")),
             oldest_free_seconds=_age(ages.get("oldest_free")),

@@ -31,6 +31,7 @@ class RelaySample:
     switch_begun: bool = False  # a switch to the connector has begun and has not ended
     dead_letters: int | None = None  # rows that can never be published; at most DEAD_LETTERS_COUNTED
     blocking: int | None = None  # dead letters behind which later rows of the same aggregate wait
+    unroutable: int | None = None  # dead letters that RabbitMQ has returned
     oldest_seconds: float | None = None  # age of the oldest row; None also if there is none
     oldest_free_seconds: float | None = None  # age of the oldest row that does not wait behind a dead letter
 

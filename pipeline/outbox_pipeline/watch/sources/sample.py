@@ -11,6 +11,7 @@ from dataclasses import dataclass
 
 from outbox_connectors.connector.drift import Drift
 from outbox_pipeline.ids.gaps import Gap
+from outbox_pipeline.watch.sources.rabbitmq_sample import RabbitMQSample
 from outbox_pipeline.watch.sources.recent import RecentEvents
 from outbox_pipeline.watch.sources.relay_sample import RelaySample
 from outbox_pipeline.watch.verdict import Unseen
@@ -32,6 +33,7 @@ class WatchedNames:
     ticker: str = ""  # application_name of the ticker; empty: the connector's own heartbeat is used
     failover: bool = False  # asked for in the definition
     kafka_servers: str = ""  # as in bootstrap.servers
+    exchange: str = ""  # in RabbitMQ; empty: events go to Kafka
     sets_password: bool = True  # the definition holds the password of the connector's role
 
 
@@ -299,6 +301,7 @@ class Sample:
     postgres: PostgresSample | Unseen | None
     connect: ConnectSample | Unseen | None = None
     kafka: KafkaSample | Unseen | None = None
+    rabbitmq: RabbitMQSample | Unseen | None = None
     disk_free_bytes: int | None = None  # None: unknown
     canary_seconds: float | None = None  # commit to Kafka, measured by the ticker; None: not measured
     no_tick: str | None = (
@@ -317,4 +320,6 @@ class Sample:
     @property
     def unseen(self) -> tuple[Unseen, ...]:
         """The sources that could not be sampled."""
-        return tuple(s for s in (self.postgres, self.connect, self.kafka) if isinstance(s, Unseen))
+        return tuple(
+            s for s in (self.postgres, self.connect, self.kafka, self.rabbitmq) if isinstance(s, Unseen)
+        )

@@ -1,0 +1,84 @@
+"""The AMQP 0-9-1 message that a row becomes: the contract with consumers on RabbitMQ. Pure."""
+
+from __future__ import annotations
+
+from datetime import datetime
+from typing import Final, NamedTuple
+
+from outbox_connectors.record import Event, Row, wire_time
+
+MAX_SHORT_STRING: Final = 255  # bytes of a routing key or a property (AMQP 0-9-1, section 4.2.5.3)
+# Properties have to fit into one frame, 131,072 bytes by default; a character takes up to four bytes.
+MAX_HEADER_CHARACTERS: Final = 30_000
+# The cause of a dead letter whose message the broker has returned begins with this.
+UNROUTABLE: Final = "unroutable"
+
+
+class AmqpMessage(NamedTuple):
+    """A message, which is always published as persistent and mandatory. None: the property is absent."""
+
+    routing_key: str
+    body: bytes
+    message_id: str
+    type: str
+    timestamp: int | None
+    content_type: str | None
+    correlation_id: str | None
+    headers: dict[str, str]
+
+
+def routing_key_of(event: Row | Event, template: str) -> str:
+    """Fill in the placeholders of `relay.routing_key`."""
+    return template.format(
+        aggregate_type=event.aggregate_type, aggregate_id=event.aggregate_id, event_type=event.event_type
+    )
+
+
+def row_message(row: Row, template: str) -> AmqpMessage:
+    """Build the message of a row. Body and header values have the bytes of the Kafka record."""
+    headers = {
+        "aggregate_type": row.aggregate_type,
+        "aggregate_id": row.aggregate_id,
+        "event_version": row.event_version,
+        "occurred_at": wire_time(row.occurred_at),
+    }
+    if row.traceparent is not None:
+        headers["traceparent"] = row.traceparent
+    if row.causation_id is not None:
+        headers["causation_id"] = row.causation_id
+    if row.headers is not None:
+        headers["headers"] = row.headers
+    body, content_type = _content(row.payload)
+    key, timestamp = routing_key_of(row, template), _timestamp(row.occurred_at)
+    return AmqpMessage(
+        key, body, row.id, row.event_type, timestamp, content_type, row.correlation_id, headers
+    )
+
+
+def _content(payload: str | bytes | None) -> tuple[bytes, str | None]:
+    if isinstance(payload, str):
+        return payload.encode(), "application/json"
+    return (b"", None) if payload is None else (payload, "application/octet-stream")
+
+
+def _timestamp(printed: str) -> int | None:
+    """Return the seconds since 1970; None outside the years 1970 to 9999, which clients cannot read."""
+    try:
+        moment = datetime.fromisoformat(printed)
+    except ValueError:
+        return None
+    return int(moment.replace(microsecond=0).timestamp()) if moment.year >= 1970 else None
+
+
+def why_unsendable(message: AmqpMessage) -> str:
+    """Return why AMQP cannot carry a message; empty if it can."""
+    for name, text in (
+        ("the routing key", message.routing_key),
+        ("event_type", message.type),
+        ("correlation_id", message.correlation_id),
+    ):
+        if text and len(text.encode()) > MAX_SHORT_STRING:
+            return f"{name} has {len(text.encode()):,} bytes, AMQP allows {MAX_SHORT_STRING}"
+    if sum(map(len, message.headers.values())) > MAX_HEADER_CHARACTERS:
+        return f"the headers have more than {MAX_HEADER_CHARACTERS:,} characters"
+    return ""

@@ -1,0 +1,41 @@
+"""Resolve a reference to a secret on this machine, in the syntax of Kafka's config providers."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping
+from typing import Final
+
+from outbox_connectors.definition import Secret
+from outbox_connectors.errors import DefinitionError
+
+FORMS: Final = "${env:VARIABLE}, ${file:/path} or ${file:/path.properties:key}"
+REFERENCE: Final = re.compile(r"\$\{(?:env:(?P<name>\w+)|file:(?P<path>[^:}\0]+)(?::(?P<key>[^}]+))?)\}")
+_MAX_FILE_CHARACTERS: Final = 65_536
+
+
+def resolve(written: Secret, environ: Mapping[str, str]) -> Secret:
+    """Return the secret that a reference stands for; any other text is the secret itself.
+
+    Reads a file at every call, so a new secret needs no restart. Raises DefinitionError.
+    """
+    found = REFERENCE.fullmatch(written.value)
+    if found is None:
+        return written
+    value = environ.get(found["name"]) if found["name"] else _read(found["path"], found["key"])
+    if not value:
+        raise DefinitionError("is empty or not set", where=written.value, remedy="put the secret there")
+    return Secret(value)
+
+
+def _read(path: str, key: str | None) -> str | None:
+    try:
+        with open(path, encoding="utf-8", errors="replace") as file:
+            text = file.read(_MAX_FILE_CHARACTERS)
+    except OSError as error:
+        problem = f"cannot be read: {error.strerror}"
+        raise DefinitionError(problem, where=path, remedy="check the reference to it") from None
+    if key is None:
+        return text.rstrip("\r\n")
+    pairs = (line.partition("=") for line in text.splitlines())
+    return {name.strip(): value.lstrip() for name, _, value in pairs}.get(key)

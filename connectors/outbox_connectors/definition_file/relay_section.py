@@ -1,0 +1,77 @@
+"""Read the section `relay` of a definition file: where the relay publishes."""
+
+from __future__ import annotations
+
+import re
+from urllib.parse import SplitResult, unquote, urlsplit
+
+from outbox_connectors.clients import secret_reference
+from outbox_connectors.definition import RabbitMQ, Secret
+from outbox_connectors.definition_file import value_types
+from outbox_connectors.definition_file.interpolation import refers_to_provider
+from outbox_connectors.definition_file.keys import SECTIONS
+from outbox_connectors.definition_file.nodes import Section
+
+_PORTS = {"amqp": 5672, "amqps": 5671}
+
+
+def rabbitmq_of(section: Section) -> RabbitMQ | None:
+    """Return the broker and the exchange; None if the destination is Kafka. Raises DefinitionError."""
+    if not section.has("destination") and any(map(section.has, SECTIONS[section.path])):
+        raise section.fault("destination", "is missing", "add destination: rabbitmq")
+    if section.text("destination") == "kafka":
+        return None
+    url = _url(section)
+    found = RabbitMQ(
+        host=url.hostname or "",
+        port=url.port or _PORTS[url.scheme],
+        virtual_host=unquote(url.path[1:]) or "/",
+        user=unquote(url.username or ""),
+        password=section.secret("password") or Secret(unquote(url.password or "")),
+        tls=url.scheme == "amqps",
+        ca_file=section.text("ca_file"),
+        cert_file=section.text("cert_file"),
+        key_file=section.text("key_file"),
+        exchange=section.text("exchange"),
+        exchange_type=section.text("exchange_type"),
+        routing_key=section.text("routing_key"),
+        declare=section.flag("declare"),
+        management_url=section.text("management_url").rstrip("/"),
+    )
+    _check_login(section, found)
+    _check_management(section, found)
+    return found
+
+
+def _url(section: Section) -> SplitResult:
+    """Parse the address. The error does not show it, because it may hold a password."""
+    text = section.text("url")
+    try:
+        url = urlsplit(text)
+        host = (url.hostname or "").encode("idna")
+        if re.fullmatch(value_types.AMQP_URL_PATTERN, text) and host and url.port != 0:
+            return url
+    except ValueError:
+        pass
+    remedy = "write amqp://user@host:5672/vhost or amqps://user@host/vhost, without a query"
+    raise section.fault("url", "is not usable" if text else "is missing", remedy)
+
+
+def _check_login(section: Section, found: RabbitMQ) -> None:
+    password = found.password.value
+    if not found.user and (password or not found.cert_file):
+        raise section.fault("url", "names no user", "write amqp://user@host, or log in with cert_file alone")
+    if refers_to_provider(password) and not secret_reference.REFERENCE.fullmatch(password):
+        raise section.fault("password", "cannot be resolved", f"write {secret_reference.FORMS}")
+    if found.key_file and not found.cert_file:
+        raise section.fault("key_file", "is given alone", "give cert_file too")
+    if not found.tls and (found.ca_file or found.cert_file):
+        raise section.fault("url", "does not use the certificates", "write amqps://")
+
+
+def _check_management(section: Section, found: RabbitMQ) -> None:
+    url = found.management_url
+    if url and ("@" in url or value_types.is_base_url(url)):
+        raise section.fault("management_url", "is not usable", "write http://host:15672, without a login")
+    if url and not found.user:
+        raise section.fault("management_url", "needs a login", "give a user in url and a password")

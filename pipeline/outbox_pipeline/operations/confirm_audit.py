@@ -1,0 +1,79 @@
+"""Audit a pipeline to RabbitMQ from PostgreSQL alone, because reading a queue would consume it.
+
+A row is removed only after the broker has confirmed and routed it. So the rows that stay in the outbox or
+among the dead letters are the missing events. If the relay archives published rows, a consumer's inbox proves
+by id that they have arrived.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterator, Sequence
+from datetime import datetime
+
+from outbox_connectors.definition import Definition
+from outbox_pipeline.errors import Failed, UsageError
+from outbox_pipeline.ids import in_tables
+from outbox_pipeline.ids.comparison import ComparedIds, compare, spooled_rows
+from outbox_pipeline.ids.spool import Spool, temporary_spool
+from outbox_pipeline.operations.audit import POLL_SECONDS, Connection, InboxTable
+from outbox_pipeline.operations.audit_report import AuditReport
+from outbox_pipeline.provision.tables import identifier
+from outbox_pipeline.relay import relay_objects
+from outbox_pipeline.relay.names import relay_names
+from outbox_pipeline.servers import outbox_shape
+
+_LIMITS = (
+    "a queue cannot be read, so delivered means confirmed and routed by RabbitMQ, and repeats are not seen"
+)
+_ARCHIVE = "run outboxctl relay --init --archive, then the relay with --mode archive"
+
+
+def audit_confirms(
+    conn: Connection,
+    definition: Definition,
+    *,
+    since: datetime | None,
+    inbox: InboxTable | None,
+    types: Sequence[str],
+    settle_seconds: float,
+) -> AuditReport:
+    """Find the events that are not confirmed after `settle_seconds`, and archived ones that an inbox lacks.
+
+    The inbox has to hold the events of `types`; all, if that is empty. Changes nothing. Raises Failed if the
+    relay is not set up, and UsageError for an inbox if there is no history to compare it with.
+    """
+    names, shape = relay_names(definition), outbox_shape.read(conn, definition.outbox)
+    live = relay_objects.read(conn, names)
+    if not live.dead_letter:
+        raise Failed(f"outbox {shape.table} is not set up for a relay", remedy="run outboxctl apply")
+    if inbox and not live.history:
+        raise UsageError("--inbox needs the published rows, and the relay deletes them", remedy=_ARCHIVE)
+    unpublished = [names.qualified(names.outbox), names.qualified(names.dead_letter)]
+    tables = [*unpublished, names.qualified(names.history)] if live.history else unpublished
+    with spooled_rows(conn, shape, tables, since=since) as written, temporary_spool() as handled:
+        if inbox:
+            in_tables.read_of_types(conn, shape, tables, since, types, handled)
+        deadline = time.monotonic() + settle_seconds
+        while True:
+            report = AuditReport(limits=f"{_LIMITS}; rows that the relay has deleted are not counted")
+            with spooled_rows(conn, shape, unpublished, since=since) as waiting:
+                for part in compare(written, waiting):
+                    report.add(ComparedIds(part.rows, list(part.rows - set(part.records))), rows_kept=False)
+                if inbox:
+                    report.count_applied(_applied(inbox, written, waiting, handled))
+            if not report.exit_code or time.monotonic() >= deadline:
+                return report
+            time.sleep(POLL_SECONDS)
+
+
+def _applied(
+    inbox: InboxTable, written: Spool, waiting: Spool, handled: Spool
+) -> Iterator[tuple[set[bytes], set[bytes]]]:
+    """Yield the applied and the unapplied ids among the delivered events, bucket by bucket."""
+    with temporary_spool() as stored:
+        in_tables.read_applied(inbox.conn, identifier(inbox.table), inbox.consumer, stored)
+        buckets = (map(set, spool.buckets()) for spool in (written, waiting, handled, stored))
+        for rows, left, wanted, claimed in zip(*buckets, strict=True):
+            expected = (rows - left) & wanted
+            yield expected & claimed, expected - claimed

@@ -1,0 +1,117 @@
+"""Publish the batches of a shard to a RabbitMQ exchange: at least once, in order per aggregate.
+
+RabbitMQ may reject or return one message and accept the next, for example if a full queue has room again. So
+an event is published only after the previous event of its aggregate was confirmed. Events of different
+aggregates are published without waiting.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from threading import Event, Lock
+
+from outbox_connectors.clients.amqp_message import row_message, why_unsendable
+from outbox_connectors.definition import RabbitMQ
+from outbox_connectors.record import Row
+from outbox_pipeline.errors import Unreachable
+from outbox_pipeline.relay.producer import BrokenRows
+from outbox_pipeline.relay.progress import Abandoned
+
+
+class Unconfirmed(Unreachable):
+    """Some rows of a batch were not confirmed. `progressed` tells whether this attempt delivered others."""
+
+    def __init__(self, problem: str, *, progressed: bool) -> None:
+        super().__init__(problem)
+        self.progressed = progressed
+
+
+def rounds(rows: Iterable[Row]) -> list[list[Row]]:
+    """Group rows into the first row of each aggregate, the second of each, and so on. Pure."""
+    found: list[list[Row]] = []
+    counts: dict[tuple[str, str], int] = {}
+    for row in rows:
+        aggregate = row.aggregate_type, row.aggregate_id
+        earlier = counts.get(aggregate, 0)
+        counts[aggregate] = earlier + 1
+        if earlier == len(found):
+            found.append([])
+        found[earlier].append(row)
+    return found
+
+
+class SharedExchange:
+    """The connection that a worker's shards share. Reports a problem once, however many shards have it."""
+
+    def __init__(self, broker: RabbitMQ, pipeline: str, say: Callable[[str], None]) -> None:
+        from outbox_pipeline.servers.rabbitmq.confirms import ConfirmingConnection
+
+        self.broker = broker
+        self.connection = ConfirmingConnection(broker, f"outboxctl relay {pipeline}", say)
+        self._say = say
+        self._problems: dict[int, str] = {}
+        self._lock = Lock()
+
+    def report_failure(self, shard: int, error: Unreachable) -> None:
+        """Print the error unless a shard is already waiting for the same remedy."""
+        with self._lock:
+            if error.remedy not in self._problems.values():
+                self._say(f"{error}; the rows wait in the outbox")
+            self._problems[shard] = error.remedy
+
+    def report_success(self, shard: int) -> None:
+        """Print a line if this was the last shard that had a problem."""
+        with self._lock:
+            if self._problems.pop(shard, None) is not None and not self._problems:
+                self._say(f"{self.broker}: confirms messages again")
+
+    def forget(self, shard: int) -> None:
+        """Forget the problem of a shard that the worker no longer owns."""
+        with self._lock:
+            self._problems.pop(shard, None)
+
+
+class ExchangeProducer:
+    """The producer of one shard, with a channel of its own."""
+
+    def __init__(self, exchange: SharedExchange, shard: int) -> None:
+        self._exchange, self._shard = exchange, shard
+        self._batch = 0
+        self._delivered: set[str] = set()  # of that batch
+        self.abandoned = Event()
+
+    def stuck(self, now: float) -> bool:
+        """Return False, because the connection has time limits of its own."""
+        return False
+
+    def take_over(self) -> int | None:
+        """Return None, because RabbitMQ stores no batch number: the last batch is sent again."""
+        return None
+
+    def send(self, rows: Sequence[Row], n: int) -> None:
+        """Publish batch `n`, and return only if every row was confirmed and has reached a queue.
+
+        A further attempt leaves out the rows that were delivered. Raises BrokenRows for rows that were
+        returned or cannot be sent, Unconfirmed and Abandoned.
+        """
+        if n != self._batch:
+            self._batch, self._delivered = n, set()
+        before = len(self._delivered)
+        for some in rounds(row for row in rows if row.id not in self._delivered):
+            if self.abandoned.is_set():
+                raise Abandoned("the worker has stopped waiting")
+            messages = [row_message(row, self._exchange.broker.routing_key) for row in some]
+            _refuse(rows, {one.message_id: cause for one in messages if (cause := why_unsendable(one))})
+            confirms = self._exchange.connection.publish(self._shard, messages)
+            self._delivered |= confirms.delivered
+            _refuse(rows, confirms.undeliverable)
+            if confirms.error is not None:
+                if not self.abandoned.is_set():
+                    self._exchange.report_failure(self._shard, confirms.error)
+                raise Unconfirmed(confirms.error.problem, progressed=len(self._delivered) > before)
+        self._exchange.report_success(self._shard)
+
+
+def _refuse(rows: Sequence[Row], causes: Mapping[str, str]) -> None:
+    if causes:
+        raise BrokenRows([(at, causes[row.id]) for at, row in enumerate(rows) if row.id in causes])

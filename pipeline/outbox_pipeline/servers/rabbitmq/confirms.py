@@ -1,0 +1,246 @@
+"""Publish messages without waiting in between, and collect the broker's answer to each.
+
+RabbitMQ confirms a persistent message once all its queues have stored it. It also confirms a mandatory
+message that reached no queue, but returns it first (https://www.rabbitmq.com/docs/confirms).
+
+pika is not thread-safe, so one thread runs its event loop and does everything; callers hand it messages.
+"""
+
+from __future__ import annotations
+
+import re
+import time
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field
+from functools import partial
+from itertools import takewhile
+from threading import Event, Thread
+from typing import Any, Final
+
+import pika
+from pika import spec
+from pika.adapters.select_connection import IOLoop
+from pika.channel import Channel
+
+from outbox_connectors.clients.amqp_message import UNROUTABLE, AmqpMessage
+from outbox_connectors.definition import RabbitMQ
+from outbox_pipeline.errors import DefinitionError, Failed, Unreachable
+from outbox_pipeline.servers import time_limits
+from outbox_pipeline.servers.rabbitmq.connecting import CLIENT_ERRORS, failure, parameters
+
+CHECK_SECONDS: Final = 1.0  # between two checks for overdue confirms
+_TOO_LARGE: Final = re.compile(r"message size \d+ is larger than (?:configured )?max size (\d+)")
+
+
+@dataclass(slots=True)
+class Confirms:
+    """What became of some messages, by id. Each is delivered or undeliverable unless `error` is set."""
+
+    delivered: set[str] = field(default_factory=set)  # confirmed and not returned
+    undeliverable: dict[str, str] = field(default_factory=dict)  # returned or too large, with the cause
+    error: Unreachable | None = None  # the other messages may or may not be in a queue
+    complete: Event = field(default_factory=Event)
+
+
+class _ConfirmChannel:
+    """A channel in confirm mode, with one call's messages at a time. It is not used after an error."""
+
+    def __init__(self, broker: RabbitMQ) -> None:
+        self._broker = broker
+        self._channel: Channel | None = None
+        self._messages: Sequence[AmqpMessage] = ()
+        self._confirms: Confirms | None = None
+        self._unconfirmed: dict[int, str] = {}  # message ids by delivery tag, in ascending order
+        self._tag = 0
+        self.failed = False
+        self.progress_at = 0.0
+
+    @property
+    def busy(self) -> bool:
+        return self._confirms is not None
+
+    def open(self, connection: pika.SelectConnection) -> None:
+        try:
+            connection.channel(on_open_callback=self._on_open).add_on_close_callback(self._on_close)
+        except CLIENT_ERRORS as error:
+            self.fail(failure(error, self._broker))
+
+    def publish(self, messages: Sequence[AmqpMessage], confirms: Confirms) -> None:
+        self._messages, self._confirms, self.progress_at = messages, confirms, time.monotonic()
+        if self._channel is not None:
+            self._write(self._channel)
+
+    def fail(self, error: Unreachable) -> None:
+        self.failed = True
+        self._complete(error)
+        if self._channel is not None and self._channel.is_open:
+            self._channel.close()
+
+    def _on_open(self, channel: Channel) -> None:
+        if self.failed:
+            channel.close()
+            return
+        self._channel = channel
+        channel.add_on_return_callback(self._on_return)
+        channel.confirm_delivery(self._on_confirm, lambda _: self._write(channel))
+
+    def _write(self, channel: Channel) -> None:
+        exchange = self._broker.exchange
+        try:
+            for message in self._messages:
+                channel.basic_publish(exchange, message.routing_key, message.body, _properties(message), True)
+                self._tag += 1
+                self._unconfirmed[self._tag] = message.message_id
+        except CLIENT_ERRORS as error:
+            self.fail(failure(error, self._broker))
+
+    def _on_return(
+        self, _: Channel, method: spec.Basic.Return, sent: spec.BasicProperties, __: bytes
+    ) -> None:
+        if self._confirms is not None:
+            self._confirms.undeliverable[str(sent.message_id)] = (
+                f"{UNROUTABLE}: exchange {self._broker.exchange} has no queue "
+                f"for routing key {method.routing_key!r}"
+            )
+
+    def _on_confirm(self, frame: Any) -> None:
+        confirms, last = self._confirms, frame.method.delivery_tag
+        if confirms is None:
+            return
+        tags = list(takewhile(last.__ge__, self._unconfirmed)) if frame.method.multiple else [last]
+        ids = [self._unconfirmed.pop(tag) for tag in tags if tag in self._unconfirmed]
+        if isinstance(frame.method, spec.Basic.Ack):
+            confirms.delivered.update(one for one in ids if one not in confirms.undeliverable)
+        else:
+            remedy = "look for a bound queue that is full or unavailable"
+            confirms.error = Unreachable("rejects messages (nack)", where=str(self._broker), remedy=remedy)
+        self.progress_at = time.monotonic()
+        if not self._unconfirmed:
+            self._complete(confirms.error)
+
+    def _on_close(self, _: Channel, reason: BaseException) -> None:
+        error = failure(reason, self._broker)
+        if self._confirms is not None and (found := _TOO_LARGE.search(error.problem)):
+            limit = int(found[1])
+            self._confirms.undeliverable |= {
+                one.message_id: f"the body has {len(one.body):,} bytes, max_message_size is {limit:,}"
+                for one in self._messages
+                if len(one.body) > limit
+            }
+        self.fail(error)
+
+    def _complete(self, error: Unreachable | None) -> None:
+        confirms, self._confirms, self._messages = self._confirms, None, ()
+        if confirms is not None:
+            confirms.error = error
+            confirms.complete.set()
+
+
+def _properties(message: AmqpMessage) -> spec.BasicProperties:
+    return spec.BasicProperties(
+        content_type=message.content_type,
+        headers=message.headers,
+        delivery_mode=spec.PERSISTENT_DELIVERY_MODE,
+        correlation_id=message.correlation_id,
+        message_id=message.message_id,
+        timestamp=message.timestamp,
+        type=message.type,
+    )
+
+
+class ConfirmingConnection:
+    """A connection with numbered channels. Both are opened when needed, and again after a failure."""
+
+    def __init__(self, broker: RabbitMQ, name: str, say: Callable[[str], None]) -> None:
+        self._broker, self._name, self._say = broker, name, say
+        self._connection: pika.SelectConnection | None = None
+        self._channels: dict[int, _ConfirmChannel] = {}
+        self._blocked = self._closing = False
+        self._loop = IOLoop()
+        self._loop.call_later(CHECK_SECONDS, self._fail_overdue)
+        self._thread = Thread(target=self._loop.start, name="rabbitmq", daemon=True)
+        self._thread.start()
+
+    def publish(self, number: int, messages: Sequence[AmqpMessage]) -> Confirms:
+        """Publish at least one message on a channel and wait for all answers. Thread-safe; never retries.
+
+        Waits for as long as an alarm blocks the connection. Raises Failed if the event loop has ended.
+        """
+        confirms = Confirms()
+        self._loop.add_callback_threadsafe(partial(self._publish, number, messages, confirms))
+        while not confirms.complete.wait(CHECK_SECONDS):
+            if not self._thread.is_alive():
+                raise Failed(
+                    "the client has stopped", where=str(self._broker), remedy="start the relay again"
+                )
+        return confirms
+
+    def close(self) -> None:
+        """Close the connection, without waiting long for a broker that is blocked or does not answer."""
+        self._loop.add_callback_threadsafe(self._close)
+        self._thread.join()
+        self._loop.close()
+
+    def _close(self) -> None:
+        self._closing = True
+        self._loop.call_later(CHECK_SECONDS if self._connection else 0, self._loop.stop)
+        if self._connection is not None and not self._connection.is_closing:
+            self._connection.close()
+
+    def _publish(self, number: int, messages: Sequence[AmqpMessage], confirms: Confirms) -> None:
+        channel = self._channels.get(number)
+        if channel is not None and channel.busy:
+            channel.fail(Unreachable("unconfirmed messages are sent again", where=str(self._broker)))
+        if channel is not None and not channel.failed:
+            channel.publish(messages, confirms)
+            return
+        channel = self._channels[number] = _ConfirmChannel(self._broker)
+        channel.publish(messages, confirms)
+        if self._connection is None:
+            self._connect()
+        elif self._connection.is_open:
+            channel.open(self._connection)
+
+    def _connect(self) -> None:
+        try:
+            settings = parameters(self._broker, self._name)
+        except DefinitionError as error:  # the files could be read at the start, and may be being replaced
+            self._fail_all(Unreachable(error.problem, where=error.where, remedy=error.remedy))
+            return
+        self._connection = pika.SelectConnection(
+            settings, self._on_open, self._on_close, self._on_close, custom_ioloop=self._loop
+        )
+        self._connection.add_on_connection_blocked_callback(self._on_blocked)
+        self._connection.add_on_connection_unblocked_callback(self._on_unblocked)
+
+    def _on_open(self, connection: Any) -> None:
+        for channel in self._channels.values():
+            channel.open(connection)
+
+    def _on_close(self, _: object, reason: BaseException) -> None:
+        self._connection, self._blocked = None, False
+        self._fail_all(failure(reason, self._broker))
+        if self._closing:
+            self._loop.stop()
+
+    def _fail_all(self, error: Unreachable) -> None:
+        while self._channels:
+            self._channels.popitem()[1].fail(error)
+
+    def _on_blocked(self, _: object, frame: Any) -> None:
+        self._blocked = True
+        self._say(f"{self._broker}: blocks publishers: {frame.method.reason}; rows wait until the alarm ends")
+
+    def _on_unblocked(self, _: object, __: object) -> None:
+        self._blocked = False
+        self._say(f"{self._broker}: the alarm has ended")
+
+    def _fail_overdue(self) -> None:
+        now, limit = time.monotonic(), time_limits.RABBITMQ_CONFIRM
+        for channel in self._channels.values():
+            if self._blocked:
+                channel.progress_at = now
+            elif channel.busy and now - channel.progress_at > limit:
+                problem, remedy = f"no confirm for {limit:g} s", "check that every bound queue has a leader"
+                channel.fail(Unreachable(problem, where=str(self._broker), remedy=remedy))
+        self._loop.call_later(CHECK_SECONDS, self._fail_overdue)

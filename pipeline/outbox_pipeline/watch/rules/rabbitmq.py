@@ -1,0 +1,60 @@
+"""Rules about RabbitMQ as the relay's destination."""
+
+from __future__ import annotations
+
+from outbox_connectors.findings import Finding, Severity
+from outbox_pipeline.watch.facts import Facts
+from outbox_pipeline.watch.rules import relay, since
+from outbox_pipeline.watch.rules.formatting import count
+from outbox_pipeline.watch.sources.relay_sample import DEAD_LETTERS_COUNTED, RelaySample
+from outbox_pipeline.watch.verdict import VerdictKey
+
+
+def rabbitmq_unreachable(facts: Facts) -> Finding | None:
+    """Report that the broker does not answer or rejects the login."""
+    unseen = facts.unreachable("rabbitmq")
+    if unseen is None:
+        return None
+    cause = unseen.reason + since(facts.unseen_seconds("rabbitmq"))
+    return _while_rows_wait(facts, VerdictKey.RABBITMQ_UNREACHABLE, cause, unseen.remedy)
+
+
+def rabbitmq_blocked(facts: Facts) -> Finding | None:
+    """Report that the broker has stopped reading from publishers."""
+    if facts.rabbitmq is None or not facts.rabbitmq.blocked:
+        return None
+    return _while_rows_wait(
+        facts,
+        VerdictKey.RABBITMQ_BLOCKED,
+        "a memory or disk alarm of RabbitMQ blocks all publishers",
+        "rabbitmq-diagnostics alarms  # names node and resource; free it, and the relay continues",
+    )
+
+
+def exchange_unwritable(facts: Facts) -> Finding | None:
+    """Report that the exchange, or the permission to publish to it, is missing."""
+    broker = facts.rabbitmq
+    if broker is None or not broker.unwritable:
+        return None
+    return _while_rows_wait(facts, VerdictKey.EXCHANGE_UNWRITABLE, broker.unwritable, broker.remedy)
+
+
+def events_unroutable(facts: Facts) -> Finding | None:
+    """Report dead letters whose messages the broker has returned."""
+    found = relay.seen(facts)
+    if found is None or not found.unroutable or not facts.names.exchange:
+        return None
+    more = "at least " if found.dead_letters == DEAD_LETTERS_COUNTED else ""
+    return Finding(
+        VerdictKey.EVENTS_UNROUTABLE,
+        Severity.WARNING,
+        f"RabbitMQ returned {more}{count(found.unroutable, 'event')}: no queue was bound to exchange "
+        f"{facts.names.exchange} for the routing key",
+        "outboxctl dead-letters outbox list  # names the routing keys; bind a queue, then requeue them",
+        evidence={"unroutable": found.unroutable},
+    )
+
+
+def _while_rows_wait(facts: Facts, key: VerdictKey, cause: str, next_step: str) -> Finding:
+    found = relay.seen(facts) or RelaySample()
+    return Finding(key, relay.severity_by_wait(facts, found), cause + relay.longest_wait(found), next_step)

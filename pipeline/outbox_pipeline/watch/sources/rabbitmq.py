@@ -1,0 +1,86 @@
+"""Sample RabbitMQ: the exchange over AMQP, and its queues through the management API if that is given."""
+
+from __future__ import annotations
+
+import json
+import os
+from dataclasses import replace
+from typing import Any
+from urllib.parse import quote
+
+from outbox_connectors.clients import secret_reference
+from outbox_connectors.definition import RabbitMQ
+from outbox_pipeline.connect.answer_limits import TimedSession, limited_content
+from outbox_pipeline.errors import AccessDenied, Unreachable
+from outbox_pipeline.servers import time_limits
+from outbox_pipeline.servers.rabbitmq.connecting import ExchangeMissing
+from outbox_pipeline.servers.rabbitmq.exchange import ExchangeClient
+from outbox_pipeline.watch.sources.rabbitmq_sample import BoundQueue, RabbitMQSample
+
+
+class RabbitMQSource:
+    """Takes samples of one broker, and keeps its connections between them."""
+
+    def __init__(self, broker: RabbitMQ) -> None:
+        self._broker = broker
+        self._exchange = ExchangeClient(broker)
+        self._management = TimedSession()
+
+    def look(self) -> RabbitMQSample:
+        """Take a sample. Raises Unreachable, but a failure of the management API is only noted."""
+        try:
+            found = RabbitMQSample(blocked=self._exchange.is_blocked())
+        except (ExchangeMissing, AccessDenied) as error:
+            return RabbitMQSample(unwritable=f"{error.where}: {error.problem}", remedy=error.remedy)
+        if not self._broker.management_url:
+            return found
+        try:
+            return replace(found, queues=self._queues())
+        except Unreachable as error:
+            problem = str(error)
+        except OSError as error:  # includes every error of requests
+            problem = f"does not answer ({type(error).__name__})"
+        except (ValueError, TypeError, KeyError, RecursionError):
+            problem = "does not answer like RabbitMQ's management API"
+        return replace(found, queues_note=f"queues are not shown: relay.management_url {problem}")
+
+    def close(self) -> None:
+        """Close the connections."""
+        self._exchange.close()
+        self._management.close()
+
+    def _queues(self) -> tuple[BoundQueue, ...]:
+        host = quote(self._broker.virtual_host, safe="")
+        bindings = self._get(f"exchanges/{host}/{self._broker.exchange}/bindings/source")
+        bound = {one["destination"] for one in bindings if one["destination_type"] == "queue"}
+        return tuple(
+            BoundQueue(str(one["name"]), _count(one.get("messages")), _count(one.get("consumers")))
+            for one in self._get(f"queues/{host}?columns=name,messages,consumers&sort=name")
+            if one["name"] in bound
+        )
+
+    def _get(self, path: str) -> Any:
+        broker = self._broker
+        password = secret_reference.resolve(broker.password, os.environ).value
+        response = self._management.get(
+            f"{broker.management_url}/api/{path}",
+            auth=(_as_utf8(broker.user), _as_utf8(password)),
+            verify=broker.ca_file or True,
+            cert=(broker.cert_file, broker.key_file) if broker.key_file else broker.cert_file or None,
+            timeout=time_limits.RABBITMQ_MANAGEMENT,
+            stream=True,
+        )
+        content = limited_content(response)
+        if response.status_code != 200:
+            remedy = "check it, and that the user has the tag management"
+            raise Unreachable(f"answers with HTTP {response.status_code}", remedy=remedy)
+        return json.loads(content or b"")
+
+
+def _as_utf8(text: str) -> str:
+    """Prepare a text for requests, which encodes a login as Latin-1."""
+    return text.encode().decode("latin-1")
+
+
+def _count(value: object) -> int | None:
+    return value if isinstance(value, int) and 0 <= value < 2**63 else None

@@ -1,0 +1,25 @@
+"""What a sample holds about RabbitMQ: whether the exchange accepts messages, and its queues."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+
+@dataclass(frozen=True, slots=True)
+class BoundQueue:
+    """A queue that is bound to the exchange. The counts lag by some seconds; None: not reported yet."""
+
+    name: str
+    messages: int | None  # ready or unacknowledged
+    consumers: int | None
+
+
+@dataclass(frozen=True, slots=True)
+class RabbitMQSample:
+    """The state of the broker to which the relay publishes."""
+
+    blocked: bool = False  # by a memory or disk alarm
+    unwritable: str = ""  # why messages are refused: the exchange or a permission is missing
+    remedy: str = ""  # for that
+    queues: tuple[BoundQueue, ...] | None = None  # None: the management API was not read
+    queues_note: str = ""  # why it could not be read

@@ -1,0 +1,163 @@
+"""The commands of outboxctl for a definition that names RabbitMQ and no Kafka."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+from ipaddress import ip_address
+from pathlib import Path
+
+import psutil
+import requests
+
+from fixtures.provision import PROGRAM
+from fixtures.rabbitmq import EXCHANGE, NEEDS_RABBITMQ, QUEUE, ToRabbitMQ, processes_of
+from fixtures.stack import Stack
+from outbox_pipeline.relay import Mode
+from support import pages
+from support.waiting import PATIENCE_SECONDS, until
+
+pytestmark = NEEDS_RABBITMQ
+
+
+def test_the_server_listens_on_loopback_only(rabbitmq: Stack) -> None:
+    sockets = [one for process in processes_of(rabbitmq) for one in process.net_connections()]
+    listening = [one.laddr for one in sockets if one.status == psutil.CONN_LISTEN]
+    assert len({address.port for address in listening}) == 5
+    assert all(ip_address(address.ip).is_loopback for address in listening)
+
+
+def test_plan_and_apply_create_outbox_and_exchange(unapplied: ToRabbitMQ) -> None:
+    site = unapplied
+    assert site.await_verdict("table_missing")["next_step"] == "outboxctl apply"
+    assert [site.run(command).code for command in ("relay", "audit")] == [1, 1]
+    assert "create it, or set relay.declare" in site.run("apply", relay={"declare": False}).err
+    assert site.run("apply", "--dry-run").code == 3
+    planned = site.run("--json", "plan").document()["objects"]
+    assert [one["kind"] for one in planned if one["state"] == "missing"] == ["table", "relay", "exchange"]
+    assert "bind queues" in site.run("apply").err
+    assert "inequivalent arg 'type'" in site.run("plan", relay={"exchange_type": "fanout"}).out
+    assert site.await_verdict("relay_not_running")["unseen"] == []
+
+    site.bind("order")
+    site.permit(write=EXCHANGE, configure="^$", read="^$")  # all that the relay needs
+    site.manage("PUT", "topic-permissions/{}/outbox", exchange=EXCHANGE, write="^order$", read="^$")
+    assert "routing key order" in site.run("send", "order", "1", "OrderPlaced", "{}").err
+    assert site.carry() == 1
+    for command in ("plan", "apply", "slots", "alerts", "prune", "audit", "dead-letters outbox list"):
+        answer = site.run("--json", *command.split())
+        assert answer.code == 0, answer.err
+    assert "a queue cannot be read" in site.run("audit").out
+
+
+def test_tls_and_refused_logins(to_rabbitmq: ToRabbitMQ) -> None:
+    site, environ = to_rabbitmq, to_rabbitmq.servers.environ
+    folder, url = (
+        environ["OUTBOX_RABBITMQ_TLS"],
+        environ["OUTBOX_RABBITMQ_TLS_URL"] + site.definition.pipeline,
+    )
+    by_password = {"url": url.replace("//", "//outbox@"), "ca_file": f"{folder}/ca.crt"}
+    certificate = {"cert_file": f"{folder}/outbox.crt", "key_file": f"{folder}/outbox.key"}
+    for login in by_password, {**by_password, **certificate, "url": url, "password": ""}:
+        site.write(20)
+        assert site.run("relay", "--until-empty", relay=login).code == 0
+    assert site.ledger().clean
+
+    http = environ["OUTBOX_RABBITMQ_MANAGEMENT_URL"]
+    for changed, code, problem in (
+        ({**by_password, "ca_file": ""}, 6, "certificate verify failed"),
+        (
+            {**by_password, "url": by_password["url"].replace("127.0.0.1", "localhost")},
+            6,
+            "Hostname mismatch",
+        ),
+        ({**by_password, "ca_file": "/missing"}, 2, "cannot be loaded"),
+        ({"password": "wrong"}, 6, "rejects the login"),
+        ({"password": "${env:NOT_SET}"}, 2, "is empty or not set"),
+        ({"url": environ["OUTBOX_RABBITMQ_URL"] + "other"}, 6, "check the virtual host"),
+        ({"url": "amqp://outbox@127.0.0.1:1"}, 6, "Connection refused"),
+        ({"url": http.replace("http://", "amqp://outbox@")}, 6, "check relay.url"),
+        ({"exchange": "other"}, 6, "exchange other does not exist"),
+    ):
+        answer = site.run("relay", "--until-empty", relay=changed)
+        assert (answer.code, answer.err.count("\n"), problem in answer.err) == (code, 1, True), answer.err
+
+
+def test_status_and_watch_show_the_queues_and_put_nothing_into_them(to_rabbitmq: ToRabbitMQ) -> None:
+    site = to_rabbitmq
+    site.bind("#")
+    site.write(30)
+    managed = {"management_url": site.servers.environ["OUTBOX_RABBITMQ_MANAGEMENT_URL"]}
+    with site.relaying():
+        wrong = {"management_url": "http://127.0.0.1:1"}
+        assert "queues are not shown" in site.await_verdict("healthy", relay=wrong)["notes"][0]
+        expected = [{"name": QUEUE, "messages": 30, "consumers": 0}]
+        until(
+            lambda: (site.status(relay=managed)["rabbitmq"] or {}).get("queues") == expected, pause_seconds=1
+        )
+        until(lambda: "30 messages" in site.run("status", "--no-history", relay=managed).out)
+        command = [
+            PROGRAM,
+            "-f",
+            site.changed(relay=managed),
+            "watch",
+            "--no-history",
+            "--serve",
+            "127.0.0.1:0",
+        ]
+        watch = subprocess.Popen(
+            list(map(str, command)), stdout=subprocess.DEVNULL, stderr=subprocess.PIPE, text=True
+        )
+        site.started.append(watch)
+        assert watch.stderr is not None
+        url = watch.stderr.readline().split()[-1]
+        for path, text in (
+            ("metrics", f'queue="{QUEUE}"}} 30.0'),
+            ("metrics", 'source="rabbitmq"} 1.0'),
+            ("", EXCHANGE),
+        ):
+            await_served(url + path, text)
+    assert site.ledger().clean
+
+
+def await_served(url: str, text: str) -> None:
+    until(lambda: text in requests.get(url, timeout=PATIENCE_SECONDS).text, text, pause_seconds=0.5)
+
+
+def test_the_guide_bills_a_repeated_event_once_and_audit_proves_it(
+    unapplied: ToRabbitMQ, tmp_path: Path
+) -> None:
+    site, database = unapplied, unapplied.site.database
+    (tmp_path / "examples").symlink_to(pages.ROOT / "examples")
+    (tmp_path / "dsn").write_text(database.conninfo)
+    environ = {
+        **site.servers.environ,
+        "PATH": f"{PROGRAM.parent}:{os.defpath}",
+        "PGDATABASE": database.name,
+        "BILLING_DSN": database.conninfo,
+        "OUTBOX_FILE": "guide.yaml",
+        "OUTBOX_RABBITMQ_URL": site.site.document["relay"]["url"],
+    }
+    (guide,) = pages.code("how-to/rabbitmq", "sh")
+    guide = guide.replace("init shop", f"init {site.definition.pipeline}")
+    subprocess.run(["sh", "-ec", guide], env=environ, cwd=tmp_path, check=True)
+
+    audit = ("--json", "audit", "--inbox", f"@{tmp_path / 'dsn'}", "--settle", "0")
+    assert "relay --init --archive" in site.run(*audit).err
+    assert site.run("relay", "--init", "--archive").code == 0
+    site.run("send", "order", "2", "OrderPlaced", '{"total": 7}')
+    site.copied()
+    assert site.carry() == 1
+    site.put_back()
+    site.write(1)
+    assert site.carry(Mode.ARCHIVE) == 2
+    assert site.run(*audit, "--type", "Counted").document()["unapplied"] == list(site.written)
+
+    def billed() -> bool:
+        subprocess.run(["sh", "-c", guide.splitlines()[-1]], env=environ, cwd=tmp_path, check=True)
+        return site.run(*audit).code == 0
+
+    until(billed)
+    with site.connect() as conn:
+        invoices = conn.execute("SELECT order_id, total FROM invoice ORDER BY 1").fetchall()
+    assert invoices == [("1", 5), ("2", 7)]

@@ -1,0 +1,143 @@
+"""A row leaves the outbox only when RabbitMQ has confirmed and routed it, whatever the broker does."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from fixtures.rabbitmq import EXCHANGE, NEEDS_RABBITMQ, ToRabbitMQ
+from outbox_pipeline.relay import Mode
+from outbox_pipeline.servers import time_limits
+from support.waiting import until
+
+pytestmark = NEEDS_RABBITMQ
+
+
+def await_line(lines: list[str], text: str) -> None:
+    until(lambda: any(text in line for line in lines), f"a line with {text!r}")
+
+
+def causes(site: ToRabbitMQ) -> list[str]:
+    with site.connect() as conn:
+        return [cause for (cause,) in conn.execute("SELECT cause FROM outbox_dead_letter ORDER BY position")]
+
+
+def test_returned_events_are_dead_letters_until_a_queue_is_bound(to_rabbitmq: ToRabbitMQ) -> None:
+    site = to_rabbitmq
+    assert site.run("relay", "--init", "--archive").code == 0
+    site.write(12, keys=3, aggregate_type="payment")
+    site.write(200)
+    assert site.carry(Mode.ARCHIVE) == 200
+    assert causes(site) == 3 * [f"unroutable: exchange {EXCHANGE} has no queue for routing key 'payment'"]
+    assert site.left() == 9
+    audit = site.run("--json", "audit", "--settle", "0")
+    assert (audit.code, audit.document()["delivered"], audit.document()["missing_count"]) == (5, 200, 12)
+
+    step = site.await_verdict("events_unroutable")["next_step"]
+    assert "'payment'" in site.run(*step.partition("#")[0].split()[1:]).out
+    site.bind("payment")
+    assert site.run("dead-letters", "outbox", "requeue", "--all").code == 0
+    site.carry(Mode.ARCHIVE)
+    assert site.ledger().clean
+    assert site.run("audit").code == 0
+
+
+def test_stop_and_skip_keep_returned_rows_too(to_rabbitmq: ToRabbitMQ) -> None:
+    site = to_rabbitmq
+    site.write(6, keys=2, aggregate_type="payment")
+    stopped = site.run("relay", "--until-empty", "--on-poison", "stop")
+    assert (stopped.code, site.left()) == (1, 6)
+    assert "bind a queue" in stopped.err
+    counters = site.run("--json", "relay", "--until-empty", "--on-poison", "skip").document()
+    assert (counters["published"], len(causes(site)), site.left()) == (0, 6, 0)
+
+
+def test_rows_that_cannot_be_sent_do_not_stop_the_others(to_rabbitmq: ToRabbitMQ) -> None:
+    site = to_rabbitmq
+    site.write(50)
+    with site.connect() as conn:
+        checks = "SELECT conname FROM pg_constraint WHERE conrelid = 'outbox'::regclass AND contype = 'c'"
+        for (name,) in conn.execute(checks).fetchall():
+            conn.execute(f"ALTER TABLE outbox DROP CONSTRAINT {name}".encode())
+        conn.execute("UPDATE outbox SET payload = to_jsonb(repeat('x', 17000000)) WHERE position = 10")
+        conn.execute("UPDATE outbox SET event_type = repeat('é', 128) WHERE position = 11")
+        conn.execute("UPDATE outbox SET headers = to_jsonb(repeat('x', 200000)) WHERE position = 12")
+    assert site.carry() == 47
+    assert causes(site) == [
+        "the body has 17,000,002 bytes, max_message_size is 16,777,216",
+        "event_type has 256 bytes, AMQP allows 255",
+        "the headers have more than 30,000 characters",
+    ]
+    assert site.ledger().delivered == 47
+
+
+def test_a_full_queue_loses_nothing_and_keeps_the_order(to_rabbitmq: ToRabbitMQ) -> None:
+    site = to_rabbitmq
+    site.bind("payment", "short", {"x-max-length": 40, "x-overflow": "reject-publish"})
+    site.write(600, keys=12, aggregate_type="payment")
+    arrived: list[str] = []
+    with site.relaying() as lines, site.channel() as channel:
+        await_line(lines, "rejects messages (nack)")
+        assert (site.left(), len(lines)) == (600, 1)
+        while len(arrived) < 600:  # one at a time, so that the queue keeps filling up
+            properties: Any = until(lambda: channel.basic_get("short", auto_ack=True)[1], "a message")
+            arrived.append(str(properties.message_id))
+        site.await_left(0)
+    assert site.ledger_of(arrived).clean
+
+
+def test_rows_wait_for_a_permission_and_for_the_exchange(to_rabbitmq: ToRabbitMQ) -> None:
+    site = to_rabbitmq
+    with site.relaying() as lines:
+        site.permit(write="^$")
+        site.write(100)
+        await_line(lines, "ACCESS_REFUSED")
+        assert "grant the user write" in site.await_verdict("exchange_unwritable")["next_step"]
+        assert (site.left(), len(lines)) == (100, 1)
+        site.permit()
+        site.await_left(0)
+        assert lines[1].endswith("confirms messages again")
+
+        site.manage("DELETE", f"exchanges/{{}}/{EXCHANGE}")
+        site.write(100)
+        await_line(lines, f"exchange {EXCHANGE} does not exist")
+        assert "run outboxctl apply and bind" in site.await_verdict("exchange_unwritable")["next_step"]
+        assert (site.left(), len(lines)) == (100, 3)
+    assert site.run("apply").code == 0
+    site.bind("order")
+    site.carry()
+    assert site.ledger().clean
+
+
+def test_rows_wait_while_an_alarm_blocks_publishers(to_rabbitmq: ToRabbitMQ) -> None:
+    site = to_rabbitmq
+    with site.relaying() as lines:
+        site.tool("rabbitmqctl", "set_vm_memory_high_watermark", "0")
+        try:
+            step = site.await_verdict("rabbitmq_blocked")["next_step"]
+            site.write(100)
+            await_line(lines, "blocks publishers: low on memory")
+            assert "Memory alarm" in site.tool(*step.partition("#")[0].split())
+            assert (site.left(), len(lines)) == (100, 1)
+        finally:
+            site.tool("rabbitmqctl", "set_vm_memory_high_watermark", "0.4")
+        site.await_left(0)
+    assert site.ledger().clean
+
+
+def test_messages_without_a_confirm_are_sent_again(
+    to_rabbitmq: ToRabbitMQ, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    site = to_rabbitmq
+    site.write(100)
+    with site.relaying() as lines:
+        site.await_left(0)
+        with site.frozen(), monkeypatch.context() as patch:
+            patch.setattr(time_limits, "RABBITMQ_CONFIRM", 0.5)
+            site.write(100)
+            await_line(lines, "no confirm for 0.5 s")
+            assert "rabbitmq_unreachable" in site.outboxctl("status", "--no-history").stdout
+            assert site.left() == 100
+        site.await_left(0)
+    assert site.ledger_of(dict.fromkeys(site.take_ids())).clean

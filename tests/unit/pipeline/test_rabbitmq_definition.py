@@ -1,0 +1,151 @@
+"""A definition that names RabbitMQ: how it is read, and the commands that refuse it."""
+
+from __future__ import annotations
+
+import json
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from outbox_connectors.clients.secret_reference import resolve
+from outbox_connectors.definition import Definition, Secret
+from outbox_connectors.errors import DefinitionError
+from outbox_connectors.loading import loads
+from outbox_connectors.record import Row
+from outbox_pipeline import cli
+from outbox_pipeline.interruption import Interruption
+from outbox_pipeline.relay.exchange_producer import rounds
+
+REFUSED = (
+    "render",
+    "connectors list",
+    "recover",
+    "switch --to cdc",
+    "doctor",
+    "destroy",
+    "tail",
+    "replay --since 2026-01-01 --reason test",
+)
+REFUSED_OPTIONS = (
+    "watch --tick-only",
+    "alerts --postgres-exporter",
+    "audit --inbox dbname=a --topic a",
+)
+WORKING = {
+    "init",
+    "plan",
+    "apply",
+    "status",
+    "slots",
+    "watch",
+    "alerts",
+    "send",
+    "audit",
+    "prune",
+    "relay",
+    "dead-letters",
+    "support-bundle",
+}
+WITHOUT_DEFINITION = {"adopt", "consume", "inbox", "schema", "completion", "runbook", "webhooks"}
+
+
+def load(relay: dict[str, str | None], **sections: object) -> Definition:
+    relay = {"destination": "rabbitmq", "url": "amqp://app@broker", **relay}
+    document = {"pipeline": "shop", "postgres": {"database": "shop"}, "relay": relay, **sections}
+    return loads(json.dumps(document), source="outbox.yaml", environ={})
+
+
+@pytest.fixture
+def file(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> str:
+    path = str(tmp_path / "outbox.yaml")
+    assert cli.run(["-f", path, "init", "shop", "--destination", "rabbitmq"], Interruption()) == 0
+    capsys.readouterr()
+    return path
+
+
+def test_a_password_in_the_address_is_kept_secret() -> None:
+    definition = load({"url": "amqps://app:hunter%402@broker/%2Fshop"})
+    broker = definition.rabbitmq
+    assert broker is not None
+    assert (broker.port, broker.virtual_host, broker.password.value) == (5671, "/shop", "hunter@2")
+    assert "hunter" not in repr(definition)
+
+
+def test_the_sections_for_kafka_are_not_used() -> None:
+    kafka = {"client": {"bootstrap.servers": "kafka"}}
+    found = load({}, postgres={"connector": {"database": "other"}}, kafka=kafka, watch={"groups": ["a"]})
+    assert (found.postgres.connector.database, found.kafka.client, found.watch.groups) == ("other", {}, ())
+    with pytest.raises(DefinitionError, match="only the table that apply creates"):
+        load({}, outbox={"columns": {"id": "Id"}})
+
+
+@pytest.mark.parametrize(
+    ("key", "value", "problem"),
+    [
+        ("destination", None, "relay.destination is missing"),
+        ("destination", "kafka", "postgres.database applies only to RabbitMQ"),
+        ("url", None, "relay.url is missing"),
+        ("url", "amqp://app:hunter2@broker:port", "relay.url is not usable"),
+        ("url", "amqp://app:1/hunter2@broker", "relay.url is not usable"),
+        ("url", "amqp://app@a..b", "relay.url is not usable"),
+        ("url", "amqp://broker", "names no user"),
+        ("password", "${vault:hunter2}", "cannot be resolved"),
+        ("ca_file", "ca.crt", "write amqps://"),
+        ("routing_key", "{aggregate_type.upper}", "relay.routing_key is not usable"),
+        ("exchange", "", "relay.exchange is not usable"),
+        ("management_url", "http://app:hunter2@broker", "without a login"),
+    ],
+)
+def test_a_mistake_is_named_without_the_password(key: str, value: str | None, problem: str) -> None:
+    with pytest.raises(DefinitionError, match=problem) as raised:
+        load({key: value})
+    assert "hunter2" not in str(raised.value)
+
+
+def test_references_are_resolved(tmp_path: Path) -> None:
+    (path := tmp_path / "secrets").write_text("a = b=c\n")
+    written = ("plain", "${env:NAME}", f"${{file:{path}}}", f"${{file:{path}:a}}")
+    assert [resolve(Secret(one), {"NAME": "x"}).value for one in written] == ["plain", "x", "a = b=c", "b=c"]
+    with pytest.raises(DefinitionError, match="cannot be read"):
+        resolve(Secret(f"${{file:{tmp_path}}}"), {})
+
+
+def test_it_is_decided_for_every_command_whether_it_needs_kafka() -> None:
+    others = cli.COMMANDS.keys() - WORKING - WITHOUT_DEFINITION
+    assert others == cli.KAFKA_ONLY.keys() == {command.split()[0] for command in REFUSED}
+
+
+@pytest.mark.parametrize("command", [*REFUSED, *REFUSED_OPTIONS])
+def test_what_needs_kafka_is_refused_in_one_line(
+    command: str, file: str, capsys: pytest.CaptureFixture[str]
+) -> None:
+    assert cli.run(["-f", file, *command.split()], Interruption()) == 2
+    (line,) = capsys.readouterr().err.splitlines()
+    assert "is for pipelines to Kafka" in line
+
+
+def test_without_the_extra_every_command_loads_and_one_line_names_it(file: str) -> None:
+    program = """if True:
+        import sys
+        sys.modules["pika"] = None
+        from outbox_pipeline import cli
+        from outbox_pipeline.cli import live
+        for name in cli.COMMANDS:
+            cli.cli.get_command(None, name)
+        cli.main()
+    """
+    done = subprocess.run(
+        [sys.executable, "-c", program, "-f", file, "status"], capture_output=True, text=True
+    )
+    (line,) = done.stderr.splitlines()
+    assert (done.returncode, line.rpartition("; ")[2]) == (2, "pip install 'outbox-pipeline[rabbitmq]'")
+
+
+def test_a_round_has_at_most_one_event_of_each_aggregate() -> None:
+    rows = [
+        Row(one, "order", one[0], "", "", None, "", None, None, None, None)
+        for one in ("a1", "a2", "b1", "a3", "b2")
+    ]
+    assert [[row.id for row in some] for some in rounds(rows)] == [["a1", "b1"], ["a2", "b2"], ["a3"]]
