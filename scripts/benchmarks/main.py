@@ -22,6 +22,7 @@ from benchmarks import (
     inbox_claims,
     latency,
     plain_loops,
+    rabbitmq_relay,
     relay_throughput,
     startup,
     table,
@@ -44,6 +45,7 @@ NEEDS = {
     "inbox": ("postgres",),
     "relay": _NO_CONNECT,
     "audit": _NO_CONNECT,
+    "rabbitmq": (),  # starts a stack of its own
     "watch": (),  # starts a stack of its own
     "cli": (),
 }
@@ -102,6 +104,12 @@ def _measured(
                 with _timed(part, took):
                     figures = measures[part]()
                 yield figures
+    if "rabbitmq" in parts:
+        with _timed("rabbitmq", took):
+            figures = rabbitmq_relay.measure(
+                f"{options.name}-rabbitmq", size.relay_rounds, size.relay_events, log
+            )
+        yield figures
     if "watch" in parts:
         with _timed("watch", took):
             figures = watch_cost.measure(options.name, size.watch_rounds, size.watch_samples, log)
@@ -200,6 +208,7 @@ def _options(argv: Sequence[str] | None) -> argparse.Namespace:
 GOALS = (
     *audit_throughput.GOALS,
     *relay_throughput.GOALS,
+    *rabbitmq_relay.GOALS,
     Goal(latency.work(99), connector_configs.OURS, at_most=0.1),
     # Two equal configurations differ by a few per cent from round to round.
     Goal(backlog.WORK, connector_configs.OURS, at_least=0.95),
