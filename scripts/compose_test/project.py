@@ -57,7 +57,8 @@ class Project:
 
     def compose(self, *words: str, seconds: float = 120, check: bool = True, demo: bool = True) -> str:
         """Run one `docker compose` command and return its stdout. Raises CheckFailed."""
-        command = ["docker", "compose", "--project-name", self.name]
+        # With only a project name, `down` would ignore the file and its profiles, unlike a user's command.
+        command = ["docker", "compose", "--file", "compose.yaml", "--project-name", self.name]
         command += [*(["--profile", DEMO] if demo else []), *words]
         try:
             done = subprocess.run(

@@ -20,7 +20,7 @@ def completion(invocation: Invocation, shell: str) -> None:
     Install it once, then open a new shell:
       outboxctl completion bash >> ~/.bashrc
       outboxctl completion zsh >> ~/.zshrc
-      outboxctl completion fish > ~/.config/fish/completions/outboxctl.fish
+      outboxctl completion fish >> ~/.config/fish/config.fish
     """
     script = _SHELLS[shell](cli, {}, "outboxctl", "_OUTBOXCTL_COMPLETE").source()
     if invocation.json:
