@@ -6,6 +6,9 @@ import signal
 
 from hypothesis import HealthCheck, settings
 
+from support.run_length import LONG
+
+collect_ignore = [] if LONG else ["upgrades"]  # scripts/soak runs them
 pytest_plugins = [
     "fixtures.server_markers",
     "fixtures.signals",

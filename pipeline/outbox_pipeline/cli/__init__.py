@@ -46,6 +46,7 @@ COMMANDS: dict[str, tuple[str, str]] = {
     "replay": ("replay:replay_", "Publish retained events again, with the same ids."),
     "recover": ("recover:recover_", "Repair a pipeline after a lost slot, a failover or a restore."),
     "switch": ("switch:switch_", "Switch a live outbox from the connector to the relay, or back."),
+    "upgrade-check": ("upgrade_check:upgrade_check", "Show what to do before and after pg_upgrade."),
     "prune": ("prune:prune_", "Remove old rows of the outbox that are proven delivered."),
     "relay": ("relay:relay_", "Publish rows of the outbox to Kafka or RabbitMQ, without Kafka Connect."),
     "consume": ("consume:consume", "Run a consumer application."),

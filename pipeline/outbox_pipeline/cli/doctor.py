@@ -35,7 +35,7 @@ def doctor(invocation: Invocation, everything: bool) -> int:
         return report.exit_code
     shown = mentioned(report.findings, everything=everything)
     for found in shown:
-        _print(found)
+        print_finding(found)
     for unseen in report.unseen:
         output.warning(f"not checked: {unseen}")
     if not shown and not report.unseen:
@@ -43,11 +43,13 @@ def doctor(invocation: Invocation, everything: bool) -> int:
     return report.exit_code
 
 
-def _print(found: Finding) -> None:
+def print_finding(found: Finding) -> None:
+    """Print a finding with its next step and its source."""
     kind = f" ({found.kind.replace('_', ' ')})" if found.kind is not None else ""
     output.labelled(
         found.severity.ljust(8), f"  {found.code}{kind}: {found.cause}", colour=_COLOURS[found.severity]
     )
     if found.next_step:
         output.line(f"{'':8}  do: {found.next_step}")
-    output.line(f"{'':8}  source: {found.source}")
+    if found.source:
+        output.line(f"{'':8}  source: {found.source}")

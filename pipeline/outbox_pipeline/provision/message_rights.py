@@ -9,7 +9,7 @@ PUBLIC execute `pg_logical_emit_message`.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 
 import psycopg
@@ -83,7 +83,9 @@ def plan(live: LiveMessageRights, definition: Definition, rights: Rights) -> Obj
     found = (*grants, *revoke)
     if not live.ours:
         who = ", ".join([*(["PUBLIC may"] if public else []), *(f"{r} may not" for r in live.lacking)])
-        warning = f"execute {NAME}: {who}; {rights.role} cannot change that, its owner can: {_bare(found)}"
+        warning = (
+            f"execute {NAME}: {who}; {rights.role} cannot change that, its owner can: {on_one_line(found)}"
+        )
         return ObjectPlan(KIND, NAME, State.PRESENT, warnings=(warning,))
     changes = [FieldChange(f"EXECUTE for {role}", "missing", "granted") for role in live.lacking]
     if public:
@@ -109,5 +111,6 @@ def findings(live: LiveMessageRights) -> Iterator[Finding]:
         )
 
 
-def _bare(found: tuple[sql.Composed, ...]) -> str:
+def on_one_line(found: Iterable[sql.Composed]) -> str:
+    """Join statements on one line, without their comments."""
     return "; ".join(" ".join(one.as_string(None).split("\n", 1)[1].split()) for one in found)

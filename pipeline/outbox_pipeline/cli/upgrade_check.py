@@ -1,0 +1,40 @@
+"""`outboxctl upgrade-check`: what to do before and after a major upgrade of PostgreSQL."""
+
+from __future__ import annotations
+
+import click
+
+from outbox_pipeline.cli import Invocation, output, pass_invocation
+from outbox_pipeline.cli.doctor import print_finding
+from outbox_pipeline.cli.provision import systems
+from outbox_pipeline.operations.upgrade_check import check
+
+
+@click.command("upgrade-check")
+@click.option(
+    "--to",
+    "target",
+    type=click.IntRange(15, 99),
+    required=True,
+    metavar="MAJOR",
+    help="The new major version.",
+)
+@pass_invocation
+def upgrade_check(invocation: Invocation, target: int) -> int:
+    """Show what to do before and after pg_upgrade so that no event is lost. Changes nothing.
+
+    Run it and take its steps until nothing is critical: once on the old server, and again on the new one.
+    Exits 0 when ready, 4 when ready with warnings, 5 when not ready, 7 when the steps would not work for this
+    pipeline.
+    """
+    definition = invocation.definition()
+    with systems(definition) as (conn, client):
+        report = check(conn, client, definition, target)
+    if invocation.json:
+        output.json_document(report.document())
+    else:
+        output.line(f"PostgreSQL {report.major}, {report.phase} the upgrade to {target}")
+        for found in report.findings:
+            print_finding(found)
+        output.line(f"next: {report.next_step}")
+    return report.severity.exit_code

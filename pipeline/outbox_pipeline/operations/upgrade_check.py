@@ -1,0 +1,145 @@
+"""Read a live pipeline before or after a major upgrade of PostgreSQL, and apply `upgrade_rules` to it."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Any
+
+from psycopg.rows import class_row
+
+from outbox_connectors import checks
+from outbox_connectors.definition import Definition
+from outbox_connectors.findings import Finding, Severity
+from outbox_pipeline import sql as statements
+from outbox_pipeline.connect import offsets, registration
+from outbox_pipeline.connect.client import ConnectClient
+from outbox_pipeline.errors import Refused, UsageError
+from outbox_pipeline.ids import gap_table, publisher
+from outbox_pipeline.operations import connector_start, recover, upgrade_rules
+from outbox_pipeline.operations.upgrade_rules import UpgradeConnector, UpgradeServer
+from outbox_pipeline.provision import captured_table
+from outbox_pipeline.servers import slots
+from outbox_pipeline.servers.outbox_shape import Connection
+
+_BEYOND_EVERY_COMMIT = 2**63 - 1
+
+
+@dataclass(frozen=True, slots=True)
+class UpgradeReport:
+    """What remains to be done for an upgrade from `major` to `target`, in the order in which to do it."""
+
+    major: int
+    target: int
+    findings: tuple[Finding, ...]
+
+    @property
+    def phase(self) -> str:
+        """`before` the upgrade, or `after` it."""
+        return "before" if self.major < self.target else "after"
+
+    @property
+    def severity(self) -> Severity:
+        """The severity of the worst finding."""
+        return checks.worst(list(self.findings))
+
+    @property
+    def next_step(self) -> str:
+        """What to do when the findings are dealt with."""
+        if self.severity is Severity.CRITICAL:
+            return "take the steps above in order, then run this check again"
+        if self.phase == "before":
+            return "stop PostgreSQL, run pg_upgrade, and run this check again before the writers start"
+        return "start the writers and outboxctl watch, then look at outboxctl status"
+
+    def document(self) -> dict[str, Any]:
+        """Return the report as a JSON document."""
+        fields = ("code", "severity", "cause", "next_step")
+        return {
+            "major": self.major,
+            "target": self.target,
+            "phase": self.phase,
+            "severity": self.severity,
+            "findings": [{name: getattr(found, name) for name in fields} for found in self.findings],
+            "next_step": self.next_step,
+        }
+
+
+def check(conn: Connection, client: ConnectClient, definition: Definition, target: int) -> UpgradeReport:
+    """Report what remains to be done for an upgrade to the major `target`. Changes nothing.
+
+    Before the upgrade, decodes the slot of a stopped connector without consuming it. Raises Refused on a
+    standby and for a pipeline on which the steps would not work; UsageError, Failed and Unreachable.
+    """
+    relayed = publisher.read_current(conn, definition) is publisher.Publisher.RELAY
+    captures = () if relayed else (definition,)
+    server = _read_server(conn, definition, [capture.postgres.slot for capture in captures])
+    if target < server.major:
+        raise UsageError(
+            f"--to {target}: the server is PostgreSQL {server.major}", remedy="name the new major"
+        )
+    before = server.major < target
+    if before and not relayed:
+        _refuse_unsupported(conn, client, definition, server)
+    findings = list(upgrade_rules.server_before(server, target)) if before else []
+    for capture in captures:
+        connector = _read_connector(conn, client, capture, count=before)
+        found = (
+            upgrade_rules.connector_before(connector, server)
+            if before
+            else upgrade_rules.connector_after(connector)
+        )
+        findings += [found] if found else []
+    return UpgradeReport(server.major, target, tuple(findings))
+
+
+def _read_server(conn: Connection, definition: Definition, own_slots: list[str]) -> UpgradeServer:
+    values = {
+        "slots": own_slots,
+        "writers": list(definition.outbox.writers),
+        "ticker": slots.TICKER_APPLICATION,
+    }
+    with conn.cursor(row_factory=class_row(UpgradeServer)) as cursor:
+        (server,) = cursor.execute(statements.get("upgrade_read_server"), values)
+    if server.flushed is None:
+        raise Refused("this server is a standby", remedy="point postgres.admin to the primary")
+    return server
+
+
+def _refuse_unsupported(
+    conn: Connection, client: ConnectClient, definition: Definition, server: UpgradeServer
+) -> None:
+    """Raise Refused, while the old server still exists, if a later step would be refused or skip changes."""
+    connector_start.refuse_operator(definition)
+    name = definition.connect.connector
+    config = client.config(name) if definition.connect.adopted else None
+    captured = captured_table.captured_by(conn, config) if config else []
+    if others := [table for table in captured if table != definition.outbox.table]:
+        raise Refused(
+            f"it also captures {others[0]}, whose changes this check cannot count",
+            where=f"connector {name}",
+            remedy='follow "Upgrading PostgreSQL" in the manual of Debezium',
+        )
+    if server.major < upgrade_rules.KEEPS_SLOTS:
+        recover.plan(conn, client, definition)
+
+
+def _read_connector(
+    conn: Connection, client: ConnectClient, definition: Definition, *, count: bool
+) -> UpgradeConnector:
+    name = definition.connect.connector
+    config, status = client.config(name), client.status(name)
+    if config is None or status is None:
+        raise client.absent(name)
+    diverged = gap_table.diverged_offsets(conn, definition)
+    positions = offsets.read(conn, config, lambda: client.offsets(name), diverged=diverged)
+    state = offsets.state_of(positions)
+    idle = status.stopped and positions.slot is not None and not positions.slot.active
+    countable = count and idle and upgrade_rules.broken_slot(state) is None
+    undelivered = _undelivered(conn, positions) if countable else None
+    return UpgradeConnector(name, state, registration.is_working(status), status.failed, undelivered)
+
+
+def _undelivered(conn: Connection, positions: offsets.Positions) -> int:
+    publication = positions.config.get("publication.name", "dbz_publication")
+    held = offsets.peek(conn, positions.slot_name, publication, _BEYOND_EVERY_COMMIT, positions.offset)
+    return offsets.effect(held, _BEYOND_EVERY_COMMIT, positions.confirmed or 0, positions.offset).skipped

@@ -1,0 +1,171 @@
+"""Decide what remains to be done before and after a major upgrade of PostgreSQL. Pure.
+
+The rules rest on three facts (the manual's page on pg_upgrade; tests/upgrades/test_postgres.py):
+
+- From PostgreSQL 16 or older, pg_upgrade drops logical slots without a warning.
+- From 17 on it requires that they are read to the end, and creates them again at the end of the new log.
+  A stored offset is then older than its slot, so it is removed beforehand.
+- `pg_logical_emit_message` has a fourth parameter since 17. Changed rights on the old function cannot be
+  restored, and pg_upgrade fails halfway, although `pg_upgrade --check` passes.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import dataclass, replace
+
+from psycopg import sql
+
+from outbox_connectors.findings import Finding, Severity
+from outbox_pipeline import sql as statements
+from outbox_pipeline.provision import message_rights
+from outbox_pipeline.servers import lsn
+from outbox_pipeline.servers.positions import SlotAndOffset, judge
+from outbox_pipeline.servers.shell_commands import psql, shell_word
+
+KEEPS_SLOTS = 17  # the oldest major whose logical slots pg_upgrade keeps
+NEW_MESSAGE_FUNCTION = 17
+
+
+@dataclass(frozen=True, slots=True)
+class UpgradeServer:
+    """What matters about a server for pg_upgrade. `flushed` is the end of its log; None on a standby."""
+
+    major: int
+    database: str
+    flushed: int | None
+    other_slots: list[str]
+    prepared: int
+    writers: list[str]  # connected roles that write events or ticks
+    messages_revoked: bool
+    message_grantees: list[str]
+    other_databases_with_grants: list[str]
+
+
+@dataclass(frozen=True, slots=True)
+class UpgradeConnector:
+    """A connector and its slot. `undelivered` counts the slot's events; None while they cannot be counted."""
+
+    name: str
+    state: SlotAndOffset
+    working: bool
+    failed: bool
+    undelivered: int | None
+
+    def command(self, words: str) -> str:
+        """Return a command of `outboxctl connectors` for this connector."""
+        return f"outboxctl connectors {words} {shell_word(self.name)}"
+
+
+def server_before(server: UpgradeServer, target: int) -> Iterator[Finding]:
+    """Report what on the server stands in the way of an upgrade to the major `target`."""
+    if server.writers:
+        yield Finding(
+            "writers-connected",
+            Severity.CRITICAL,
+            f"{', '.join(server.writers)} can still write events or ticks, which this check would not see",
+            "stop the applications that write events, and outboxctl watch",
+        )
+    if server.prepared:
+        yield Finding(
+            "prepared-transactions",
+            Severity.CRITICAL,
+            f"pg_upgrade refuses a server with prepared transactions, and this one has {server.prepared}",
+            f"{psql('TABLE pg_prepared_xacts')}  # let their transaction manager finish them",
+        )
+    if server.major < NEW_MESSAGE_FUNCTION <= target:
+        yield from _changed_rights(server)
+    if server.other_slots:
+        effect = "drops them" if server.major < KEEPS_SLOTS else "needs them read to the end"
+        yield Finding(
+            "other-slots",
+            Severity.WARNING,
+            f"there are other logical slots, and pg_upgrade {effect}: {', '.join(server.other_slots)}",
+            "run this check for each pipeline, and tell the owners of the remaining slots",
+        )
+
+
+def _changed_rights(server: UpgradeServer) -> Iterator[Finding]:
+    cause = f"pg_upgrade fails on the changed rights of {message_rights.NAME} in database"
+    restore = [sql.SQL(statements.get("grant_messages", server.major)).format(role=sql.SQL("PUBLIC"))]
+    if server.message_grantees:
+        roles = sql.SQL(", ").join(map(sql.Identifier, server.message_grantees))
+        restore.append(sql.SQL(statements.get("upgrade_revoke_messages")).format(roles=roles))
+    if server.messages_revoked or server.message_grantees:
+        step = psql(message_rights.on_one_line(restore), server.database)
+        yield Finding("message-rights", Severity.CRITICAL, f"{cause} {server.database}", step)
+    for database in server.other_databases_with_grants:
+        step = "run this check for the pipeline in that database, or restore the default rights there"
+        yield Finding("message-rights-elsewhere", Severity.CRITICAL, f"{cause} {database}", step)
+
+
+def connector_before(connector: UpgradeConnector, server: UpgradeServer) -> Finding | None:
+    """Return the next thing to do for a connector before the upgrade; None if it is ready."""
+    if broken := broken_slot(connector.state):
+        return broken
+    kept, mode = server.major >= KEEPS_SLOTS, connector.state.snapshot_mode
+    if kept and mode != "no_data":
+        return Finding(
+            "snapshot-mode",
+            Severity.CRITICAL,
+            f"the stored offset must be removed, and snapshot.mode={mode} may then send every row again",
+            "set snapshot.mode: no_data in connect.config, then run outboxctl apply",
+        )
+    if connector.undelivered is None:
+        return Finding(
+            "connector-not-stopped",
+            Severity.CRITICAL,
+            f"the events in the slot can be counted only when connector {connector.name} has stopped",
+            f"{connector.command('stop')}  # after the writers, once it has caught up",
+        )
+    if connector.undelivered:
+        return Finding(
+            "events-in-slot",
+            Severity.CRITICAL,
+            f"slot {connector.state.slot_name} holds events that are not in Kafka: {connector.undelivered:,}",
+            f"{connector.command('resume')}  # and let it catch up",
+        )
+    return _unread_log(connector, server) if kept else None
+
+
+def _unread_log(connector: UpgradeConnector, server: UpgradeServer) -> Finding | None:
+    state = connector.state
+    confirmed = (state.slot.confirmed if state.slot else None) or 0
+    # A fixed position, read before the events were counted: the step skips nothing, however late it is run.
+    end = max(server.flushed or 0, confirmed)
+    arguments = sql.SQL(", ").join(map(sql.Literal, (state.slot_name, lsn.text(end)))).as_string(None)
+    advance = psql(f"SELECT pg_replication_slot_advance({arguments})", server.database)
+    if state.offset is not None:
+        return Finding(
+            "offset-stored",
+            Severity.CRITICAL,
+            f"connector {connector.name} has delivered every event; its offset will not fit the new log",
+            f"{connector.command('offsets reset --yes')} && {advance}",
+        )
+    if confirmed == end:
+        return None
+    return Finding(
+        "slot-not-at-end",
+        Severity.WARNING,
+        f"slot {state.slot_name} holds no event, but pg_upgrade refuses it if the last {end - confirmed:,} "
+        "bytes of the log change this database",
+        advance,
+    )
+
+
+def connector_after(connector: UpgradeConnector) -> Finding | None:
+    """Return the next thing to do for a connector after the upgrade; None if it runs."""
+    if broken := broken_slot(connector.state):
+        return broken
+    if connector.working:
+        return None
+    step = "outboxctl status  # names the cause" if connector.failed else connector.command("resume")
+    return Finding(
+        "connector-not-running", Severity.CRITICAL, f"connector {connector.name} does not run", step
+    )
+
+
+def broken_slot(state: SlotAndOffset) -> Finding | None:
+    """Return the critical finding about slot and stored offset, if there is one."""
+    worst = judge(replace(state, slot_existed=True))[0]
+    return worst if worst.severity is Severity.CRITICAL else None

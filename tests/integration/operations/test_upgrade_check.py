@@ -1,0 +1,27 @@
+"""`outboxctl upgrade-check` on a live pipeline. pg_upgrade itself runs in tests/upgrades."""
+
+from __future__ import annotations
+
+from fixtures.provision import Pipeline
+from outbox_connectors.errors import ExitCode
+from support.waiting import until
+
+
+def test_events_in_the_slot_are_counted_and_stay_there(own_pipeline: Pipeline) -> None:
+    def causes(target: str) -> dict[str, str]:
+        answer = own_pipeline.run("upgrade-check", "--to", target, "--json")
+        assert answer.code == ExitCode.CRITICAL, answer.err
+        return {found["code"]: found["cause"] for found in answer.document()["findings"]}
+
+    assert own_pipeline.run("apply").code == 0
+    assert own_pipeline.run("upgrade-check", "--to", "18").code == 0
+    assert own_pipeline.run("upgrade-check", "--to", "17").code == ExitCode.USAGE
+    with own_pipeline.site.connect(own_pipeline.site.writer):
+        assert {"writers-connected", "connector-not-stopped"} <= causes("19").keys()
+
+    assert own_pipeline.run("connectors", "stop").code == 0
+    until(lambda: "offset-stored" in causes("19"), "the slot is released", pause_seconds=0.5)
+    assert own_pipeline.run("send", "order", "42", "Placed", "{}").code == 0
+    for _ in range(2):
+        assert causes("19")["events-in-slot"].endswith(": 1")
+    assert list(causes("18")) == ["connector-not-running"]

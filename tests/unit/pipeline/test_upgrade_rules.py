@@ -1,0 +1,72 @@
+"""The next step of a major upgrade in each state. tests/upgrades follows these steps on real servers."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import pytest
+
+from outbox_pipeline.operations.upgrade_rules import (
+    UpgradeConnector,
+    UpgradeServer,
+    connector_after,
+    connector_before,
+    server_before,
+)
+from outbox_pipeline.servers.positions import RECOVER, SlotAndOffset, SlotState, StoredOffset
+
+SERVER = UpgradeServer(16, "shop", 0x300, [], 0, [], False, [], [])
+SLOT = SlotState("logical", "pgoutput", "shop", False, False, None, 0x100, 0x200, None)
+STORED = SlotAndOffset("shop_outbox", "shop", SLOT, StoredOffset(0x200), 0x400)
+RESET = replace(STORED, offset=None)
+
+
+def stopped(state: SlotAndOffset, undelivered: int | None = 0) -> UpgradeConnector:
+    return UpgradeConnector("shop", state, working=False, failed=False, undelivered=undelivered)
+
+
+@pytest.mark.parametrize(
+    ("major", "connector", "code"),
+    [
+        (16, stopped(STORED, None), "connector-not-stopped"),
+        (16, stopped(STORED, 1), "events-in-slot"),
+        (16, stopped(STORED), None),
+        (17, stopped(RESET, 1), "events-in-slot"),
+        (17, stopped(STORED), "offset-stored"),
+        (17, stopped(RESET), "slot-not-at-end"),
+        (17, stopped(replace(RESET, slot=replace(SLOT, confirmed=0x300))), None),
+        (17, stopped(replace(STORED, snapshot_mode="initial")), "snapshot-mode"),
+        (17, stopped(replace(STORED, offset=StoredOffset(1))), "offset_behind_slot"),
+    ],
+)
+def test_connector_before(major: int, connector: UpgradeConnector, code: str | None) -> None:
+    found = connector_before(connector, replace(SERVER, major=major))
+    assert (found.code if found else None) == code
+
+
+def test_the_slot_is_advanced_only_as_far_as_events_were_counted() -> None:
+    found = connector_before(stopped(RESET), replace(SERVER, major=17))
+    assert found is not None
+    assert "0/300" in found.next_step
+
+
+def test_a_slot_that_should_have_been_kept_is_recovered() -> None:
+    found = connector_after(stopped(replace(RESET, slot=None)))
+    assert found is not None
+    assert found.next_step == RECOVER
+
+
+@pytest.mark.parametrize(
+    ("server", "target", "codes"),
+    [
+        (SERVER, 18, []),
+        (replace(SERVER, messages_revoked=True), 17, ["message-rights"]),
+        (replace(SERVER, message_grantees=["app"]), 18, ["message-rights"]),
+        (replace(SERVER, major=15, messages_revoked=True), 16, []),
+        (replace(SERVER, major=17, messages_revoked=True), 18, []),
+        (replace(SERVER, other_databases_with_grants=["crm"]), 18, ["message-rights-elsewhere"]),
+        (replace(SERVER, prepared=1, other_slots=["crm"]), 18, ["prepared-transactions", "other-slots"]),
+    ],
+)
+def test_server_before(server: UpgradeServer, target: int, codes: list[str]) -> None:
+    assert [found.code for found in server_before(server, target)] == codes

@@ -1,0 +1,125 @@
+"""pg_upgrade of a live pipeline, by the steps that `upgrade-check` prints. Consumers keep running."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from fixtures.provision import NewSite, Pipeline
+from fixtures.stack import Stack, run, running_stack
+from upgrades.deployment import Deployment
+from upgrades.pg_upgrade import TARGET, programs, upgrade
+
+CHECK = f"outboxctl upgrade-check --to {TARGET}"
+STACK = "upgrade"
+
+
+@pytest.fixture
+def old_server(stack: Stack, major: int) -> Iterator[Stack]:
+    """A PostgreSQL of its own, with Kafka and Connect of the test stack."""
+    run(STACK, "reset")
+    run(STACK, "up", "--postgres", str(major), "postgres")
+    own = {name: value for name, value in running_stack(STACK).environ.items() if name.startswith("PG")}
+    yield Stack(STACK, {**stack.environ, **own})
+    run(STACK, "reset")
+
+
+@pytest.fixture
+def shop(old_server: Stack, new_site: NewSite, tmp_path: Path) -> Iterator[Deployment]:
+    pipeline = Pipeline(new_site(old_server, old_server.environ["OUTBOX_CDC_PASSWORD"]), tmp_path)
+    deployment = Deployment.of(pipeline)
+    yield deployment.with_variables(PATH=f"{programs(TARGET)}:{deployment.environ['PATH']}")
+    pipeline.run("destroy", "--yes", "--data")
+
+
+def steps(shop: Deployment) -> dict[str, str]:
+    report = json.loads(shop.shell(f"{CHECK} --json", codes=(0, 4, 5)))
+    return {found["code"]: found["next_step"] for found in report["findings"]}
+
+
+def follow(shop: Deployment) -> set[str]:
+    """Run the printed steps until there is none; return the codes of their findings."""
+    seen: set[str] = set()
+    for _ in range(10):
+        if not (found := steps(shop)):
+            return seen
+        seen |= found.keys()
+        for code, step in found.items():
+            shop.shell(step)
+            if code == "events-in-slot":
+                shop.await_effects()
+    pytest.fail(f"the steps do not end: {found}")
+
+
+def leave_events_in_the_slot(shop: Deployment) -> None:
+    """Stop the connector too early, so that 200 events exist nowhere but in its slot."""
+    shop.write(500)
+    shop.await_effects()
+    shop.check_health()
+    with shop.pipeline.site.connect(shop.pipeline.site.writer):
+        assert {"writers-connected", "connector-not-stopped"} <= steps(shop).keys()
+    shop.shell("outboxctl connectors stop")
+    shop.write(200, transient=True)
+    print(shop.shell(CHECK, codes=(5,)))
+
+
+def finish(shop: Deployment) -> None:
+    assert "PostgreSQL 18, after the upgrade" in shop.shell(CHECK)
+    shop.check_health()
+    shop.write(500)
+    shop.check_ledger()
+
+
+@pytest.mark.parametrize("major", [16])
+def test_the_slot_is_dropped(shop: Deployment, old_server: Stack) -> None:
+    shop.set_up(relay=False)
+    with shop.consuming():
+        leave_events_in_the_slot(shop)
+        assert "pg_logical_emit_message(boolean, text, " in upgrade(old_server)
+        assert follow(shop) == {"message-rights", "events-in-slot", "connector-not-stopped"}
+        assert upgrade(old_server) == ""
+        shop.write(100)  # too early; recover publishes these rows
+        assert follow(shop) == {"slot_missing"}
+        finish(shop)
+
+
+@pytest.mark.parametrize("major", [17])
+def test_the_slot_is_kept(shop: Deployment, old_server: Stack) -> None:
+    shop.set_up(relay=False)
+    with shop.consuming():
+        leave_events_in_the_slot(shop)
+        assert "logical replication slots" in upgrade(old_server)
+        assert follow(shop) >= {"events-in-slot", "connector-not-stopped", "offset-stored"}
+        shop.pipeline.sql("ANALYZE")  # as autovacuum may do at any moment
+        late_step = steps(shop)["slot-not-at-end"]
+        shop.write(10, transient=True)
+        shop.shell(late_step)
+        assert "events-in-slot" in follow(shop), "a step that is taken late skips no event"
+        if failure := upgrade(old_server):
+            assert follow(shop) == {"slot-not-at-end"}, failure
+            assert upgrade(old_server) == ""
+        shop.write(100, transient=True)  # too early; the slot holds these events
+        assert follow(shop) == {"connector-not-running"}
+        finish(shop)
+
+
+@pytest.mark.parametrize("major", [16])
+def test_a_relay_continues_with_its_backlog(shop: Deployment, old_server: Stack) -> None:
+    shop.set_up(relay=True)
+    shop.write(500)
+    shop.shell("outboxctl relay --mode archive --until-empty")
+    shop.write(200)
+    grant = "GRANT EXECUTE ON FUNCTION pg_logical_emit_message(boolean, text, text) TO billing_app"
+    shop.shell(f"psql -d billing -c '{grant}'")
+    assert "message-rights-elsewhere" in steps(shop)
+    shop.shell("dropdb billing")
+    assert follow(shop) == {"message-rights"}
+    assert upgrade(old_server) == ""
+    assert follow(shop) == set()
+    shop.write(500)
+    shop.shell("outboxctl relay --mode archive --until-empty")
+    with shop.consuming():
+        shop.check_ledger()

@@ -1,0 +1,76 @@
+"""A pipeline and inboxes that the previous release created, and left with unfinished work, go on working."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from fixtures.provision import Pipeline
+from local_stack.layout import REPOSITORY
+from support.waiting import until
+from upgrades.deployment import MISSING, Deployment
+
+PREVIOUS = "0.1.0"
+
+
+@pytest.fixture(scope="module")
+def previous_release(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """A folder with the packages of the last commit that had the previous version."""
+    folder = tmp_path_factory.mktemp("previous")
+    search = ["git", "log", "-1", "--format=%P", f'-Sversion = "{PREVIOUS}"', "--", "pyproject.toml"]
+    commit = subprocess.check_output(search, cwd=REPOSITORY, text=True).strip()
+    assert commit, "the history is incomplete: run git fetch --unshallow"
+    archive = folder / "source.tar"
+    subprocess.run(["git", "archive", f"--output={archive}", commit], cwd=REPOSITORY, check=True)
+    options = ["--quiet", "--no-deps", "--no-build-isolation", f"--target={folder / 'packages'}"]
+    subprocess.run([sys.executable, "-m", "pip", "install", *options, archive], check=True)
+    return folder / "packages"
+
+
+@pytest.fixture
+def new(own_pipeline: Pipeline) -> Deployment:
+    return Deployment.of(own_pipeline)
+
+
+@pytest.fixture
+def old(new: Deployment, previous_release: Path) -> Deployment:
+    old = new.with_variables(PYTHONPATH=str(previous_release))
+    assert PREVIOUS in old.shell("outboxctl --version")
+    assert str(previous_release) in old.shell("python -c 'import outbox_consumers as c; print(c.__file__)'")
+    return old
+
+
+def test_connector_and_inboxes(old: Deployment, new: Deployment) -> None:
+    old.set_up(relay=False)
+    old.write(200)
+    with old.with_variables(UPGRADE_FAULTY="1").consuming():
+        # The 19 events of one aggregate are parked and wait as jobs; one more is a dead letter.
+        until(lambda: old.count(MISSING) == 19 + 19 + 1, "the rest is handled", pause_seconds=0.5)
+    assert old.count("SELECT count(*) FROM inbox_parked") > 0
+    old.check_health()
+
+    new.check_health()
+    new.shell("outboxctl replay --since 2020-01-01T00:00:00Z --reason 'the inbox must know these ids'")
+    with new.consuming():
+        new.shell("outboxctl dead-letters redrive --consumer billing")
+        new.write(200)
+        new.await_effects()
+        new.shell("outboxctl apply && outboxctl inbox init --durable")
+        old.write(200)
+        new.check_ledger(replayed=200)
+
+    with old.consuming():  # a rollback
+        new.write(200)
+        old.check_ledger(replayed=200)
+
+
+def test_relay(old: Deployment, new: Deployment) -> None:
+    old.set_up(relay=True)
+    for writer, relay in ((old, old), (old, new), (new, old), (new, new)):
+        writer.write(200)
+        relay.shell("outboxctl relay --mode archive --until-empty")
+    with new.consuming():
+        new.check_ledger()
