@@ -2,7 +2,7 @@
 .DEFAULT_GOAL := help
 STACK ?= local
 
-.PHONY: help install demo docs check test test-matrix lint bench compose-test soak lock pin-images sbom clean
+.PHONY: help install demo docs check test test-matrix lint bench compose-test soak lock pin-images dist image sbom clean
 
 help: ## list the targets
 	@grep -hE '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | awk -F ':.*## ' '{printf "  %-14s %s\n", $$1, $$2}'
@@ -44,6 +44,12 @@ lock: ## complete constraints.txt after a change of dependencies, and write thei
 
 pin-images: install ## write the present digest of each image into compose.yaml and Dockerfile (needs their registries)
 	@.venv/bin/python scripts/supply_chain/image_digests.py compose.yaml Dockerfile
+
+dist: install ## dist/: the source archive, and the wheel built from it
+	@scripts/dist
+
+image: ## build the image outbox-pipeline:VERSION and try it (needs Docker)
+	@scripts/image
 
 sbom: install ## dist/sbom.cdx.json: the Python packages of an installation, as CycloneDX
 	@scripts/sbom

@@ -1,0 +1,51 @@
+"""Version, changelog, workflows and issue forms agree with the project."""
+
+from __future__ import annotations
+
+import re
+import shutil
+import subprocess
+from pathlib import Path
+
+import pytest
+import yaml
+
+from fixtures.provision import run_outboxctl
+
+ROOT = Path(__file__).parents[2]
+
+
+def test_compose_names_the_image_that_make_builds() -> None:
+    version = subprocess.check_output([ROOT / "scripts" / "version"], text=True).strip()
+    assert f"image: outbox-pipeline:{version}\n" in (ROOT / "compose.yaml").read_text("utf-8")
+
+
+def test_the_workflow_runs_the_ci_script_on_every_supported_python() -> None:
+    steps = yaml.safe_load((ROOT / ".github/workflows/ci.yml").read_text("utf-8"))["jobs"]["test"]["steps"]
+    assert [step["run"] for step in steps if "run" in step] == [".ci/run"]
+    installed = {one for step in steps for one in step.get("with", {}).get("python-version", "").split()}
+    assert installed == set(re.findall(r"Python :: (3\.\d+)", (ROOT / "pyproject.toml").read_text("utf-8")))
+
+
+def test_the_bug_form_names_commands_that_exist() -> None:
+    form = yaml.safe_load((ROOT / ".github/ISSUE_TEMPLATE/bug.yml").read_text("utf-8"))
+    commands = re.findall(r"`outboxctl ([^`>]+)", str(form))
+    assert {run_outboxctl([*command.split(), "--help"], ()).code for command in commands} == {0}
+
+
+@pytest.mark.parametrize(
+    ("tag", "heading", "result"),
+    [
+        ("v1.2.0", "1.2.0 - 2027-01-31", (0, "### Added\n- new\n")),
+        ("v1.2.0", "1.2.0 (Unreleased)", (1, "")),
+        ("v1.3.0", "1.2.0 - 2027-01-31", (1, "")),
+    ],
+)
+def test_release_notes(tmp_path: Path, tag: str, heading: str, result: tuple[int, str]) -> None:
+    (tmp_path / "scripts").mkdir()
+    for name in ("version", "release-notes"):
+        shutil.copy(ROOT / "scripts" / name, tmp_path / "scripts")
+    (tmp_path / "pyproject.toml").write_text('version = "1.2.0"\n')
+    (tmp_path / "CHANGELOG.md").write_text(f"# Changelog\n## {heading}\n### Added\n- new\n## 1.1.0\n- old\n")
+    done = subprocess.run([tmp_path / "scripts" / "release-notes", tag], capture_output=True, text=True)
+    assert (done.returncode, done.stdout) == result
