@@ -26,4 +26,4 @@ def completion(invocation: Invocation, shell: str) -> None:
     if invocation.json:
         output.json_document({"shell": shell, "script": script})
     else:
-        click.echo(script)
+        output.lines(script)

@@ -56,6 +56,12 @@ def test_bash_completes_commands_and_options(tmp_path: Path) -> None:
     assert subprocess.check_output(["bash", "-c", script], env=environ, text=True) == "doctor --dry-run\n"
 
 
+@pytest.mark.parametrize("shell", ["bash", "zsh", "fish"])
+def test_escaping_does_not_change_a_completion_script(shell: str) -> None:
+    script = run_outboxctl(["completion", shell, "--json"], ()).document()["script"]
+    assert run_outboxctl(["completion", shell], ()).out == f"{script}\n"
+
+
 def test_a_missing_libpq_is_one_line() -> None:
     program = (
         "import sys; sys.modules |= dict.fromkeys(['psycopg_c', 'psycopg_binary', 'psycopg.pq.pq_ctypes']);"
