@@ -58,9 +58,9 @@ class Deployment:
 
     def shell(self, line: str, *, codes: tuple[int, ...] = (0,)) -> str:
         """Run a command line and return its output; it must exit with one of the codes."""
-        print(f"$ {line}", flush=True)
+        print(f"$ {line.strip()}", flush=True)
         done = subprocess.run(
-            ["bash", "-c", line], cwd=PROGRAMS, env=self.environ, input="", capture_output=True, text=True
+            ["bash", "-ec", line], cwd=PROGRAMS, env=self.environ, input="", capture_output=True, text=True
         )
         assert done.returncode in codes, done.stdout + done.stderr
         return done.stdout

@@ -36,8 +36,11 @@ def shop(old_server: Stack, new_site: NewSite, tmp_path: Path) -> Iterator[Deplo
 
 
 def steps(shop: Deployment) -> dict[str, str]:
-    report = json.loads(shop.shell(f"{CHECK} --json", codes=(0, 4, 5)))
-    return {found["code"]: found["next_step"] for found in report["findings"]}
+    """Return the printed steps as a script for each code; shards have findings with the same code."""
+    scripts: dict[str, str] = {}
+    for found in json.loads(shop.shell(f"{CHECK} --json", codes=(0, 4, 5)))["findings"]:
+        scripts[found["code"]] = scripts.get(found["code"], "") + found["next_step"] + "\n"
+    return scripts
 
 
 def follow(shop: Deployment) -> set[str]:
@@ -68,6 +71,7 @@ def leave_events_in_the_slot(shop: Deployment) -> None:
 
 def finish(shop: Deployment) -> None:
     assert "PostgreSQL 18, after the upgrade" in shop.shell(CHECK)
+    shop.shell("outboxctl apply")
     shop.check_health()
     shop.write(500)
     shop.check_ledger()

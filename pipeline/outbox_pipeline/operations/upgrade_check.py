@@ -18,7 +18,7 @@ from outbox_pipeline.ids import gap_table, publisher
 from outbox_pipeline.operations import connector_start, recover, upgrade_rules
 from outbox_pipeline.operations.upgrade_rules import UpgradeConnector, UpgradeServer
 from outbox_pipeline.provision import captured_table
-from outbox_pipeline.servers import slots
+from outbox_pipeline.servers import shard_layout, slots
 from outbox_pipeline.servers.outbox_shape import Connection
 
 _BEYOND_EVERY_COMMIT = 2**63 - 1
@@ -31,6 +31,7 @@ class UpgradeReport:
     major: int
     target: int
     findings: tuple[Finding, ...]
+    relayed: bool
 
     @property
     def phase(self) -> str:
@@ -49,7 +50,9 @@ class UpgradeReport:
             return "take the steps above in order, then run this check again"
         if self.phase == "before":
             return "stop PostgreSQL, run pg_upgrade, and run this check again before the writers start"
-        return "start the writers and outboxctl watch, then look at outboxctl status"
+        if self.relayed:
+            return "start the relay, the writers and outboxctl watch"
+        return "run outboxctl apply and outboxctl doctor, then start the writers and outboxctl watch"
 
     def document(self) -> dict[str, Any]:
         """Return the report as a JSON document."""
@@ -71,8 +74,8 @@ def check(conn: Connection, client: ConnectClient, definition: Definition, targe
     standby and for a pipeline on which the steps would not work; UsageError, Failed and Unreachable.
     """
     relayed = publisher.read_current(conn, definition) is publisher.Publisher.RELAY
-    captures = () if relayed else (definition,)
-    server = _read_server(conn, definition, [capture.postgres.slot for capture in captures])
+    shards = () if relayed else definition.shards
+    server = _read_server(conn, definition, [shard.postgres.slot for shard in shards])
     if target < server.major:
         raise UsageError(
             f"--to {target}: the server is PostgreSQL {server.major}", remedy="name the new major"
@@ -81,15 +84,15 @@ def check(conn: Connection, client: ConnectClient, definition: Definition, targe
     if before and not relayed:
         _refuse_unsupported(conn, client, definition, server)
     findings = list(upgrade_rules.server_before(server, target)) if before else []
-    for capture in captures:
-        connector = _read_connector(conn, client, capture, count=before)
+    for shard in shards:
+        connector = _read_connector(conn, client, shard, count=before)
         found = (
             upgrade_rules.connector_before(connector, server)
             if before
             else upgrade_rules.connector_after(connector)
         )
         findings += [found] if found else []
-    return UpgradeReport(server.major, target, tuple(findings))
+    return UpgradeReport(server.major, target, tuple(findings), relayed)
 
 
 def _read_server(conn: Connection, definition: Definition, own_slots: list[str]) -> UpgradeServer:
@@ -110,6 +113,7 @@ def _refuse_unsupported(
 ) -> None:
     """Raise Refused, while the old server still exists, if a later step would be refused or skip changes."""
     connector_start.refuse_operator(definition)
+    shard_layout.refuse_other(conn, definition)
     name = definition.connect.connector
     config = client.config(name) if definition.connect.adopted else None
     captured = captured_table.captured_by(conn, config) if config else []
