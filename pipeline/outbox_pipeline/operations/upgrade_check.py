@@ -15,6 +15,7 @@ from outbox_pipeline.connect import offsets, registration
 from outbox_pipeline.connect.client import ConnectClient
 from outbox_pipeline.errors import Refused, UsageError
 from outbox_pipeline.ids import gap_table, publisher
+from outbox_pipeline.ids.publisher import Publisher
 from outbox_pipeline.operations import connector_start, recover, upgrade_rules
 from outbox_pipeline.operations.upgrade_rules import UpgradeConnector, UpgradeServer
 from outbox_pipeline.provision import captured_table
@@ -73,7 +74,7 @@ def check(conn: Connection, client: ConnectClient, definition: Definition, targe
     Before the upgrade, decodes the slot of a stopped connector without consuming it. Raises Refused on a
     standby and for a pipeline on which the steps would not work; UsageError, Failed and Unreachable.
     """
-    relayed = publisher.read_current(conn, definition) is publisher.Publisher.RELAY
+    relayed = definition.rabbitmq is not None or publisher.read_current(conn, definition) is Publisher.RELAY
     shards = () if relayed else definition.shards
     server = _read_server(conn, definition, [shard.postgres.slot for shard in shards])
     if target < server.major:

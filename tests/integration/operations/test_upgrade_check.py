@@ -2,7 +2,11 @@
 
 from __future__ import annotations
 
-from fixtures.provision import Pipeline
+import json
+from pathlib import Path
+
+from fixtures.provision import Pipeline, run_outboxctl
+from fixtures.stack import Database
 from outbox_connectors.errors import ExitCode
 from support.waiting import until
 
@@ -25,3 +29,11 @@ def test_events_in_the_slot_are_counted_and_stay_there(own_pipeline: Pipeline) -
     for _ in range(2):
         assert causes("19")["events-in-slot"].endswith(": 1")
     assert list(causes("18")) == ["connector-not-running"]
+
+
+def test_a_relay_to_rabbitmq_needs_only_postgres(database: Database, tmp_path: Path) -> None:
+    postgres = {"admin": database.conninfo, "database": database.name}
+    relay = {"destination": "rabbitmq", "url": "amqp://app@127.0.0.1:1"}
+    file = tmp_path / "outbox.yaml"
+    file.write_text(json.dumps({"pipeline": "shop", "postgres": postgres, "relay": relay}))
+    assert "next: start the relay" in run_outboxctl(["-f", str(file), "upgrade-check", "--to", "18"], ()).out

@@ -47,6 +47,7 @@ WORKING = {
     "relay",
     "dead-letters",
     "support-bundle",
+    "upgrade-check",
 }
 WITHOUT_DEFINITION = {"adopt", "consume", "inbox", "schema", "completion", "runbook", "webhooks"}
 
