@@ -8,7 +8,7 @@ server session while the first is still connected.
 
 from __future__ import annotations
 
-import select
+import selectors
 from collections.abc import Callable
 from contextlib import closing
 from typing import Any, Final
@@ -43,14 +43,21 @@ def shares_sessions(
     return False
 
 
+def _is_ready(socket: int, event: int, timeout_seconds: float | None) -> bool:
+    """Wait for a socket. select.select() would fail in a process with more than 1,024 open files."""
+    with selectors.DefaultSelector() as selector:
+        selector.register(socket, event)
+        return bool(selector.select(timeout_seconds))
+
+
 def _serving(conn: psycopg.Connection[Any], patience_seconds: float | None) -> int | None:
     """Return the process id of the server session behind a connection; None if no answer comes in time."""
     protocol = conn.pgconn
     protocol.send_query(_STATEMENT.encode())
     while protocol.flush():
-        select.select([], [protocol.socket], [])
+        _is_ready(protocol.socket, selectors.EVENT_WRITE, None)
     while protocol.is_busy():
-        if not select.select([protocol.socket], [], [], patience_seconds)[0]:
+        if not _is_ready(protocol.socket, selectors.EVENT_READ, patience_seconds):
             return None
         protocol.consume_input()
     results = list(iter(protocol.get_result, None))

@@ -3,14 +3,20 @@
 from __future__ import annotations
 
 import json
+import os
 import re
 import socket
 from collections.abc import Mapping
+from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
 
 from fixtures.provision import Answer, Pipeline, overlaid, run_outboxctl
+from fixtures.stack import Database
+from local_stack.processes import raise_file_limit
+from outbox_connectors.definition import Secret
 from outbox_connectors.errors import ExitCode
+from outbox_pipeline.servers import postgres
 from support.served_watch import served_watch
 from support.waiting import until
 
@@ -62,3 +68,12 @@ def test_each_pipeline_has_its_own_result(own_pipeline: Pipeline, tmp_path: Path
     assert severities == sorted(severities, key=["critical", "warning", "ok"].index)
     assert summary.startswith("5 pipelines: ")
     assert (status.code, len(status.err.splitlines())) == (ExitCode.USAGE, 2)
+
+
+def test_a_process_with_many_open_files_can_connect(database: Database) -> None:
+    raise_file_limit()
+    with ExitStack() as files:
+        for _ in range(1024):
+            files.enter_context(Path(os.devnull).open())
+        with postgres.connect(Secret(database.conninfo), application_name="test") as conn:
+            assert conn.fileno() >= 1024
