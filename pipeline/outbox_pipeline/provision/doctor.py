@@ -25,11 +25,13 @@ from outbox_pipeline.ids import gap_table
 from outbox_pipeline.provision import (
     captured_table,
     debezium_connector,
+    event_topics,
     known_gaps,
     message_rights,
     publications,
     role_reach,
     server,
+    topic_replicas,
 )
 from outbox_pipeline.servers import shard_layout, slots
 from outbox_pipeline.servers.plan import ObjectPlan, State
@@ -99,6 +101,11 @@ def examine(conn: psycopg.Connection[TupleRow], client: ConnectClient, definitio
         found += known_gaps.findings(conn, shard)
     found += _transport_findings(conn, definition)
     unseen = [f"{planned.kind} {planned.name}: {planned.why}" for planned in plan.objects if planned.unseen]
+    if not any(planned.unseen for planned in plan.objects if planned.kind == event_topics.KIND):
+        try:
+            found += topic_replicas.findings(topic_replicas.read(definition))
+        except OutboxError as error:
+            unseen.append(str(error))
     connect_answers = not any(
         planned.unseen for planned in plan.objects if planned.kind == debezium_connector.KIND
     )

@@ -1,0 +1,32 @@
+"""Which numbers of replicas `doctor` warns of."""
+
+from __future__ import annotations
+
+import pytest
+
+from outbox_pipeline.provision.topic_replicas import ClusterTopics, findings
+from outbox_pipeline.servers.topics import TopicState
+
+
+def topic(replicas: int, insync: int) -> TopicState:
+    return TopicState("t", 1, replicas, {"min.insync.replicas": str(insync)}, {}, 0)
+
+
+def test_three_replicas_of_which_two_are_required_are_fine() -> None:
+    assert list(findings(ClusterTopics(3, (topic(3, 2),), (topic(3, 2),), (topic(3, 2),)))) == []
+
+
+@pytest.mark.parametrize(
+    ("cluster", "code", "words"),
+    [
+        (ClusterTopics(3, (topic(1, 2),) * 5), "topic-one-replica", "t, t, t and 2 more"),
+        (ClusterTopics(5, of_connect=(topic(1, 1),)), "connect-topic-one-replica", "factor to 3"),
+        (ClusterTopics(2, of_kafka=(topic(1, 1),)), "kafka-topic-one-replica", "factor to 2"),
+        (ClusterTopics(3, (topic(3, 3),)), "min-insync-all-replicas", "set min.insync.replicas to 2"),
+        (ClusterTopics(3, of_connect=(topic(2, 2),)), "min-insync-all-replicas", "add replicas"),
+    ],
+)
+def test_one_finding_for_each_mistake(cluster: ClusterTopics, code: str, words: str) -> None:
+    [found] = findings(cluster)
+    assert found.code == code
+    assert words in f"{found.cause} {found.next_step}"
