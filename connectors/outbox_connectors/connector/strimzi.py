@@ -1,31 +1,64 @@
-"""Read and write the KafkaConnector resource of the Strimzi operator. Pure."""
+"""The KafkaConnector and KafkaTopic resources of the Strimzi operator. Pure."""
 
 from __future__ import annotations
 
+import re
 from collections.abc import Mapping
+from hashlib import sha256
 from typing import Any, Final
 
 import yaml
 
+from outbox_connectors.definition import TopicSpec
 from outbox_connectors.errors import UsageError
 
 KIND: Final = "KafkaConnector"
+API_VERSIONS: Final = ("v1", "v1beta2")  # v1 exists since Strimzi 0.49
+_RESOURCE_NAME: Final = re.compile(r"[a-z0-9]+((\.|-+)[a-z0-9]+)*")
 _IN_SPEC: Final = {"class": "connector.class", "tasksMax": "tasks.max"}
 
 
-def resource(name: str, config: Mapping[str, str], cluster: str) -> dict[str, Any]:
+def resource(name: str, config: Mapping[str, str], cluster: str, api: str = "v1beta2") -> dict[str, Any]:
     """Build the resource of a connector on the KafkaConnect resource named `cluster`."""
     tasks = config.get("tasks.max", "")
     return {
-        "apiVersion": "kafka.strimzi.io/v1beta2",
-        "kind": KIND,
-        "metadata": {"name": name, "labels": {"strimzi.io/cluster": cluster}},
+        **_head(KIND, name, cluster, api),
         "spec": {
             "class": config["connector.class"],
             **({"tasksMax": int(tasks)} if tasks.isdecimal() else {}),
             "config": {key: value for key, value in config.items() if key not in _IN_SPEC.values()},
         },
     }
+
+
+def topic_resource(topic: TopicSpec, cluster: str, api: str) -> dict[str, Any]:
+    """Build the resource of a topic on the Kafka resource named `cluster`."""
+    return {
+        **_head("KafkaTopic", _resource_name(topic.name), cluster, api),
+        "spec": {
+            "topicName": topic.name,
+            "partitions": topic.partitions,
+            "replicas": topic.replication_factor,
+            **({"config": dict(topic.config)} if topic.config else {}),
+        },
+    }
+
+
+def is_resource_name(name: str) -> bool:
+    """Tell whether Kubernetes accepts a name for a resource (a subdomain of RFC 1123)."""
+    return len(name) <= 253 and _RESOURCE_NAME.fullmatch(name) is not None
+
+
+def _resource_name(topic: str) -> str:
+    """Derive a valid name. The digest keeps topics apart that differ only in case or punctuation."""
+    if is_resource_name(topic):
+        return topic
+    return "-".join([*re.findall("[a-z0-9]+", topic.lower()[:200]), sha256(topic.encode()).hexdigest()[:8]])
+
+
+def _head(kind: str, name: str, cluster: str, api: str) -> dict[str, Any]:
+    metadata = {"name": name, "labels": {"strimzi.io/cluster": cluster}}
+    return {"apiVersion": f"kafka.strimzi.io/{api}", "kind": kind, "metadata": metadata}
 
 
 def as_yaml(document: Mapping[str, Any]) -> str:

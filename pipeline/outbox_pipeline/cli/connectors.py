@@ -42,6 +42,7 @@ from outbox_pipeline.cli.connectors_state import (
 from outbox_pipeline.connect import configuration, registration, restart_guard
 from outbox_pipeline.connect.client import FieldError
 from outbox_pipeline.connect.registration import Registration
+from outbox_pipeline.connect.transport import ReadOnlyConnect
 from outbox_pipeline.errors import OutboxError, Refused
 from outbox_pipeline.provision import captured_table, publications, tables
 from outbox_pipeline.servers import postgres
@@ -137,10 +138,14 @@ def validate(
     Exits 1 if Connect refuses the configuration, 5 on a critical finding and 4 on a warning.
     """
     if json_file is not None and connect.url is None and not invocation.file.exists():
-        return _validate_alone(invocation, name, json_file, everything=everything)
+        why = "for that give --url, or a definition with -f"
+        return _validate_alone(invocation, *configuration.read_file(json_file, name), everything, why)
     with _wanted(connect, name, json_file) as (target, config, major):
         table = _captured(connect, target, config)
-        plan = registration.prepare(target.client, target.name, config, postgres_major=major, table=table)
+        try:
+            plan = registration.prepare(target.client, target.name, config, postgres_major=major, table=table)
+        except ReadOnlyConnect:  # validation is a PUT request
+            return _validate_alone(invocation, target.name, config, everything, "its API may only be read")
     if invocation.json:
         document = {"errors": _error_documents(plan.errors), "findings": _finding_documents(plan.findings)}
         output.json_document({"connector": plan.name, **document})
@@ -152,9 +157,10 @@ def validate(
     return ExitCode.FAILED if plan.errors else checks.worst(list(plan.findings)).exit_code
 
 
-def _validate_alone(invocation: Invocation, name: str | None, json_file: Path, *, everything: bool) -> int:
-    """Run our own checks on a file, without Kafka Connect and PostgreSQL."""
-    given, config = configuration.read_file(json_file, name)
+def _validate_alone(
+    invocation: Invocation, given: str, config: dict[str, str], everything: bool, why: str
+) -> int:
+    """Run our own checks on a configuration, without Kafka Connect and PostgreSQL."""
     plan = registration.unregistered(given, config)
     if invocation.json:
         output.json_document(
@@ -162,7 +168,7 @@ def _validate_alone(invocation: Invocation, name: str | None, json_file: Path, *
         )
     else:
         _show_findings(plan, everything=everything)
-        output.line(f"{given}: not validated by Kafka Connect; for that give --url, or a definition with -f")
+        output.line(f"{given}: not validated by Kafka Connect; {why}")
     return checks.worst(list(plan.findings)).exit_code
 
 

@@ -22,7 +22,7 @@ from outbox_pipeline import provision
 from outbox_pipeline.cli import Invocation, output, pass_invocation, several_pipelines
 from outbox_pipeline.cli.confirmation import confirm
 from outbox_pipeline.connect.client import ConnectClient
-from outbox_pipeline.provision import delivery_check, pipeline_lock
+from outbox_pipeline.provision import delivery_check, event_topics, pipeline_lock
 from outbox_pipeline.provision import destroy as destruction
 from outbox_pipeline.provision.pipeline import awaits_operator
 from outbox_pipeline.servers import postgres, time_limits
@@ -271,13 +271,19 @@ def _print_removals(invocation: Invocation, removals: tuple[destruction.Removal,
 @click.option(
     "--format",
     "file_format",
-    type=click.Choice(["json", "kafkaconnector"]),
+    type=click.Choice(["json", "kafkaconnector", "strimzi"]),
     default="json",
     show_default=True,
-    help="JSON for Connect's REST API, or a resource for the Strimzi operator.",
+    help="JSON for Connect's REST API; Strimzi's KafkaConnector; or that and the KafkaTopic resources.",
 )
 @click.option(
     "--cluster", default="connect", show_default=True, help="Name of Strimzi's KafkaConnect resource."
+)
+@click.option("--kafka-cluster", default="kafka", show_default=True, help="Name of Strimzi's Kafka resource.")
+@click.option(
+    "--api-version",
+    type=click.Choice(strimzi.API_VERSIONS),
+    help="Version of Strimzi's API. Default: v1, but v1beta2 with --format kafkaconnector.",
 )
 @click.option("--show-secrets", is_flag=True, help="Print literal secrets instead of ***.")
 @pass_invocation
@@ -288,6 +294,8 @@ def render(
     explain: bool,
     file_format: str,
     cluster: str,
+    kafka_cluster: str,
+    api_version: str | None,
     show_secrets: bool,
 ) -> int:
     """Print the connector's configuration.
@@ -298,6 +306,8 @@ def render(
     if explain and show_secrets:
         raise UsageError("--explain and --show-secrets exclude each other")
     definition = invocation.definition()
+    if file_format == "strimzi":
+        _check_resource_names(definition, {"--cluster": cluster, "--kafka-cluster": kafka_cluster})
     version = _debezium(definition, debezium_text)
     postgres_major = _postgres_major(definition) if major is None else major
     if explain:
@@ -310,12 +320,25 @@ def render(
     if file_format == "json":
         _print_documents([{"name": name, "config": config} for name, config in configs.items()])
         return ExitCode.OK
-    resources = [strimzi.resource(name, config, cluster) for name, config in configs.items()]
-    if invocation.json:
+    api = api_version or ("v1" if file_format == "strimzi" else "v1beta2")
+    topics = event_topics.specs(definition) if file_format == "strimzi" else ()
+    resources = [strimzi.topic_resource(topic, kafka_cluster, api) for topic in topics]
+    resources += [strimzi.resource(name, config, cluster, api) for name, config in configs.items()]
+    if invocation.json and file_format == "strimzi":
+        output.json_document({"apiVersion": "v1", "kind": "List", "items": resources})
+    elif invocation.json:
         _print_documents(resources)
     else:
         output.lines("---\n".join(map(strimzi.as_yaml, resources)).rstrip())
     return ExitCode.OK
+
+
+def _check_resource_names(definition: Definition, clusters: dict[str, str]) -> None:
+    """Raise UsageError for a name that no Kubernetes resource can have."""
+    for where, name in {**clusters, "connect.connector": definition.connect.connector}.items():
+        if not strimzi.is_resource_name(name):
+            remedy = "use lower case letters, digits, '-' and '.'"
+            raise UsageError(f"{name!r} is not a name that Kubernetes accepts", where=where, remedy=remedy)
 
 
 def _print_documents(documents: list[dict[str, Any]]) -> None:

@@ -13,11 +13,11 @@ from urllib.parse import SplitResult, unquote, urlsplit
 import requests
 from requests.auth import AuthBase, HTTPBasicAuth
 
-from outbox_connectors.definition import Connect, ConnectAuth
+from outbox_connectors.definition import Connect, ConnectAuth, ManagedBy
 from outbox_connectors.service import backoff
 from outbox_connectors.text.masking import without_passwords
 from outbox_pipeline.connect.answer_limits import TimedSession, limited_content
-from outbox_pipeline.errors import AccessDenied, DefinitionError, Failed, LoginFailed, Unreachable
+from outbox_pipeline.errors import AccessDenied, DefinitionError, Failed, LoginFailed, Refused, Unreachable
 from outbox_pipeline.servers import time_limits
 
 FIRST_DELAY_SECONDS = 0.1
@@ -53,6 +53,10 @@ class HttpAnswer:
         return " ".join(self.lines)
 
 
+class ReadOnlyConnect(Refused):
+    """An operator manages the connector, and Connect's REST API accepts no change from us."""
+
+
 class _Bearer(AuthBase):
     """Send a bearer token. With an auth object, requests does not read ~/.netrc."""
 
@@ -81,6 +85,7 @@ class Transport:
         self.where = f"Kafka Connect at {self.url}"
         self.clock, self.sleep = clock, sleep
         self._timeout, self._patience = timeout, patience
+        self._by_operator = connect.managed_by is ManagedBy.OPERATOR
         self._session = TimedSession()
         self._session.auth = _authentication(connect.auth, split.username, split.password)
         self._verify: bool | str = _file("ca_file", connect.auth.ca_file) or True
@@ -151,6 +156,12 @@ class Transport:
         return self._read(method, path, response, content)
 
     def _read(self, method: str, path: str, response: requests.Response, content: bytes | None) -> HttpAnswer:
+        if self._by_operator and method != "GET" and response.status_code in (401, 403, 405):
+            raise ReadOnlyConnect(
+                f"may only be read ({response.status_code}), and a Kubernetes operator manages the connector",
+                where=self.where,
+                remedy="make this change through its KafkaConnector resource",
+            )
         if response.status_code in (401, 403):
             rejection = LoginFailed if response.status_code == 401 else AccessDenied
             problem = f"denies access ({response.status_code})"

@@ -92,6 +92,12 @@ def check(conn: psycopg.Connection[TupleRow], definition: Definition, removals: 
     """Raise Refused if this role lacks the privileges to remove an object of `removals`. Changes nothing."""
     rights = admin_rights.read(conn, definition.outbox.table.schema)
     goes = {removal.kind for removal in removals if removal.removes}
+    if debezium_connector.KIND in goes and debezium_connector.is_left_to_operator(definition):
+        raise Refused(
+            "a Kubernetes operator manages it and would create it again, so nothing was removed",
+            where=f"connector {definition.connect.connector}",
+            remedy="delete its KafkaConnector resource, then run destroy again",
+        )
     if slots.KIND in goes:
         preflight.slot_rights(conn, definition)
     named = (shard.postgres.publication for shard in _all_shards(conn, definition))
