@@ -76,5 +76,6 @@ def _unique_names(definition: Definition) -> Iterator[tuple[str, str]]:
     """Yield each name that only one pipeline may have, with the server on which it must be unique."""
     login = definition.postgres.connector
     yield f"pipeline {definition.pipeline}", ""
-    yield f"slot {definition.postgres.slot}", f"{login.host.lower()}:{login.port}"
-    yield f"connector {definition.connect.connector}", definition.connect.url.rstrip("/")
+    for one in (definition, *definition.shards):
+        yield f"slot {one.postgres.slot}", f"{login.host.lower()}:{login.port}"
+        yield f"connector {one.connect.connector}", definition.connect.url.rstrip("/")

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import resource
-import threading
+import sys
 import time
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
@@ -16,9 +16,11 @@ from outbox_connectors.definition_set import DefinitionSet, load_all
 from outbox_connectors.errors import ExitCode, Failed, OutboxError
 from outbox_pipeline.cli import Invocation, as_own_error, output
 from outbox_pipeline.provision import background_thread
+from outbox_pipeline.watch.turns import Turns
 
-AT_ONCE: Final = 16  # with more, pipelines spend their time limits waiting for this process
-SLOW_SECONDS: Final = 1.0  # a pipeline that takes longer waits for a server, and no longer counts
+MOST_SLOWDOWN: Final = 20.0
+LEAST_CPU_SECONDS: Final = 0.05  # a shorter measurement says little
+SWITCH_SECONDS: Final = 0.1  # every thread that waits for the GIL wakes this often; the default is 5 ms
 OPEN_FILES: Final = 65_536
 # The first of these that applies to any pipeline is the exit code.
 PRECEDENCE: Final = (
@@ -35,48 +37,33 @@ PRECEDENCE: Final = (
 Result = TypeVar("Result")
 
 
-class Turns:
-    """Lets AT_ONCE threads work inside `with`. One that hangs holds up the next for SLOW_SECONDS at most."""
+def load(invocation: Invocation) -> tuple[DefinitionSet, float]:
+    """Read the files and folders of -f. Also return how many times longer that took than on a free core.
 
-    def __init__(self) -> None:
-        self._queue = threading.Lock()  # held by the thread that is next
-        self._freed = threading.Condition()
-        self._slow_at: dict[int, float] = {}
-
-    def __enter__(self) -> None:
-        with self._queue, self._freed:
-            now = time.monotonic()
-            while len(busy := [at for at in self._slow_at.values() if at > now]) >= AT_ONCE:
-                self._freed.wait(min(busy) - now)
-                now = time.monotonic()
-            self._slow_at[threading.get_ident()] = now + SLOW_SECONDS
-
-    def __exit__(self, *_: object) -> None:
-        with self._freed:
-            del self._slow_at[threading.get_ident()]
-            self._freed.notify()
-
-    def sleep(self, seconds: float) -> None:
-        """Let another thread work during a pause, then wait for the next turn."""
-        self.__exit__()
-        time.sleep(seconds)
-        self.__enter__()
+    Time limits are stretched by that factor, so that servers are not blamed when this process lacks CPU.
+    """
+    _prepare_process()
+    began, used = time.monotonic(), time.thread_time()
+    found = load_all(invocation.files, os.environ)
+    slowdown = (time.monotonic() - began) / max(time.thread_time() - used, LEAST_CPU_SECONDS)
+    return found, min(max(slowdown, 1.0), MOST_SLOWDOWN)
 
 
-def load(invocation: Invocation) -> DefinitionSet:
-    """Read the files and folders of -f, and allow this process the connections of that many pipelines."""
+def _prepare_process() -> None:
+    """Allow for hundreds of threads and connections."""
+    sys.setswitchinterval(SWITCH_SECONDS)
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     allowed = OPEN_FILES if hard == resource.RLIM_INFINITY else min(hard, OPEN_FILES)
     with suppress(ValueError, OSError):
         resource.setrlimit(resource.RLIMIT_NOFILE, (max(soft, allowed), hard))
-    return load_all(invocation.files, os.environ)
 
 
 def run_each(
     invocation: Invocation, work: Callable[[Definition, Turns], Result]
 ) -> tuple[list[tuple[Definition, Result]], dict[str, OutboxError]]:
     """Run `work` for every pipeline, each in a thread. Return the results, and the errors by file."""
-    found, turns = load(invocation), Turns()
+    found, slowdown = load(invocation)
+    turns = Turns(slowdown)
 
     def in_turn(definition: Definition) -> Result:
         with turns:

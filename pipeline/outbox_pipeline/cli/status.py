@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import time
-from collections.abc import Callable
 from dataclasses import asdict
 from typing import Any
 
@@ -24,6 +23,7 @@ from outbox_pipeline.watch.output.text_width import wrapped
 from outbox_pipeline.watch.past import history
 from outbox_pipeline.watch.sampling import Sampler
 from outbox_pipeline.watch.thresholds import thresholds_of
+from outbox_pipeline.watch.turns import Turns
 
 COLOURS = {Severity.OK: "green", Severity.WARNING: "yellow", Severity.CRITICAL: "red"}
 NAGIOS = {Severity.OK: (0, "OK"), Severity.WARNING: (1, "WARNING"), Severity.CRITICAL: (2, "CRITICAL")}
@@ -57,7 +57,7 @@ def status(invocation: Invocation, interval: float, evidence: bool, nagios: bool
     invocation.refuse_for_several({"--nagios": nagios, "--evidence": evidence})
     if invocation.several:
         return _status_of_several(invocation, interval, no_history)
-    answer = _look(invocation.definition(), interval, no_history, time.sleep)
+    answer = _look(invocation.definition(), interval, no_history)
     if nagios:
         return _nagios(answer)
     if invocation.json:
@@ -68,7 +68,7 @@ def status(invocation: Invocation, interval: float, evidence: bool, nagios: bool
 
 
 def _look(
-    definition: Definition, interval: float, no_history: bool, sleep: Callable[[float], None]
+    definition: Definition, interval: float, no_history: bool, turns: Turns | None = None
 ) -> Assessment:
     file = None if no_history else history.file_of(os.environ, definition.pipeline, definition.source)
     with Sampler.of(definition) as sampler:
@@ -77,14 +77,15 @@ def _look(
             thresholds_of(definition.watch),
             interval_seconds=interval,
             history_file=file,
-            sleep=sleep,
+            sleep=turns.sleep if turns else time.sleep,
+            slowdown=turns.slowdown if turns else 1.0,
             note_gaps=GapMemory(StoredGaps(definition)).noted,
         )
 
 
 def _status_of_several(invocation: Invocation, interval: float, no_history: bool) -> int:
     results, errors = several_pipelines.run_each(
-        invocation, lambda one, turns: _look(one, interval, no_history, turns.sleep)
+        invocation, lambda one, turns: _look(one, interval, no_history, turns)
     )
     answers = overview.worst_first(answer for _, answer in results)
     if invocation.json:

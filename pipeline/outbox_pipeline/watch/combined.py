@@ -16,8 +16,9 @@ from outbox_pipeline.watch.assess import Assessment
 from outbox_pipeline.watch.live import RunningWatch
 from outbox_pipeline.watch.output.combined_pages import CombinedPages
 from outbox_pipeline.watch.output.serve import StatusServer
+from outbox_pipeline.watch.turns import Turns
 
-START_GAP_SECONDS = 0.07  # between two pipelines, so that they do not all connect and sample at once
+START_GAP_SECONDS = 0.1  # between two pipelines, so that they do not all connect and sample at once
 RESTART_SECONDS = 30.0
 
 # Creates the watch of a pipeline, and the function that gets its assessments.
@@ -30,8 +31,12 @@ class CombinedWatch:
     `stop` may be called from a signal handler or another thread.
     """
 
-    def __init__(self, found: DefinitionSet, new_watch: NewWatch, report: Callable[[str], None]) -> None:
+    def __init__(
+        self, found: DefinitionSet, new_watch: NewWatch, report: Callable[[str], None], slowdown: float
+    ) -> None:
         self._definitions, self._new_watch, self._report = found.definitions, new_watch, report
+        self._gap_seconds = START_GAP_SECONDS * slowdown
+        self._answering, self._silent = Turns(slowdown), Turns(slowdown)
         self._stopped = threading.Event()
         self._running: dict[str, RunningWatch] = {}
         self._errors: dict[str, OutboxError] = dict(found.rejected)
@@ -49,7 +54,7 @@ class CombinedWatch:
                 server = StatusServer(self, *listen_address(serve, "--serve"))
                 self._report(f"serving {stack.enter_context(server).url}")
             watching = [
-                background_thread.start(partial(self._keep_watching, definition, number * START_GAP_SECONDS))
+                background_thread.start(partial(self._keep_watching, definition, number * self._gap_seconds))
                 for number, definition in enumerate(self._definitions)
             ]
             for one in watching:
@@ -74,13 +79,18 @@ class CombinedWatch:
                     f"{definition.pipeline}: not watched for the next {RESTART_SECONDS:g} s: {known}"
                 )
 
+    def _turns_of(self, watch: RunningWatch) -> Turns:
+        """Let pipelines with a server that did not answer wait only for each other."""
+        answer = watch.state.answer
+        return self._silent if answer is not None and answer.facts.sample.unseen else self._answering
+
     def _watch(self, definition: Definition) -> None:
         watch, show = self._new_watch(definition)
         self._running[definition.pipeline] = watch
         self._errors.pop(definition.source, None)
         try:
             if not self._stopped.is_set():  # otherwise `stop` may have missed this watch
-                watch.run(show)
+                watch.run(show, partial(self._turns_of, watch))
         finally:
             del self._running[definition.pipeline]
         if watch.failure:

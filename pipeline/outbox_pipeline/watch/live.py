@@ -5,7 +5,7 @@ from __future__ import annotations
 import threading
 import time
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext, suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
 
@@ -21,7 +21,6 @@ from outbox_pipeline.errors import OutboxError, Refused, Unreachable
 from outbox_pipeline.ids import publisher
 from outbox_pipeline.ids.publisher import Publisher
 from outbox_pipeline.servers import postgres
-from outbox_pipeline.servers.topic_reader import Reader
 from outbox_pipeline.watch import pacing, publishing
 from outbox_pipeline.watch.actions import scheduled
 from outbox_pipeline.watch.actions import ticker as heartbeat
@@ -41,6 +40,8 @@ from outbox_pipeline.watch.thresholds import thresholds_of
 
 SAVE_SECONDS = 60.0
 WAIT_SECONDS = 0.2
+
+Turn = Callable[[], AbstractContextManager[None]]
 
 
 @dataclass(frozen=True, slots=True)
@@ -108,8 +109,8 @@ class RunningWatch:
             tidied_at=self._maintenance_runs.last_done_at,
         )
 
-    def run(self, show: Callable[[Assessment], None]) -> None:
-        """Take samples until stopped, and pass each assessment to `show`.
+    def run(self, show: Callable[[Assessment], None], turn: Turn = nullcontext) -> None:
+        """Take samples until stopped, each inside `turn()`, and pass each assessment to `show`.
 
         Raises Failed if the port is in use, and Refused if postgres.admin leads to a pooler.
         """
@@ -126,7 +127,7 @@ class RunningWatch:
                 self._report("observing only: no ticks are sent, no partitions created, no rows pruned")
             stack.enter_context(self._ticking())
             stack.enter_context(self._maintaining())
-            self._sample(show)
+            self._sample(show, turn)
         self._save()
 
     def _guarded(self, name: str, work: Callable[..., object], *arguments: object) -> Callable[[], None]:
@@ -150,10 +151,13 @@ class RunningWatch:
                 target.admin, application_name=APPLICATION_NAME, dbname=target.connector.database
             ).close()
 
-    def _sample(self, show: Callable[[Assessment], None]) -> None:
+    def _sample(self, show: Callable[[Assessment], None], turn: Turn) -> None:
         due = saved = time.monotonic()
         while not self._stopped.is_set():
-            answer = self.state.step()
+            with turn():
+                if self._stopped.is_set():
+                    return
+                answer = self.state.step()
             show(answer)
             self._notify(answer)
             if self._options.restart_failed:
@@ -202,9 +206,7 @@ class RunningWatch:
             daemon=True,
         )
         listener = threading.Thread(
-            target=self._guarded(
-                "latency", self._latency.run, lambda: Reader(self._definition.kafka), self._stopped
-            ),
+            target=self._guarded("latency", self._latency.run, self._definition.kafka, self._stopped),
             name="latency",
             daemon=True,
         )

@@ -30,6 +30,7 @@ def look(
     history_file: Path | None,
     sleep: Callable[[float], None],
     note_gaps: Callable[[Facts], Facts] = lambda facts: facts,
+    slowdown: float = 1.0,
     clock: Callable[[], float] = time.monotonic,
 ) -> Assessment:
     """Take two samples `interval_seconds` apart and assess the second, using the history in the file.
@@ -37,12 +38,12 @@ def look(
     One sample is enough if the file holds a recent one. But if a server that answered then does not answer
     now, a second sample is taken as confirmation. If a server hangs, the command waits for at most
     LOOK_SECONDS, not counting the pause, and reports that server as not seen. It is not an error if the file
-    cannot be written: the next command then has a shorter history.
+    cannot be written: the next command then has a shorter history. `slowdown` multiplies the time limits.
     """
     past = history.load(history_file) if history_file else History()
     began = clock()
-    sample = sampler.take(longest_seconds=FIRST_SECONDS + sampler.login_seconds)
-    left = seconds_left(clock() - began - sampler.login_seconds)
+    sample = sampler.take(longest_seconds=FIRST_SECONDS * slowdown + sampler.login_seconds)
+    left = slowdown * seconds_left((clock() - began - sampler.login_seconds) / slowdown)
     newest = past.points[-1] if past.points else Point(at=0.0)
     spared = interval_seconds <= sample.at - newest.at <= FRESH_SECONDS
     spared = spared and all(unseen.source in newest.unseen for unseen in sample.unseen)

@@ -10,8 +10,9 @@ import pytest
 
 from outbox_connectors.errors import DefinitionError, ExitCode
 from outbox_pipeline import cli
-from outbox_pipeline.cli.several_pipelines import AT_ONCE, PRECEDENCE, Turns, exit_code
+from outbox_pipeline.cli.several_pipelines import PRECEDENCE, exit_code
 from outbox_pipeline.interruption import Interruption
+from outbox_pipeline.watch.turns import AT_ONCE, Turns
 
 
 @pytest.mark.parametrize(

@@ -6,39 +6,26 @@ import re
 import threading
 import time
 from collections.abc import Callable
-from typing import Protocol
+from contextlib import suppress
+from itertools import product
 
+from outbox_connectors.definition import Kafka
 from outbox_pipeline.connect.canary import is_message_at
-from outbox_pipeline.errors import OutboxError
+from outbox_pipeline.errors import AccessDenied, OutboxError
 from outbox_pipeline.servers import lsn
+from outbox_pipeline.servers.topic_reader import Reader
+from outbox_pipeline.watch.sources.client_pool import PerCluster
 
 MAX_IN_FLIGHT = 32  # remember at most this many ticks in flight; older ones count as lost
 READ_SECONDS = 0.2
 PAUSE_SECONDS = 5.0  # before Kafka is tried again
 
 
-class Arrived(Protocol):
-    """A record that was read."""
-
-    @property
-    def value(self) -> bytes | None: ...
-
-
-class Follower(Protocol):
-    """Reads the topics that match a pattern."""
-
-    def follow(self, pattern: re.Pattern[str], *, from_end: bool = False) -> frozenset[str]: ...
-
-    def read(self, timeout_seconds: float) -> list[Arrived]: ...
-
-    def close(self) -> None: ...
-
-
 class LatencyProbe:
     """Matches ticks with their arrivals. `sent` may be called from a different thread than `run`."""
 
     def __init__(self, topic: str, clock: Callable[[], float] = time.monotonic) -> None:
-        self._pattern = re.compile(re.escape(topic))
+        self.topic = topic
         self._clock = clock
         self._lock = threading.Lock()
         self._in_flight: dict[int, float] = {}  # position -> when it was sent
@@ -79,27 +66,53 @@ class LatencyProbe:
             return waiting or None
         return max(taken, waiting) if waiting > within else taken
 
-    def run(self, reader: Callable[[], Follower], stopped: threading.Event) -> None:
+    def run(self, kafka: Kafka, stopped: threading.Event) -> None:
         """Read the topic until `stopped` is set; retry while Kafka or the topic is not available."""
-        while not stopped.is_set():
-            try:
-                follower = reader()
-            except OutboxError:
-                stopped.wait(PAUSE_SECONDS)
-                continue
-            try:
-                self._read(follower, stopped)
-            except OutboxError:
-                stopped.wait(PAUSE_SECONDS)
-            finally:
-                follower.close()
+        _READERS.of(kafka).serve(self, kafka, stopped)
 
-    def _read(self, follower: Follower, stopped: threading.Event) -> None:
-        found = follower.follow(self._pattern, from_end=True)
-        while not stopped.is_set():
-            if not found:
+
+class _TickReader:
+    """One consumer for all probes on a cluster. The thread of one reads; another takes over when it ends."""
+
+    def __init__(self) -> None:
+        self._probes: set[LatencyProbe] = set()
+        self._reading = threading.Lock()
+
+    def serve(self, probe: LatencyProbe, kafka: Kafka, stopped: threading.Event) -> None:
+        self._probes.add(probe)
+        try:
+            while not stopped.is_set():
+                if self._reading.acquire(blocking=False):
+                    try:
+                        with suppress(OutboxError), Reader(kafka) as reader:
+                            self._read(reader, stopped)
+                    finally:
+                        self._reading.release()
                 stopped.wait(PAUSE_SECONDS)
-                found = follower.follow(self._pattern)
-                continue
-            for record in follower.read(READ_SECONDS):
-                self.arrived(record.value)
+        finally:
+            self._probes.discard(probe)
+
+    def _read(self, reader: Reader, stopped: threading.Event) -> None:
+        probes = self._probes.copy()
+        found, looked_at = reader.follow(_topics_of(probes), from_end=True), time.monotonic()
+        while not stopped.is_set():
+            if joined := self._probes.copy() - probes:
+                found = reader.follow(_topics_of(joined), from_end=True)
+                probes = (probes | joined) & self._probes.copy()
+                for probe in joined:
+                    probe.forget()  # its first tick may have arrived before its topic was read
+            if time.monotonic() - looked_at >= PAUSE_SECONDS and any(
+                one.topic not in found for one in probes
+            ):
+                found, looked_at = reader.follow(_topics_of(probes)), time.monotonic()
+            with suppress(AccessDenied):  # to one of the topics; the others are still read
+                for record, probe in product(reader.read(READ_SECONDS), probes):
+                    if record.topic == probe.topic:
+                        probe.arrived(record.value)
+
+
+def _topics_of(probes: set[LatencyProbe]) -> re.Pattern[str]:
+    return re.compile("|".join(re.escape(probe.topic) for probe in probes))
+
+
+_READERS = PerCluster(_TickReader)

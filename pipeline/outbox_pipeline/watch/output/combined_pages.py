@@ -26,7 +26,7 @@ class CombinedPages:
     errors: Mapping[str, OutboxError]
 
     def reply(self, path: str) -> Reply:
-        """Build the response for a path. Healthy: no watch is stuck. Ready: at least one sees a server."""
+        """Build the response for a path. A probe passes if it passes for at least one pipeline."""
         if (found := _OF_ONE.fullmatch(path)) and found[1] in self.sites:
             return self.sites[found[1]].reply(found[2])
         match path:
@@ -34,7 +34,7 @@ class CombinedPages:
                 watches = [(site.state.answer, site.counts()) for site in self.sites.values()]
                 return Reply(HTTPStatus.OK, METRICS, metrics.combined_exposition(watches))
             case "/healthz":
-                return health_reply(bool(self.sites) and all(self._passed(path)), "sampling")
+                return health_reply(any(self._passed(path)), "sampling")
             case "/readyz":
                 return health_reply(any(self._passed(path)), "ready")
             case "/status.json":

@@ -16,6 +16,7 @@ from outbox_pipeline.errors import AccessDenied
 from outbox_pipeline.ids.record_id import HeaderNames, packed_id
 from outbox_pipeline.servers.kafka import REFUSED_SETTINGS, client_settings, log, refused_settings
 from outbox_pipeline.watch.proof.proof import Offsets, Partition, Probe, Searched
+from outbox_pipeline.watch.sources.client_pool import ClientPool, PerCluster
 
 GROUP = "outboxctl-watch"  # the group is never joined, but a consumer has to name one
 SECONDS = 1.0
@@ -25,6 +26,8 @@ BYTES = 16 * 1024 * 1024
 BATCH = 500
 WAIT_SECONDS = 0.05
 METADATA_SECONDS = 2.0
+
+_CONSUMERS = PerCluster(ClientPool[Consumer])
 
 
 @dataclass(slots=True)
@@ -57,7 +60,7 @@ class ArrivalReader:
     ) -> None:
         """Without `plain_keys` the aggregate id does not tell the partition, so all partitions are read."""
         self._kafka, self._plain_keys, self._clock = kafka, plain_keys, clock
-        self._consumer: Consumer | None = None
+        self._consumers = _CONSUMERS.of(kafka)
 
     def search(self, probes: Sequence[Probe], ends: Offsets, starts: Offsets, names: HeaderNames) -> Searched:
         """Search for probes. `ends` and `starts` are the topics' present offsets.
@@ -67,18 +70,18 @@ class ArrivalReader:
         """
         if not probes:
             return Searched()
-        consumer = self._consumer = self._consumer or self._connect()
-        parts = _partitions(probes, ends, self._fresh_counts(consumer, probes), self._plain_keys)
-        untraceable = frozenset(
-            probe.id for probe in probes if _removed(probe, parts[probe.id], ends, starts)
-        )
-        reads = _reads([probe for probe in probes if probe.id not in untraceable], parts, ends, starts)
-        found = self._read(consumer, reads, names) if reads else set()
+        with self._consumers.borrowed(self._connect) as consumer:
+            parts = _partitions(probes, ends, self._fresh_counts(consumer, probes), self._plain_keys)
+            untraceable = frozenset(
+                probe.id for probe in probes if _removed(probe, parts[probe.id], ends, starts)
+            )
+            reads = _reads([probe for probe in probes if probe.id not in untraceable], parts, ends, starts)
+            found = self._read(consumer, reads, names) if reads else set()
         return _result(probes, parts, reads, found, untraceable, self._plain_keys)
 
     def close(self) -> None:
-        """Drop the client; a search that is still running keeps its own until it ends. Commits nothing."""
-        self._consumer = None
+        """Drop the clients; a search that is still running keeps its own until it ends. Commits nothing."""
+        self._consumers.clear()
 
     def _connect(self) -> Consumer:
         settings: dict[str, Any] = {

@@ -15,6 +15,7 @@ from outbox_connectors.definition import Kafka
 from outbox_pipeline.servers import time_limits
 from outbox_pipeline.servers.kafka import Administrator, administrator
 from outbox_pipeline.servers.offset_reader import GONE, OffsetReader, Partition
+from outbox_pipeline.watch.sources.client_pool import ClientPool, PerCluster
 from outbox_pipeline.watch.sources.sample import GroupSample, KafkaSample
 
 TOPICS_SECONDS = 5.0  # new topics and partitions may be noticed this late
@@ -23,14 +24,16 @@ NO_SUCH_GROUP = frozenset({KafkaError.GROUP_ID_NOT_FOUND, KafkaError.COORDINATOR
 
 Offsets = dict[Partition, int]
 
+_ADMINS = PerCluster(ClientPool[Administrator])
+
 
 @dataclass(frozen=True, slots=True)
 class _Clients:
-    """The clients of a source: a reader for the topics, one for each group, and an administrator."""
+    """The clients of a source: a reader for the topics, one for each group, and shared administrators."""
 
     topics: OffsetReader
     groups: dict[str, OffsetReader]
-    admin: Administrator | None
+    admins: ClientPool[Administrator]
 
 
 class KafkaSource:
@@ -84,8 +87,7 @@ class KafkaSource:
     def _connect(self) -> _Clients:
         groups = {group: OffsetReader(self._kafka, group) for group in self._groups}
         topics = next(iter(groups.values())) if groups else OffsetReader(self._kafka, NO_GROUP)
-        admin = administrator(self._kafka, clock=self._clock) if groups else None
-        return _Clients(topics, groups, admin)
+        return _Clients(topics, groups, _ADMINS.of(self._kafka))
 
     def _named(self) -> tuple[str, ...]:
         return tuple(spec.name for spec in self._kafka.aggregates.values())
@@ -121,13 +123,14 @@ class KafkaSource:
         return reader.offsets(self._partitions, where)
 
     def _look_at_groups(self, clients: _Clients) -> tuple[GroupSample, ...]:
-        if clients.admin is None:
+        if not self._groups:
             return ()
-        described = clients.admin.client.describe_consumer_groups(list(self._groups))
-        return tuple(
-            self._group(clients.admin, name, described[name], reader)
-            for name, reader in clients.groups.items()
-        )
+        with clients.admins.borrowed(lambda: administrator(self._kafka, clock=self._clock)) as admin:
+            admin.reasons.clear()
+            described = admin.client.describe_consumer_groups(list(self._groups))
+            return tuple(
+                self._group(admin, name, described[name], reader) for name, reader in clients.groups.items()
+            )
 
     def _group(
         self, admin: Administrator, name: str, described: Future[Any], reader: OffsetReader
@@ -159,5 +162,3 @@ def _forget_reasons(clients: _Clients) -> None:
     """Drop the errors that the clients had before this sample, as they do not explain its failure."""
     for reader in (clients.topics, *clients.groups.values()):
         reader.forget_reasons()
-    if clients.admin is not None:
-        clients.admin.reasons.clear()

@@ -1,0 +1,42 @@
+"""Limit how many pipelines are sampled at once, without waiting for those whose servers hang."""
+
+from __future__ import annotations
+
+import threading
+import time
+from typing import Final
+
+AT_ONCE: Final = 8  # with more, pipelines spend their time limits waiting for this process
+SLOW_SECONDS: Final = 1.0  # a pipeline that takes longer waits for a server, and no longer counts
+
+
+class Turns:
+    """Lets AT_ONCE threads work inside `with`. One that hangs holds up the next for SLOW_SECONDS at most.
+
+    `slowdown` stretches that time: it is 4 for a process that gets a quarter of a core.
+    """
+
+    def __init__(self, slowdown: float = 1.0) -> None:
+        self.slowdown = slowdown
+        self._queue = threading.Lock()  # held by the thread that is next
+        self._freed = threading.Condition()
+        self._slow_at: dict[int, float] = {}
+
+    def __enter__(self) -> None:
+        with self._queue, self._freed:
+            now = time.monotonic()
+            while len(busy := [at for at in self._slow_at.values() if at > now]) >= AT_ONCE:
+                self._freed.wait(min(busy) - now)
+                now = time.monotonic()
+            self._slow_at[threading.get_ident()] = now + SLOW_SECONDS * self.slowdown
+
+    def __exit__(self, *_: object) -> None:
+        with self._freed:
+            del self._slow_at[threading.get_ident()]
+            self._freed.notify()
+
+    def sleep(self, seconds: float) -> None:
+        """Let another thread work during a pause, then wait for the next turn."""
+        self.__exit__()
+        time.sleep(seconds)
+        self.__enter__()

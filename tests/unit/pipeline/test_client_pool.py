@@ -1,0 +1,30 @@
+"""Which Kafka clients are used again, and by whom."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+
+from outbox_connectors.definition import Kafka, TopicSpec
+from outbox_pipeline.watch.sources.client_pool import ClientPool, PerCluster
+
+
+def test_only_equal_settings_share_a_pool() -> None:
+    pools = PerCluster(ClientPool[object])
+    a, again, b = (
+        pools.of(Kafka({"sasl.username": user}, "t", TopicSpec("t", 1, 1, {}), {})) for user in "aab"
+    )
+    assert a is again
+    assert a is not b
+
+
+def test_a_client_is_lent_again_unless_it_is_in_use_cleared_or_has_failed() -> None:
+    pool = ClientPool[object]()
+    with pool.borrowed(object) as first, pool.borrowed(object) as second:
+        assert first is not second
+    with pool.borrowed(object) as again:
+        assert again is first
+        pool.clear()
+    with suppress(OSError), pool.borrowed(object) as failed:
+        raise OSError
+    with pool.borrowed(object) as last:
+        assert len({first, second, failed, last}) == 4
