@@ -2,14 +2,9 @@
 
 from __future__ import annotations
 
-import os
-import random
-import socket
 import sys
-import threading
-import time
 from collections.abc import Callable, Mapping, Sequence
-from datetime import datetime, timedelta
+from datetime import datetime
 from typing import Any, TypeVar
 from uuid import UUID
 
@@ -17,16 +12,14 @@ import psycopg
 from psycopg import pq
 
 from outbox_connectors.definition import Secret
-from outbox_connectors.service.signals import Stopping
 from outbox_consumers.consumer import Consumer
 from outbox_consumers.durable import status
-from outbox_consumers.durable.counters import WorkCounters
-from outbox_consumers.durable.health import MonitoredWorker
-from outbox_consumers.durable.job_session import WorkerSession
+from outbox_consumers.durable.job_application import JobApplication
 from outbox_consumers.durable.jobs import Job, JobWriter, missing
-from outbox_consumers.durable.lease import Lease, LeaseRenewal
+from outbox_consumers.durable.lease import Lease
+from outbox_consumers.durable.registered_worker import WorkerSettings
 from outbox_consumers.durable.status import Count
-from outbox_consumers.durable.worker import JobWorker, WorkerSettings
+from outbox_consumers.durable.worker import JobWorker
 from outbox_consumers.errors import UsageError
 from outbox_consumers.event import Event
 from outbox_consumers.failures import dead_jobs
@@ -49,16 +42,13 @@ from outbox_consumers.identity import ID_HEADER, TYPE_HEADER
 from outbox_consumers.inbox import job_tables
 from outbox_consumers.inbox.claims import DEFAULT_TABLE, claim, cursor_of
 from outbox_consumers.loop.kafka_settings import Start
-from outbox_consumers.loop.outage import Clock
-from outbox_consumers.processes.fleet import Address, Fleet, Role
 from outbox_consumers.records.record_layout import RecordLayout, foreign_layout
-from outbox_consumers.records.subscription import Subscription
 
 H = TypeVar("H", bound=Handler | AsyncHandler)
 U = TypeVar("U", bound=Upcast)
 
 
-class DurableInbox:
+class DurableInbox(JobApplication):
     """A job queue in your PostgreSQL, filled from Kafka, from your own transactions, or both.
 
         durable = DurableInbox("billing", kafka={"bootstrap.servers": "..."}, dsn="...", topics=["orders"])
@@ -119,22 +109,14 @@ class DurableInbox:
                 f"lease={lease:g}, grace={grace:g}, keep={keep:g}: "
                 "lease must be 1 or more, grace and keep 0 or more seconds"
             )
-        self.name = name
-        self.counters = WorkCounters()
-        self._table = table
+        super().__init__(name, Database(Secret(dsn), name, table, lock_timeout, idle_timeout=0), grace)
         self._retry = retry or RetryStrategy()
         self._lease = lease
-        self._grace = grace
         self._keep = keep
-        self._database = Database(Secret(dsn), name, table, lock_timeout, idle_timeout=0)
         self._layout = foreign_layout(record)
         self._routes = Routes()
         self._writer = JobWriter(name, table, notify)
-        self._time = Clock(time.monotonic, time.sleep, random.random)
-        self._stop = threading.Event()
         self._batch_size = batch_size
-        self._renewal: LeaseRenewal | None = None  # of the worker that runs in this process
-        self._receiver: Consumer | None = None
         if kafka is not None or topics:
             self._receiver = Consumer(
                 name, kafka=kafka or {}, topics=topics, dsn=dsn, table=table, batch_size=batch_size,
@@ -254,61 +236,14 @@ class DurableInbox:
 
     # -- Running ---------------------------------------------------------------------------------------
 
-    def run(self, workers: int = 4, listen: Address | None = None) -> None:
-        """Run a receiver (when there are topics) and `workers` workers, each in a process of its own.
-
-        Runs until SIGTERM, SIGINT or `stop`; then each worker finishes its current job within `grace`
-        seconds and gives back the others. A process that dies is restarted, and its jobs become ready
-        for others at once. With `listen` (host and port) each process serves its health and metrics: the
-        first worker on that port, the others on the following ports, the receiver on the last one. Raises
-        Unreachable, ReadOnlyDatabase, InboxUnusable or Failed when it cannot begin.
-        """
-        if workers < 1:
-            raise UsageError(f"workers={workers}: must be at least one")
-        self._check()
-        shown = MonitoredWorker(self.name, self.counters, lambda: self._renewal)
-        worker = Role(self._run_worker, self.stop, shown)
-        roles = {f"worker-{number}": worker for number in range(1, workers + 1)}
-        if self._receiver is not None:
-            roles["receiver"] = self._receiver.role()
-        self._stop.clear()
-        Fleet(roles, self._expire, self._grace, listen).run(self._stop)
-
-    def work(self) -> None:
-        """Run one worker in this thread until SIGTERM, SIGINT or `stop`. Raises the same errors as `run`."""
-        self._check()
-        self._stop.clear()
-        with Stopping(self._stop.set):
-            self._new_worker(f"{socket.gethostname()}/{os.getpid()}", kill=False).run(self._stop.is_set)
-
-    def receive(self) -> None:
-        """Run the receiver in this thread until SIGTERM, SIGINT or `stop`. Raises what Consumer.run does."""
-        if self._receiver is None:
-            raise UsageError(f"{self!r} has no topics", remedy="pass kafka={...} and topics=[...]")
-        self._receiver.run()
-
-    def stop(self) -> None:
-        """Ask `run`, `work` and `receive` to end. May be called from any thread."""
-        self._stop.set()
-        if self._receiver is not None:
-            self._receiver.stop()
-
     def _check(self) -> None:
-        """Raise what `run` raises when it cannot begin, before any process is started."""
         if not self._routes.by_type:
             raise UsageError(f"{self!r} has no handlers", remedy='add one with @durable.handler("...")')
-        session = WorkerSession(self._database)
-        session.open()
-        try:
-            if job_tables.missing(session.connection(), self._table):
-                raise missing(self._table)
-        finally:
-            session.close()
+        super()._check()
 
-    def _run_worker(self, name: str) -> None:
-        worker = self._new_worker(name, kill=True)
-        self._renewal = worker.renewal
-        worker.run(self._stop.is_set)
+    def _check_tables(self, conn: psycopg.Connection[Any]) -> None:
+        if job_tables.missing(conn, self._table):
+            raise missing(self._table)
 
     def _new_worker(self, name: str, kill: bool) -> JobWorker:
         lease = Lease(self._lease, self._grace, kill)
@@ -323,38 +258,6 @@ class DurableInbox:
 
         wrap = tracing.around(self.name)
         return self._routes if wrap is None else self._routes.wrapped(wrap)
-
-    def _expire(self, name: str) -> None:
-        """End the lease of a dead process, so that its jobs become ready at once."""
-        session = WorkerSession(self._database)
-        try:
-            values = {"consumer": self.name, "name": name}
-            cursor_of(session.connection()).execute(
-                job_tables.compose("durable_expire_lease", self._table), values
-            )
-            session.commit()
-        finally:
-            session.close()
-
-    def window(self, keep: timedelta | None = None) -> timedelta | None:
-        """Return how long the inbox must remember events, as Consumer.window does; without topics, `keep`."""
-        return keep if self._receiver is None else self._receiver.window(keep)
-
-    def subscription(self) -> Subscription:
-        """Return which records the inbox receives. Raises UsageError if it has no topics."""
-        if self._receiver is None:
-            raise UsageError(f"{self!r} has no topics", remedy="name an application that reads from Kafka")
-        return self._receiver.subscription()
-
-    @property
-    def dsn(self) -> Secret:
-        """The connection string of the database."""
-        return self._database.dsn
-
-    @property
-    def table(self) -> str:
-        """The name of the inbox table."""
-        return self._table
 
     # -- Administration --------------------------------------------------------------------------------
 

@@ -17,102 +17,54 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
-from dataclasses import dataclass
 from typing import Final
 
-import psycopg
-from psycopg import errors
-
 from outbox_consumers.durable.counters import WorkCounters
-from outbox_consumers.durable.in_progress import JobsInProgress, RunningJob
-from outbox_consumers.durable.job_session import LazyConnection, WorkerSession
-from outbox_consumers.durable.jobs import LeasedJob, missing
-from outbox_consumers.durable.lease import Lease, LeaseRenewal
-from outbox_consumers.durable.queue import JobQueue
-from outbox_consumers.errors import ReadOnlyDatabase, Reject, Skip
+from outbox_consumers.durable.in_progress import RunningJob
+from outbox_consumers.durable.job_session import LazyConnection
+from outbox_consumers.durable.jobs import LeasedJob
+from outbox_consumers.durable.registered_worker import (
+    DATABASE_ERRORS,
+    POLL_SECONDS,
+    RegisteredWorker,
+    WorkerSettings,
+)
+from outbox_consumers.errors import Reject, Skip
 from outbox_consumers.event import about
 from outbox_consumers.failures.dead_letter import describe, storable
-from outbox_consumers.handlers.retry import TRANSIENT, RetryStrategy, is_transient
+from outbox_consumers.handlers.retry import TRANSIENT, is_transient
 from outbox_consumers.handlers.routes import Route, Routes
-from outbox_consumers.handlers.session import Database, Status
-from outbox_consumers.inbox import job_tables
-from outbox_consumers.inbox.claims import cursor_of
+from outbox_consumers.handlers.session import Status
 from outbox_consumers.loop.outage import Clock
-from outbox_consumers.records.record_layout import RecordLayout
 
 log = logging.getLogger("outbox_consumers")
 
-POLL_SECONDS: Final = 1.0
 UNKNOWN_SECONDS: Final = 30.0  # until a job without a handler becomes ready again
 TAKE_SECONDS: Final = 0.5  # target duration of the jobs that are taken at once
 QUICK_CALL_SECONDS: Final = 0.01  # a handler that takes longer gets a transaction of its own
 GROUP_SECONDS: Final = 0.02  # maximum duration of a transaction that quick handlers share
 MAX_TAKE: Final = 200
-_DATABASE: Final = (psycopg.Error, ReadOnlyDatabase)  # the latter during a failover
 
 
-@dataclass(frozen=True, slots=True)
-class WorkerSettings:
-    """The settings that all workers of one durable inbox share."""
-
-    database: Database
-    lease: Lease
-    retry: RetryStrategy
-    keep: float  # seconds for which done jobs are kept
-    layout: RecordLayout | None
-
-
-class JobWorker:
-    """One run of a worker, in the calling thread; a second thread renews its lease."""
+class JobWorker(RegisteredWorker):
+    """A worker that calls the handler of one job at a time."""
 
     def __init__(
         self, name: str, settings: WorkerSettings, routes: Routes, counters: WorkCounters, time: Clock
     ) -> None:
-        database = settings.database
-        self._name = name
-        self._settings = settings
+        super().__init__(name, settings, counters, time)
         self._routes = routes
-        self._counters = counters
-        self._time = time
-        self._session = WorkerSession(database)
-        self._queue = JobQueue(database.consumer, database.table, settings.keep, settings.layout)
-        self._jobs = JobsInProgress()
-        self.renewal = LeaseRenewal(database, settings.lease, self._jobs, self._queue, counters, time.now)
-        self._register_statement = job_tables.compose("durable_register", database.table)
-        self._unregister_statement = job_tables.compose("durable_unregister", database.table)
-        self._worker_id = self._former_id = 0  # the former one until it is removed
-        self._registered_conn: LazyConnection | None = None
         self._group: list[LeasedJob] = []  # handled in the open, shared transaction
         self._handled_count = 0  # jobs without effects, handled since the last flush
         self._group_began = 0.0  # when the first job of the group, or without effects, was handled
         self._take_size = 1
-        self._outages = 0
-
-    def run(self, stopping: Callable[[], bool]) -> None:
-        """Work until `stopping` returns True; then finish the current job and give back the others.
-
-        Raises Unreachable, ReadOnlyDatabase or InboxUnusable when it cannot begin. If the database becomes
-        unreachable later, the worker waits for it.
-        """
-        self._session.open()
-        self._ensure_registered()
-        self.renewal.start()
-        try:
-            while not stopping():
-                self._work_once(stopping)
-        finally:
-            try:
-                self._unregister()
-            finally:
-                self.renewal.stop()
-                self._session.close()
 
     def _work_once(self, stopping: Callable[[], bool]) -> None:
         """Take some jobs and handle them; wait if there are none."""
         try:
             self._ensure_registered()
             jobs = self._take()
-        except _DATABASE as error:
+        except DATABASE_ERRORS as error:
             self._session.rollback()
             if not is_transient(error):
                 raise
@@ -130,44 +82,9 @@ class JobWorker:
         self._give_back(self._jobs.take_waiting())
         self._adapt_take_size(len(jobs), self._time.now() - begun)
 
-    def _ensure_registered(self) -> None:
-        """Register this worker, unless it is registered on this connection and still holds its lease."""
-        conn = self._session.connection()
-        if conn is self._registered_conn and self.renewal.is_held():
-            return
-        self._former_id, self._worker_id = self._worker_id or self._former_id, 0
-        self.renewal.set_worker(None)
-        values = {
-            "consumer": self._settings.database.consumer,
-            "name": self._name,
-            "lease": self._settings.lease.seconds,
-        }
-        cursor = cursor_of(conn)
-        try:
-            if self._former_id:
-                cursor.execute(self._unregister_statement, {"worker": self._former_id})
-            found = cursor.execute(self._register_statement, values).fetchone()
-        except errors.UndefinedTable:
-            raise missing(self._settings.database.table) from None
-        self._session.commit()
-        assert found is not None
-        self._worker_id, self._former_id, self._registered_conn = found[0], 0, conn
-        self.renewal.set_worker(self._worker_id, conn)
-
-    def _unregister(self) -> None:
-        """Commit what was handled, give back the other jobs and unregister."""
-        try:
-            self._flush()
-            self._give_back(self._jobs.take_waiting())
-            if self._worker_id:
-                self.renewal.set_worker(None)
-                cursor_of(self._session.connection()).execute(
-                    self._unregister_statement, {"worker": self._worker_id}
-                )
-                self._session.commit()
-        except _DATABASE as error:
-            log.warning("could not give back its jobs; others get them when the lease has expired: %s", error)
-            self._session.rollback()
+    def _finish(self) -> None:
+        self._flush()
+        self._give_back(self._jobs.take_waiting())
 
     def _take(self) -> list[LeasedJob]:
         conn = self._session.connection()
@@ -271,7 +188,7 @@ class JobWorker:
         try:
             done = self._queue.finish(self._session.connection(), self._worker_id, jobs)
             self._session.commit()
-        except _DATABASE as error:
+        except DATABASE_ERRORS as error:
             self._session.rollback()
             log.warning("could not end %d jobs, they will be handled again: %s", len(jobs), error)
             self._give_back(jobs)
@@ -370,7 +287,7 @@ class JobWorker:
         try:
             still_held = record(self._session.connection())
             self._session.commit()
-        except _DATABASE as error:
+        except DATABASE_ERRORS as error:
             self._session.rollback()
             self._registered_conn = None  # register again, so that the jobs of this registration are released
             log.warning("%r stays leased until the lease expires: %s", job.event, error)
@@ -391,7 +308,7 @@ class JobWorker:
         try:
             given = self._queue.give_back(self._session.connection(), self._worker_id, jobs, delay)
             self._session.commit()
-        except _DATABASE as error:
+        except DATABASE_ERRORS as error:
             self._session.rollback()
             self._registered_conn = None
             log.warning("%d jobs stay leased until the lease expires: %s", len(jobs), error)
@@ -409,9 +326,3 @@ class JobWorker:
             self._take_size = max(1, int(jobs * TAKE_SECONDS / (2 * seconds)))
         elif jobs >= self._take_size:
             self._take_size = min(MAX_TAKE, self._take_size * 2)
-
-    def _wait_for_database(self, error: Exception) -> None:
-        self._outages += 1
-        delay = TRANSIENT.delay(self._outages, self._time.random())
-        log.warning("no database connection, trying again in %.1f s: %s", delay, " ".join(str(error).split()))
-        self.renewal.wait(delay)

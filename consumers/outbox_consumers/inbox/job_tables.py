@@ -79,10 +79,15 @@ def missing(conn: psycopg.Connection[Any], table: str = DEFAULT_TABLE) -> tuple[
 
 def index_names(table: str) -> tuple[str, ...]:
     """Return the names of the indexes of the table of jobs, in the order of INDEXES."""
+    return tuple(index_name(table, f"job_{kind}") for kind in INDEXES)
+
+
+def index_name(table: str, suffix: str) -> str:
+    """Return the name of an index that belongs to an inbox. `suffix` has at most 22 bytes."""
     base = table.split(".", 1)[-1]
     if len(base.encode()) > _MAX_BASE_BYTES:
         base = f"{base[:10]}_{hashlib.sha256(base.encode()).hexdigest()[:16]}"
-    return tuple(f"{base}_job_{kind}" for kind in INDEXES)
+    return f"{base}_{suffix}"
 
 
 def _index(statement: str, table: str, name: str) -> str:

@@ -1,0 +1,140 @@
+"""The processes of an application on the job queue: workers, and a receiver that stores events as jobs."""
+
+from __future__ import annotations
+
+import os
+import random
+import socket
+import threading
+import time
+from abc import ABC, abstractmethod
+from datetime import timedelta
+from typing import Any
+
+import psycopg
+
+from outbox_connectors.definition import Secret
+from outbox_connectors.service.signals import Stopping
+from outbox_consumers.consumer import Consumer
+from outbox_consumers.durable.counters import WorkCounters
+from outbox_consumers.durable.health import MonitoredWorker
+from outbox_consumers.durable.job_session import WorkerSession
+from outbox_consumers.durable.lease import LeaseRenewal
+from outbox_consumers.durable.registered_worker import RegisteredWorker
+from outbox_consumers.errors import UsageError
+from outbox_consumers.handlers.session import Database
+from outbox_consumers.inbox import job_tables
+from outbox_consumers.inbox.claims import cursor_of
+from outbox_consumers.loop.outage import Clock
+from outbox_consumers.processes.fleet import Address, Fleet, Role
+from outbox_consumers.records.subscription import Subscription
+
+
+class JobApplication(ABC):
+    """Runs and stops the workers of the jobs of `database.consumer`, and the receiver if there is one."""
+
+    def __init__(self, name: str, database: Database, grace: float) -> None:
+        self.name = name
+        self.counters = WorkCounters()
+        self._table = database.table
+        self._grace = grace
+        self._database = database
+        self._time = Clock(time.monotonic, time.sleep, random.random)
+        self._stop = threading.Event()
+        self._renewal: LeaseRenewal | None = None  # of the worker that runs in this process
+        self._receiver: Consumer | None = None
+
+    def run(self, workers: int = 4, listen: Address | None = None) -> None:
+        """Run a receiver (when there are topics) and `workers` workers, each in a process of its own.
+
+        Runs until SIGTERM, SIGINT or `stop`; then each worker finishes its current job within `grace`
+        seconds and gives back the others. A process that dies is restarted, and its jobs become ready
+        for others at once. With `listen` (host and port) each process serves its health and metrics: the
+        first worker on that port, the others on the following ports, the receiver on the last one. Raises
+        Unreachable, ReadOnlyDatabase, InboxUnusable or Failed when it cannot begin.
+        """
+        if workers < 1:
+            raise UsageError(f"workers={workers}: must be at least one")
+        self._check()
+        worker = Role(self._run_worker, self.stop, self._monitored())
+        roles = {f"worker-{number}": worker for number in range(1, workers + 1)}
+        if self._receiver is not None:
+            roles["receiver"] = self._receiver.role()
+        self._stop.clear()
+        Fleet(roles, self._expire, self._grace, listen).run(self._stop)
+
+    def work(self) -> None:
+        """Run one worker in this thread until SIGTERM, SIGINT or `stop`. Raises the same errors as `run`."""
+        self._check()
+        self._stop.clear()
+        with Stopping(self._stop.set):
+            self._new_worker(f"{socket.gethostname()}/{os.getpid()}", kill=False).run(self._stop.is_set)
+
+    def receive(self) -> None:
+        """Run the receiver in this thread until SIGTERM, SIGINT or `stop`. Raises what Consumer.run does."""
+        if self._receiver is None:
+            raise UsageError(f"{self!r} has no topics", remedy="pass kafka={...} and topics=[...]")
+        self._receiver.run()
+
+    def stop(self) -> None:
+        """Ask `run`, `work` and `receive` to end. May be called from any thread."""
+        self._stop.set()
+        if self._receiver is not None:
+            self._receiver.stop()
+
+    def window(self, keep: timedelta | None = None) -> timedelta | None:
+        """Return how long the inbox must remember events, as Consumer.window does; without topics, `keep`."""
+        return keep if self._receiver is None else self._receiver.window(keep)
+
+    def subscription(self) -> Subscription:
+        """Return which records the inbox receives. Raises UsageError if it has no topics."""
+        if self._receiver is None:
+            raise UsageError(f"{self!r} has no topics", remedy="name an application that reads from Kafka")
+        return self._receiver.subscription()
+
+    @property
+    def dsn(self) -> Secret:
+        """The connection string of the database."""
+        return self._database.dsn
+
+    @property
+    def table(self) -> str:
+        """The name of the inbox table."""
+        return self._table
+
+    @abstractmethod
+    def _new_worker(self, name: str, kill: bool) -> RegisteredWorker:
+        """Create a worker. With `kill` it has a process of its own, which it may end."""
+
+    @abstractmethod
+    def _check_tables(self, conn: psycopg.Connection[Any]) -> None:
+        """Raise InboxUnusable if a table is missing."""
+
+    def _monitored(self) -> MonitoredWorker:
+        return MonitoredWorker(self.name, self.counters, lambda: self._renewal)
+
+    def _check(self) -> None:
+        """Raise what `run` raises when it cannot begin, before any process is started."""
+        session = WorkerSession(self._database)
+        session.open()
+        try:
+            self._check_tables(session.connection())
+        finally:
+            session.close()
+
+    def _run_worker(self, name: str) -> None:
+        worker = self._new_worker(name, kill=True)
+        self._renewal = worker.renewal
+        worker.run(self._stop.is_set)
+
+    def _expire(self, name: str) -> None:
+        """End the lease of a dead process, so that its jobs become ready at once."""
+        session = WorkerSession(self._database)
+        try:
+            values = {"consumer": self._database.consumer, "name": name}
+            cursor_of(session.connection()).execute(
+                job_tables.compose("durable_expire_lease", self._table), values
+            )
+            session.commit()
+        finally:
+            session.close()

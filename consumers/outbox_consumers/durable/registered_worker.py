@@ -1,0 +1,133 @@
+"""What every worker of the job queue does: register, hold a lease, wait for the database, unregister."""
+
+from __future__ import annotations
+
+import logging
+from abc import ABC, abstractmethod
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Final
+
+import psycopg
+from psycopg import errors
+
+from outbox_consumers.durable.counters import WorkCounters
+from outbox_consumers.durable.in_progress import JobsInProgress
+from outbox_consumers.durable.job_session import LazyConnection, WorkerSession
+from outbox_consumers.durable.jobs import missing
+from outbox_consumers.durable.lease import Lease, LeaseRenewal
+from outbox_consumers.durable.queue import JobQueue
+from outbox_consumers.errors import ReadOnlyDatabase
+from outbox_consumers.handlers.retry import TRANSIENT, RetryStrategy
+from outbox_consumers.handlers.session import Database
+from outbox_consumers.inbox import job_tables
+from outbox_consumers.inbox.claims import cursor_of
+from outbox_consumers.loop.outage import Clock
+from outbox_consumers.records.record_layout import RecordLayout
+
+log = logging.getLogger("outbox_consumers")
+
+POLL_SECONDS: Final = 1.0
+DATABASE_ERRORS: Final = (psycopg.Error, ReadOnlyDatabase)  # the latter during a failover
+
+
+@dataclass(frozen=True, slots=True)
+class WorkerSettings:
+    """The settings that all workers of one durable inbox share."""
+
+    database: Database
+    lease: Lease
+    retry: RetryStrategy
+    keep: float  # seconds for which done jobs are kept
+    layout: RecordLayout | None
+
+
+class RegisteredWorker(ABC):
+    """One run of a worker, in the calling thread; a second thread renews its lease."""
+
+    def __init__(self, name: str, settings: WorkerSettings, counters: WorkCounters, time: Clock) -> None:
+        database = settings.database
+        self._name = name
+        self._settings = settings
+        self._counters = counters
+        self._time = time
+        self._session = WorkerSession(database)
+        self._queue = JobQueue(database.consumer, database.table, settings.keep, settings.layout)
+        self._jobs = JobsInProgress()
+        self.renewal = LeaseRenewal(database, settings.lease, self._jobs, self._queue, counters, time.now)
+        self._register_statement = job_tables.compose("durable_register", database.table)
+        self._unregister_statement = job_tables.compose("durable_unregister", database.table)
+        self._worker_id = self._former_id = 0  # the former one until it is removed
+        self._registered_conn: LazyConnection | None = None
+        self._outages = 0
+
+    def run(self, stopping: Callable[[], bool]) -> None:
+        """Work until `stopping` returns True; then finish the current job and give back the others.
+
+        Raises Unreachable, ReadOnlyDatabase or InboxUnusable when it cannot begin. If the database becomes
+        unreachable later, the worker waits for it.
+        """
+        self._session.open()
+        self._ensure_registered()
+        self.renewal.start()
+        try:
+            while not stopping():
+                self._work_once(stopping)
+        finally:
+            try:
+                self._unregister()
+            finally:
+                self.renewal.stop()
+                self._session.close()
+
+    @abstractmethod
+    def _work_once(self, stopping: Callable[[], bool]) -> None:
+        """Take some jobs and work on them; wait if there are none."""
+
+    @abstractmethod
+    def _finish(self) -> None:
+        """End or give back the jobs that this worker still holds."""
+
+    def _ensure_registered(self) -> None:
+        """Register this worker, unless it is registered on this connection and still holds its lease."""
+        conn = self._session.connection()
+        if conn is self._registered_conn and self.renewal.is_held():
+            return
+        self._former_id, self._worker_id = self._worker_id or self._former_id, 0
+        self.renewal.set_worker(None)
+        values = {
+            "consumer": self._settings.database.consumer,
+            "name": self._name,
+            "lease": self._settings.lease.seconds,
+        }
+        cursor = cursor_of(conn)
+        try:
+            if self._former_id:
+                cursor.execute(self._unregister_statement, {"worker": self._former_id})
+            found = cursor.execute(self._register_statement, values).fetchone()
+        except errors.UndefinedTable:
+            raise missing(self._settings.database.table) from None
+        self._session.commit()
+        assert found is not None
+        self._worker_id, self._former_id, self._registered_conn = found[0], 0, conn
+        self.renewal.set_worker(self._worker_id, conn)
+
+    def _unregister(self) -> None:
+        """Commit what was handled, give back the other jobs and unregister."""
+        try:
+            self._finish()
+            if self._worker_id:
+                self.renewal.set_worker(None)
+                cursor_of(self._session.connection()).execute(
+                    self._unregister_statement, {"worker": self._worker_id}
+                )
+                self._session.commit()
+        except DATABASE_ERRORS as error:
+            log.warning("could not give back its jobs; others get them when the lease has expired: %s", error)
+            self._session.rollback()
+
+    def _wait_for_database(self, error: Exception) -> None:
+        self._outages += 1
+        delay = TRANSIENT.delay(self._outages, self._time.random())
+        log.warning("no database connection, trying again in %.1f s: %s", delay, " ".join(str(error).split()))
+        self.renewal.wait(delay)
