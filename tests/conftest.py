@@ -16,6 +16,7 @@ pytest_plugins = [
     "fixtures.provision",
     "fixtures.consumer",
     "fixtures.durable",
+    "fixtures.webhooks",
     "fixtures.connector",
     "fixtures.verdicts",
     "fixtures.pipeline_under_watch",

@@ -8,14 +8,14 @@ from typing import TypeAlias
 
 from outbox_connectors.errors import OutboxError
 from outbox_consumers.consumer import Consumer
-from outbox_consumers.durable import DurableInbox
+from outbox_consumers.durable.job_application import JobApplication
 from outbox_consumers.errors import UsageError
 
-Application: TypeAlias = Consumer | DurableInbox
+Application: TypeAlias = Consumer | JobApplication
 
 
 def load(reference: str) -> Application:
-    """Import `module` and return its attribute, a Consumer or a DurableInbox.
+    """Import `module` and return its attribute: a Consumer, a DurableInbox or Webhooks.
 
     Raises a UsageError that names the wrong part. An OutboxError that the module itself raises (a refused
     setting, a handler with a wrong signature) is raised unchanged.

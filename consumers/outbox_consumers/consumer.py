@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import functools
-import gc
 import logging
 import random
 import sys
@@ -60,6 +59,7 @@ from outbox_consumers.loop.unpark import Unparker
 from outbox_consumers.loop.unscoped_ids import ScopedClaims, checked_topics
 from outbox_consumers.processes.counters import ConsumerCounters
 from outbox_consumers.processes.fleet import Address, Fleet, Role, fill
+from outbox_consumers.processes.garbage_collection import rare_collections
 from outbox_consumers.processes.health import Health, MonitoredConsumer, ProcessState
 from outbox_consumers.processes.log_filter import escape_log_record
 from outbox_consumers.records.record_layout import RecordLayout, foreign_layout
@@ -294,7 +294,7 @@ class Consumer:
         session.open()
         source = self._source()
         loop = self._loop(source, session, crashes, database)
-        with Stopping(self.stop), _rare_collections(20 * self._loop_settings.batch_size):
+        with Stopping(self.stop), rare_collections(20 * self._loop_settings.batch_size):
             try:
                 if topic := self._dead_letter_topic:
                     TopicListing(self._settings, OPEN_SECONDS).require_dead_letter_topic(topic)
@@ -438,21 +438,3 @@ class Consumer:
     def stop(self) -> None:
         """Ask `run` to stop. May be called from any thread and from a signal handler."""
         self._stop.set()
-
-
-@contextmanager
-def _rare_collections(objects: int) -> Iterator[None]:
-    """Run Python's garbage collector less often inside the block.
-
-    A batch holds about ten small objects per event. With the default threshold of 700 the collector visits
-    them several times per batch and finds nothing: reading headers costs 2.1 instead of 0.9 us (measured).
-    """
-    before, frozen = gc.get_threshold(), gc.get_freeze_count()
-    gc.set_threshold(max(objects, before[0]), *before[1:])
-    gc.freeze()
-    try:
-        yield
-    finally:
-        if not frozen:
-            gc.unfreeze()
-        gc.set_threshold(*before)

@@ -38,7 +38,7 @@ BESIDE = {
         "scenarios/test_verdicts_arrival.py",
         "scenarios/test_verdicts_relay.py",
     ),
-    "test-relay": ("integration/durable", "integration/relay"),
+    "test-relay": ("integration/durable", "integration/webhooks", "integration/relay"),
     "test-watch": (
         "integration/watch",
         "scenarios/test_verdicts_holders.py",

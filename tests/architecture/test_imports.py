@@ -40,6 +40,11 @@ def test_consuming_never_loads_the_road() -> None:
     assert loaded & {"outbox_pipeline", "requests", "yaml", "click", "rich"} == set()
 
 
+def test_only_sending_webhooks_loads_their_extra() -> None:
+    statement = "import outbox_consumers; assert 'outbox_consumers.webhooks' not in sys.modules"
+    assert "aiohttp" not in loaded_by(f"{statement}; import outbox_pipeline.cli.webhooks")
+
+
 def test_help_imports_no_command() -> None:
     loaded = loaded_by("from outbox_pipeline.cli import cli; cli.main(['--help'], standalone_mode=False)")
     assert loaded & {"psycopg", "requests", "yaml", "rich", "confluent_kafka"} == set()

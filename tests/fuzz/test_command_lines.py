@@ -87,7 +87,7 @@ def test_command_lines(new_relayed: NewRelayed, tmp_path: Path, monkeypatch: pyt
     monkeypatch.setattr("sys.stdin", io.TextIOWrapper(io.BytesIO()))
     with Path("large").open("wb") as file:
         file.truncate(400_000_000)
-    assert outboxctl("inbox", "init", "--durable") == 0
+    assert outboxctl("inbox", "init", "--webhooks") == 0
 
     def check(example: tuple[list[str], bool]) -> None:
         line, as_json = example

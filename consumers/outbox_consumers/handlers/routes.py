@@ -139,6 +139,11 @@ class Routes:
         route.upcasts = self.upcasts.of(route.event_type)
         self.by_type[key] = route
 
+    def add_fallback(self, route: Route) -> None:
+        """Register a handler that also gets the events of all types without a handler of their own."""
+        self.add(route)
+        self.fallback = route
+
     def wrapped(self, wrap: Callable[[Route], Route]) -> Routes:
         """Return a copy in which every handler's route is replaced by `wrap(route)`."""
         copied = copy(self)

@@ -8,11 +8,10 @@ from typing import Any, Final
 
 import psycopg
 from psycopg import sql as composing
-from psycopg.rows import tuple_row
 
 from outbox_consumers import sql
 from outbox_consumers.inbox.claims import DEFAULT_TABLE
-from outbox_consumers.inbox.schema import Step
+from outbox_consumers.inbox.schema import Step, missing_tables
 
 # The jobs in each index, and the statement that creates it.
 INDEXES: Final = {
@@ -71,10 +70,7 @@ def steps(table: str = DEFAULT_TABLE, roles: Sequence[str] = ()) -> tuple[Step, 
 
 def missing(conn: psycopg.Connection[Any], table: str = DEFAULT_TABLE) -> tuple[str, ...]:
     """Return the names of the tables of the durable inbox that do not exist."""
-    cursor = psycopg.Cursor(conn, row_factory=tuple_row)
-    names = {job(table).as_string(None): f"{table}_job", worker(table).as_string(None): f"{table}_worker"}
-    existing = {name for (name,) in cursor.execute(sql.get("find_tables"), {"tables": list(names)})}
-    return tuple(name for quoted, name in names.items() if quoted not in existing)
+    return missing_tables(conn, (f"{table}_job", f"{table}_worker"))
 
 
 def index_names(table: str) -> tuple[str, ...]:

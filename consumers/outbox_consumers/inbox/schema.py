@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import UTC, date, datetime, timedelta
 from typing import Any
@@ -17,7 +17,7 @@ from outbox_consumers.errors import InboxUnusable
 from outbox_consumers.inbox.claims import DEFAULT_TABLE
 from outbox_consumers.inbox.retention import AHEAD, create_day
 
-RELATIONS = ("table", "partition", "index")  # steps of other kinds are applied anew each time
+RELATIONS = ("table", "partition", "index", "view")  # steps of other kinds are applied anew each time
 
 
 @dataclass(frozen=True, slots=True)
@@ -69,18 +69,22 @@ def _default(table: str) -> str:
 
 def missing(conn: psycopg.Connection[Any], table: str = DEFAULT_TABLE) -> tuple[str, ...]:
     """Return the tables of the inbox that do not exist."""
+    return missing_tables(
+        conn, (table if what == "inbox" else f"{table}_{what}" for what in sql.tables(table))
+    )
+
+
+def missing_tables(conn: psycopg.Connection[Any], tables: Iterable[str]) -> tuple[str, ...]:
+    """Return those of these tables that do not exist."""
     cursor = psycopg.Cursor(conn, row_factory=tuple_row)
-    names = {
-        part.as_string(None): table if what == "inbox" else f"{table}_{what}"
-        for what, part in sql.tables(table).items()
-    }
+    names = {sql.table(name).as_string(None): name for name in tables}
     found = cursor.execute(sql.get("find_tables"), {"tables": list(names)})
     there = {name for (name,) in found}
     return tuple(name for quoted, name in names.items() if quoted not in there)
 
 
 def existing(conn: psycopg.Connection[Any], table: str, todo: Sequence[Step]) -> set[Step]:
-    """Return the steps whose table, partition or index exists already."""
+    """Return the steps whose table, partition, index or view exists already."""
     schema = table[: table.find(".") + 1]  # an index is in the schema of its table
     names = {
         sql.table(schema + step.name if step.kind == "index" else step.name).as_string(None): step

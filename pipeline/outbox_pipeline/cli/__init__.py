@@ -51,6 +51,7 @@ COMMANDS: dict[str, tuple[str, str]] = {
     "relay": ("relay:relay_", "Publish rows of the outbox to Kafka or RabbitMQ, without Kafka Connect."),
     "consume": ("consume:consume", "Run a consumer application."),
     "inbox": ("inbox:inbox", "Create, inspect and maintain a consumer's inbox table."),
+    "webhooks": ("webhooks:webhooks", "Manage webhook endpoints and their deliveries."),
     "dead-letters": ("dead_letters:dead_letters", "List, redrive and discard dead letters."),
     "support-bundle": ("support_bundle:support_bundle", "Collect what a bug report needs, secrets masked."),
     "schema": ("json_schema:schema", "Print the JSON Schema of the definition file."),

@@ -48,7 +48,7 @@ def consume(
     log_level: str,
     log_format: str,
 ) -> None:
-    """Run the application APP of MODULE, a Consumer or a DurableInbox, until SIGTERM or Ctrl-C.
+    """Run the application APP of MODULE, a Consumer, DurableInbox or Webhooks, until SIGTERM or Ctrl-C.
 
     MODULE is searched for in the current folder first. The open transaction is finished before the command
     ends. A worker process that dies is restarted. A Consumer uses at most one worker per partition; a

@@ -8,6 +8,7 @@ from psycopg.rows import TupleRow
 from outbox_connectors.definition import Secret
 from outbox_consumers import sql
 from outbox_consumers.inbox import job_tables as jobs
+from outbox_consumers.webhooks import webhook_tables
 from outbox_pipeline.servers import postgres, trust
 
 
@@ -25,6 +26,7 @@ def connect(dsn: str, command: str, table: str) -> psycopg.Connection[TupleRow]:
     conn = postgres.connect(Secret(dsn), application_name=f"outboxctl {command}", pooler=True)
     try:
         names = [*sql.tables(table).values(), jobs.job(table), jobs.worker(table)]
+        names += map(sql.table, webhook_tables.names(table).values())
         trust.refuse_first(trust.find_untrusted(conn, [name.as_string(None) for name in names]))
     except BaseException:
         conn.close()

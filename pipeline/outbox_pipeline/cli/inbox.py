@@ -18,6 +18,7 @@ from outbox_connectors.text import quantities
 from outbox_consumers import application, durable
 from outbox_consumers.inbox import retention, row_security, schema
 from outbox_consumers.inbox.claims import DEFAULT_TABLE, inbox_missing
+from outbox_consumers.webhooks import webhook_tables
 from outbox_pipeline.cli import Invocation, consumer_database, output, pass_invocation
 from outbox_pipeline.cli.confirmation import confirm
 from outbox_pipeline.cli.moments import moment
@@ -52,6 +53,7 @@ def inbox() -> None:
     help="Restrict the roles of --grant to the rows of this consumer. Repeatable.",
 )
 @click.option("--durable", "with_jobs", is_flag=True, help="Also create the tables of a DurableInbox.")
+@click.option("--webhooks", is_flag=True, help="Also create the tables of webhooks. Implies --durable.")
 @click.option("--dry-run", is_flag=True, help="Show what would be done and change nothing.")
 @click.option("--sql", "as_sql", is_flag=True, help="Print the SQL statements instead of running them.")
 @pass_invocation
@@ -62,13 +64,18 @@ def init(
     roles: tuple[str, ...],
     consumers: tuple[str, ...],
     with_jobs: bool,
+    webhooks: bool,
     dry_run: bool,
     as_sql: bool,
 ) -> None:
     """Create the inbox table in the consumer's database. Running the command again changes nothing."""
     if consumers and not roles:
         raise UsageError("--consumer restricts a role, but none is named", remedy="add --grant ROLE")
+    with_jobs = with_jobs or webhooks
     todo = schema.steps(table, roles) + (durable.steps(table, roles) if with_jobs else ())
+    if webhooks:
+        todo += webhook_tables.steps(table, roles)
+        consumers += (webhook_tables.CONSUMER,) if consumers else ()
     if as_sql:
         _show_sql(invocation, todo + row_security.steps(table, roles, consumers, jobs=with_jobs))
         return

@@ -27,7 +27,7 @@ NewDatabase: TypeAlias = Callable[[Stack], Database]
 NAMES = sorted(
     path.stem
     for path in Path(sql.__file__).parent.glob("*.sql")
-    if not path.stem.startswith("durable_")  # see test_durable_sql
+    if not path.stem.startswith(("durable_", "webhook_"))  # see durable/test_sql.py
 )
 
 

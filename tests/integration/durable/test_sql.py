@@ -16,11 +16,14 @@ from fixtures.provision import PROGRAM, Site
 from fixtures.stack import Database
 from outbox_consumers import sql
 from outbox_consumers.inbox import job_tables, schema
+from outbox_consumers.webhooks import webhook_tables
 from support.durable_workers import JobDatabase, running_workers
 from support.secret_files import from_file
 from support.waiting import until
 
-NAMES = sorted(path.stem for path in Path(sql.__file__).parent.glob("durable_*.sql"))
+NAMES = sorted(
+    path.stem for kind in ("durable", "webhook") for path in Path(sql.__file__).parent.glob(f"{kind}_*.sql")
+)
 
 
 @pytest.mark.matrix
@@ -29,6 +32,7 @@ def test_every_statement_can_be_prepared(site: Site) -> None:
         schema.apply(conn, schema.steps())
         schema.apply(conn, job_tables.steps())
         schema.apply(conn, job_tables.steps(roles=[conn.info.user]))
+        schema.apply(conn, webhook_tables.steps(roles=[conn.info.user]))
         refused = {name: reason for name in NAMES if (reason := refusal(conn, name))}
     assert not refused, "\n".join(f"{name}: {reason}" for name, reason in refused.items())
 
@@ -48,8 +52,7 @@ def test_jobs_are_handled_on_every_server(site: Site, tmp_path: Path) -> None:
 def refusal(conn: psycopg.Connection, name: str) -> str:
     """Prepare a statement, and return the error of the server, empty without one."""
     parts = {
-        "job": job_tables.job("inbox"),
-        "worker": job_tables.worker("inbox"),
+        **webhook_tables.placeholders("inbox"),
         "index": composing.Identifier("x"),
         "role": composing.Identifier("x"),
     }

@@ -1,0 +1,5 @@
+-- Queue dead or delivered jobs again, with all attempts. They count as waiting from now on.
+UPDATE {job}
+SET state = CASE WHEN queue IS NULL THEN 'ready' ELSE 'new' END,
+    attempts = 0, suspect = false, created_at = now(), due_at = now(), ended_at = NULL
+WHERE position = ANY(%(positions)b::bigint[]) AND ended_at IS NOT NULL

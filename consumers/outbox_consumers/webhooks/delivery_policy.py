@@ -1,0 +1,145 @@
+"""The limits of deliveries, and what follows from an attempt for its job and its endpoint. No I/O."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+from datetime import UTC, datetime, timedelta
+from email.utils import parsedate_to_datetime
+from enum import StrEnum
+from http import HTTPStatus
+from ipaddress import ip_network
+from typing import Final
+
+from outbox_consumers.errors import UsageError
+from outbox_consumers.handlers.retry import RetryStrategy
+
+# After 4 s, 16 s, 1 min, 4 min, 17 min and 68 min, then every 2 hours: 23.5 hours in all.
+ABOUT_A_DAY: Final = RetryStrategy(max_attempts=18, exponential_wait=4, max_wait=7200)
+MANY_FAILURES: Final = 10  # in a row: the fault is probably the endpoint's, not that of single events
+THROTTLE_SECONDS: Final = 1.0  # without new requests after each further failure
+_TEMPORARY: Final = (HTTPStatus.REQUEST_TIMEOUT, HTTPStatus.TOO_MANY_REQUESTS)
+_LIMITS: Final = (
+    "timeout",
+    "connect_timeout",
+    "max_retry_after",
+    "suspend_after",
+    "max_bytes",
+    "max_requests",
+)
+
+
+@dataclass(frozen=True, slots=True)
+class DeliveryPolicy:
+    """The limits of webhook deliveries. Times are in seconds.
+
+    `timeout` limits a whole request, `connect_timeout` its name resolution, connection and TLS handshake.
+    `Retry-After` is honoured up to `max_retry_after`. An endpoint that has only failed for `suspend_after` is
+    suspended. A body of more than `max_bytes` becomes a dead letter without being sent. Each worker has at
+    most `max_requests` requests to one endpoint in progress.
+
+    Only public addresses are connected to, and those in `allow_networks`, such as `["10.1.0.0/16"]`.
+    `ca_file` names certificate authorities to trust besides those of the system.
+    """
+
+    timeout: float = 15.0
+    connect_timeout: float = 5.0
+    retry: RetryStrategy = ABOUT_A_DAY
+    max_retry_after: float = 3600.0
+    suspend_after: float = 86_400.0
+    max_bytes: int = 256 * 1024
+    max_requests: int = 64
+    allow_networks: Sequence[str] = ()
+    ca_file: str | None = None
+
+    def __post_init__(self) -> None:
+        for name in _LIMITS:
+            if not 0 < getattr(self, name) < math.inf:
+                raise UsageError(f"{name}={getattr(self, name)}: must be more than 0 and finite")
+        try:
+            for network in self.allow_networks:
+                ip_network(network)
+        except ValueError as error:
+            raise UsageError(f"allow_networks: {error}", remedy='write ["10.1.0.0/16"]') from None
+
+
+@dataclass(frozen=True, slots=True)
+class AttemptResult:
+    """What one attempt yielded. Without a response `status` is None, and `detail` says why."""
+
+    status: int | None
+    detail: str = ""  # with a status other than 2xx: the first kilobyte of the body
+    seconds: float = 0.0
+    retry_after: float = 0.0
+    too_large: bool = False
+
+    @property
+    def delivered(self) -> bool:
+        """Whether the endpoint has accepted the event."""
+        return self.status is not None and 200 <= self.status < 300
+
+    def __str__(self) -> str:
+        return self.detail if self.status is None else f"HTTP {self.status} {self.detail}".rstrip()
+
+
+class AttemptOutcome(StrEnum):
+    """What becomes of a job after an attempt. The delivery log and the metrics show these words."""
+
+    DELIVERED = "delivered"
+    RETRY = "retry"
+    DEAD = "dead"
+    GONE = "gone"  # the job keeps its place, in case the endpoint is resumed
+
+
+def outcome_of(result: AttemptResult, attempts: int, policy: DeliveryPolicy) -> AttemptOutcome:
+    """Decide what becomes of a job whose attempt number `attempts` had this result."""
+    if result.delivered:
+        return AttemptOutcome.DELIVERED
+    if result.status == HTTPStatus.GONE:
+        return AttemptOutcome.GONE
+    rejected = result.status in range(400, 500) and result.status not in _TEMPORARY
+    if rejected or result.too_large or policy.retry.exhausted(attempts):
+        return AttemptOutcome.DEAD
+    return AttemptOutcome.RETRY
+
+
+def retry_after_seconds(header: str, now: float, longest: float) -> float:
+    """Read `Retry-After`, seconds or a date, as seconds from 0 to `longest`; 0 if it is malformed."""
+    if header.isdecimal():
+        return min(float(header), longest)
+    try:
+        date = parsedate_to_datetime(header)
+        seconds = date.replace(tzinfo=date.tzinfo or UTC).timestamp() - now
+    except (ValueError, OverflowError):
+        return 0.0
+    return min(max(seconds, 0.0), longest)
+
+
+@dataclass(frozen=True, slots=True)
+class EndpointHealth:
+    """An endpoint's state, its failures since the last success, and the earliest time of its next request."""
+
+    name: str
+    state: str = "active"
+    failures: int = 0
+    failing_since: datetime | None = None
+    last_error: str = ""
+    not_before: datetime | None = None
+
+    def after(self, result: AttemptResult, now: datetime, policy: DeliveryPolicy) -> EndpointHealth:
+        """Return the health after one more attempt. A success does not resume an endpoint."""
+        if result.too_large:
+            return self
+        if result.delivered:
+            return replace(self, failures=0, failing_since=None, last_error="")
+        state, failures, since = self.state, self.failures + 1, self.failing_since or now
+        many = failures >= MANY_FAILURES
+        if result.status == HTTPStatus.GONE:
+            state = "gone"
+        elif state == "active" and many and (now - since).total_seconds() >= policy.suspend_after:
+            state = "suspended"
+        not_before = self.not_before
+        if wait := max(result.retry_after, THROTTLE_SECONDS if many else 0):
+            not_before = max(now + timedelta(seconds=wait), not_before or now)
+        return EndpointHealth(self.name, state, failures, since, str(result), not_before)

@@ -1,0 +1,165 @@
+"""A worker of the job queue that has many requests in progress and waits for none of them.
+
+Each round is one transaction: it records the attempts that have ended and leases the next jobs, whose
+requests start after the commit. The next job of a key becomes ready only when its predecessor is recorded as
+delivered or dead, so a crash repeats requests but never lets a new event overtake an earlier one.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable
+from datetime import UTC, datetime
+from queue import SimpleQueue
+from typing import TYPE_CHECKING, Final
+
+from outbox_connectors.text.escaping import excerpt
+from outbox_consumers.durable.jobs import LeasedJob
+from outbox_consumers.durable.key_order import SORT_AT_ONCE
+from outbox_consumers.durable.registered_worker import (
+    DATABASE_ERRORS,
+    POLL_SECONDS,
+    RegisteredWorker,
+    WorkerSettings,
+)
+from outbox_consumers.event import about
+from outbox_consumers.handlers.retry import is_transient
+from outbox_consumers.loop.outage import Clock
+from outbox_consumers.processes.garbage_collection import rare_collections
+from outbox_consumers.webhooks.delivery_metrics import DeliveryCounts
+from outbox_consumers.webhooks.delivery_policy import (
+    AttemptOutcome,
+    AttemptResult,
+    DeliveryPolicy,
+    EndpointHealth,
+    outcome_of,
+)
+from outbox_consumers.webhooks.delivery_queue import DeliveryAttempt, DeliveryQueue
+from outbox_consumers.webhooks.request_limits import START_AT_ONCE, TOTAL_LIMIT, RequestLimits
+
+if TYPE_CHECKING:
+    from outbox_consumers.webhooks.http_client import WebhookClient
+
+log = logging.getLogger("outbox_consumers")
+
+PRUNE_SECONDS: Final = 10.0
+_OBJECTS_PER_REQUEST: Final = 100
+_LOGGED_BYTES: Final = 300  # of a response; the delivery log has more
+
+
+class DeliveryWorker(RegisteredWorker):
+    """Delivers webhooks. `clock` returns epoch seconds."""
+
+    def __init__(
+        self,
+        name: str,
+        settings: WorkerSettings,
+        policy: DeliveryPolicy,
+        client: WebhookClient,
+        counts: DeliveryCounts,
+        time: Clock,
+        clock: Callable[[], float],
+    ) -> None:
+        super().__init__(name, settings, counts.jobs, time)
+        self._policy = policy
+        self._client = client
+        self._counts = counts
+        self._clock = clock
+        self._deliveries = DeliveryQueue(self._queue, settings.database.table, policy)
+        self._limits = RequestLimits(policy.max_requests)
+        self._ended: SimpleQueue[tuple[str, LeasedJob, AttemptResult]] = SimpleQueue()
+        self._unrecorded: list[DeliveryAttempt] = []
+        self._prune_at = 0.0
+
+    def run(self, stopping: Callable[[], bool]) -> None:
+        """Deliver until `stopping` returns True; then wait for the requests in progress and record them."""
+        with self._client, rare_collections(_OBJECTS_PER_REQUEST * TOTAL_LIMIT):
+            super().run(stopping)
+
+    def _work_once(self, stopping: Callable[[], bool]) -> None:
+        self._collect(self._ended.qsize())
+        try:
+            self._ensure_registered()
+            self._prune()
+            more = self._round(take=True)
+        except DATABASE_ERRORS as error:
+            self._session.rollback()
+            if not is_transient(error):
+                raise
+            self._wait_for_database(error)
+            return
+        self._outages = 0
+        if not more:
+            self.renewal.wait(POLL_SECONDS)
+
+    def _finish(self) -> None:
+        self._collect(self._limits.running)
+        if self._unrecorded:
+            self._round(take=False)
+
+    def _round(self, *, take: bool) -> bool:
+        """Record attempts and start new ones; return whether more jobs wait to be sorted or taken."""
+        conn, now = self._session.connection(), datetime.fromtimestamp(self._clock(), UTC)
+        changed, taken, held, new = [], [], 0, 0
+        if self._unrecorded:
+            # Endpoints are locked before their jobs, as in `Endpoints.resume` and `Endpoints.remove`.
+            changed = self._deliveries.update_health(conn, self._unrecorded, now)
+            held = self._deliveries.record(conn, self._worker_id, self._unrecorded)
+        if take:
+            new = self._queue.sort_new(conn)
+            self._queue.activate_due(conn)
+            taken = self._deliveries.take(conn, self._worker_id, self._limits, now)
+        self._session.commit()
+        self._counters.fenced += len(self._unrecorded) - held
+        self._unrecorded.clear()
+        for health in changed:
+            _log_state(health)
+        for endpoint, _ in taken:
+            self._limits.begin(endpoint.name)
+        self._counters.taken += len(taken)
+        self._client.start(taken, self._on_end)
+        return new == SORT_AT_ONCE or len(taken) == START_AT_ONCE
+
+    def _on_end(self, endpoint: str, job: LeasedJob, result: AttemptResult) -> None:
+        """Pass an ended request from the client's thread to the worker's."""
+        self._ended.put((endpoint, job, result))
+        self.renewal.wake()
+
+    def _collect(self, requests: int) -> None:
+        """Wait until this many requests have ended, and decide what becomes of their jobs."""
+        for _ in range(requests):
+            endpoint, job, result = self._ended.get()
+            number = job.attempts + 1
+            delay = max(result.retry_after, self._policy.retry.delay(number, self._time.random()))
+            attempt = DeliveryAttempt(endpoint, job, result, outcome_of(result, number, self._policy), delay)
+            self._limits.end(endpoint, result.delivered)
+            self._counts.add(endpoint, attempt.outcome, result.seconds)
+            self._unrecorded.append(attempt)
+            if not result.delivered:
+                _log_failure(attempt)
+
+    def _prune(self) -> None:
+        if self._time.now() >= self._prune_at:
+            more = self._deliveries.prune(self._session.connection(), self._settings.keep)
+            self._prune_at = self._time.now() + (0 if more else PRUNE_SECONDS)
+
+
+def _log_failure(attempt: DeliveryAttempt) -> None:
+    event, retried = attempt.job.event, attempt.outcome is AttemptOutcome.RETRY
+    log.log(
+        logging.WARNING if retried else logging.ERROR,
+        "event %s to endpoint %s failed, attempt %d, %s: %s",
+        event.id,
+        attempt.endpoint,
+        attempt.number,
+        f"again in {attempt.delay:.0f} s" if retried else "not tried again",
+        excerpt(str(attempt.result), _LOGGED_BYTES),
+        extra=about(event),
+    )
+
+
+def _log_state(health: EndpointHealth) -> None:
+    name = health.name
+    log.error(
+        "endpoint %s is %s and gets no requests until outboxctl webhooks resume %s", name, health.state, name
+    )

@@ -1,0 +1,161 @@
+"""The application that delivers events to webhook endpoints."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import closing, contextmanager, nullcontext
+from importlib.util import find_spec
+from typing import TYPE_CHECKING, Any, Final
+from uuid import UUID
+
+import psycopg
+
+from outbox_connectors.definition import Secret
+from outbox_consumers.consumer import Consumer
+from outbox_consumers.durable.job_application import JobApplication
+from outbox_consumers.durable.job_session import WorkerSession
+from outbox_consumers.durable.jobs import Job
+from outbox_consumers.durable.lease import Lease
+from outbox_consumers.durable.registered_worker import WorkerSettings
+from outbox_consumers.errors import UnreadablePayload, UsageError
+from outbox_consumers.handlers.routes import Route
+from outbox_consumers.handlers.session import Database, Status, located
+from outbox_consumers.inbox.claims import DEFAULT_TABLE, claim
+from outbox_consumers.loop.kafka_settings import Start
+from outbox_consumers.records.record_layout import RecordLayout
+from outbox_consumers.webhooks.addresses import Resolve, resolve_host
+from outbox_consumers.webhooks.delivery_metrics import DeliveryCounts, MonitoredDeliveries
+from outbox_consumers.webhooks.delivery_policy import AttemptResult, DeliveryPolicy
+from outbox_consumers.webhooks.delivery_worker import DeliveryWorker
+from outbox_consumers.webhooks.endpoints import ALL_EVENTS, Endpoints
+from outbox_consumers.webhooks.fan_out import FanOut, body_of
+from outbox_consumers.webhooks.webhook_tables import CONSUMER
+
+if TYPE_CHECKING:
+    from outbox_consumers.webhooks.http_client import WebhookClient
+
+TEST_TYPE: Final = "webhook.test"
+EVENTS_AT_ONCE: Final = 200
+RECORD_SECONDS: Final = 10.0  # for a stopping worker to record its last attempts
+
+
+class Webhooks(JobApplication):
+    """Delivers events from Kafka, from your own transactions, or both, to the endpoints that subscribe.
+
+        app = Webhooks("shop-webhooks", kafka={"bootstrap.servers": "..."}, dsn="...", topics=["orders"])
+        app.run(workers=2)
+
+    Each event becomes one job for each endpoint, in the queue of a durable inbox. Delivery is at least once,
+    with the event's id as `webhook-id`, and in order for each endpoint and key. A slow or failing endpoint
+    delays no other. Endpoints belong to the inbox `table`; see `Endpoints`.
+
+    The delivery log and the delivered jobs, which can be redelivered, are kept for `keep` seconds. `resolve`
+    returns the IP addresses of a host name, and `clock` the time in epoch seconds. The other arguments are
+    those of `DurableInbox`.
+    """
+
+    def __init__(
+        self,
+        name: str,
+        *,
+        dsn: str = "",
+        kafka: Mapping[str, Any] | None = None,
+        topics: Sequence[str] = (),
+        policy: DeliveryPolicy | None = None,
+        table: str = DEFAULT_TABLE,
+        start: Start = "earliest",
+        record: RecordLayout | str = "outbox",
+        lease: float = 30.0,
+        keep: float = 3 * 86_400.0,
+        notify: bool = True,
+        resolve: Resolve = resolve_host,
+        clock: Callable[[], float] = time.time,
+    ) -> None:
+        if not name or "\0" in name:
+            raise UsageError("webhooks need a name", remedy='write Webhooks("shop-webhooks", ...)')
+        if lease < 1 or keep < 0:
+            raise UsageError(
+                f"lease={lease:g}, keep={keep:g}: lease must be 1 or more, keep 0 or more seconds"
+            )
+        self._policy = policy or DeliveryPolicy()
+        database = Database(Secret(dsn), CONSUMER, table, idle_timeout=0)
+        super().__init__(name, database, grace=self._policy.timeout + RECORD_SECONDS)
+        self._lease, self._keep = Lease(lease), keep
+        self._resolve, self._clock = resolve, clock
+        self._counts = DeliveryCounts(self.counters)
+        self._fan_out = FanOut(table, notify)
+        if kafka is not None or topics:
+            self._receiver = Consumer(
+                name, kafka=kafka or {}, topics=topics, dsn=dsn, table=table, start=start, record=record
+            )
+            self._receiver._routes.add_fallback(Route(ALL_EVENTS, self._fan_out.enqueue, EVENTS_AT_ONCE))
+
+    def __repr__(self) -> str:
+        return f"<Webhooks {self.name}>"
+
+    def publish(
+        self,
+        conn: psycopg.Connection[Any],
+        type: str,
+        data: Any = None,
+        *,
+        key: str = "",
+        id: UUID | None = None,
+    ) -> int:
+        """Queue an event for its subscribers in the caller's transaction; return how many there are.
+
+        Never commits the caller's transaction; in autocommit mode outside one, it uses one of its own. An
+        `id` that was published or received before is ignored. Raises UsageError for data that is not JSON.
+        """
+        event = Job(type, data, key, id).event()
+        alone = conn.autocommit and conn.info.transaction_status == Status.IDLE
+        with conn.transaction() if alone else nullcontext():
+            if id is not None and not claim(conn, self.name, [id], table=self._table):
+                return 0
+            try:
+                return self._fan_out.enqueue(conn, [event])
+            except UnreadablePayload as error:
+                raise UsageError(str(error)) from None
+
+    def send_test(self, name: str) -> AttemptResult:
+        """Send one event of type `webhook.test` to an endpoint in any state. Stores and retries nothing."""
+        with self._endpoints() as endpoints:
+            endpoint = endpoints.get(name)
+        event = Job(TEST_TYPE, {"endpoint": name}).event()
+        with self._client() as client:
+            return client.send(endpoint, str(event.id), body_of(event))
+
+    def _client(self) -> WebhookClient:
+        if find_spec("aiohttp") is None:
+            raise UsageError(
+                "sending webhooks needs aiohttp", remedy="pip install 'outbox-pipeline[webhooks]'"
+            )
+        from outbox_consumers.webhooks.http_client import WebhookClient
+
+        return WebhookClient(self._policy, self._resolve, self._clock)
+
+    def _check(self) -> None:
+        self._client()
+        super()._check()
+
+    def _check_tables(self, conn: psycopg.Connection[Any]) -> None:
+        Endpoints(conn, self._table).find(())
+
+    def _new_worker(self, name: str, kill: bool) -> DeliveryWorker:
+        policy = self._policy
+        settings = WorkerSettings(located(self._database), self._lease, policy.retry, self._keep, None)
+        return DeliveryWorker(name, settings, policy, self._client(), self._counts, self._time, self._clock)
+
+    def _monitored(self) -> MonitoredDeliveries:
+        return MonitoredDeliveries(self.name, self._counts, lambda: self._renewal, self._status)
+
+    def _status(self) -> list[dict[str, Any]]:
+        with self._endpoints() as endpoints:
+            return endpoints.status()
+
+    @contextmanager
+    def _endpoints(self) -> Iterator[Endpoints]:
+        with closing(WorkerSession(self._database)) as session:
+            session.open()
+            yield Endpoints(session.connection(), self._table)

@@ -1,0 +1,169 @@
+"""Manage webhook endpoints, and read their backlog and delivery log."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Collection, Sequence
+from contextlib import suppress
+from dataclasses import asdict, dataclass
+from datetime import datetime, timedelta
+from functools import partial
+from typing import Any, Final
+from uuid import UUID
+
+import psycopg
+
+from outbox_consumers.errors import UsageError
+from outbox_consumers.inbox.claims import DEFAULT_TABLE
+from outbox_consumers.webhooks import webhook_tables
+from outbox_consumers.webhooks.addresses import check_url
+from outbox_consumers.webhooks.delivery_policy import EndpointHealth
+from outbox_consumers.webhooks.signing_keys import check_reference
+
+ALL_EVENTS: Final = "*"
+LONGEST_OVERLAP: Final = timedelta(days=365)
+_NAME: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,99}")
+
+
+@dataclass(frozen=True, slots=True)
+class Endpoint:
+    """Where an endpoint's requests go, and the references of the secrets that sign them."""
+
+    name: str
+    url: str
+    secret: str
+    previous_secret: str | None = None
+    previous_until: datetime | None = None
+
+    def secrets(self, now: float) -> tuple[str, ...]:
+        """Return the references of the secrets that sign at this time: two during a rotation."""
+        if self.previous_secret and self.previous_until and now < self.previous_until.timestamp():
+            return self.secret, self.previous_secret
+        return (self.secret,)
+
+
+class Endpoints:
+    """The webhook endpoints of an inbox. Works in the caller's transaction and never commits it.
+
+    Workers see a change within a second of its commit. Methods raise UsageError for an unknown endpoint or
+    an invalid value, and InboxUnusable without the tables.
+    """
+
+    def __init__(self, conn: psycopg.Connection[Any], table: str = DEFAULT_TABLE) -> None:
+        self._conn = conn
+        self._execute = partial(webhook_tables.execute, conn, table)
+
+    def add(
+        self,
+        name: str,
+        url: str,
+        *,
+        events: Sequence[str],
+        secret: str,
+        allow_http: bool = False,
+        replace: bool = False,
+    ) -> None:
+        """Subscribe a URL to future events of these types; `["*"]` means all. May be repeated.
+
+        `secret` is `${env:NAME}` or `${file:/path}`, which the workers resolve. With `replace`, an existing
+        endpoint gets this URL and these types, and keeps its state and waiting deliveries.
+        """
+        if not _NAME.fullmatch(name):
+            raise UsageError(
+                "the name of the endpoint is invalid",
+                remedy="use up to 100 letters, digits, '.', '_' and '-'",
+            )
+        _check_events(events)
+        check_url(url, allow_http=allow_http)
+        check_reference(secret)
+        values = {"name": name, "url": url, "events": sorted(set(events)), "secret": secret}
+        if not self._execute("webhook_add_endpoint", **values, replace=replace).rowcount:
+            raise UsageError(
+                f"endpoint {name} exists with other settings",
+                remedy="change URL and events with --replace, the secret with outboxctl webhooks rotate",
+            )
+
+    def find(self, names: Collection[str]) -> dict[str, Endpoint]:
+        """Return those of these endpoints that exist."""
+        rows = self._execute("webhook_read_endpoints", names=list(names))
+        return {row["name"]: Endpoint(**row) for row in rows}
+
+    def get(self, name: str) -> Endpoint:
+        """Return one endpoint."""
+        endpoint = self.find([name]).get(name)
+        if endpoint is None:
+            raise UsageError(f"there is no endpoint {name}", remedy="see outboxctl webhooks list")
+        return endpoint
+
+    def status(self) -> list[dict[str, Any]]:
+        """List all endpoints with their state and backlog. Reads every undelivered job."""
+        return self._execute("webhook_read_status").fetchall()
+
+    def pause(self, name: str) -> None:
+        """Start no more requests to an endpoint. Its events are collected until `resume`."""
+        self.get(name)
+        self._execute("webhook_pause", name=name)
+
+    def resume(self, name: str) -> None:
+        """Make an endpoint active, whatever its state, and try its failed deliveries at once."""
+        self.get(name)
+        self._execute("webhook_set_health", **asdict(EndpointHealth(name)))
+        self._execute("webhook_retry_now", name=name)
+
+    def rotate(self, name: str, secret: str, overlap: timedelta = timedelta(days=1)) -> None:
+        """Sign with a new secret, and for `overlap` also with the current one, but with no earlier one."""
+        check_reference(secret)
+        if overlap > LONGEST_OVERLAP:
+            raise UsageError("the overlap is too long", remedy=f"use at most {LONGEST_OVERLAP.days} days")
+        self.get(name)
+        self._execute("webhook_rotate", name=name, secret=secret, overlap=overlap)
+
+    def remove(self, name: str) -> None:
+        """Delete an endpoint with its waiting deliveries and dead letters. Its log stays until pruned."""
+        self.get(name)
+        with self._conn.transaction():
+            self._execute("webhook_remove_endpoint", name=name)
+            while True:  # a worker that records attempts locks these jobs in another order
+                with suppress(psycopg.errors.DeadlockDetected), self._conn.transaction():
+                    self._execute("webhook_remove_jobs", name=name)
+                    return
+
+    def attempts(
+        self,
+        name: str,
+        *,
+        event_id: UUID | None = None,
+        failed: bool = False,
+        before: int | None = None,
+        limit: int = 100,
+    ) -> list[dict[str, Any]]:
+        """Read an endpoint's delivery log, the newest attempt first; `before` is the position of a row."""
+        wanted = {"event_id": event_id, "failed": failed, "before": before, "limit": limit}
+        found = self._execute("webhook_read_attempts", name=name, **wanted).fetchall()
+        if not found:
+            self.get(name)
+        return found
+
+    def redeliver(self, name: str, ids: Sequence[UUID] = ()) -> int:
+        """Queue an endpoint's dead letters again, or these dead or delivered events; return how many.
+
+        They keep their ids, and arrive after the later events of their keys that were delivered meanwhile.
+        """
+        self.get(name)
+        found = self._execute("webhook_find_ended", name=name, ids=list(ids)).fetchall()
+        if unknown := set(ids) - {row["event_id"] for row in found}:
+            raise UsageError(
+                f"event {min(unknown)} is still waiting, no longer kept, or was never queued for {name}",
+                remedy=f"see outboxctl webhooks deliveries {name}",
+            )
+        return self._execute("webhook_redeliver", positions=[row["position"] for row in found]).rowcount
+
+
+def _check_events(events: Sequence[str]) -> None:
+    if isinstance(events, str) or not events:
+        raise UsageError("events must be a list of event types", remedy='write ["OrderPlaced"], or ["*"]')
+    for kind in events:
+        if not kind or not kind.isprintable() or (kind != ALL_EVENTS and ("*" in kind or "," in kind)):
+            raise UsageError(
+                f"{kind!r} is not an event type", remedy="name each type separately, or * for all"
+            )

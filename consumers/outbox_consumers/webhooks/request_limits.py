@@ -1,0 +1,51 @@
+"""How many requests one worker may have in progress, for each endpoint and in all."""
+
+from __future__ import annotations
+
+from collections import Counter
+from typing import Final
+
+FIRST_LIMIT: Final = 1
+TOTAL_LIMIT: Final = 512  # half of the usual limit of open files
+START_AT_ONCE: Final = 128
+RESERVED: Final = 64  # for endpoints without a request in progress
+
+
+class RequestLimits:
+    """An endpoint's limit grows by one with each success and is halved by each failure.
+
+    So an endpoint that hangs soon holds a single connection. The limit is also at most an equal share of half
+    the total. If many busy endpoints begin to hang at once, RESERVED requests are still left for the others.
+    """
+
+    def __init__(self, highest: int) -> None:
+        self._highest = highest
+        self._limits: dict[str, int] = {}
+        self._running: Counter[str] = Counter()
+
+    @property
+    def running(self) -> int:
+        """The number of requests in progress."""
+        return self._running.total()
+
+    def free(self) -> dict[str, int]:
+        """Return how many more requests each endpoint may get; one that is not listed may get FIRST_LIMIT."""
+        share = max(FIRST_LIMIT, TOTAL_LIMIT // 2 // max(1, len(+self._running)))
+        if self.running + START_AT_ONCE > TOTAL_LIMIT - RESERVED:
+            share = FIRST_LIMIT
+        return {name: max(0, min(limit, share) - self._running[name]) for name, limit in self._limits.items()}
+
+    def free_in_all(self) -> int:
+        """Return how many requests may start before the limits have to be read again."""
+        return min(START_AT_ONCE, TOTAL_LIMIT - self.running)
+
+    def begin(self, endpoint: str) -> None:
+        """Count a request as in progress."""
+        self._limits.setdefault(endpoint, FIRST_LIMIT)
+        self._running[endpoint] += 1
+
+    def end(self, endpoint: str, delivered: bool) -> None:
+        """Count a request as ended, and adapt the endpoint's limit."""
+        limit = self._limits[endpoint]
+        self._limits[endpoint] = min(limit + 1, self._highest) if delivered else max(limit // 2, FIRST_LIMIT)
+        self._running[endpoint] -= 1

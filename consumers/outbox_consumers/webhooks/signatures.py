@@ -1,0 +1,86 @@
+"""Sign and verify webhooks with HMAC-SHA256, as specified at https://www.standardwebhooks.com."""
+
+from __future__ import annotations
+
+import hmac
+import re
+import time
+from base64 import b64decode, b64encode
+from collections.abc import Callable, Iterable, Sequence
+from contextlib import suppress
+from typing import Final, Protocol
+
+from outbox_consumers.errors import UsageError
+
+SECRET_PREFIX: Final = "whsec_"
+MIN_KEY_BYTES: Final = 24
+_HEADERS: Final = ("webhook-id", "webhook-timestamp", "webhook-signature")
+_SENSITIVE: Final = re.compile(r"(whsec_|v1,)[A-Za-z0-9+/=]+")
+
+
+class InvalidSignature(ValueError):
+    """A request is not signed, not signed with one of the secrets, or not signed recently."""
+
+
+class RequestHeaders(Protocol):
+    """The headers of a request: a dict, or the object of a web framework."""
+
+    def items(self) -> Iterable[tuple[str, str]]: ...
+
+
+def verify(
+    headers: RequestHeaders,
+    body: bytes,
+    secrets: str | Sequence[str],
+    *,
+    tolerance: float = 300.0,
+    clock: Callable[[], float] = time.time,
+) -> str:
+    """Check the signature of a webhook and return its id, which is the same at every attempt.
+
+    `body` is the request's body before any parsing. One matching secret is enough. Pass the id to `claim` to
+    apply the effects once. Raises InvalidSignature, also if the timestamp is more than `tolerance` seconds
+    off, and UsageError for a malformed secret.
+    """
+    keys = [signing_key(secret) for secret in ([secrets] if isinstance(secrets, str) else secrets)]
+    given = {name.lower(): value for name, value in headers.items()}
+    for name in _HEADERS:
+        if not given.get(name) or not given[name].isascii():
+            raise InvalidSignature(f"header {name} is missing or malformed")
+    event_id, timestamp, signatures = (given[name] for name in _HEADERS)
+    if not re.fullmatch("[0-9]{1,12}", timestamp) or abs(clock() - int(timestamp)) > tolerance:
+        raise InvalidSignature(f"webhook-timestamp is not within {tolerance:g} s of the current time")
+    expected = [_signature(key, event_id, timestamp, body) for key in keys]
+    if not any(hmac.compare_digest(ours, theirs) for ours in expected for theirs in signatures.split()):
+        raise InvalidSignature("no signature matches")
+    return event_id
+
+
+def signed_headers(keys: Sequence[bytes], event_id: str, now: float, body: bytes) -> dict[str, str]:
+    """Return the three headers of a webhook, with one signature for each key."""
+    timestamp = str(int(now))
+    signatures = " ".join(_signature(key, event_id, timestamp, body) for key in keys)
+    return dict(zip(_HEADERS, (event_id, timestamp, signatures), strict=True))
+
+
+def signing_key(secret: str, where: str = "") -> bytes:
+    """Decode a secret. Raises UsageError, whose text does not contain it."""
+    before, _, encoded = secret.strip().partition(SECRET_PREFIX)
+    with suppress(ValueError):
+        key = b64decode(encoded + "=" * (-len(encoded) % 4), validate=True)
+        if not before and len(key) >= MIN_KEY_BYTES:
+            return key
+    raise UsageError(
+        f"the secret is not {SECRET_PREFIX} followed by at least {MIN_KEY_BYTES} bytes in base64",
+        where=where,
+        remedy=f"create one with: echo {SECRET_PREFIX}$(openssl rand -base64 32)",
+    )
+
+
+def without_secrets(text: str) -> str:
+    """Mask secrets and signatures, which the error page of a receiver may show."""
+    return _SENSITIVE.sub(r"\1***", text)
+
+
+def _signature(key: bytes, event_id: str, timestamp: str, body: bytes) -> str:
+    return "v1," + b64encode(hmac.digest(key, f"{event_id}.{timestamp}.".encode() + body, "sha256")).decode()

@@ -1,0 +1,36 @@
+"""Read signing keys by reference. Only the process that sends a request resolves its references."""
+
+from __future__ import annotations
+
+import os
+from typing import Final
+
+from outbox_connectors.clients.secret_reference import FORMS, REFERENCE, resolve
+from outbox_connectors.definition import Secret
+from outbox_consumers.errors import UsageError
+from outbox_consumers.webhooks.signatures import SECRET_PREFIX, signing_key
+
+REREAD_SECONDS: Final = 5.0
+
+
+def check_reference(reference: str) -> None:
+    """Raise UsageError unless this is a reference. The error does not repeat it, since it may be a secret."""
+    if not REFERENCE.fullmatch(reference) or not reference.isprintable() or f":{SECRET_PREFIX}" in reference:
+        raise UsageError("the secret must be given by reference", remedy=f"write {FORMS}, in single quotes")
+
+
+class SigningKeys:
+    """Resolves references, and remembers each key for REREAD_SECONDS."""
+
+    def __init__(self) -> None:
+        self._keys: dict[str, bytes] = {}
+        self._since = 0.0
+
+    def get(self, reference: str, now: float) -> bytes:
+        """Return the key of a reference. Raises an OutboxError if it cannot be read or is malformed."""
+        if abs(now - self._since) > REREAD_SECONDS:
+            self._keys, self._since = {}, now
+        if reference not in self._keys:
+            secret = resolve(Secret(reference), os.environ)
+            self._keys[reference] = signing_key(secret.value, where=reference)
+        return self._keys[reference]

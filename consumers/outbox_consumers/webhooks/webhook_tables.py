@@ -1,0 +1,78 @@
+"""The tables of webhooks beside those of a durable inbox.
+
+A delivery is a job of the consumer CONSUMER. Its topic is the name of its endpoint, so jobs are ordered by
+endpoint and key; its payload is the body of the request.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from functools import cache
+from typing import Any, Final
+
+import psycopg
+from psycopg import errors
+from psycopg.rows import dict_row
+from psycopg.sql import Composable, Identifier, Literal
+
+from outbox_consumers import sql
+from outbox_consumers.errors import InboxDenied, InboxUnusable
+from outbox_consumers.inbox import job_tables
+from outbox_consumers.inbox.claims import DEFAULT_TABLE
+from outbox_consumers.inbox.schema import Step
+
+CONSUMER: Final = "outbox-webhooks"
+_INIT: Final = "run outboxctl inbox init --webhooks"
+
+
+def names(table: str) -> dict[str, str]:
+    """Return the names of the tables and the view, by their placeholders in statements."""
+    return {kind: f"{table}_webhook_{kind}" for kind in ("endpoint", "attempt", "status")}
+
+
+def placeholders(table: str) -> dict[str, Composable]:
+    """Return what the placeholders in statements stand for."""
+    own = {kind: sql.table(name) for kind, name in names(table).items()}
+    return {
+        **own,
+        "job": job_tables.job(table),
+        "worker": job_tables.worker(table),
+        "consumer": Literal(CONSUMER),
+    }
+
+
+@cache
+def compose(name: str, table: str) -> bytes:
+    """Return a statement with its table names filled in."""
+    return sql.compose(name, **placeholders(table))
+
+
+def steps(table: str = DEFAULT_TABLE, roles: Sequence[str] = ()) -> tuple[Step, ...]:
+    """List the steps that add webhooks to a durable inbox. All may be repeated."""
+
+    def step(kind: str, name: str, statement: str, **parts: Composable) -> Step:
+        return Step(kind, name, sql.compose(statement, **placeholders(table), **parts).decode())
+
+    endpoint, attempt, status = names(table).values()
+    by_endpoint, ready = (job_tables.index_name(table, end) for end in ("webhook_by_endpoint", "job_webhook"))
+    return (
+        step("table", endpoint, "webhook_create_endpoint"),
+        step("table", attempt, "webhook_create_attempt"),
+        step("index", by_endpoint, "webhook_create_attempt_index", index=Identifier(by_endpoint)),
+        step("index", ready, "webhook_create_ready_index", index=Identifier(ready)),
+        step("view", status, "webhook_create_status"),
+        *(step("rights", f"of {role} on {endpoint}", "webhook_grant", role=sql.role(role)) for role in roles),
+    )
+
+
+def execute(
+    conn: psycopg.Connection[Any], table: str, statement: str, **values: object
+) -> psycopg.Cursor[dict[str, Any]]:
+    """Execute a statement without preparing it (see JobQueue). Raises InboxUnusable or InboxDenied."""
+    cursor = psycopg.Cursor(conn, row_factory=dict_row)
+    try:
+        return cursor.execute(compose(statement, table), values, prepare=False)
+    except errors.UndefinedTable:
+        raise InboxUnusable(f"{table} has no tables for webhooks", remedy=_INIT) from None
+    except errors.InsufficientPrivilege as error:
+        raise InboxDenied(str(error).splitlines()[0], remedy=f"{_INIT} --grant <this role>") from None

@@ -1,0 +1,250 @@
+"""A worker, PostgreSQL and a receiver that fails in one way after another."""
+
+from __future__ import annotations
+
+import socket
+import subprocess
+import sys
+import time
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
+from datetime import timedelta
+from pathlib import Path
+from uuid import uuid4
+
+import psycopg
+import pytest
+from standardwebhooks import Webhook
+
+from fixtures.consumer import Bench
+from fixtures.webhooks import OTHER_SECRET, POLICY, SECRET, Hooks
+from outbox_consumers.webhooks import Endpoints, InvalidSignature, verify
+from outbox_consumers.webhooks.delivery_policy import (
+    ABOUT_A_DAY,
+)
+from outbox_consumers.webhooks.request_limits import TOTAL_LIMIT
+from support.waiting import PATIENCE_SECONDS, until
+from support.webhook_receivers import response
+
+ROOT = Path(__file__).parents[3]
+DEFAULT_RETRIES = replace(POLICY, retry=ABOUT_A_DAY)
+
+
+class SkippingClock:
+    """The clock of the workers. It skips the wait for a retry, which PostgreSQL's clock cannot."""
+
+    def __init__(self, hooks: Hooks) -> None:
+        self.hooks = hooks
+        self.skipped = 0.0
+
+    def __call__(self) -> float:
+        return time.time() + self.skipped
+
+    def skip_until(self, condition: Callable[[], bool]) -> None:
+        def step() -> bool:
+            due = "SELECT position, date_part('epoch', due_at - now()) FROM inbox_job WHERE state = 'later'"
+            for position, seconds in self.hooks.conn.execute(due).fetchall():
+                if seconds > 0:
+                    self.skipped += seconds
+                    self.hooks.conn.execute(
+                        "UPDATE inbox_job SET due_at = now() WHERE position = %s", (position,)
+                    )
+                    self.hooks.wake()
+            return condition()
+
+        until(step)
+
+
+def test_subscribers_get_committed_events_that_standardwebhooks_verifies(hooks: Hooks) -> None:
+    hooks.add()
+    hooks.add("refunds", events=["Refunded"])
+    app, event_id = hooks.app(), uuid4()
+    with hooks.conn.transaction(force_rollback=True):
+        hooks.publish("rolled back")
+    assert [app.publish(hooks.conn, "Paid", {"by": "Zoë"}, id=event_id) for _ in range(2)] == [1, 0]
+    hooks.deliver()
+    [request] = hooks.receiver.requests
+    assert Webhook(SECRET).verify(request.body, request.headers)["data"] == {"by": "Zoë"}
+    assert verify(request.headers, request.body, SECRET) == str(event_id)
+
+
+def test_both_secrets_sign_during_a_rotation(hooks: Hooks, tmp_path: Path) -> None:
+    hooks.add()
+    (tmp_path / "new").write_text(OTHER_SECRET + "\n")
+    for days in (1, 1, 0):
+        hooks.endpoints.rotate("acme", f"${{file:{tmp_path}/new}}", timedelta(days=days))
+        assert hooks.app().send_test("acme").delivered
+    _, during, after = hooks.receiver.requests
+    for secret, request in ((SECRET, during), (OTHER_SECRET, during), (OTHER_SECRET, after)):
+        Webhook(secret).verify(request.body, request.headers)
+    with pytest.raises(InvalidSignature):
+        verify(after.headers, after.body, SECRET)
+
+
+def test_the_flask_example_crashes_after_its_work_and_before_its_answer(
+    hooks: Hooks, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("BILLING_DSN", hooks.dsn)
+    hooks.conn.execute((ROOT / "examples/billing.sql").read_bytes())
+    program = [sys.executable, str(ROOT / "tests/programs/crashing_receiver.py")]
+    with socket.create_server(("127.0.0.1", 0)) as listener, hooks.working():
+        hooks.add(url=f"http://127.0.0.1:{listener.getsockname()[1]}/orders")
+        hooks.publish({"total": 5}, {"total": 7})
+        assert subprocess.call([*program, "crash"], stdin=listener.fileno(), timeout=PATIENCE_SECONDS) == -9
+        assert hooks.conn.execute("SELECT total FROM invoice").fetchall() == [(5,)]
+        with subprocess.Popen(program, stdin=listener.fileno()) as restarted:
+            try:
+                until(hooks.drained)
+                monkeypatch.setenv("WEBHOOK_SECRETS", OTHER_SECRET)
+                assert str(hooks.app().send_test("acme")) == "HTTP 401 no signature matches"
+            finally:
+                restarted.kill()
+    assert hooks.log("status") == [None, 204, 204]
+    assert hooks.conn.execute("SELECT total FROM invoice ORDER BY number").fetchall() == [(5,), (7,)]
+
+
+def test_a_late_answer_is_a_failure_and_the_retry_has_the_same_id(hooks: Hooks) -> None:
+    hooks.add()
+    hooks.receiver.answer = hooks.receiver.hang
+    hooks.publish(1)
+    with hooks.working(replace(POLICY, timeout=0.5)):
+        until(lambda: len(hooks.receiver.requests) > 1)
+        hooks.receiver.released.set()
+        until(hooks.drained)
+    assert hooks.log("detail")[0] == "no response within 0.5 s"
+    assert hooks.log("outcome").count("delivered") == 1
+    assert len({request.id for request in hooks.receiver.requests}) == 1
+
+
+def test_an_endpoint_that_hangs_delays_no_other_and_a_stop_waits_for_it(hooks: Hooks) -> None:
+    hooks.add("hanging")
+    hooks.publish(*range(TOTAL_LIMIT + 1), key="")
+    hooks.add()
+    hooks.publish(*range(20))
+    hooks.receiver.answer = lambda request: (
+        200 if request.endpoint == "acme" else hooks.receiver.hang(request)
+    )
+    with hooks.working():
+        until(lambda: not hooks.status()["waiting"])
+        assert hooks.log("outcome", "hanging") == []
+    assert hooks.receiver.data() == list(range(20))
+    assert hooks.log("outcome", "hanging") == ["delivered"]
+
+
+def test_500_for_an_hour(hooks: Hooks) -> None:
+    hooks.add()
+    clock = SkippingClock(hooks)
+    recovery = clock() + 3600
+    hooks.receiver.answer = lambda request: 500 if clock() < recovery else 200
+    hooks.publish(1, 2)
+    with hooks.working(DEFAULT_RETRIES, clock=clock):
+        clock.skip_until(hooks.drained)
+    assert hooks.log("status") == [500] * 6 + [200, 200]
+    assert hooks.receiver.data() == [1] * 7 + [2]
+    first, *_, last, _ = hooks.receiver.requests
+    assert verify(last.headers, last.body, SECRET, clock=clock) == first.id
+    assert (hooks.status()["state"], hooks.status()["failures"]) == ("active", 0)
+
+
+def test_an_endpoint_that_only_fails_is_suspended(hooks: Hooks, caplog: pytest.LogCaptureFixture) -> None:
+    hooks.add()
+    hooks.add("other")
+    clock = SkippingClock(hooks)
+    hooks.receiver.answer = lambda request: 503 if request.endpoint == "acme" else 200
+    hooks.publish(1, 2)
+    with hooks.working(replace(DEFAULT_RETRIES, suspend_after=32 * 3600), clock=clock):
+        clock.skip_until(lambda: hooks.status()["state"] == "suspended")
+        failed = hooks.receiver.data()
+        hooks.publish(3)
+        until(lambda: hooks.receiver.data("other") == [1, 2, 3])
+        hooks.receiver.answer = lambda request: 200
+        hooks.endpoints.resume("acme")
+        until(hooks.drained)
+    assert hooks.log("outcome")[:18] == ["retry"] * 17 + ["dead"]
+    assert hooks.receiver.data() == [*failed, 2, 3]
+    assert "endpoint acme is suspended" in caplog.text
+
+
+def test_retry_after_holds_the_whole_endpoint_within_bounds(hooks: Hooks) -> None:
+    hooks.add()
+    clock = SkippingClock(hooks)
+    hooks.receiver.answer = lambda request: 200 if clock.skipped else response(429, "Retry-After: 999999")
+    hooks.publish(1, 2, key="")
+    with hooks.working(clock=clock):
+        until(lambda: hooks.log("status"))
+        assert hooks.conn.execute("SELECT FROM inbox_job WHERE taken = 0").rowcount == 1
+        clock.skip_until(hooks.drained)
+    assert hooks.log("status") == [429, 200, 200]
+    assert 3600 - PATIENCE_SECONDS < clock.skipped <= 3600
+
+
+def test_410_ends_the_endpoint(hooks: Hooks) -> None:
+    hooks.add()
+    hooks.receiver.answer = lambda request: 410
+    hooks.publish(1, 2)
+    with hooks.working() as app:
+        until(lambda: hooks.status()["state"] == "gone")
+        assert app.publish(hooks.conn, "OrderPlaced", 3) == 0
+    assert (hooks.receiver.data(), hooks.status()["waiting"]) == ([1], 2)
+
+
+def test_rejected_and_oversized_events_become_dead_letters(
+    hooks: Hooks, caplog: pytest.LogCaptureFixture
+) -> None:
+    hooks.add()
+    answers = iter(
+        [response(422, body=b"x" * 5000), response(400, body=SECRET.encode() + b"\0\xff"), response(200)]
+    )
+    hooks.receiver.answer = lambda request: next(answers)
+    hooks.publish(1, 2, "x" * 300_000, 4)
+    hooks.deliver()
+    assert hooks.receiver.data() == [1, 2, 4]
+    dead = hooks.conn.execute("SELECT error FROM inbox_job WHERE state = 'dead' ORDER BY position")
+    long, echoed, large = (error for (error,) in dead)
+    assert (long, echoed) == ("HTTP 422 " + "x" * 1024, "HTTP 400 whsec_***\\x00\ufffd")
+    assert "max_bytes is 262,144" in large
+    assert SECRET not in f"{caplog.text}{hooks.log('detail')}"
+
+
+def test_old_log_rows_and_delivered_jobs_are_pruned(hooks: Hooks) -> None:
+    hooks.add()
+    hooks.publish(1, 2)
+    hooks.deliver()
+    hooks.conn.execute("UPDATE inbox_webhook_attempt SET at = at - interval '4 days' WHERE position = 1")
+    hooks.conn.execute("UPDATE inbox_job SET ended_at = ended_at - interval '4 days' WHERE position = 1")
+    with hooks.working():
+        until(lambda: hooks.log("position") == [2])
+        until(lambda: hooks.conn.execute("SELECT position FROM inbox_job").fetchall() == [(2,)])
+
+
+def test_removal_leaves_no_job_of_a_concurrent_transaction(hooks: Hooks) -> None:
+    """Such a job would go to whoever gets the endpoint's name next."""
+    hooks.add()
+    with psycopg.connect(hooks.dsn, autocommit=True) as other, ThreadPoolExecutor() as threads:
+        blocked = "SELECT FROM unnest(pg_blocking_pids(%s))", (other.info.backend_pid,)
+        with hooks.conn.transaction():
+            hooks.publish(1)
+            removal = threads.submit(Endpoints(other).remove, "acme")
+            until(lambda: removal.done() or hooks.conn.execute(*blocked).rowcount)
+        removal.result()
+    assert hooks.conn.execute("SELECT FROM inbox_job").rowcount == 0
+
+
+def test_events_from_kafka_are_queued_once_for_each_subscriber(bench: Bench, hooks: Hooks) -> None:
+    hooks.add()
+    hooks.add("refunds", events=["Refunded"])
+    first = bench.send(1)
+    bench.send(1, id=first)
+    bench.send(b"not JSON")
+    bench.send(2, kind="Nul\0")
+    bench.send(3, kind="Refunded")
+    bench.flush()
+    kafka = {"bootstrap.servers": bench.server.kafka, "group.id": bench.topic}
+    with ThreadPoolExecutor() as threads, hooks.working(kafka=kafka, topics=[bench.topic]) as app:
+        receiver = threads.submit(app.receive)
+        until(lambda: receiver.done() or (hooks.receiver.data("refunds") and hooks.drained()))
+    receiver.result()
+    assert (hooks.receiver.data(), hooks.receiver.data("refunds")) == ([1, 2, 3], [3])
+    assert hooks.log("event_id")[0] == first
+    assert hooks.conn.execute("SELECT payload FROM inbox_dead_letter").fetchall() == [(b"not JSON",)]
