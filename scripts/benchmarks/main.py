@@ -27,6 +27,7 @@ from benchmarks import (
     startup,
     table,
     watch_cost,
+    webhook_throughput,
 )
 from benchmarks.connectors import BenchConnectors, build
 from benchmarks.figures import Figure, Goal, lines
@@ -42,6 +43,7 @@ NEEDS = {
     "backlog": _ALL,
     "consumers": _NO_CONNECT,
     "durable": _NO_CONNECT,
+    "webhooks": ("postgres",),
     "inbox": ("postgres",),
     "relay": _NO_CONNECT,
     "audit": _NO_CONNECT,
@@ -134,6 +136,7 @@ def _on_servers(
             servers, size.consumer_rounds, size.bulk_events, size.single_events, log
         ),
         "durable": lambda: durable_inbox.measure(servers, size.durable_rounds, size.durable_jobs, log),
+        "webhooks": lambda: webhook_throughput.measure(servers, size.webhook_rounds, log),
         "inbox": lambda: inbox_claims.measure(servers, size.inbox_rounds, size.inbox_rows, log),
         "relay": lambda: relay_throughput.measure(
             servers, size.relay_rounds, size.relay_events, size.relay_latency_seconds, log
@@ -216,6 +219,7 @@ GOALS = (
     Goal(consumers.SINGLE_WORK, plain_loops.SINGLE_CURSOR, at_least=20_000, absolute=True),
     Goal(consumers.TEXTBOOK_WORK, plain_loops.SINGLE, at_least=8),
     *durable_inbox.GOALS,
+    *webhook_throughput.GOALS,
     *inbox_claims.GOALS,
     *watch_cost.GOALS,
     Goal(startup.WORK, startup.HELP, at_most=0.25, absolute=True),

@@ -18,6 +18,7 @@ class Size:
     single_events: int
     durable_rounds: int
     durable_jobs: int
+    webhook_rounds: int
     inbox_rounds: int
     inbox_rows: int
     relay_rounds: int
@@ -40,6 +41,7 @@ QUICK = Size(
     single_events=8_000,
     durable_rounds=1,
     durable_jobs=20_000,
+    webhook_rounds=1,
     inbox_rounds=3,
     inbox_rows=1_000_000,
     relay_rounds=1,
@@ -61,6 +63,7 @@ DEFAULT = Size(
     single_events=20_000,
     durable_rounds=2,
     durable_jobs=30_000,
+    webhook_rounds=4,
     inbox_rounds=5,
     inbox_rows=1_000_000,
     relay_rounds=2,
@@ -82,6 +85,7 @@ LONG = Size(
     single_events=30_000,
     durable_rounds=3,
     durable_jobs=40_000,
+    webhook_rounds=8,
     inbox_rounds=7,
     inbox_rows=10_000_000,
     relay_rounds=3,
