@@ -266,6 +266,15 @@ class RabbitMQ:
 
 
 @dataclass(frozen=True, slots=True)
+class WatchedWebhooks:
+    """The inbox whose webhook endpoints are watched; none if `inbox` is empty."""
+
+    inbox: str
+    dsn: Secret  # empty: the outbox's database, as the administrator
+    max_wait: timedelta
+
+
+@dataclass(frozen=True, slots=True)
 class WatchSection:
     """How the pipeline is watched. `ticker` is None if the connector sends its own heartbeat."""
 
@@ -276,6 +285,7 @@ class WatchSection:
     warn_left: timedelta
     critical_left: timedelta
     groups: tuple[str, ...]
+    webhooks: WatchedWebhooks
     disk_free_from: str  # "unknown", a path, or a size in bytes as text
 
 

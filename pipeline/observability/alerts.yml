@@ -95,6 +95,14 @@ groups:
           summary: "{{ $labels.key }}: a consumer group of pipeline {{ $labels.pipeline }} does not keep up"
           runbook: outboxctl runbook OutboxGroupBehind
 
+      - alert: OutboxWebhookBehind
+        expr: max by (pipeline, key) (outbox_finding{pipeline="shop", key=~"webhook_failing|webhook_lagging"}) >= 1
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.key }}: a webhook endpoint of pipeline {{ $labels.pipeline }} does not get its events"
+          runbook: outboxctl runbook OutboxWebhookBehind
+
       - alert: OutboxRelayStopped
         expr: max by (pipeline, key) (outbox_finding{pipeline="shop", key=~"relay_not_running|relay_behind|relay_shard_unowned|switch_unfinished|two_publishers|rabbitmq_unreachable|rabbitmq_blocked|exchange_unwritable"}) >= 1
         for: 5m

@@ -375,6 +375,37 @@ tests:
       - eval_time: 80m
         alertname: OutboxGroupBehind
         exp_alerts: []
+  - name: OutboxWebhookBehind fires
+    interval: 1m
+    input_series:
+      - series: 'outbox_finding{pipeline="shop", key="webhook_lagging"}'
+        values: '1x30'
+    alert_rule_test:
+      - eval_time: 15m
+        alertname: OutboxWebhookBehind
+        exp_alerts:
+          - exp_labels: {severity: warning, pipeline: shop, key: webhook_lagging}
+            exp_annotations:
+              summary: "webhook_lagging: a webhook endpoint of pipeline shop does not get its events"
+              runbook: outboxctl runbook OutboxWebhookBehind
+  - name: OutboxWebhookBehind keeps quiet
+    interval: 1m
+    input_series:
+      - series: 'outbox_finding{pipeline="shop", key="webhook_lagging"}'
+        values: '1x5 0x25'
+    alert_rule_test:
+      - eval_time: 15m
+        alertname: OutboxWebhookBehind
+        exp_alerts: []
+  - name: OutboxWebhookBehind resolves when its metric vanishes
+    interval: 1m
+    input_series:
+      - series: 'outbox_finding{pipeline="shop", key="webhook_lagging"}'
+        values: '1x0 _x90'
+    alert_rule_test:
+      - eval_time: 80m
+        alertname: OutboxWebhookBehind
+        exp_alerts: []
   - name: OutboxRelayStopped fires
     interval: 1m
     input_series:

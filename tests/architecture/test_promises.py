@@ -129,6 +129,8 @@ VERDICT_KEYS = {
     "wal_kept_by_other_slot",
     "unproven",
     "wal_unbounded",
+    "webhook_failing",
+    "webhook_lagging",
 }
 WATCH_METRICS = {
     "outbox_commit_to_kafka_seconds",
@@ -286,6 +288,7 @@ STATUS_FIELDS = {
     "topics",
     "unseen",
     "verdict",
+    "webhooks",
 }
 AUDIT_FIELDS = {
     "applied",

@@ -216,6 +216,14 @@ KEYS: Final = (
     Key("watch.critical", types.SECTION, "", "Critical threshold."),
     Key("watch.critical.seconds_left", types.DURATION, "1h", _LEFT),
     Key("watch.groups", types.TEXTS, "", "Consumer groups to watch."),
+    Key("watch.webhooks", types.SECTION, "", "Webhook endpoints to watch."),
+    Key("watch.webhooks.inbox", types.TEXT, "",
+        "Inbox table of the endpoints, usually inbox. If it is empty, no endpoints are watched."),
+    Key("watch.webhooks.dsn", types.TEXT, "",
+        "libpq connection string of that inbox's database. If it is empty, the outbox's database is read "
+        "as postgres.admin."),
+    Key("watch.webhooks.max_wait", types.DURATION, "5m",
+        "An endpoint lags when one of its deliveries has waited longer than this."),
     Key("watch.disk", types.SECTION, "", "Disk space for WAL."),
     Key("watch.disk.free_from", types.DISK, "unknown",
         "Free disk space for WAL: unknown, a size such as 200GB, or an absolute path on the disk that holds "

@@ -28,6 +28,7 @@ from outbox_connectors.definition import (
     Secret,
     TableName,
     TopicSpec,
+    WatchedWebhooks,
     WatchSection,
 )
 from outbox_connectors.definition_file import shard_limits, value_types
@@ -307,8 +308,16 @@ def _watch(section: Section) -> WatchSection:
         warn_left=warn_left,
         critical_left=critical_left,
         groups=section.texts("groups"),
+        webhooks=_webhooks(section.section("webhooks")),
         disk_free_from=disk.parsed("free_from", _free_from),
     )
+
+
+def _webhooks(section: Section) -> WatchedWebhooks:
+    inbox, dsn = section.text("inbox"), section.secret("dsn")
+    if dsn and not inbox:
+        raise section.fault("dsn", "is set without watch.webhooks.inbox", "add inbox: inbox")
+    return WatchedWebhooks(inbox, dsn, section.parsed("max_wait", quantities.duration))
 
 
 def _ticker(section: Section) -> timedelta | None:

@@ -19,11 +19,12 @@ from outbox_pipeline.watch.rules import (
     relay,
     server,
     slot,
+    webhooks,
 )
 from outbox_pipeline.watch.rules.formatting import duration, number, size
 from outbox_pipeline.watch.sources.sample import PostgresSample, Sample
 from outbox_pipeline.watch.thresholds import Thresholds
-from outbox_pipeline.watch.verdict import Verdict, VerdictKey, rank
+from outbox_pipeline.watch.verdict import Unseen, Verdict, VerdictKey, rank
 
 # Among findings of equal severity the earlier rule wins: it is the cause of the later ones.
 RULES: tuple[Rule, ...] = (
@@ -69,6 +70,8 @@ RULES: tuple[Rule, ...] = (
     server.slots_nearly_full,
     pins.time_running_out,  # the safety net: reported whatever the cause
     relay.relay_dead_letters,  # left over from the time when the relay published
+    webhooks.webhook_failing,
+    webhooks.webhook_lagging,
     consumer.catching_up,
 )
 
@@ -92,6 +95,8 @@ RELAY_RULES: tuple[Rule, ...] = (
     server.outbox_not_vacuumable,
     server.unexplained_wal,
     server.slots_nearly_full,
+    webhooks.webhook_failing,
+    webhooks.webhook_lagging,
 )
 
 
@@ -142,7 +147,8 @@ def verdict_of(facts: Facts) -> Verdict:
             for finding in others
             if finding.code not in (VerdictKey.HEALTHY, VerdictKey.IDLE, VerdictKey.UNPROVEN)
         ),
-        unseen=tuple(u for u in facts.sample.unseen if not (by_relay and u.source == "connect")),
+        unseen=tuple(u for u in facts.sample.unseen if not (by_relay and u.source == "connect"))
+        + _unseen_webhooks(facts),
         notes=facts.notes
         + _unseen_holder(facts)
         + _no_tick(facts)
@@ -185,6 +191,10 @@ def _proven(facts: Facts, flow: str, evidence: dict[str, object]) -> Finding:
         return Finding(VerdictKey.UNPROVEN, Severity.OK, words, evidence=evidence)
     words = f"{arrival.arrived(facts, proof)}; {flow}"
     return Finding(VerdictKey.HEALTHY, Severity.OK, words, evidence=evidence)
+
+
+def _unseen_webhooks(facts: Facts) -> tuple[Unseen, ...]:
+    return (facts.sample.webhooks,) if isinstance(facts.sample.webhooks, Unseen) else ()
 
 
 def _unseen_holder(facts: Facts) -> tuple[str, ...]:

@@ -38,7 +38,9 @@ from outbox_pipeline.watch.sources.sample import (
     PostgresSample,
     Sample,
     WatchedNames,
+    WebhooksSample,
 )
+from outbox_pipeline.watch.sources.webhooks import WebhooksSource
 from outbox_pipeline.watch.verdict import Unseen
 
 PROOF_SECONDS = 3.0
@@ -136,11 +138,13 @@ class Sampler:
         disk_free_from: str = "unknown",
         definition: Definition | None = None,
         arrivals: ArrivalReader | None = None,
+        webhooks: SampleSource[WebhooksSample] | None = None,
         clock: Callable[[], float] = time.time,
     ) -> None:
         self._names = names
         self._postgres, self._connect, self._kafka = postgres_source, connect_source, kafka_source
         self._rabbitmq = rabbitmq_source
+        self._webhooks = webhooks
         self._disk = disk_free_from
         self._definition = definition  # what the live connector is compared with
         self._clock = clock
@@ -169,6 +173,7 @@ class Sampler:
             disk_free_from=definition.watch.disk_free_from,
             definition=definition,
             arrivals=None if no_kafka else ArrivalReader(definition.kafka, plain_keys=plain_keys),
+            webhooks=WebhooksSource(definition) if definition.watch.webhooks.inbox else None,
         )
 
     def take(
@@ -187,6 +192,7 @@ class Sampler:
             "connect": self._ask("connect", self._connect),
             "kafka": self._ask("kafka", self._kafka),
             "rabbitmq": self._ask("rabbitmq", self._rabbitmq),
+            "webhooks": self._ask("webhooks", self._webhooks),
         }
         connect = _seen("connect", asked["connect"], deadline, ConnectSample)
         kafka = _seen("kafka", asked["kafka"], deadline, KafkaSample)
@@ -207,7 +213,8 @@ class Sampler:
             foreign=self._why_foreign(connect),
             **self._drift(connect, seen),
         )
-        return replace(sample, proof=self._prove(sample, deadline), kafka=self._own_topics(kafka))
+        sample = replace(sample, proof=self._prove(sample, deadline), kafka=self._own_topics(kafka))
+        return replace(sample, webhooks=_seen("webhooks", asked["webhooks"], deadline, WebhooksSample))
 
     def _own_topics(self, kafka: KafkaSample | Unseen | None) -> KafkaSample | Unseen | None:
         """Apply kafka.only_aggregates. The proof needs all topics, since a row may have any type."""
@@ -287,6 +294,7 @@ class Sampler:
             "connect": self._connect,
             "kafka": self._kafka,
             "rabbitmq": self._rabbitmq,
+            "webhooks": self._webhooks,
             "proof": self._prover,
         }
         for name, source in sources.items():

@@ -40,6 +40,7 @@ class Thresholds:
     group_lag: int = 1000
     group_lag_seconds: float = 300.0
     group_stopped: float = 120.0
+    webhook_wait: float = 300.0
     relay_unowned: float = 15.0  # workers take over free shards within 2.5 s
     relay_behind: float = 60.0
     group_stuck: float = 40.0  # how long a group may commit nothing in a partition in which records arrive
@@ -49,5 +50,7 @@ class Thresholds:
 def thresholds_of(watch: WatchSection) -> Thresholds:
     """Return the thresholds, with the limits that the definition sets."""
     return Thresholds(
-        warn_left=watch.warn_left.total_seconds(), critical_left=watch.critical_left.total_seconds()
+        warn_left=watch.warn_left.total_seconds(),
+        critical_left=watch.critical_left.total_seconds(),
+        webhook_wait=watch.webhooks.max_wait.total_seconds(),
     )

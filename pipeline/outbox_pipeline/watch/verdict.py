@@ -76,6 +76,9 @@ class VerdictKey(StrEnum):
     # consumer groups
     GROUP_STOPPED = "group_stopped"
     GROUP_LAGGING = "group_lagging"
+    # webhook endpoints
+    WEBHOOK_FAILING = "webhook_failing"
+    WEBHOOK_LAGGING = "webhook_lagging"
     # nothing to do
     CATCHING_UP = "catching_up"
     UNPROVEN = "unproven"

@@ -17,6 +17,8 @@ from psycopg.pq import ExecStatus
 from fixtures.provision import Site
 from outbox_connectors.definition import OutboxColumns, Payload, TableName
 from outbox_connectors.record import WRITTEN
+from outbox_consumers.inbox import job_tables, schema
+from outbox_consumers.webhooks import webhook_tables
 from outbox_pipeline import inserts, provision
 from outbox_pipeline import sql as statements
 from outbox_pipeline.outbox_table import OutboxTable, insertion
@@ -40,6 +42,7 @@ BYTEA = TableName("public", "outbox_bytea")
 # What the placeholders of a statement stand for, where it is no identifier.
 LITERALS = {"slot", "verifier", "first", "behind", "operations", "aggregate_type_pattern"}
 WORDS = {
+    "webhook_status": sql.SQL("inbox_webhook_status"),
     "partition_by": sql.SQL("PARTITION BY RANGE (occurred_at)"),
     "payload_type": sql.SQL("jsonb"),
     "payload_on_the_wire": sql.SQL("payload::text"),
@@ -68,6 +71,7 @@ def test_every_statement_is_understood(site: Site) -> None:
         conn.execute(
             "CREATE UNIQUE INDEX ON x (slot, code) WHERE ended_at IS NULL AND closed_at IS NULL"
         )  # for the ON CONFLICT of gap_begin
+        schema.apply(conn, [*job_tables.steps(), *webhook_tables.steps()])
         for statement in relay_ddl(row_format.read(conn, site.definition)):
             conn.execute(statement)
         ours = [name for name in NAMES if not (name in RELAY_QUERIES and name.endswith("_adopted"))]

@@ -12,7 +12,7 @@ from outbox_pipeline.watch.facts import Facts, retained_bytes, unconfirmed_bytes
 from outbox_pipeline.watch.output import runbook
 from outbox_pipeline.watch.rules.arrival import balance
 from outbox_pipeline.watch.rules.relay import oldest_event_seconds, relayed
-from outbox_pipeline.watch.sources.sample import PostgresSample, Slot
+from outbox_pipeline.watch.sources.sample import PostgresSample, Slot, WebhooksSample
 from outbox_pipeline.watch.verdict import SecondsLeft, Verdict
 
 
@@ -39,6 +39,7 @@ def status(facts: Facts, verdict: Verdict) -> dict[str, Any]:
         "rabbitmq": _rabbitmq(facts),
         "topics": _topics(facts),
         "groups": _groups(facts),
+        "webhooks": _webhooks(facts),
         "server": _server(facts),
         "tick": _tick(facts),
         "arrival": _arrival(facts),
@@ -63,6 +64,11 @@ def _arrival(facts: Facts) -> dict[str, Any] | None:
         "counted_seconds": counted.seconds if counted else None,
         "drift": [asdict(one) for one in facts.sample.drift],
     }
+
+
+def _webhooks(facts: Facts) -> list[dict[str, Any]] | None:
+    seen = facts.sample.webhooks
+    return [asdict(one) for one in seen.endpoints] if isinstance(seen, WebhooksSample) else None
 
 
 def _tick(facts: Facts) -> dict[str, Any]:

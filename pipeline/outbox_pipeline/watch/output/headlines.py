@@ -69,6 +69,10 @@ _BY_STAGE: dict[str, dict[str, str]] = {
         VerdictKey.GROUP_LAGGING: "A consumer group is falling behind",
         VerdictKey.GROUP_STOPPED: "A consumer group is not consuming",
     },
+    "webhooks": {
+        VerdictKey.WEBHOOK_FAILING: "A webhook endpoint is failing",
+        VerdictKey.WEBHOOK_LAGGING: "A webhook endpoint is falling behind",
+    },
     "": {
         VerdictKey.HEALTHY: "The pipeline is healthy",
         VerdictKey.IDLE: "The pipeline is idle",

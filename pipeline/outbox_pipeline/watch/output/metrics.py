@@ -142,6 +142,8 @@ def _verdict(answer: Assessment) -> Iterator[Metric]:
     for source in ("postgres", "rabbitmq") if answer.facts.names.exchange else SOURCES:
         if source in unseen or not any(gone.source == source for gone in answer.facts.sample.unseen):
             up.add_metric([pipeline, source], float(source not in unseen))  # none for a server not needed now
+    if answer.facts.sample.webhooks is not None:
+        up.add_metric([pipeline, "webhooks"], float("webhooks" not in unseen))
     yield up
 
 

@@ -20,7 +20,7 @@ from outbox_pipeline.watch.rules.formatting import count, duration, number, size
 from outbox_pipeline.watch.rules.groups import group_lagging, group_stopped
 from outbox_pipeline.watch.rules.relay import relayed
 from outbox_pipeline.watch.sources.relay_sample import RelaySample
-from outbox_pipeline.watch.sources.sample import ConnectSample, Slot
+from outbox_pipeline.watch.sources.sample import ConnectSample, Slot, WebhooksSample
 from outbox_pipeline.watch.verdict import Unseen, rank
 
 TOPICS_SHOWN = 12
@@ -59,7 +59,8 @@ def tree(facts: Facts) -> list[Stage]:
         readers = [_reader(facts, group, topic.name) for group in facts.groups if _reads(group, topic.name)]
         placed |= {reader.name for reader in readers}
         found += readers
-    return found + [replace(group, depth=TOPIC_DEPTH) for group in groups if group.name not in placed]
+    found += [replace(group, depth=TOPIC_DEPTH) for group in groups if group.name not in placed]
+    return found + _webhooks(facts)
 
 
 def judged(answer: Assessment) -> list[Stage]:
@@ -264,6 +265,15 @@ def _group(facts: Facts, group: GroupFacts, lag: int) -> Stage:
     finding = group_stopped(alone) or group_lagging(alone)
     severity = finding.severity if finding else Severity.OK
     return Stage(4, "group", group.group.name, state, f"{count(lag, 'record')} behind{age}", severity)
+
+
+def _webhooks(facts: Facts) -> list[Stage]:
+    seen = facts.sample.webhooks
+    if not isinstance(seen, WebhooksSample):
+        return []
+    waiting = count(sum(endpoint.waiting for endpoint in seen.endpoints), "delivery", "deliveries")
+    endpoints = count(len(seen.endpoints), "endpoint")
+    return [Stage(TOPIC_DEPTH, "webhooks", seen.inbox, endpoints, f"{waiting} waiting")]
 
 
 def _reads(group: GroupFacts, topic: str) -> bool:

@@ -270,6 +270,27 @@ class KafkaSample:
 
 
 @dataclass(frozen=True, slots=True)
+class EndpointSample:
+    """The state and backlog of one webhook endpoint."""
+
+    name: str
+    state: str
+    waiting: int
+    dead: int
+    oldest_waiting_seconds: float
+    last_error: str
+
+
+@dataclass(frozen=True, slots=True)
+class WebhooksSample:
+    """The webhook endpoints of an inbox. `conninfo` names its host, port and database, and no login."""
+
+    inbox: str
+    conninfo: str
+    endpoints: tuple[EndpointSample, ...]
+
+
+@dataclass(frozen=True, slots=True)
 class ArrivalProof:
     """What the search for rows in Kafka by their ids has shown since the sampler began.
 
@@ -313,6 +334,8 @@ class Sample:
     drift: tuple[Drift, ...] = ()  # changed properties that keep events safe
     proof: ArrivalProof | None = None  # None: rows are not looked for
     drift_guarded: bool = False  # apply does not change the connector, as it could be somebody else's
+
+    webhooks: WebhooksSample | Unseen | None = None  # not in `unseen`: the pipeline does not depend on it
 
     gaps: tuple[Gap, ...] | None = None  # the gaps that are known; None: those in the table
     gap_note: str = ""  # why the gaps are not stored

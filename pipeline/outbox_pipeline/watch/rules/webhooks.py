@@ -1,0 +1,74 @@
+"""Rules about webhook endpoints. They only warn: undelivered events stay in their table."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from outbox_connectors.findings import Finding, Severity
+from outbox_connectors.text.escaping import excerpt
+from outbox_pipeline.servers.shell_commands import shell_word
+from outbox_pipeline.watch.facts import Facts
+from outbox_pipeline.watch.rules.formatting import count, duration
+from outbox_pipeline.watch.sources.sample import EndpointSample, WebhooksSample
+from outbox_pipeline.watch.verdict import VerdictKey
+
+_STOPPED = {"suspended": "is suspended because it only failed", "gone": "is gone and collects no events"}
+_ERROR_BYTES = 200
+
+
+def webhook_failing(facts: Facts) -> Finding | None:
+    """Report endpoints that the workers have stopped, or else those with dead letters."""
+    sample = facts.sample.webhooks
+    if not isinstance(sample, WebhooksSample):
+        return None
+    if found := [one for one in sample.endpoints if one.state in _STOPPED]:
+        problem = f"{_STOPPED[found[0].state]}; {_waiting(found[0])}"
+        step = f"when its receiver works again, run {_command(sample, 'resume', found[0])}"
+    elif found := [one for one in sample.endpoints if one.dead]:
+        problem = f"has {count(found[0].dead, 'dead letter')}"
+        step = f"when the cause is fixed, run {_command(sample, 'redeliver', found[0])}"
+    else:
+        return None
+    return _finding(VerdictKey.WEBHOOK_FAILING, found, problem, step)
+
+
+def webhook_lagging(facts: Facts) -> Finding | None:
+    """Report the endpoint whose oldest delivery has waited longest, if that is too long."""
+    sample = facts.sample.webhooks
+    if not isinstance(sample, WebhooksSample):
+        return None
+    late = (one for one in sample.endpoints if one.oldest_waiting_seconds > facts.thresholds.webhook_wait)
+    found = [one for one in late if one.state not in _STOPPED]
+    if not found:
+        return None
+    found.sort(key=lambda one: (one.state == "paused", -one.oldest_waiting_seconds))
+    worst = found[0]
+    if worst.state == "paused":
+        problem, step = (
+            "is paused",
+            f"when it should get events again, run {_command(sample, 'resume', worst)}",
+        )
+    else:
+        problem = "lags"
+        step = f"check that the workers run, and see their attempts: {_command(sample, 'deliveries', worst)}"
+    return _finding(VerdictKey.WEBHOOK_LAGGING, found, f"{problem}: {_waiting(worst)}", step)
+
+
+def _finding(key: VerdictKey, found: Sequence[EndpointSample], problem: str, step: str) -> Finding:
+    first, *others = found
+    cause = f"webhook endpoint {first.name} {problem}"
+    if first.last_error:
+        cause += f"; last error: {excerpt(first.last_error, _ERROR_BYTES)}"
+    if others:
+        cause += f" (and {count(len(others), 'more endpoint')})"
+    return Finding(key, Severity.WARNING, cause, step, evidence={"endpoints": [one.name for one in found]})
+
+
+def _waiting(endpoint: EndpointSample) -> str:
+    age = f", the oldest for {duration(endpoint.oldest_waiting_seconds)}" if endpoint.waiting else ""
+    return f"{count(endpoint.waiting, 'delivery', 'deliveries')} waiting{age}"
+
+
+def _command(sample: WebhooksSample, verb: str, endpoint: EndpointSample) -> str:
+    options = f"--table {shell_word(sample.inbox)} --dsn {shell_word(sample.conninfo)}"
+    return f"outboxctl webhooks {verb} {shell_word(endpoint.name)} {options}"

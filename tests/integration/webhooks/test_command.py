@@ -1,0 +1,200 @@
+"""`outboxctl webhooks`, and what `outboxctl status` says about endpoints."""
+
+from __future__ import annotations
+
+import json
+import re
+import shlex
+import sys
+import urllib.request
+from collections.abc import Callable
+from dataclasses import replace
+from types import SimpleNamespace
+from typing import Any, TypeAlias
+from uuid import uuid4
+
+import psycopg
+import pytest
+from psycopg.conninfo import make_conninfo
+
+from fixtures.relay import NewRelayed
+from fixtures.stack import Database
+from fixtures.webhooks import REFERENCE, SECRET, Hooks
+from outbox_connectors.findings import Severity
+from outbox_connectors.service.health_port import serving
+from outbox_consumers.webhooks import DeliveryPolicy
+from outbox_pipeline import cli
+from outbox_pipeline.interruption import Interruption
+from support import pages
+from support.waiting import until
+
+Run: TypeAlias = Callable[..., str]
+
+
+@pytest.fixture
+def outboxctl(database: Database, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> Run:
+    for name, value in {**database.server.environ, "PGDATABASE": database.name}.items():
+        monkeypatch.setenv(name, value)
+
+    def run(line: str, code: int = 0) -> str:
+        returned = cli.run(shlex.split(line), Interruption())
+        out, err = capsys.readouterr()
+        assert returned == code, out + err
+        assert SECRET not in out + err
+        return out or err
+
+    return run
+
+
+def test_the_life_of_an_endpoint(hooks: Hooks, outboxctl: Run) -> None:
+    def change(line: str) -> None:
+        rows = "SELECT e::text FROM inbox_webhook_endpoint e UNION SELECT j::text FROM inbox_job j"
+        before = set(hooks.conn.execute(rows))
+        assert outboxctl(f"webhooks {line} --dry-run").startswith("acme: would ")
+        assert set(hooks.conn.execute(rows)) == before
+        assert json.loads(outboxctl(f"webhooks {line} --json"))["applied"]
+        assert set(hooks.conn.execute(rows)) != before
+
+    change(f"add acme https://127.0.0.1:1/ --event OrderPlaced --secret {REFERENCE}")
+    change("pause acme")
+    hooks.publish(1, 2)
+    change(f"add acme {hooks.receiver.url}/acme --event * --secret {REFERENCE} --allow-http --replace")
+    assert re.search(r"acme +paused +2 ", outboxctl("webhooks list"))
+    change("resume acme")
+    hooks.receiver.answer = lambda request: 404 if len(hooks.receiver.requests) == 1 else 200
+    hooks.deliver()
+    assert "HTTP 404" in outboxctl("dead-letters list")
+    [last] = json.loads(outboxctl("webhooks deliveries acme --max 1 --json"))
+    earlier = outboxctl(f"webhooks deliveries acme --after {last['cursor']}")
+    assert earlier == outboxctl("webhooks deliveries acme --failed")
+    assert re.search(r"dead +404", earlier)
+    change("redeliver acme")
+    change(f"redeliver acme --id {last['event_id']}")
+    hooks.deliver()
+    assert hooks.receiver.data() == [1, 2, 1, 2]
+    change("rotate acme --secret ${env:NEW}")
+    change("remove acme --yes")
+    assert json.loads(outboxctl("webhooks list --json")) == []
+
+
+def test_the_commands_of_the_guide(hooks: Hooks, outboxctl: Run, monkeypatch: pytest.MonkeyPatch) -> None:
+    exec(pages.code("how-to/webhooks", "python")[0], {})
+    monkeypatch.setenv("ACME_SECRET", SECRET)
+    monkeypatch.setattr("sys.path", [*sys.path])
+    monkeypatch.setitem(sys.modules, "sender", SimpleNamespace(app=hooks.app()))
+    for line in "".join(pages.code("how-to/webhooks", "sh")).splitlines():
+        outboxctl(re.sub(r"\S+://\S+", f"{hooks.receiver.url} --allow-http", line.removeprefix("outboxctl")))
+    [request] = hooks.receiver.requests
+    assert list(request.event) == list(json.loads(pages.code("how-to/webhooks", "json")[0]))
+
+
+def test_mistakes_end_in_one_line(outboxctl: Run) -> None:
+    assert "run outboxctl inbox init --webhooks" in outboxctl("webhooks list", 1)
+    add = f"add acme --event A --secret {REFERENCE}"
+    for _ in range(2):
+        outboxctl("inbox init --webhooks")
+        outboxctl(f"webhooks {add} https://127.0.0.1:1/")
+    assert "view inbox_webhook_status: present" in outboxctl("inbox init --webhooks")
+    for line, expected in {
+        f"{add} http://127.0.0.1:1/": "--allow-http",
+        f"{add} https://127.0.0.1:2/": "--replace",
+        f"{add} https://127.0.0.1:1/ --event A,B": "each type separately",
+        f"rotate acme --secret {SECRET}": "by reference",
+        f"rotate acme --secret {REFERENCE} --overlap 9999999days": "too long",
+        f"redeliver acme --id {uuid4()}": "never queued",
+        "remove acme": "--yes",
+        "pause nobody": "there is no endpoint nobody",
+        "deliveries nobody": "there is no endpoint nobody",
+    }.items():
+        [error] = outboxctl(f"webhooks {line}", 2).splitlines()
+        assert expected in error
+
+
+def test_a_test_event_is_sent_with_the_policy_of_the_application(
+    hooks: Hooks, outboxctl: Run, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    hooks.add()
+    hooks.endpoints.pause("acme")
+    monkeypatch.setattr("sys.path", [*sys.path])
+    monkeypatch.setitem(
+        sys.modules, "sender", SimpleNamespace(app=hooks.app(), strict=hooks.app(DeliveryPolicy()))
+    )
+    outboxctl("webhooks test acme --app sender:app --dry-run")
+    assert "allow_networks" in outboxctl("webhooks test acme --app sender:strict", 1)
+    assert json.loads(outboxctl("webhooks test acme --app sender:app --json"))["status"] == 200
+    assert [request.event["type"] for request in hooks.receiver.requests] == ["webhook.test"]
+    monkeypatch.setitem(sys.modules, "aiohttp", None)
+    assert "outbox-pipeline[webhooks]" in outboxctl("webhooks test acme --app sender:app", 2)
+
+
+def test_a_restricted_role_delivers_and_reports_metrics(
+    hooks: Hooks, outboxctl: Run, pipeline_name: str
+) -> None:
+    role = pipeline_name
+    hooks.conn.execute(f"CREATE ROLE {role}".encode())
+    try:
+        outboxctl(f"inbox init --webhooks --grant {role} --consumer shop")
+        hooks.add()
+        hooks.add("paused")
+        hooks.endpoints.pause("paused")
+        restricted = replace(hooks, dsn=make_conninfo(hooks.dsn, options=f"-c role={role}"))
+        with restricted.working() as app, serving(app._monitored(), "127.0.0.1", 0) as port:
+            with psycopg.connect(restricted.dsn) as conn:
+                app.publish(conn, "OrderPlaced", id=uuid4())
+            until(lambda: hooks.log("outcome"))
+            with urllib.request.urlopen(f"http://127.0.0.1:{port}/metrics") as page:
+                found = dict(re.findall(r"^outbox_webhook_(\S+) (\S+)", page.read().decode(), re.M))
+    finally:
+        hooks.conn.execute(f"DROP OWNED BY {role}; DROP ROLE {role}".encode())
+    assert found['attempts_total{endpoint="acme",outcome="delivered"}'] == "1.0"
+    assert found['attempt_seconds_count{endpoint="acme"}'] == found['waiting{endpoint="paused"}'] == "1.0"
+    assert found['active{endpoint="paused"}'] == found['dead{endpoint="acme"}'] == "0.0"
+    assert float(found['oldest_waiting_seconds{endpoint="paused"}']) > 0
+
+
+def test_status_names_the_endpoint_and_its_next_steps_work(
+    new_relayed: NewRelayed, hooks: Hooks, outboxctl: Run, capsys: pytest.CaptureFixture[str]
+) -> None:
+    relayed = new_relayed(
+        connect={"url": "http://127.0.0.1:1"}, watch={"webhooks": {"inbox": "inbox", "dsn": hooks.dsn}}
+    )
+
+    def status() -> Any:
+        capsys.readouterr()
+        cli.run(shlex.split(f"-f {relayed.path} --json status --interval 0.2 --no-history"), Interruption())
+        out, err = capsys.readouterr()
+        assert out.startswith("{"), out + err
+        return json.loads(out)
+
+    def follow(key: str, cause: str) -> None:
+        seen = status()
+        findings = [seen | {"key": seen["verdict"]}, *seen["findings"]]
+        [found] = [one for one in findings if one["key"].startswith("webhook")]
+        assert found["key"] == key
+        assert found["cause"].startswith(f"webhook endpoint acme {cause}")
+        outboxctl(found["next_step"].partition("outboxctl ")[2])
+
+    hooks.add()
+    hooks.add("other")
+    hooks.publish(1)
+    hooks.conn.execute("UPDATE inbox_job SET created_at = now() - interval '1 hour' WHERE topic = 'acme'")
+    follow("webhook_lagging", "lags: 1 delivery waiting, the oldest for 1 h")
+    hooks.endpoints.pause("acme")
+    follow("webhook_lagging", "is paused")
+    answers = iter([410, 400, 200])
+    hooks.receiver.answer = lambda request: next(answers) if request.endpoint == "acme" else 200
+    with hooks.working():
+        until(lambda: hooks.status()["state"] == "gone")
+        follow("webhook_failing", "is gone")
+        until(hooks.drained)
+        follow("webhook_failing", "has 1 dead letter; last error: HTTP 400")
+        until(hooks.drained)
+    seen = status()
+    assert [(one["name"], one["dead"]) for one in seen["webhooks"]] == [("acme", 0), ("other", 0)]
+    assert "webhook endpoint" not in str(seen)
+    text = outboxctl(
+        f"-f {relayed.path} status --interval 0.2 --no-history", Severity(seen["severity"]).exit_code
+    )
+    assert re.search("webhooks inbox +2 endpoints +0 deliveries waiting", text)
+    hooks.conn.execute("DROP VIEW inbox_webhook_status")
+    assert "webhooks" in [unseen["source"] for unseen in status()["unseen"]]
