@@ -40,7 +40,8 @@ class ReaderTerminal:
                 file.write_text(yaml.safe_dump(changed), "utf-8")
             elif block.language == "sh" and not block.mark.startswith("not executed"):
                 expected = following.text if following.language == "text" else ""
-                output = "".join(self.run(command, expected) for command in block.commands())
+                last_line = expected.rstrip().rpartition("\n")[2]
+                output = "".join(self.run(command, last_line) for command in block.commands())
                 assert _shows(output, expected), f"expected:\n{expected}\nprinted:\n{output}"
 
     def run(self, command: str, expected: str = "") -> str:
