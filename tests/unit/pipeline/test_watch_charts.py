@@ -58,6 +58,7 @@ def test_the_charts_show_wal_rates_and_lag_over_hours() -> None:
     for text in (page.fragment(STOPPED, ()), on_terminal(STOPPED)):
         for words in (
             "The connector is stopped",
+            "outboxctl runbook connector_stopped",
             "limit 10 GB",
             "will be lost in",
             "STOPPED, no task",

@@ -14,7 +14,7 @@ from outbox_pipeline.watch.output.charts import Chart, ChartForecast, Segment
 from outbox_pipeline.watch.rules.formatting import duration, size
 
 # The forecast has the time scale of the past, unless it would then take less or more of the width than this.
-FORECAST_PERCENT = (30.0, 45.0)
+FORECAST_PERCENT = (35.0, 45.0)
 TICK_MINUTES = (1, 2, 5, 10, 15, 30, 60)
 TICK_PERCENT = 9.0  # the least distance between two times on the axis; a narrow chart shows every second one
 HEADROOM = 1.15
@@ -57,7 +57,7 @@ def _forecast_percent(chart: Chart) -> float:
     if chart.forecast is None:
         return 0.0
     least, most = FORECAST_PERCENT
-    ahead = chart.forecast.expected
+    ahead = chart.forecast.expected if chart.forecast.piling_up else 0.0
     return round(min(most, max(least, 100 * ahead / (ahead + chart.now - chart.start))))
 
 
@@ -125,7 +125,8 @@ def _time_axis(plot: _Plot) -> Iterator[str]:
     yield _time_label(plot.now_x, "now", "end")
     if chart.forecast:
         yield _time_label(100, f"+{duration(chart.forecast.expected)}", "end")
-        yield '<text x="100%" y="100%" dx="-8" dy="-8" text-anchor="end">forecast</text>'
+        label = "forecast" if chart.forecast.piling_up else "if stopped"
+        yield f'<text x="100%" y="100%" dx="-6" dy="-8" text-anchor="end">{label}</text>'
 
 
 def _time_label(x: float, label: str, anchor: str) -> str:

@@ -17,7 +17,7 @@ from outbox_connectors.findings import Severity
 from outbox_connectors.text.escaping import escaped
 from outbox_pipeline.watch.assess import Assessment
 from outbox_pipeline.watch.long_running import VerdictChange
-from outbox_pipeline.watch.output import chart_svg, stages
+from outbox_pipeline.watch.output import chart_svg, runbook, stages
 from outbox_pipeline.watch.output.charts import Chart, charts_of, forecast_of
 from outbox_pipeline.watch.output.headlines import HEADLINES
 from outbox_pipeline.watch.output.stages import Stage
@@ -118,12 +118,15 @@ def _verdict(answer: Assessment) -> str:
         f'<section class="card verdict {verdict.severity.value}">'
         f'<div class="heading"><h1>{HEADLINES[verdict.key]}</h1>'
         f'<p class="labels"><code>{verdict.key.value}</code>{badge(verdict.severity)}</p></div>'
-        f'{deadline}<p class="cause">{html_text(verdict.cause)}</p>{_next_step(verdict.next_step)}</section>'
+        f'{deadline}<p class="cause">{html_text(verdict.cause)}</p>{_next_steps(verdict)}</section>'
     )
 
 
-def _next_step(step: str) -> str:
-    return f'<p class="step"><b>Next step</b><code>{html_text(step)}</code></p>' if step else ""
+def _next_steps(verdict: Verdict) -> str:
+    command = "" if verdict.severity is Severity.OK else runbook.command(verdict.key)
+    steps = (("Next step", verdict.next_step), ("Runbook", command))
+    rows = "".join(f"<p><b>{title}</b><code>{html_text(step)}</code></p>" for title, step in steps if step)
+    return f'<div class="card steps">{rows}</div>' if rows else ""
 
 
 def _remarks(verdict: Verdict) -> str:
@@ -174,12 +177,13 @@ def _stages(answer: Assessment) -> str:
 
 
 def _stage(stage: Stage, readers: Sequence[Stage] = ()) -> str:
+    numbers = html_text(stage.numbers).replace(", ", ",</span> <span>")  # lines break after commas
     below = f'<ul aria-label="Read by">{"".join(map(_stage, readers))}</ul>' if readers else ""
     return (
         f'<li class="{"branch" if stage.depth >= stages.TOPIC_DEPTH else "trunk"}">'
         f'<div class="card stage {_tone(stage.severity)}">{_icon(stage.severity)}<div>'
         f"<p><span>{stage.kind} <b>{html_text(stage.name)}</b></span> <em>{html_text(stage.state)}</em></p>"
-        f"<small>{html_text(stage.numbers)}</small></div></div>{below}</li>"
+        f"<small><span>{numbers}</span></small></div></div>{below}</li>"
     )
 
 

@@ -13,7 +13,7 @@ from outbox_connectors.findings import Severity
 from outbox_connectors.text.escaping import escaped, excerpt
 from outbox_pipeline.watch.assess import Assessment
 from outbox_pipeline.watch.long_running import VerdictChange
-from outbox_pipeline.watch.output import stages
+from outbox_pipeline.watch.output import runbook, stages
 from outbox_pipeline.watch.output.charts import Chart, ChartSeries, charts_of
 from outbox_pipeline.watch.output.headlines import HEADLINES
 from outbox_pipeline.watch.output.text_width import padded, shortened
@@ -68,6 +68,8 @@ def _verdict(verdict: Verdict) -> Text:
     text.append(f"\n{excerpt(verdict.cause)}")
     if verdict.next_step:
         text.append(f"\n  do: {escaped(verdict.next_step)}", "default")
+    if verdict.severity is not Severity.OK:
+        text.append(f"\n  read: {runbook.command(verdict.key)}")
     for found in verdict.findings:
         text.append(f"\n  also {found.severity}: {found.code}: {excerpt(found.cause)}", "dim")
     return text
