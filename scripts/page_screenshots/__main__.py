@@ -16,7 +16,7 @@ from demo_run.stacks import ROOT, DemoFailure, LocalStack
 from page_screenshots.browser import BrowserTab, browser_tab
 
 STACK = "screenshots"
-SLOT_LIMIT = "max_slot_wal_keep_size=64MB"  # so small that a stopped connector is critical within minutes
+SLOT_LIMIT = "max_slot_wal_keep_size=48MB"  # so small that a stopped connector is critical within minutes
 DESKTOP, PHONE = 1280, 400
 VERDICT_SECONDS = 300
 
@@ -26,6 +26,7 @@ def main() -> int:
     parser = argparse.ArgumentParser(prog="scripts/screenshots", description=__doc__)
     parser.add_argument("--to", type=Path, default=ROOT / "docs" / "images", help="default: docs/images")
     parser.add_argument("--port", type=int, default=9188, help="of the watch (default: 9188)")
+    parser.add_argument("--all-phone", action="store_true", help="take every state at a phone's width too")
     options = parser.parse_args()
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     address = f"127.0.0.1:{options.port}"
@@ -33,9 +34,10 @@ def main() -> int:
         options.to.mkdir(parents=True, exist_ok=True)
         with browser_tab() as tab, _pipeline(address) as stack:
             for state in _states(stack, f"http://{address}/status.json"):
-                tab.open(f"http://{address}/")
+                tab.open(f"http://{address}/recent")
                 _save(tab, DESKTOP, options.to / f"watch-{state}")
-            _save(tab, PHONE, options.to / "watch-phone")
+                if state == "critical" or options.all_phone:
+                    _save(tab, PHONE, options.to / f"watch-{state}-phone")
     except (DemoFailure, OSError, KeyboardInterrupt) as error:
         print(f"screenshots: {str(error) or 'interrupted'}", file=sys.stderr)
         return 1
