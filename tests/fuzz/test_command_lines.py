@@ -36,7 +36,7 @@ ENDINGS = {
     "support-bundle": ("--offline",),
     "tail": ("--timeout", "0.01"),
     "status": ("--interval", "0.2", "--no-history"),
-    **dict.fromkeys(("apply", "destroy", "switch", "recover", "replay", "send"), ("--dry-run",)),
+    **dict.fromkeys(("apply", "destroy", "switch", "reshard", "recover", "replay", "send"), ("--dry-run",)),
 }
 LEFT_OUT = ("tidy", "tick_only")  # with these the watch would run
 

@@ -9,7 +9,7 @@ import os
 import signal
 import sys
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
 from pathlib import Path
 from typing import Any, Final
 from unittest import mock
@@ -45,10 +45,14 @@ POINTS: Final[dict[str, dict[str, tuple[Any, str, int]]]] = {
 }
 
 
-@contextmanager
-def interrupt(to: str, point: str, act: Callable[[], None]) -> Iterator[None]:
+def interrupt(to: str, point: str, act: Callable[[], None]) -> AbstractContextManager[None]:
     """Call `act` behind a step of the switches in this block."""
-    target, name, number = POINTS[to][point]
+    return after_call(*POINTS[to][point], act)
+
+
+@contextmanager
+def after_call(target: Any, name: str, number: int, act: Callable[[], None]) -> Iterator[None]:
+    """Call `act` after a function has been called so many times in this block."""
     done = getattr(target, name)
     calls = 0
 

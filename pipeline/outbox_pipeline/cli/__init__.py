@@ -47,6 +47,7 @@ COMMANDS: dict[str, tuple[str, str]] = {
     "recover": ("recover:recover_", "Repair a pipeline after a lost slot, a failover or a restore."),
     "switch": ("switch:switch_", "Switch a live outbox from the connector to the relay, or back."),
     "upgrade-check": ("upgrade_check:upgrade_check", "Show what to do before and after pg_upgrade."),
+    "reshard": ("reshard:reshard_", "Change the number of slots and connectors of a live outbox."),
     "prune": ("prune:prune_", "Remove old rows of the outbox that are proven delivered."),
     "relay": ("relay:relay_", "Publish rows of the outbox to Kafka or RabbitMQ, without Kafka Connect."),
     "consume": ("consume:consume", "Run a consumer application."),
@@ -61,19 +62,19 @@ COMMANDS: dict[str, tuple[str, str]] = {
 # The commands that work with --connector instead of a definition file. Some of them read rows of the outbox.
 _READ_ROWS = ("status", "slots", "audit")
 _WITHOUT_FILE = (*_READ_ROWS, "doctor", "tail", "alerts", "runbook", "connectors", "adopt")
-_ONE_SHARD = ("status", "watch", "alerts", "connectors", "recover", "switch")
 _OWN_FILE_OPTION = frozenset({"connectors", "adopt"})  # after these, --file names a connector's file
 
 # The commands that need Kafka or Kafka Connect, with what a pipeline to RabbitMQ does instead.
 _NO_CONNECTOR = "there is no connector or slot: outboxctl relay publishes, outboxctl status shows its state"
 KAFKA_ONLY = {
-    **dict.fromkeys(("render", "connectors", "recover"), _NO_CONNECTOR),
+    **dict.fromkeys(("render", "connectors", "recover", "reshard"), _NO_CONNECTOR),
     "switch": "if a connector still reads this outbox, run it with the connector's definition file",
     "doctor": "run outboxctl plan and outboxctl status",
     "destroy": "stop the relay, then remove the objects that outboxctl plan lists yourself",
     "tail": "look at a queue in RabbitMQ's management UI",
     "replay": "to publish dead letters again, see outboxctl dead-letters outbox requeue --help",
 }
+_ONE_SHARD = ("status", "watch", "alerts")
 
 
 @dataclass(slots=True)
@@ -244,7 +245,8 @@ def _hoisted(arguments: list[str]) -> list[str]:
     return [*front, *rest, *arguments[end:]]
 
 
-def _report(error: OutboxError, as_json: bool, code: ExitCode) -> None:
+def report(error: OutboxError, as_json: bool, code: ExitCode) -> None:
+    """Print an error in one line and, with --json, also as a document."""
     if as_json:
         document = {"problem": error.problem, "where": error.where, "remedy": error.remedy}
         output.json_document({"error": document, "exit_code": int(code)})
@@ -292,7 +294,7 @@ def run(argv: list[str], interruption: Interruption) -> int:
 
 def interrupted(*, as_json: bool) -> int:
     """Report that the command was interrupted; return the exit code."""
-    _report(Failed(PROBLEM, remedy=REMEDY), as_json, ExitCode.FAILED)
+    report(Failed(PROBLEM, remedy=REMEDY), as_json, ExitCode.FAILED)
     return ExitCode.FAILED
 
 
@@ -330,7 +332,7 @@ def _explain(error: Exception, as_json: bool) -> int:
         error = UsageError("an argument, a variable or a name is not UTF-8 text", remedy="write it in UTF-8")
     error = as_own_error(error)
     if isinstance(error, OutboxError):
-        _report(error, as_json, error.exit_code)
+        report(error, as_json, error.exit_code)
         return error.exit_code
     if isinstance(error, OSError) and error.errno in (errno.ENOSPC, errno.EIO, errno.EBADF):
         output.error(f"the result could not be written: {error.strerror}")

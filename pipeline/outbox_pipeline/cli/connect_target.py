@@ -2,21 +2,24 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
-from contextlib import contextmanager
+import json
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager, nullcontext, redirect_stdout
 from dataclasses import dataclass, replace
+from functools import wraps
+from io import StringIO
 from typing import Any
 
 import click
 import psycopg
 
 from outbox_connectors.definition import Connect, ConnectAuth, Definition, Secret
-from outbox_pipeline.cli import Invocation
+from outbox_pipeline.cli import Invocation, output, report
 from outbox_pipeline.cli.finite_range import FiniteRange
 from outbox_pipeline.connect import offsets
 from outbox_pipeline.connect.client import ConnectClient, ConnectorStatus
 from outbox_pipeline.connect.offsets import Positions
-from outbox_pipeline.errors import UsageError
+from outbox_pipeline.errors import OutboxError, UsageError
 from outbox_pipeline.ids import gap_table
 from outbox_pipeline.servers import postgres
 
@@ -89,16 +92,53 @@ class ConnectTarget:
         """Create a client; the caller closes it."""
         return ConnectClient(self.connect())
 
+    def shard_connectors(self) -> list[str]:
+        """Name the connectors of the definition's shards; none unless it has several."""
+        definition = self.definition()
+        return [one.connect.connector for one in definition.shards if one.shard] if definition else []
+
     @contextmanager
     def target(self, name: str | None) -> Iterator[Target]:
         """Open a client for a connector, by default the definition's."""
         definition = self.definition()
+        if name is None and (names := self.shard_connectors()):
+            raise UsageError(
+                f"the pipeline has {len(names)} connectors", remedy=f"name one, such as {names[0]}"
+            )
+        if definition is not None:
+            definition = next((one for one in definition.shards if one.connect.connector == name), definition)
         chosen = name or self.invocation.connector or (definition.connect.connector if definition else None)
         if not chosen:
             raise UsageError("no connector is given", remedy="give its name, or a definition with -f")
         admin = definition.postgres.admin if definition else Secret("")
         with self.client() as client:
             yield Target(client, chosen, admin, definition)
+
+
+def each_shard(command: Callable[..., int | None]) -> Callable[..., int | None]:
+    """Make a command that is given no connector run for that of each shard, even if it fails for one.
+
+    The exit code is the highest. With --json, the documents are printed as one array.
+    """
+
+    @wraps(command)
+    def run(invocation: Invocation, connect: ConnectTarget, name: str | None, **options: Any) -> int | None:
+        names = [] if name or options.get("json_file") else connect.shard_connectors()
+        if not names:
+            return command(invocation, connect, name=name, **options)
+        codes, printed = [], {one: StringIO() for one in names}
+        for one in names:
+            with redirect_stdout(printed[one]) if invocation.json else nullcontext():
+                try:
+                    codes.append(command(invocation, connect, name=one, **options) or 0)
+                except OutboxError as error:
+                    report(error, invocation.json, error.exit_code)
+                    codes.append(error.exit_code)
+        if invocation.json:
+            output.json_document([json.loads(text.getvalue()) for text in printed.values()])
+        return max(codes)
+
+    return run
 
 
 pass_connect_target = click.make_pass_decorator(ConnectTarget)

@@ -23,6 +23,7 @@ from outbox_pipeline.cli.connect_target import (
     ConnectTarget,
     Target,
     dry_run_option,
+    each_shard,
     force_option,
     name_argument,
     pass_connect_target,
@@ -45,7 +46,7 @@ from outbox_pipeline.connect.registration import Registration
 from outbox_pipeline.connect.transport import ReadOnlyConnect
 from outbox_pipeline.errors import OutboxError, Refused
 from outbox_pipeline.provision import captured_table, publications, tables
-from outbox_pipeline.servers import postgres
+from outbox_pipeline.servers import postgres, shard_layout
 from outbox_pipeline.servers.plan import State
 
 file_option = click.option(
@@ -73,8 +74,9 @@ all_option = click.option(
 def connectors(ctx: click.Context, url: str | None) -> None:
     """Register, inspect and control connectors on Kafka Connect.
 
-    NAME defaults to the definition's connector. With --url, or $OUTBOX_CONNECT_URL, no
-    definition file is needed; PostgreSQL is then reached through libpq's PG* variables.
+    NAME defaults to the definition's connector, or to that of each of its shards. With --url, or
+    $OUTBOX_CONNECT_URL, no definition file is needed; PostgreSQL is then reached through libpq's PG*
+    variables.
     """
     invocation = ctx.find_object(Invocation)
     assert invocation is not None  # created by the root group
@@ -108,6 +110,7 @@ def list_(invocation: Invocation, connect: ConnectTarget) -> None:
 @name_argument
 @pass_connect_target
 @pass_invocation
+@each_shard
 def status(invocation: Invocation, connect: ConnectTarget, name: str | None) -> int:
     """Show a connector and its tasks.
 
@@ -117,7 +120,13 @@ def status(invocation: Invocation, connect: ConnectTarget, name: str | None) -> 
     """
     with connect.target(name) as target:
         found = target.status()
-    show_status(invocation, found)
+    if target.definition and target.definition.shard and not invocation.json:
+        tasks = [f"task {task.state} on {task.worker_id or 'no worker'}" for task in found.tasks]
+        output.line(
+            f"{found.name}: {', '.join(filter(None, (found.state, *tasks, registration.explain(found))))}"
+        )
+    else:
+        show_status(invocation, found)
     return status_code(found)
 
 
@@ -127,6 +136,7 @@ def status(invocation: Invocation, connect: ConnectTarget, name: str | None) -> 
 @all_option
 @pass_connect_target
 @pass_invocation
+@each_shard
 def validate(
     invocation: Invocation, connect: ConnectTarget, name: str | None, json_file: Path | None, everything: bool
 ) -> int:
@@ -186,6 +196,7 @@ def _validate_alone(
 @wait_option
 @pass_connect_target
 @pass_invocation
+@each_shard
 def register(
     invocation: Invocation,
     connect: ConnectTarget,
@@ -217,7 +228,7 @@ def register(
             return _refused(invocation, plan, dry_run)
         before = target.client.stored_config(target.name) if plan.action == "update" else None
         if before is not None and not force:
-            _refuse_to_replace(connect, target, before, config, plan, from_file=json_file is not None)
+            _refuse_to_replace(target, before, config, plan, from_file=json_file is not None)
         if dry_run or plan.action == "none":
             if invocation.json:
                 output.json_document(_plan_document(plan, dry_run))
@@ -243,7 +254,6 @@ def register(
 
 
 def _refuse_to_replace(
-    connect: ConnectTarget,
     target: Target,
     before: Mapping[str, str],
     wanted: Mapping[str, str],
@@ -254,7 +264,7 @@ def _refuse_to_replace(
     """Raise Refused if a working connector would get a configuration that may not work."""
     if not registration.is_working(target.status()):
         return
-    definition = None if from_file else connect.definition()
+    definition = None if from_file else target.definition
     blocked: list[str] = []
     if definition is not None and target.name == definition.connect.connector:
         with target.database(definition.postgres.connector.database) as conn:
@@ -296,13 +306,14 @@ def _wanted(
             yield target, config, None
         return
     with connect.target(name) as target:
-        definition = connect.definition()
-        if definition is None or target.name != definition.connect.connector:
+        definition = target.definition
+        if definition is None or target.name != definition.shards[0].connect.connector:
             yield target, target.config(), None
             return
         version = registration.require_debezium(target.client)
         with target.database(definition.postgres.connector.database) as conn:
             major = postgres.server_major(conn)
+            shard_layout.refuse_other(conn, definition)
         for finding in profile.protected_overrides(definition, debezium=version, postgres_major=major):
             output.warning(f"{finding.cause}; {finding.next_step}")
         rendered = profile.render(definition, debezium=version, postgres_major=major)

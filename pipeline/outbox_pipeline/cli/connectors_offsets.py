@@ -14,6 +14,7 @@ from outbox_pipeline.cli.connect_target import (
     ConnectTarget,
     Target,
     dry_run_option,
+    each_shard,
     name_argument,
     pass_connect_target,
 )
@@ -42,6 +43,7 @@ def offsets() -> None:
 @name_argument
 @pass_connect_target
 @pass_invocation
+@each_shard
 def show(invocation: Invocation, connect: ConnectTarget, name: str | None) -> int:
     """Show the stored offset and the slot.
 

@@ -14,6 +14,7 @@ from outbox_pipeline.cli.connect_target import (
     ConnectTarget,
     Target,
     dry_run_option,
+    each_shard,
     force_option,
     name_argument,
     pass_connect_target,
@@ -29,6 +30,7 @@ from outbox_pipeline.errors import Failed, Refused, Unreachable
 @dry_run_option
 @pass_connect_target
 @pass_invocation
+@each_shard
 def pause(invocation: Invocation, connect: ConnectTarget, name: str | None, dry_run: bool) -> None:
     """Pause a connector.
 
@@ -48,6 +50,7 @@ def pause(invocation: Invocation, connect: ConnectTarget, name: str | None, dry_
 @wait_option
 @pass_connect_target
 @pass_invocation
+@each_shard
 def resume(
     invocation: Invocation,
     connect: ConnectTarget,
@@ -77,6 +80,7 @@ def resume(
 @force_option
 @pass_connect_target
 @pass_invocation
+@each_shard
 def stop(
     invocation: Invocation, connect: ConnectTarget, name: str | None, dry_run: bool, force: bool
 ) -> None:
@@ -101,6 +105,7 @@ def stop(
 @wait_option
 @pass_connect_target
 @pass_invocation
+@each_shard
 def restart(
     invocation: Invocation,
     connect: ConnectTarget,
@@ -135,6 +140,7 @@ def restart(
 @click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
 @pass_connect_target
 @pass_invocation
+@each_shard
 def delete(
     invocation: Invocation, connect: ConnectTarget, name: str | None, dry_run: bool, force: bool, yes: bool
 ) -> None:

@@ -20,7 +20,7 @@ from outbox_pipeline.servers import postgres
 @click.option(
     "--rate",
     type=FiniteRange(min=1),
-    default=5000.0,
+    default=recover.RATE,
     show_default=True,
     help="Maximum number of events to publish per second.",
 )

@@ -45,7 +45,7 @@ def switch_(invocation: Invocation, publisher: str, delivered_until: int | None,
     ):
         if dry_run:
             (switch.check_to_relay if publisher == "relay" else switch.check_to_cdc)(conn, client, definition)
-            slot = slots.read(conn, definition.postgres.slot)
+            slot = slots.find_any(conn, definition)
             live = "the connector's" if slot is not None else "the relay's"
             plan = {
                 "relay": "move published rows to the history table, stop the connector, drop its slot",

@@ -17,7 +17,7 @@ import psycopg
 from psycopg import sql
 from psycopg.rows import TupleRow
 
-from outbox_connectors.definition import Definition
+from outbox_connectors.definition import CaptureShard, Definition
 from outbox_pipeline.ids import in_tables
 from outbox_pipeline.ids.in_inbox import ExpectedEvents
 from outbox_pipeline.ids.in_topics import Topics
@@ -89,10 +89,11 @@ def spooled_rows(
     *,
     since: datetime | None = None,
     until: int | None = None,
+    shard: CaptureShard | None = None,
 ) -> Iterator[Spool]:
     """Spool the ids of rows from one snapshot (see `in_tables.read`), for the duration of a block."""
     with temporary_spool() as rows:
-        in_tables.read(conn, shape, tables, since, rows, until=until)
+        in_tables.read(conn, shape, tables, since, rows, until=until, shard=shard)
         yield rows
 
 

@@ -4,16 +4,19 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 from datetime import datetime
+from functools import partial
 from typing import Any, Final, LiteralString
 
 import psycopg
 from psycopg import sql
 from psycopg.rows import TupleRow
 
+from outbox_connectors.definition import CaptureShard
 from outbox_pipeline import sql as statements
 from outbox_pipeline.errors import Failed
 from outbox_pipeline.ids.spool import Spool
-from outbox_pipeline.servers.outbox_shape import OutboxShape
+from outbox_pipeline.servers import shard_filter
+from outbox_pipeline.servers.outbox_shape import OutboxShape, beside_parameters
 
 Connection = psycopg.Connection[TupleRow]
 PAGES: Final = 4096  # pages of 8 kB for each query, so that its result stays small
@@ -27,13 +30,16 @@ def read(
     into: Spool,
     *,
     until: int | None = None,
+    shard: CaptureShard | None = None,
 ) -> None:
     """Read the ids of all rows of several tables with the outbox's columns, from one snapshot.
 
-    `since` limits them to events that occurred since then, `until` to rows up to this position. Runs in its
-    own read-only transaction. Raises psycopg errors.
+    `since` limits them to events that occurred since then, `until` to rows up to this position, `shard` to
+    the rows of that shard. Runs in its own read-only transaction. Raises psycopg errors.
     """
-    _read(conn, shape.statement, "ids_read_rows", tables, {"since": since, "until": until}, into)
+    of_shard = beside_parameters(shard_filter.condition(shard, shape.columns.get("aggregate_id", "")))
+    compose = partial(shape.statement, of_shard=of_shard)
+    _read(conn, compose, "ids_read_rows", tables, {"since": since, "until": until}, into)
 
 
 def read_of_types(

@@ -34,17 +34,29 @@ def start(
     If `outdated` returns True for the stored offset, removes the offset first, so that the connector starts
     at the slot's position. Raises what `provision.apply` and `wait_for_canary` raise.
     """
-    name = definition.connect.connector
-    status = client.status(name) if client.config(name) is not None else None
-    if status is not None and status.state in HALTED:
-        if outdated(client.offsets(name)):
-            if not status.stopped:
-                client.stop(name)  # Connect removes the offset only of a stopped connector
-            _start_at_slot(conn, client, definition)
-        client.resume(name)
-    else:
+    resumed = [_resume(conn, client, shard, outdated) for shard in definition.shards]
+    if not all(resumed):
         provision.apply(conn, client, definition, say=say)
     wait_for_canary(conn, client, definition, say)
+
+
+def _resume(
+    conn: psycopg.Connection[TupleRow],
+    client: ConnectClient,
+    shard: Definition,
+    outdated: Callable[[SourceOffset | None], bool],
+) -> bool:
+    """Resume a connector if it is stopped or paused; tell whether it was."""
+    name = shard.connect.connector
+    status = client.status(name) if client.config(name) is not None else None
+    if status is None or status.state not in HALTED:
+        return False
+    if outdated(client.offsets(name)):
+        if not status.stopped:
+            client.stop(name)  # Connect removes the offset only of a stopped connector
+        _start_at_slot(conn, client, shard)
+    client.resume(name)
+    return True
 
 
 def _start_at_slot(conn: psycopg.Connection[TupleRow], client: ConnectClient, definition: Definition) -> None:
@@ -78,6 +90,6 @@ def wait_for_canary(
         delivery_check.check_delivery(conn, client, definition)
         say(f"connector {definition.connect.connector} runs; it captures no canary")
         return
-    travelled = canary.send_and_wait(conn, definition, timeout_seconds=time_limits.CANARY_AFTER_START)
-    name = definition.connect.connector
-    say(f"connector {name} works: a canary took {travelled.seconds * 1000:.0f} ms")
+    for shard in definition.shards:
+        travelled = canary.send_and_wait(conn, shard, timeout_seconds=time_limits.CANARY_AFTER_START)
+        say(f"connector {shard.connect.connector} works: a canary took {travelled.seconds * 1000:.0f} ms")

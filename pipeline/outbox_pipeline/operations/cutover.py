@@ -6,7 +6,8 @@ No transaction has rows both before and after the position. Rows up to it are pu
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 
 import psycopg
 from psycopg import sql
@@ -30,22 +31,22 @@ def establish(
     Failed if such a transaction does not end within 10 s, Refused if a client reads the slot, and
     Unreachable.
     """
-    table = sql.Identifier(definition.outbox.table.schema, definition.outbox.table.name)
     shape = outbox_shape.read(conn, definition.outbox)
     shape.require("the cutover", "position")
     try:
         with (
             postgres.as_admin(definition, "outboxctl fence") as other,
-            conn.transaction(),
+            transaction(conn, definition),
         ):
-            conn.execute(statements.get("set_transaction_lock_timeout"), {"milliseconds": LOCK_MILLISECONDS})
-            conn.execute(sql.SQL(statements.get("cutover_lock_outbox")).format(table=table))
+            block_writers(conn, definition)
             ends = shape.statement("cutover_read_positions")
             until, end = conn.execute(ends, {}).fetchone() or (0, "0/0")
             # A separate commit flushes the WAL up to here; a slot cannot be advanced beyond the flushed WAL.
             logical_messages.emit(other, definition.heartbeat_prefix, "fence", transactional=True)
-            moved = {"slot": definition.postgres.slot, "lsn": end}
-            conn.execute(statements.get("cutover_advance_slot"), moved)
+            for shard in definition.shards:
+                conn.execute(
+                    statements.get("cutover_advance_slot"), {"slot": shard.postgres.slot, "lsn": end}
+                )
             note(until)
     except psycopg.errors.ObjectInUse as error:
         raise Refused(
@@ -53,10 +54,25 @@ def establish(
             where=f"slot {definition.postgres.slot}",
             remedy="stop that client (outboxctl connectors stop), then run this command again",
         ) from error
+    return int(until)
+
+
+@contextmanager
+def transaction(conn: psycopg.Connection[TupleRow], definition: Definition) -> Iterator[None]:
+    """Run a block in a transaction. Raises Failed if it has to wait for a lock for more than 10 s."""
+    try:
+        with conn.transaction():
+            conn.execute(statements.get("set_transaction_lock_timeout"), {"milliseconds": LOCK_MILLISECONDS})
+            yield
     except psycopg.errors.LockNotAvailable as error:
         raise Failed(
             "a transaction that has written to the outbox is still open",
             where=f"table {definition.outbox.table}",
             remedy="end that transaction (outboxctl status names it), then run this command again",
         ) from error
-    return int(until)
+
+
+def block_writers(conn: psycopg.Connection[TupleRow], definition: Definition) -> None:
+    """Wait until no transaction with outbox rows is open, and block new ones until ours ends."""
+    table = sql.Identifier(definition.outbox.table.schema, definition.outbox.table.name)
+    conn.execute(sql.SQL(statements.get("cutover_lock_outbox")).format(table=table))

@@ -5,13 +5,15 @@ connector is stopped. Its slot is advanced to a cutover: a position in the WAL a
 outbox rows is open. The rows before that position that are in no topic are published in their order. Then the
 connector starts with the rows after it. Which events are missing is decided by their ids, never by times or
 by positions in a WAL that no longer exists.
+
+Of several shards, only the broken ones are stopped; the others keep delivering.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from datetime import datetime
 from functools import partial
 from typing import Any
@@ -49,7 +51,7 @@ from outbox_pipeline.provision import pipeline_lock, preflight, tables
 from outbox_pipeline.provision.pipeline import apply_while_stopped
 from outbox_pipeline.relay import relay_objects
 from outbox_pipeline.relay.names import relay_names
-from outbox_pipeline.servers import outbox_shape, row_format, slots
+from outbox_pipeline.servers import outbox_shape, row_format, shard_layout, slots
 from outbox_pipeline.servers.outbox_shape import OutboxShape
 from outbox_pipeline.servers.plan import ObjectPlan
 from outbox_pipeline.servers.positions import RECOVERABLE
@@ -57,10 +59,12 @@ from outbox_pipeline.servers.positions import RECOVERABLE
 Connection = psycopg.Connection[TupleRow]
 Say = Callable[[str], None]
 
+RATE = 5000.0  # events per second
 SETTLE_SECONDS = 60.0
 GAP_SETTLE_SECONDS = 10.0
 QUERY_CHUNK = 50_000
 UNFINISHED_OFFSET = 1  # marks an unfinished recovery: an LSN that no slot can start from
+_AUDIT_STEP = "compare the ids of outbox and topics: no event may be missing"
 
 
 @dataclass(frozen=True, slots=True)
@@ -76,6 +80,7 @@ class RecoveryPlan:
     broken: bool
     steps: tuple[str, ...]
     gaps: tuple[Gap, ...] = ()  # stored gaps, whose rows may be in no topic
+    repaired: tuple[Definition, ...] = ()  # the shards that are broken
 
     @property
     def title(self) -> str:
@@ -123,8 +128,23 @@ def plan(conn: Connection, client: ConnectClient, definition: Definition) -> Rec
             where=f"table {definition.outbox.table}",
             remedy="outboxctl audit shows what is missing; after a restore run outboxctl switch --to relay",
         )
-    _check_no_switch(conn, definition)
+    shard_layout.refuse_other(conn, definition)
+    check_no_switch(conn, definition)
     wire_guard.refuse_other_form(definition, client)
+    plans = [diagnose(conn, client, shard) for shard in definition.shards]
+    _preflight(conn, client, definition, broken=any(one.broken for one in plans))
+    plans.sort(key=lambda one: (not one.broken, not one.gaps))
+    alike = [one for one in plans if one.broken == plans[0].broken]
+    return replace(
+        plans[0],
+        steps=(*(step for one in alike for step in one.steps), _AUDIT_STEP),
+        gaps=tuple(gap for one in plans for gap in one.gaps),
+        repaired=tuple(shard for one in plans for shard in one.repaired),
+    )
+
+
+def diagnose(conn: Connection, client: ConnectClient, definition: Definition) -> RecoveryPlan:
+    """Plan the repair of one slot and its connector. Raises Refused if a recovery cannot repair them."""
     name = definition.connect.connector
     config = client.config(name)
     known = config or offsets.config_of(definition)
@@ -150,12 +170,13 @@ def plan(conn: Connection, client: ConnectClient, definition: Definition) -> Rec
         connector_start.refuse_operator(definition)
         if not (_is_corrected(definition, config) and takes_canaries(definition)):
             message_check.refuse(definition, definition.heartbeat_prefix, "the cutover")
-    _preflight(conn, client, definition, broken=broken)
     gaps = tuple(gap for gap in gap_table.open_gaps(conn, definition) if not gap.empty)
     steps = _steps(definition, positions, broken, status is not None)
     if gaps and not broken:
         return RecoveryPlan(EVENTS_MISSING, described(gaps), broken, steps, gaps)
-    return RecoveryPlan(worst.code, worst.cause, broken, steps, gaps)
+    return RecoveryPlan(
+        worst.code, definition.about(worst.cause), broken, steps, gaps, (definition,) if broken else ()
+    )
 
 
 def _refuse_to_skip_slot(conn: Connection, client: ConnectClient, definition: Definition, cause: str) -> None:
@@ -208,7 +229,7 @@ def _preflight(conn: Connection, client: ConnectClient, definition: Definition, 
     )
 
 
-def _check_no_switch(conn: Connection, definition: Definition) -> None:
+def check_no_switch(conn: Connection, definition: Definition) -> None:
     """Raise Refused while a switch to the connector is unfinished: it would publish the same rows."""
     names = relay_names(definition)
     if not relay_objects.read(conn, names).settings:
@@ -227,12 +248,10 @@ def _steps(
     definition: Definition, positions: offsets.Positions, broken: bool, registered: bool
 ) -> tuple[str, ...]:
     name, slot = definition.connect.connector, definition.postgres.slot
-    audited = "compare the ids of outbox and topics: no event may be missing"
     if not broken:
         return (
             f"start connector {name} if necessary and wait for a canary",
             "publish the rows that are in no topic",
-            audited,
         )
     lost = positions.slot is not None and positions.slot.lost
     steps = (
@@ -242,7 +261,6 @@ def _steps(
         f"lock {definition.outbox.table} for a moment and advance the slot to the end of the WAL",
         "publish, in order, the rows before that position that are in no topic",
         f"start connector {name} and wait for a canary",
-        audited,
     )
     return tuple(step for step in steps if step)
 
@@ -254,7 +272,7 @@ def recover(
     *,
     since: datetime | None = None,
     delivered_until: int | None = None,
-    rate: float = 5000.0,
+    rate: float = RATE,
     settle_seconds: float = SETTLE_SECONDS,
     say: Say,
 ) -> RecoveryResult:
@@ -269,15 +287,17 @@ def recover(
         found = plan(conn, client, definition)
         say(found.cause)
         publisher.store_connector(conn, definition, "recover")
-        published, undelivered = 0, partial(undelivered_ids, conn, definition, since, after=delivered_until)
-        if found.broken:
-            _stop(conn, client, definition, say)
-            _create_slot(conn, definition, say)
-            if _is_corrected(definition, client.config(definition.connect.connector)):
-                apply_while_stopped(conn, client, definition, say=say)
-            until = cutover.establish(conn, definition)
-            published = _publish_undelivered(conn, definition, undelivered(until), found.cause, rate, say)
-        elif found.gaps or definition.outbox.add_position:
+        published = 0
+        publish = partial(publish_undelivered, conn, since=since, after=delivered_until, rate=rate, say=say)
+        for shard in found.repaired:
+            _stop(conn, client, shard, say)
+        for shard in found.repaired:
+            _create_slot(conn, shard, say)
+            if _is_corrected(shard, client.config(shard.connect.connector)):
+                apply_while_stopped(conn, client, shard, say=say)
+            published += publish(shard, found.cause, until=cutover.establish(conn, shard))
+        intact = [shard for shard in definition.shards if shard not in found.repaired]
+        if intact and (found.gaps or definition.outbox.add_position):
             # What was missing and caused a gap may still be missing; resuming a connector does not create it.
             provision.apply_postgres(conn, definition, say=say)
         connector_start.start(conn, client, definition, outdated=_is_unfinished, say=say)
@@ -288,10 +308,10 @@ def recover(
         # A canary has arrived. So if rows are known to be missing, wait only briefly for those in flight.
         settle = min(settle_seconds, GAP_SETTLE_SECONDS) if found.gaps else settle_seconds
         report = audited(settle_seconds=settle)
-        if report.missing and not found.broken:
+        if report.missing and intact:
             # No event is in flight any more, so these events are really missing.
             cause = found.cause if found.gaps else "not delivered"
-            published += _publish_undelivered(conn, definition, undelivered(None), cause, rate, say)
+            published += sum(publish(shard, cause) for shard in intact)
             report = audited(settle_seconds=settle_seconds)
         if report.missing and report.gaps:
             _close_trimmed(conn, definition, since, delivered_until, report)
@@ -303,7 +323,7 @@ def _close_trimmed(
 ) -> None:
     """Close the gaps if the ids that the audit misses belong to records that retention has removed."""
     began = gap_table.moment(conn)
-    if not undelivered_ids(conn, definition, since, None, after):
+    if not any(undelivered_ids(conn, shard, since, None, after) for shard in definition.shards):
         audit.close_gaps(conn, definition, began, "recover", since=since)
         report.gaps = gap_table.open_gaps(conn, definition)
 
@@ -339,15 +359,20 @@ def _is_unfinished(stored: SourceOffset | None) -> bool:
 # -- undelivered events ------------------------------------------------------------------------------
 
 
-def _publish_undelivered(
+def publish_undelivered(
     conn: Connection,
     definition: Definition,
-    ids: list[bytes],
     cause: str,
-    rate: float,
+    *,
+    since: datetime | None,
+    until: int | None = None,
+    after: int | None = None,
+    rate: float = RATE,
     say: Say,
 ) -> int:
-    say(f"{len(ids):,} rows are in no topic")
+    """Publish the rows that `undelivered_ids` finds, in their order; return their number."""
+    ids = undelivered_ids(conn, definition, since, until, after)
+    say(definition.about(f"{len(ids):,} rows are in no topic"))
     if not ids:
         return 0
     reason = f"recover: {cause}"
@@ -367,12 +392,13 @@ def undelivered_ids(
     If the topics have been trimmed, a row without a record may have been delivered. So rows that are older
     than the first row with a record are left out. Raises Refused if no row has a record, and Unreachable.
     In a table that we do not prune, old rows are not judged this way: the caller gives `since` or `after`.
+    For the definition of a shard, only the rows of that shard count.
     """
     outbox = definition.outbox.table
     table = sql.Identifier(outbox.schema, outbox.name)
     shape = outbox_shape.read(conn, definition.outbox)
     with (
-        spooled_rows(conn, shape, [table], since=since, until=until) as rows,
+        spooled_rows(conn, shape, [table], since=since, until=until, shard=definition.shard) as rows,
         SpooledTopics(definition, shape, own=own_topics.for_proof(conn, definition, shape)) as records,
     ):
         records.read_on()

@@ -41,7 +41,7 @@ from outbox_pipeline.relay.names import RelayNames, identifiers, relay_names
 from outbox_pipeline.relay.wakeup import Waiter
 from outbox_pipeline.relay.worker import RelayWorker
 from outbox_pipeline.relay.worker_session import read_settings
-from outbox_pipeline.servers import outbox_shape, row_format, slots
+from outbox_pipeline.servers import outbox_shape, row_format, shard_layout, slots
 from outbox_pipeline.servers.row_format import RowFormat
 
 Connection = psycopg.Connection[TupleRow]
@@ -92,15 +92,17 @@ def to_relay(
     """
     relayed = check_to_relay(conn, client, definition)
     with pipeline_lock.hold(conn, definition.pipeline, say=say), _spooled(relayed) as records:
+        shard_layout.refuse_other(conn, definition)  # a reshard may have held the lock
         moved = _archive_expired(relayed, records, delivered_until) + _archive_published(relayed, records)
         say(f"{moved:,} published rows moved to the history table")
         if publisher.read_current(conn, definition) is not Publisher.RELAY:
             # The offset belongs to the slot, which is dropped too.
-            detach(conn, client, definition, client.reset_offsets, again="switch")
-            say(f"connector {definition.connect.connector} is stopped")
+            for shard in definition.shards:
+                detach(conn, client, shard, client.reset_offsets, again="switch")
+                say(f"connector {shard.connect.connector} is stopped")
             moved += _archive_published(relayed, records)  # the connector publishes nothing any more
             say(f"{moved:,} published rows moved to the history table; the relay publishes the others")
-        if slots.read(conn, definition.postgres.slot) is not None:
+        if slots.find_any(conn, definition):
             # Until the slot is dropped, the connector remains the stored publisher.
             publisher.write(conn, definition, Publisher.CDC, publisher.SWITCH_TO_RELAY)
             _drop_slot(conn, definition)
@@ -172,6 +174,7 @@ def _preflight_checks(relayed: _RelayedOutbox) -> tuple[Callable[[], None], ...]
 
 def _relayed_outbox(conn: Connection, definition: Definition) -> _RelayedOutbox:
     connector_start.refuse_operator(definition)
+    shard_layout.refuse_other(conn, definition)
     names = relay_names(definition)
     found = read_settings(conn, names)
     if found is None:
@@ -190,7 +193,8 @@ def _check_history(relayed: _RelayedOutbox) -> None:
 
 
 def _drop_slot(conn: Connection, definition: Definition) -> None:
-    slots.drop(conn, definition.postgres.slot)
+    for shard in definition.shards:
+        slots.drop(conn, shard.postgres.slot)
 
 
 def _spooled(relayed: _RelayedOutbox) -> SpooledTopics:
@@ -244,7 +248,7 @@ def to_cdc(conn: Connection, client: ConnectClient, definition: Definition, *, s
     with pipeline_lock.hold(conn, definition.pipeline, say=say), _workers_kept_out(relayed):
         found = relayed.run("switch_read_cutover")
         until = found[0] if found else None
-        slot = slots.read(conn, definition.postgres.slot)
+        slot = slots.find_any(conn, definition)
         stored = publisher.read_stored(conn, definition)
         if until is None and slot is not None and stored is not Publisher.RELAY:
             return _keep_connector(conn, client, definition, say)
@@ -256,10 +260,10 @@ def to_cdc(conn: Connection, client: ConnectClient, definition: Definition, *, s
             provision.apply_postgres(conn, definition, say=say)
             until = _set_cutover(relayed)
             say(f"the relay publishes the rows up to position {until}")
-        elif slot is None or slot.lost:
+        elif lost := _lost_slots(conn, definition):
             raise Refused(
                 "the slot was lost during a switch",
-                where=f"slot {definition.postgres.slot}",
+                where=f"slot {lost[0]}",
                 remedy="run outboxctl switch --to relay, then --to cdc again",
             )
         assert isinstance(until, int)
@@ -269,19 +273,25 @@ def to_cdc(conn: Connection, client: ConnectClient, definition: Definition, *, s
     return SwitchResult("cdc", published_rows)
 
 
+def _lost_slots(conn: Connection, definition: Definition) -> list[str]:
+    live = {shard.postgres.slot: slots.read(conn, shard.postgres.slot) for shard in definition.shards}
+    return [name for name, slot in live.items() if slot is None or slot.lost]
+
+
 def _keep_connector(
     conn: Connection, client: ConnectClient, definition: Definition, say: Say
 ) -> SwitchResult:
     """Keep the connector, which publishes the outbox already. Raises Refused if its offset was removed."""
-    name = definition.connect.connector
-    status = client.status(name) if client.config(name) is not None else None
-    if status is not None and status.state == "STOPPED":
+    names = (shard.connect.connector for shard in definition.shards)
+    stopped = [name for name in names if (status := client.status(name)) and status.state == "STOPPED"]
+    for name in stopped:
         if client.offsets(name) is None:
             raise Refused(
                 "a switch to the relay has begun and was interrupted",
                 where=f"connector {name}",
                 remedy="finish it: run outboxctl switch --to relay, then --to cdc",
             )
+    for name in stopped:
         client.resume(name)
     connector_start.wait_for_canary(conn, client, definition, say)
     return SwitchResult("cdc", 0)

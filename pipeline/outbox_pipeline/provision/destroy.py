@@ -18,7 +18,7 @@ from psycopg.rows import TupleRow
 from outbox_connectors.definition import Definition
 from outbox_pipeline import sql as statements
 from outbox_pipeline.connect.client import ConnectClient
-from outbox_pipeline.errors import Failed, Refused, Unreachable
+from outbox_pipeline.errors import Failed, OutboxError, Refused, Unreachable
 from outbox_pipeline.ids import gap_table, publisher
 from outbox_pipeline.provision import (
     debezium_connector,
@@ -134,6 +134,22 @@ def destroy(
     with pipeline_lock.hold(conn, definition.pipeline, say=say):
         check(conn, definition, plan(conn, client, definition, data=data, skip=skip))
         return tuple(_remove_step(step, say) for step in _steps(conn, client, definition, data, skip))
+
+
+def remove_shard(
+    conn: psycopg.Connection[TupleRow], client: ConnectClient, shard: Definition, say: Say
+) -> None:
+    """Remove the objects of a shard that has nothing to deliver. The caller holds the pipeline's lock.
+
+    The publication is removed last, so that after an interruption its comment still shows what to do.
+    """
+    for name in event_topics.message_topics(shard):
+        try:
+            event_topics.remove(shard, name)
+        except OutboxError as error:
+            say(f"warning: topic {name} is no longer needed, but was not removed: {error.problem}")
+    for step in _capture_steps(conn, client, shard, ()):
+        _remove_step(step, say)
 
 
 def _remove_step(step: RemovalStep, say: Say) -> Removal:

@@ -245,6 +245,13 @@ def apply_while_stopped(
     debezium_connector.register(client, definition, server_major(conn))
 
 
+def apply_slots_and_topics(conn: psycopg.Connection[TupleRow], definition: Definition, *, say: Say) -> None:
+    """Create the slots and topics of shards whose publications exist. The caller holds the lock."""
+    of_slots = (step for step in postgres_steps(conn, definition, say=say) if step.kind == slots.KIND)
+    for step in (*_topic_steps(definition, add_partitions=False), *of_slots):
+        _apply_step(step, say)
+
+
 def apply_postgres(
     conn: psycopg.Connection[TupleRow], definition: Definition, *, say: Say = lambda _: None
 ) -> Plan:

@@ -14,7 +14,7 @@ from psycopg.pq import TransactionStatus
 from psycopg.rows import TupleRow
 
 from outbox_pipeline import sql as statements
-from outbox_pipeline.errors import Failed
+from outbox_pipeline.errors import Failed, OutboxError
 
 HOLDER_TIMEOUT_SECONDS = 120.0
 POLL_SECONDS = 0.5
@@ -27,12 +27,13 @@ def hold(
     *,
     say: Callable[[str], None],
     timeout_seconds: float = HOLDER_TIMEOUT_SECONDS,
+    error: type[OutboxError] = Failed,
     clock: Callable[[], float] = time.monotonic,
     sleep: Callable[[float], None] = time.sleep,
 ) -> Iterator[None]:
     """Hold the pipeline's lock for the duration of a block.
 
-    Waits while another session holds the lock, reports that session once, and raises Failed after
+    Waits while another session holds the lock, reports that session once, and raises `error` after
     `timeout_seconds`.
     """
     key = {"key": f"outbox-pipeline {pipeline}"}
@@ -40,7 +41,7 @@ def hold(
     while not _scalar(conn, "try_pipeline_lock", key):
         holder = _holder(conn, key)
         if clock() >= deadline:
-            raise Failed(
+            raise error(
                 f"{holder} has been changing pipeline {pipeline} for more than {timeout_seconds:.0f} s",
                 remedy="wait for it, or end that session",
             )

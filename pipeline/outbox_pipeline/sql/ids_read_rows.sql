@@ -1,7 +1,8 @@
--- Read the ids of events from a range of pages, grouped by their last byte: those that occurred since a time, up to a position.
+-- Read the ids of events from a range of pages, grouped by their last byte: those that occurred since a time, up to a position, of a shard.
 SELECT get_byte({packed_id}, 15) & 127 AS bucket, string_agg({packed_id}, ''::bytea) AS packed
 FROM {table}
 WHERE ctid >= %(from_row)s::tid AND ctid < %(to_row)s::tid
     AND (%(since)s::timestamptz IS NULL OR {occurred_at} >= %(since)s::timestamptz)
     AND (%(until)s::bigint IS NULL OR {position} <= %(until)s::bigint)
+    AND {of_shard}
 GROUP BY 1

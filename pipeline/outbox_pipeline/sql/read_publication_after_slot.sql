@@ -1,8 +1,14 @@
 -- Read whether a publication was created or changed after the slot's catalog horizon, for a slot that did not inherit an older one.
+-- A slot that reshard created has inherited the horizon of the slots that it replaced.
 SELECT
     age(p.xmin) < age(s.catalog_xmin) AND NOT EXISTS (
         SELECT FROM pg_replication_slots AS o
         WHERE o.slot_name <> s.slot_name AND age(o.catalog_xmin) >= age(s.catalog_xmin)
+    ) AND NOT EXISTS (
+        SELECT FROM pg_description AS d
+        WHERE
+            d.classoid = p.tableoid AND d.objoid = p.oid AND starts_with(d.description, 'outboxctl reshard:')
+            AND age(d.xmin) <= age(p.xmin)
     ) AS late
 FROM pg_publication AS p, pg_replication_slots AS s
 WHERE p.pubname = %(publication)s AND s.slot_name = %(slot)s

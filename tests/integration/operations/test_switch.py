@@ -9,118 +9,38 @@ from __future__ import annotations
 
 import contextlib
 import json
-import os
 import random
 import signal
 import subprocess
 import sys
 import threading
-import time
-from collections import Counter, defaultdict
 from collections.abc import Iterator
-from itertools import pairwise
 from pathlib import Path
 
-import psycopg
 import pytest
 
-from fixtures.provision import PROGRAM, Pipeline
-from fixtures.stack import Database
-from outbox_connectors.definition import TableName
+from fixtures.provision import Pipeline
 from outbox_connectors.errors import ExitCode
-from outbox_pipeline import outbox, relay
+from outbox_pipeline import relay
 from outbox_pipeline.errors import OutboxError, Refused
 from outbox_pipeline.operations import audit, switch
 from outbox_pipeline.relay import relay_objects
 from outbox_pipeline.relay.wakeup import Waiter
 from programs.switch_killed_at import POINTS, interrupt
+from support.loaded_pipeline import LoadedPipeline, check
 from support.run_length import LONG, sized
-from support.secret_files import from_file
 from support.waiting import PATIENCE_SECONDS, until
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(3600)]
 
-KEYS = 23
 ROUNDS = sized(1, 3)
 RATE = sized(200, 500)
 KILLS = LONG
 TESTS = Path(__file__).parents[2]
 
 
-class Writer(threading.Thread):
-    """Commits numbered events of some aggregates until it is told to stop, at most `RATE` a second."""
-
-    def __init__(self, database: Database) -> None:
-        super().__init__()
-        self.stop = threading.Event()
-        self.numbers: Counter[str] = Counter()
-        self.written = 0
-        self._database = database
-
-    def run(self) -> None:
-        with psycopg.connect(self._database.conninfo) as conn:
-            began = time.monotonic()
-            while not self.stop.is_set():
-                events = []
-                for _ in range(5):
-                    key = f"k{self.written % KEYS}"
-                    self.numbers[key] += 1
-                    self.written += 1
-                    events.append(
-                        outbox.event(
-                            aggregate_type="order",
-                            aggregate_id=key,
-                            event_type="Counted",
-                            payload={"n": self.numbers[key]},
-                        )
-                    )
-                outbox.add_many(conn, events)
-                conn.commit()
-                self.stop.wait(max(0.0, self.written / RATE - (time.monotonic() - began)))
-
-    def await_more(self, count: int = 20) -> None:
-        """Wait until so many events more are written."""
-        goal = self.written + count
-        until(lambda: self.written >= goal, "the writer goes on")
-
-
-class Site:
-    """A pipeline with its writer and a consumer that keeps a ledger."""
-
-    def __init__(self, pipeline: Pipeline) -> None:
-        self.pipeline = pipeline
-        self.definition = pipeline.site.definition
-        self.database = pipeline.site.database
-        self.writer = Writer(self.database)
-        with self.database.connect() as conn:
-            conn.execute(
-                "CREATE TABLE effect (seq bigint GENERATED ALWAYS AS IDENTITY,"
-                " event_id uuid NOT NULL, aggregate_id text NOT NULL, n int NOT NULL)"
-            )
-
-    @contextlib.contextmanager
-    def consuming(self) -> Iterator[None]:
-        """Run the consumer's process."""
-        made = self.pipeline.run("inbox", "init", "--dsn", from_file(self.database.conninfo))
-        assert made.code == 0, made.err
-        env = {
-            "LEDGER_DSN": self.database.conninfo,
-            "LEDGER_GROUP": self.definition.pipeline,
-            "LEDGER_TOPIC": self.definition.kafka.topic_of("order"),
-            "OUTBOX_KAFKA_BOOTSTRAP": self.definition.kafka.client["bootstrap.servers"],
-            "PYTHONPATH": str(TESTS / "programs"),
-        }
-        process = subprocess.Popen([PROGRAM, "consume", "ledger_consumer:app"], env={**os.environ, **env})
-        try:
-            yield
-        finally:
-            process.kill()
-            process.wait()
-
-    def effects(self) -> list[tuple[str, str, int]]:
-        with self.database.connect() as conn:
-            rows = conn.execute("SELECT event_id::text, aggregate_id, n FROM effect ORDER BY seq")
-            return [(row[0], row[1], row[2]) for row in rows]
+class Site(LoadedPipeline):
+    """A pipeline under load whose publisher is switched."""
 
     def switch(self, to: str) -> None:
         """Switch in this process."""
@@ -227,37 +147,10 @@ def switch_interrupted(site: Site, to: str) -> None:
     killer.join()
 
 
-def check(site: Site) -> None:
-    def applied() -> bool:
-        return len(site.effects()) >= site.writer.written
-
-    until(applied, "every event is applied", pause_seconds=0.5)
-    with site.pipeline.site.admin() as conn, site.database.connect() as far:
-        inbox = audit.InboxTable(far, TableName("public", "inbox"))
-        books = audit.audit(conn, site.definition, inbox=inbox, settle_seconds=PATIENCE_SECONDS)
-    effects = site.effects()
-    order: dict[str, list[int]] = defaultdict(list)
-    for _, key, n in effects:
-        order[key].append(n)
-    broken = sum(a >= b for found in order.values() for a, b in pairwise(found))
-    doubled = len(effects) - len({event_id for event_id, _, _ in effects})
-    print(
-        f"written {site.writer.written:,}  audit: delivered {books.delivered:,}  applied {books.applied:,}  "
-        f"missing {books.missing}  unapplied {books.unapplied}  duplicated {books.duplicated}  "
-        f"unexpected {books.unexpected}  ledger: effects {len(effects):,}  duplicated {doubled}  "
-        f"out of order {broken}"
-    )
-    assert (books.written, books.missing, books.unapplied, books.unexpected) == (site.writer.written, 0, 0, 0)
-    assert doubled == 0
-    assert broken == 0
-    if not KILLS:  # a killed Connect sends again what it had not confirmed; the inbox drops that
-        assert books.duplicated == 0
-
-
 def test_there_and_back_under_load(own_pipeline: Pipeline) -> None:
     applied = own_pipeline.run("apply", "--no-wait")
     assert applied.code == 0, applied.err
-    site = Site(own_pipeline)
+    site = Site(own_pipeline, RATE)
     with own_pipeline.site.admin() as conn:
         relay_objects.init(conn, site.definition, relay_objects.SetUpOptions(4, archive=True), say=print)
     with site.consuming():
@@ -269,7 +162,7 @@ def test_there_and_back_under_load(own_pipeline: Pipeline) -> None:
         finally:
             site.writer.stop.set()
             site.writer.join()
-        check(site)
+        check(site, may_repeat=KILLS)
 
 
 def test_a_slot_dropped_by_hand(own_pipeline: Pipeline) -> None:

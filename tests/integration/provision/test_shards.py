@@ -3,20 +3,23 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
 from typing import LiteralString
 
 import psycopg
 import pytest
 from psycopg.rows import TupleRow
 
-from fixtures.provision import MAJORS, NewSite, Pipeline, Site
+from fixtures.provision import MAJORS, NewSite, Site
 from fixtures.stack import Stack
 from outbox_connectors.definition import Definition
 from outbox_pipeline import outbox, provision
 from outbox_pipeline.connect import offsets
 from outbox_pipeline.errors import Failed, Refused
 from outbox_pipeline.ids import publisher
+from outbox_pipeline.operations import reshard
 from outbox_pipeline.servers.plan import ObjectPlan, State
+from support.waiting import until
 
 Connection = psycopg.Connection[TupleRow]
 
@@ -105,14 +108,26 @@ def test_postgresql_14(new_site: NewSite, postgres_server: Callable[[int], Stack
         provision.apply_postgres(conn, site.definition)
 
 
-def test_apply_and_destroy(own_pipeline: Pipeline) -> None:
-    pipeline = own_pipeline.changed(postgres={"shards": 2})
-    applied = pipeline.run("apply")
-    assert applied.code == 0, applied.err
-    assert pipeline.plan() == {}
-    with pipeline.site.admin() as conn:
-        write(conn, 50)
-    assert pipeline.run("--json", "audit", "--settle", "200").document()["delivered"] == 50
-    assert own_pipeline.run("apply").code == 7
-    assert own_pipeline.run("destroy", "--yes").code == 0
-    assert pipeline.sql("SELECT pubname FROM pg_publication") == []
+@pytest.mark.parametrize("partition", ["none", "daily"])
+def test_a_cutover_gives_each_row_to_one_slot(
+    new_site: NewSite, filtering: Stack, stack: Stack, partition: str
+) -> None:
+    kafka = {"client": {"bootstrap.servers": stack.environ["OUTBOX_KAFKA_BOOTSTRAP"]}}
+    site = new_site(filtering, outbox={"partition": partition}, kafka=kafka)
+    old, new = site.definition, site.definition.with_shards(3)
+    with site.admin() as conn, site.admin() as early, site.admin() as late, ThreadPoolExecutor() as aside:
+        provision.apply_postgres(conn, old)
+        conn.execute("CREATE TABLE orders (id int)")
+        reshard.prepare(conn, new, print)
+        with late.transaction():  # it begins before the cutover, and writes its events after it
+            late.execute("INSERT INTO orders VALUES (1)")
+            with early.transaction():
+                write(early, 3)
+                moved = aside.submit(reshard.cut_over, conn, old, new)
+                waits = "SELECT 1 FROM pg_locks WHERE pid = %s AND NOT granted"
+                until(lambda: early.execute(waits, [conn.info.backend_pid]).fetchall(), "the cutover waits")
+                write(early, 4)
+            moved.result()
+            write(late, 100)
+        assert (rows_in_slots(conn, old), rows_in_slots(conn, new)) == ([7], [35, 33, 32])
+        assert differing(conn, new) == []

@@ -40,7 +40,7 @@ INSERTS = {"add_event": inserts.add_event, "add_events": inserts.add_events}
 TODAY = date(2026, 11, 29)
 BYTEA = TableName("public", "outbox_bytea")
 # What the placeholders of a statement stand for, where it is no identifier.
-LITERALS = {"slot", "verifier", "first", "behind", "operations", "aggregate_type_pattern"}
+LITERALS = {"slot", "verifier", "first", "behind", "operations", "aggregate_type_pattern", "comment"}
 WORDS = {
     "webhook_status": sql.SQL("inbox_webhook_status"),
     "partition_by": sql.SQL("PARTITION BY RANGE (occurred_at)"),
@@ -48,6 +48,8 @@ WORDS = {
     "payload_on_the_wire": sql.SQL("payload::text"),
     "type": sql.SQL("text"),
     "failover": sql.SQL("true"),
+    "of_shard": sql.SQL("true"),
+    "newest": sql.SQL("32"),
     "texts": sql.SQL(""),
     "moment": sql.SQL("now()"),
 }

@@ -1,0 +1,317 @@
+"""Change the number of shards of a live outbox; no event is lost, and each aggregate keeps its order.
+
+1. Prepare: the new shards get empty publications, then slots.
+2. Cut over: one transaction moves the table from the old publications to the new ones, and commits while no
+   transaction with outbox rows is open. PostgreSQL decodes a row with the catalog as it was when the row was
+   written, so every row is sent by exactly one slot: an old one before that commit, a new one after it.
+3. Drain: the old connectors deliver what their slots hold. Then they are removed.
+4. Start the new connectors. Any earlier, an event could overtake an older one of its aggregate.
+
+After an interruption at any point the same call continues: `servers.shard_layout` shows which steps are done.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, suppress
+from dataclasses import dataclass
+from datetime import datetime
+from typing import Any, LiteralString
+
+import psycopg
+from psycopg import sql
+from psycopg.rows import TupleRow
+
+from outbox_connectors.definition import Definition, Partitioning
+from outbox_connectors.definition_file import shard_limits
+from outbox_pipeline import provision
+from outbox_pipeline import sql as statements
+from outbox_pipeline.connect import canary, registration, restart_guard
+from outbox_pipeline.connect.client import ConnectClient
+from outbox_pipeline.connect.detaching import detach
+from outbox_pipeline.errors import Failed, Refused, UsageError
+from outbox_pipeline.ids import gap_table, publisher
+from outbox_pipeline.ids.gaps import Gap, GapCode
+from outbox_pipeline.ids.publisher import Publisher
+from outbox_pipeline.operations import connector_start, cutover, recover
+from outbox_pipeline.provision import (
+    debezium_connector,
+    destroy,
+    pipeline_lock,
+    preflight,
+    publications,
+    server,
+    sharding,
+    tables,
+)
+from outbox_pipeline.provision.pipeline import apply_slots_and_topics, refuse_blocked, steps
+from outbox_pipeline.servers import lsn, shard_layout, slots, time_limits
+from outbox_pipeline.servers.plan import State
+from outbox_pipeline.servers.positions import APPLY, RECOVER
+from outbox_pipeline.servers.postgres import server_major
+from outbox_pipeline.servers.shard_layout import ShardPhase
+
+Connection = psycopg.Connection[TupleRow]
+Say = Callable[[str], None]
+
+LOCK_SECONDS = 3.0  # for the session of a killed command to end
+OFFSET_SECONDS = 60.0  # for a stopped task to store its last offset
+POLL_SECONDS = 0.1
+_CAPTURE_KINDS = (publications.KIND, slots.KIND, debezium_connector.KIND)
+
+
+@dataclass(frozen=True, slots=True)
+class ReshardPlan:
+    """What is left to do to get from the shards of `live` to those of `wanted`."""
+
+    live: Definition
+    wanted: Definition
+    abandoned: tuple[Definition, ...]  # prepared for another number
+    retired: tuple[Definition, ...]  # old shards of a cutover that is done
+    open_transactions: tuple[restart_guard.OpenTransaction, ...]
+
+    @property
+    def cuts_over(self) -> bool:
+        """Whether new rows still go to the old shards."""
+        return self.live != self.wanted
+
+    @property
+    def writers_wait(self) -> str:
+        """How long writers have to wait, in words."""
+        if not self.cuts_over:
+            return "writers do not wait"
+        oldest = (
+            f"the oldest is {self.open_transactions[0]}" if self.open_transactions else "none is open now"
+        )
+        return (
+            f"writers wait for one commit and until open transactions with outbox rows have ended ({oldest}),"
+            f" for {int(cutover.LOCK_MILLISECONDS) // 1000} s at most"
+        )
+
+    def steps(self) -> Iterator[str]:
+        """Describe the steps."""
+        if self.abandoned:
+            yield f"remove what an earlier reshard has prepared for {_connectors(self.abandoned)}"
+        if self.cuts_over:
+            yield f"create publication, slot and message topic for {_connectors(self.wanted.shards)}"
+            yield f"lock {self.live.outbox.table} for a moment and move it to the new publications"
+        if old := self.live.shards if self.cuts_over else self.retired:
+            yield f"wait until the older rows are delivered by {_connectors(old)}; newer ones wait"
+            yield "remove the old connectors, slots, publications and message topics"
+        yield f"start {_connectors(self.wanted.shards)} if necessary, and wait for a canary through each"
+
+    def document(self) -> dict[str, Any]:
+        """Return the plan as a JSON document."""
+        return {
+            "from": (self.retired[0] if self.retired else self.live).postgres.shards,
+            "to": self.wanted.postgres.shards,
+            "steps": list(self.steps()),
+            "writers_wait": self.writers_wait,
+        }
+
+
+def _connectors(shards: tuple[Definition, ...]) -> str:
+    first, last = shards[0].connect.connector, shards[-1].connect.connector
+    return f"connector {first}" if first == last else f"connectors {first} to {last}"
+
+
+def locked(conn: Connection, definition: Definition, say: Say) -> AbstractContextManager[None]:
+    """Hold the pipeline's lock for `plan` and `reshard`. Raises Refused if another command holds it."""
+    return pipeline_lock.hold(conn, definition.pipeline, say=say, timeout_seconds=LOCK_SECONDS, error=Refused)
+
+
+def plan(conn: Connection, client: ConnectClient, definition: Definition, count: int) -> ReshardPlan:
+    """Plan the change to `count` shards, from however many the live pipeline has. Changes nothing.
+
+    Raises UsageError if the definition cannot have so many, and Refused if a step could not be completed.
+    """
+    wanted, where = definition.with_shards(count), f"pipeline {definition.pipeline}"
+    if found := shard_limits.obstacle(wanted):
+        raise UsageError(f"cannot have {count} shards: {found[0]}", where=where, remedy=found[1])
+    connector_start.refuse_operator(definition)
+    if publisher.read_current(conn, definition) is Publisher.RELAY:
+        raise Refused(
+            "a relay publishes this outbox", where=where, remedy="run outboxctl switch --to cdc first"
+        )
+    recover.check_no_switch(conn, definition)
+    layout = shard_layout.read(conn, definition)
+    active, retired = layout.counts(ShardPhase.ACTIVE), layout.having(ShardPhase.DRAINING, ShardPhase.DRAINED)
+    if not active:
+        raise Refused("there is no slot to reshard", where=where, remedy=APPLY)
+    if len(active) > 1 or (retired and active != [count]):
+        shard_layout.refuse_other(conn, wanted)
+    live, prepared = definition.with_shards(active[0]), layout.having(ShardPhase.PREPARED)
+    if live != wanted:
+        _check_old(conn, client, live)
+        _check_new(conn, client, live, wanted)
+    return ReshardPlan(
+        live,
+        wanted,
+        abandoned=tuple(one.definition(live) for one in prepared if one.shard.count != count),
+        retired=tuple(one.definition(live) for one in retired),
+        open_transactions=restart_guard.open_transactions(conn, live.shards[0].postgres.publication),
+    )
+
+
+def _check_old(conn: Connection, client: ConnectClient, live: Definition) -> None:
+    """Raise Refused unless the present shards are intact and can be removed."""
+    for shard in live.shards:
+        found, name = recover.diagnose(conn, client, shard), shard.postgres.publication
+        if found.broken or found.gaps:
+            raise Refused(f"the pipeline must be repaired first: {found.cause}", remedy=RECOVER)
+        publication = publications.read(conn, name)
+        if publication and (not publication.ours or publications.other_tables(publication, shard)):
+            raise Refused(
+                "cannot be replaced: it belongs to another role, or publishes other tables too",
+                where=f"publication {name}",
+                remedy="run as its owner, with a publication that contains only the outbox",
+            )
+    planned = [step.plan() for step in steps(conn, client, live)]
+    for one in planned:
+        if one.kind in _CAPTURE_KINDS and one.state is not State.PRESENT:
+            remedy = "finish an interrupted switch, or see outboxctl plan"
+            raise Refused(one.why or f"is {one.state}", where=f"{one.kind} {one.name}", remedy=remedy)
+    refuse_blocked(planned, Refused)
+
+
+def _check_new(conn: Connection, client: ConnectClient, live: Definition, wanted: Definition) -> None:
+    """Raise Refused unless the new shards can be created. Old and new slots exist at the same time."""
+    missing = sum(slots.read(conn, shard.postgres.slot) is None for shard in wanted.shards)
+    more = max(0, wanted.postgres.shards - live.postgres.shards)
+    room = server.plan(server.read(conn), new_slots=missing, new_senders=more)
+    objects = (
+        step.plan() for step in provision.postgres_steps(conn, wanted) if step.kind == publications.KIND
+    )
+    refuse_blocked((sharding.plan(conn, wanted), room, *objects), Refused)
+    preflight.slot_rights(conn, wanted)
+    for name in (shard.connect.connector for shard in wanted.shards):
+        if client.config(name) is not None:
+            problem = "exists already, and could deliver new events before older ones"
+            raise Refused(
+                problem, where=f"connector {name}", remedy="find out who registered it, and delete it"
+            )
+
+
+def reshard(
+    conn: Connection, client: ConnectClient, planned: ReshardPlan, *, since: datetime | None = None, say: Say
+) -> float:
+    """Carry out a plan under the lock that it was made with; return how many seconds writers had to wait.
+
+    If an old slot is lost after the cutover, its rows are published from the table as by `recover`, which
+    explains `since`. Raises Failed, Refused and Unreachable; plan and call it again to continue.
+    """
+    wanted, waited = planned.wanted, 0.0
+    for shard in planned.abandoned:
+        destroy.remove_shard(conn, client, shard, say)
+    if planned.cuts_over:
+        prepare(conn, wanted, say)
+        # New events wait from the cutover on, so let the old connectors work off their backlog first.
+        connector_start.wait_for_canary(conn, client, planned.live, say)
+        waited = cut_over(conn, planned.live, wanted)
+        say(f"new rows go to the new slots; writers waited for at most {waited * 1000:.0f} ms")
+    for shard in _shards_in(conn, wanted, ShardPhase.DRAINING):
+        _drain(conn, client, shard, since, say)
+        _store_phase(conn, shard, ShardPhase.DRAINED)
+    for shard in _shards_in(conn, wanted, ShardPhase.DRAINED):
+        destroy.remove_shard(conn, client, shard, say)
+    for shard in wanted.shards:
+        _start(conn, client, shard)
+    connector_start.wait_for_canary(conn, client, wanted, say)
+    return waited
+
+
+def prepare(conn: Connection, wanted: Definition, say: Say) -> None:
+    """Create the empty publications, the slots and the topics of new shards. Idempotent."""
+    via_root = sql.Literal(wanted.outbox.partition is Partitioning.DAILY)
+    for shard in wanted.shards:
+        if publications.read(conn, shard.postgres.publication) is None:
+            with conn.transaction():
+                _run(conn, shard, "reshard_create_publication", via_root=via_root)
+                _store_phase(conn, shard, ShardPhase.PREPARED)
+        if slots.is_lost(conn, shard.postgres.slot):  # it has never held a row
+            slots.drop(conn, shard.postgres.slot)
+    apply_slots_and_topics(conn, wanted, say=say)
+
+
+def cut_over(conn: Connection, live: Definition, wanted: Definition) -> float:
+    """Move the table to the new publications, all or nothing; return how many seconds writers had to wait."""
+    with cutover.transaction(conn, live):
+        for shard in live.shards:
+            _run(conn, shard, "reshard_drop_table", table=tables.identifier(live.outbox.table))
+            _store_phase(conn, shard, ShardPhase.DRAINING)
+        for shard in wanted.shards:
+            _run(conn, shard, "add_table_to_publication", table=publications.member(shard))
+            _store_phase(conn, shard, ShardPhase.ACTIVE)
+            _store_no_gap(conn, shard)
+        began = time.monotonic()
+        cutover.block_writers(conn, live)  # last, because the changes take effect only at the commit
+    return time.monotonic() - began
+
+
+def _store_no_gap(conn: Connection, shard: Definition) -> None:
+    """Store that the new publication skips no row; a watch may remember an older one of the same name."""
+    with suppress(psycopg.errors.InsufficientPrivilege), conn.transaction():
+        if gap_table.usable(conn, shard):
+            at, cause = gap_table.moment(conn).at, f"publication {shard.postgres.publication} was created"
+            gap = Gap(GapCode.PUBLICATION_REMADE, cause, at, at, events=0)
+            gap_table.add(conn, shard, gap, closed_by="reshard")
+
+
+def _drain(
+    conn: Connection, client: ConnectClient, shard: Definition, since: datetime | None, say: Say
+) -> None:
+    """Get all rows of an old shard into Kafka, and stop its connector."""
+    name, found = shard.connect.connector, recover.diagnose(conn, client, shard)
+    if found.broken:
+        say(found.cause)
+        detach(
+            conn, client, shard, lambda _: client.set_offset(name, recover.UNFINISHED_OFFSET), again="reshard"
+        )
+        recover.publish_undelivered(conn, shard, found.cause, since=since, say=say)
+        return
+    status = client.status(name)
+    if status is None or not registration.is_working(status):
+        debezium_connector.register(client, shard, server_major(conn))
+    client.resume(name)  # the status may not show yet that an interrupted run has stopped it
+    last = canary.send_and_wait(conn, shard, timeout_seconds=time_limits.CANARY_AFTER_START)
+    client.stop(name)  # a task stores its offset when it stops; a running one by default only once a minute
+    _await_offset(client, name, lsn.parse(last.lsn))
+    say(f"connector {name} has delivered all its rows")
+
+
+def _await_offset(client: ConnectClient, name: str, position: int) -> None:
+    """Wait until the stored offset proves that Kafka has every record before a canary.
+
+    The canary's arrival does not prove that: older records may still be on their way to other partitions.
+    """
+    deadline = time.monotonic() + OFFSET_SECONDS
+    while (stored := client.offsets(name)) is None or (stored.resume_at or 0) < position:
+        if time.monotonic() > deadline:
+            raise Failed(
+                "has stopped before Kafka acknowledged all its records",
+                where=f"connector {name}",
+                remedy="check the brokers, then run this command again",
+            )
+        time.sleep(POLL_SECONDS)
+
+
+def _start(conn: Connection, client: ConnectClient, shard: Definition) -> None:
+    found = recover.diagnose(conn, client, shard)
+    if found.broken:
+        raise Refused(found.cause, remedy=f"with postgres.shards: {shard.postgres.shards}, run {RECOVER}")
+    if client.config(shard.connect.connector) is None:
+        debezium_connector.register(client, shard, server_major(conn))
+
+
+def _shards_in(conn: Connection, definition: Definition, phase: ShardPhase) -> list[Definition]:
+    return [one.definition(definition) for one in shard_layout.read(conn, definition).having(phase)]
+
+
+def _store_phase(conn: Connection, shard: Definition, phase: ShardPhase) -> None:
+    _run(conn, shard, "reshard_store_phase", comment=sql.Literal(phase.comment))
+
+
+def _run(conn: Connection, shard: Definition, name: LiteralString, **parts: sql.Composable) -> None:
+    publication = sql.Identifier(shard.postgres.publication)
+    conn.execute(sql.SQL(statements.get(name)).format(publication=publication, **parts))

@@ -1,0 +1,147 @@
+"""A live outbox changes its number of shards under load; nothing is missing, repeated or out of order.
+
+Here from one shard to two, interrupted after every step. `make soak` goes from 1 to 4 to 2 to 1 at 300 events
+a second, with kill -9 after every step.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import signal
+import subprocess
+import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+import pytest
+
+from fixtures.provision import Answer, Pipeline
+from outbox_connectors.definition import Definition
+from outbox_connectors.errors import ExitCode, Failed
+from outbox_pipeline.operations import connector_start, reshard
+from outbox_pipeline.provision import pipeline_lock
+from outbox_pipeline.servers import slots
+from programs.reshard_killed_at import POINTS
+from programs.switch_killed_at import after_call
+from support.loaded_pipeline import TESTS, LoadedPipeline, check
+from support.run_length import LONG, sized
+
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(3600)]
+
+
+def done(pipeline: Pipeline, *arguments: str) -> Answer:
+    answer = pipeline.run(*arguments)
+    assert answer.code == ExitCode.OK, answer.out + answer.err
+    return answer
+
+
+def refusal(pipeline: Pipeline, *arguments: str) -> str:
+    answer = pipeline.run(*arguments)
+    assert answer.code == ExitCode.REFUSED, answer.out + answer.err
+    return answer.err.splitlines()[-1]
+
+
+@contextmanager
+def under_load(pipeline: Pipeline, *, may_repeat: bool = False) -> Iterator[LoadedPipeline]:
+    """Apply a pipeline and write events during a block; afterwards check what a consumer has got."""
+    done(pipeline, "apply", "--no-wait")
+    site = LoadedPipeline(pipeline, sized(20, 300))
+    site.writer.start()
+    try:
+        yield site
+    finally:
+        site.writer.stop.set()
+        site.writer.join()
+    with site.consuming():
+        check(site, may_repeat=may_repeat)
+
+
+def interrupt(pipeline: Pipeline, shards: int, point: str) -> None:
+    def fail() -> None:
+        raise Failed(point)
+
+    if not LONG:
+        with after_call(*POINTS[point], 1, fail):
+            assert pipeline.run("reshard", str(shards)).err.splitlines()[-1] == f"error: {point}"
+        return
+    file = pipeline.folder / "reshard.yaml"
+    file.write_text(json.dumps(pipeline.site.document), "utf-8")
+    command = [sys.executable, "-m", "programs.reshard_killed_at", str(file), str(shards), point]
+    assert subprocess.run(command, env={**os.environ, "PYTHONPATH": str(TESTS)}).returncode == -signal.SIGKILL
+    print(f"reshard {shards}: killed after '{point}'")
+
+
+def drop_slot(site: LoadedPipeline, shard: Definition) -> None:
+    with site.pipeline.client() as client, site.pipeline.site.admin() as conn:
+        client.stop(shard.connect.connector)
+        slots.drop(conn, shard.postgres.slot)
+    site.writer.await_more(25)
+
+
+def test_interrupted_after_every_step(own_pipeline: Pipeline) -> None:
+    with under_load(own_pipeline):
+        for shards in (4, 2, 1) if LONG else (2,):
+            for point in POINTS:
+                interrupt(own_pipeline, shards, point)
+            print(done(own_pipeline, "reshard", str(shards)).out)
+            assert own_pipeline.changed(postgres={"shards": shards}).plan() == {}
+
+
+def test_refusals_and_a_slot_lost_after_the_cutover(own_pipeline: Pipeline) -> None:
+    one, two = own_pipeline, own_pipeline.changed(postgres={"shards": 2})
+    with under_load(one, may_repeat=True) as site:
+        assert refusal(two, "apply").endswith("outboxctl reshard 2")
+        assert "max_replication_slots is 64, " in refusal(one, "reshard", "64")
+        with one.site.admin() as conn, pipeline_lock.hold(conn, site.definition.pipeline, say=print):
+            assert "has been changing pipeline" in refusal(one, "reshard", "2")  # as switch and recover do
+        assert "writers wait for one commit" in done(one, "reshard", "2", "--dry-run").out
+        interrupt(one, 3, "a slot created")
+        assert refusal(one, "recover").endswith("or cancel it: outboxctl reshard 1")
+        done(one, "reshard", "1")
+        assert one.plan() == {}
+
+        def fall_behind() -> None:
+            drop_slot(site, site.definition)
+
+        with (
+            after_call(connector_start, "wait_for_canary", 1, fall_behind),
+            after_call(reshard, "cut_over", 1, lambda: refuse_all(two)),
+        ):
+            assert "rows are in no topic" in done(one, "reshard", "2").err
+    done(one, "destroy", "--yes")
+    assert one.sql("SELECT slot_name FROM pg_replication_slots WHERE database = current_database()") == []
+
+
+def refuse_all(pipeline: Pipeline) -> None:
+    """Check that nothing else starts a connector while old rows are undelivered."""
+    for command in ("apply --dry-run", "recover", "switch --to relay", "connectors register"):
+        assert refusal(pipeline, *command.split()).endswith("outboxctl reshard 2")
+
+
+def test_commands_know_all_shards(own_pipeline: Pipeline) -> None:
+    pipeline = own_pipeline.changed(postgres={"shards": 2})
+    first, second = pipeline.site.definition.shards
+    reader = "SELECT active_pid FROM pg_replication_slots WHERE slot_name = {slot} || '_1of2' AND active"
+    with under_load(pipeline) as site:
+        done(pipeline, "reshard", "2")
+        assert len(done(pipeline, "connectors", "status").out.splitlines()) == 2
+        offsets = json.loads(pipeline.run("--json", "connectors", "offsets", "show").out)
+        assert [one["slot"]["name"] for one in offsets] == [first.postgres.slot, second.postgres.slot]
+        assert pipeline.run("connectors", "offsets", "reset", "--yes").code == ExitCode.USAGE
+        assert done(pipeline, "slots", "--interval", "0.2").out.count("(ours)") == 2
+        done(pipeline, "tail", "--max", "1")
+
+        session = pipeline.sql(reader)
+        drop_slot(site, second)
+        assert f"shard 2 of 2: slot {second.postgres.slot} does not exist" in pipeline.run("doctor").out
+        assert second.postgres.slot in refusal(pipeline.changed(outbox={"keep": "1s"}), "prune")
+        assert "outboxctl recover" in refusal(pipeline, "reshard", "1")
+        assert done(pipeline, "--json", "recover").document()["published"] > 0
+        assert pipeline.sql(reader) == session
+
+        done(pipeline, "relay", "--init", "--archive")
+        done(pipeline, "switch", "--to", "relay")
+        assert "a relay publishes" in refusal(pipeline, "reshard", "1")
+        done(pipeline, "switch", "--to", "cdc")
+        site.writer.await_more(25)
