@@ -282,6 +282,52 @@ tests:
       - eval_time: 80m
         alertname: OutboxConnectorLeftStopped
         exp_alerts: []
+  - name: OutboxShardsDiffer fires
+    interval: 1m
+    input_series:
+      - series: 'outbox_finding{pipeline="shop", shard="1", key="reshard_unfinished"}'
+        values: '1x30'
+    alert_rule_test:
+      - eval_time: 20m
+        alertname: OutboxShardsDiffer
+        exp_alerts:
+          - exp_labels: {severity: critical, pipeline: shop, key: reshard_unfinished}
+            exp_annotations:
+              summary: "reshard_unfinished: the live shards of pipeline shop are not those that are watched"
+              runbook: outboxctl runbook OutboxShardsDiffer
+  - name: OutboxShardsDiffer keeps quiet
+    interval: 1m
+    input_series:
+      - series: 'outbox_finding{pipeline="shop", shard="1", key="reshard_unfinished"}'
+        values: '0x30'
+    alert_rule_test:
+      - eval_time: 20m
+        alertname: OutboxShardsDiffer
+        exp_alerts: []
+  - name: OutboxShardsDiffer resolves when its metric vanishes
+    interval: 1m
+    input_series:
+      - series: 'outbox_finding{pipeline="shop", shard="1", key="reshard_unfinished"}'
+        values: '1x0 _x90'
+    alert_rule_test:
+      - eval_time: 80m
+        alertname: OutboxShardsDiffer
+        exp_alerts: []
+  - name: OutboxDeliveryStopped fires for the shard that has stopped
+    interval: 1m
+    input_series:
+      - series: 'outbox_verdict{pipeline="shop", shard="1", key="task_failed"}'
+        values: '0x30'
+      - series: 'outbox_verdict{pipeline="shop", shard="2", key="task_failed"}'
+        values: '1x30'
+    alert_rule_test:
+      - eval_time: 20m
+        alertname: OutboxDeliveryStopped
+        exp_alerts:
+          - exp_labels: {severity: critical, pipeline: shop, shard: "2"}
+            exp_annotations:
+              summary: "pipeline shop has delivered nothing for 5 minutes; outboxctl status says why"
+              runbook: outboxctl runbook OutboxDeliveryStopped
   - name: OutboxPinned fires
     interval: 1m
     input_series:

@@ -120,6 +120,8 @@ VERDICT_KEYS = {
     "slot_taken",
     "slots_nearly_full",
     "switch_unfinished",
+    "shards_differ",
+    "reshard_unfinished",
     "table_missing",
     "table_not_published",
     "task_failed",

@@ -74,7 +74,6 @@ KAFKA_ONLY = {
     "tail": "look at a queue in RabbitMQ's management UI",
     "replay": "to publish dead letters again, see outboxctl dead-letters outbox requeue --help",
 }
-_ONE_SHARD = ("status", "watch", "alerts")
 
 
 @dataclass(slots=True)
@@ -120,10 +119,6 @@ class Invocation:
             self._definition = loading.load(self.file, os.environ)
         if self._definition.rabbitmq is not None and self.command in KAFKA_ONLY:
             raise self.needs_kafka(self.command, KAFKA_ONLY[self.command])
-        if self._definition.postgres.shards > 1 and self.command in _ONE_SHARD:
-            raise UsageError(
-                f"{self.command} does not support postgres.shards", remedy="use outboxctl doctor"
-            )
         return self._definition
 
     def needs_kafka(self, what: str, remedy: str = "leave it out") -> UsageError:

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import os
 import time
+from collections.abc import Callable
 from dataclasses import asdict
+from functools import partial
 from typing import Any
 
 import click
@@ -15,6 +17,7 @@ from outbox_connectors.findings import Severity
 from outbox_connectors.text.escaping import escaped, excerpt
 from outbox_pipeline.cli import Invocation, output, pass_invocation, several_pipelines
 from outbox_pipeline.cli.finite_range import FiniteRange
+from outbox_pipeline.watch.across_shards import assess_all
 from outbox_pipeline.watch.assess import Assessment
 from outbox_pipeline.watch.gap_memory import GapMemory, StoredGaps
 from outbox_pipeline.watch.one_shot import look
@@ -70,15 +73,26 @@ def status(invocation: Invocation, interval: float, evidence: bool, nagios: bool
 def _look(
     definition: Definition, interval: float, no_history: bool, turns: Turns | None = None
 ) -> Assessment:
+    sleep, slowdown = (turns.sleep, turns.slowdown) if turns else (time.sleep, 1.0)
+    first, *others = (
+        partial(_look_at_shard, shard, interval, no_history, slowdown) for shard in definition.shards
+    )
+    # Only the calling thread has a turn to give up while it sleeps.
+    return assess_all([partial(first, sleep), *(partial(other, time.sleep) for other in others)])
+
+
+def _look_at_shard(
+    definition: Definition, interval: float, no_history: bool, slowdown: float, sleep: Callable[[float], None]
+) -> Assessment:
     file = None if no_history else history.file_of(os.environ, definition.pipeline, definition.source)
     with Sampler.of(definition) as sampler:
         return look(
             sampler,
             thresholds_of(definition.watch),
             interval_seconds=interval,
-            history_file=file,
-            sleep=turns.sleep if turns else time.sleep,
-            slowdown=turns.slowdown if turns else 1.0,
+            history_file=history.of_shard(file, definition.shard),
+            sleep=sleep,
+            slowdown=slowdown,
             note_gaps=GapMemory(StoredGaps(definition)).noted,
         )
 
@@ -139,6 +153,10 @@ def _print(answer: Assessment, evidence: bool) -> None:
     output.line()
     for line in stages.lines(answer.facts, output.width()):
         output.line(line)
+    if answer.shards:
+        output.line()
+        rows = [(str(n), one.facts.names.slot, one.verdict.key) for n, one in enumerate(answer.shards, 1)]
+        output.table(rows, ("SHARD", "SLOT", "VERDICT"))
     if evidence:
         output.line()
         _print_rows(_rows(answer), "")

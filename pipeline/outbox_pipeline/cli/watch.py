@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 import signal
+import threading
 import time
+from concurrent.futures import FIRST_COMPLETED, wait
 from contextlib import closing
 from dataclasses import asdict
+from functools import partial
 from types import FrameType
 from typing import NoReturn
 
@@ -19,8 +22,11 @@ from outbox_pipeline.cli import Invocation, output, pass_invocation
 from outbox_pipeline.cli.finite_range import FiniteRange
 from outbox_pipeline.cli.secret_options import notify_option
 from outbox_pipeline.connect.message_check import MessageCheck
+from outbox_pipeline.provision import background_thread
 from outbox_pipeline.servers import postgres
 from outbox_pipeline.watch.actions import ticker as heartbeat
+
+STOP_SECONDS = 2.0  # for the tickers to close their sessions
 
 
 @click.command()
@@ -163,11 +169,17 @@ def _tick_only(invocation: Invocation, once: bool, observe: bool | None) -> int:
             where=definition.source,
             remedy="set watch.ticker: 10s and run apply, or do not run watch --tick-only",
         )
-    ticks = heartbeat.Ticks()
+    shards = [(shard, heartbeat.Ticks()) for shard in definition.shards]
     if once:
-        _tick_once(definition, ticks, observe)
+        sent = [background_thread.start(partial(_tick_once, *shard, observe)) for shard in shards]
+        for tick in wait(sent).done:  # a shard that refuses its tick does not keep it from the others
+            tick.result()
     else:
-        _tick_until_stopped(definition, definition.watch.ticker.total_seconds(), ticks, observe)
+        _tick_until_stopped(shards, definition.watch.ticker.total_seconds(), observe)
+    counts = [one for _, one in shards]
+    ticks = heartbeat.Ticks(
+        sum(one.sent for one in counts), sum(one.failed for one in counts), counts[-1].last_lsn
+    )
     if invocation.json:
         output.json_document(asdict(ticks))
     else:
@@ -196,29 +208,45 @@ def _tick_once(definition: Definition, ticks: heartbeat.Ticks, observe: bool | N
 
 
 def _tick_until_stopped(
-    definition: Definition, interval_seconds: float, ticks: heartbeat.Ticks, observe: bool | None
+    shards: list[tuple[Definition, heartbeat.Ticks]], interval_seconds: float, observe: bool | None
 ) -> None:
-    output.progress(f"ticking every {interval_seconds:g} s with the prefix {definition.heartbeat_prefix}")
-    # Both signals interrupt a sleep or a statement. A tick is one statement, so it is never sent in part.
-    before = signal.signal(signal.SIGTERM, _interrupt)
-    check = MessageCheck(definition)
+    # A tick is one statement, so it is never sent in part when a signal ends the process.
+    before, stopped = signal.signal(signal.SIGTERM, _interrupt), threading.Event()
+    tickers = []
     try:
-        heartbeat.run(
-            lambda: _connect(definition),
-            definition.heartbeat_prefix,
-            interval_seconds=interval_seconds,
-            stopped=lambda: False,
-            sleep=time.sleep,
-            clock=time.monotonic,
-            report=output.progress,
-            ticks=ticks,
-            why_not=lambda: check.why_not(definition.heartbeat_prefix, only_ours=observe is None),
-        )
+        for shard in shards:
+            tickers.append(
+                background_thread.start(partial(_tick, *shard, interval_seconds, observe, stopped))
+            )
+        wait(tickers, return_when=FIRST_COMPLETED).done.pop().result()  # a ticker ends only by an error
     except KeyboardInterrupt:
         output.progress("stopped")
     finally:
-        check.close()
+        stopped.set()
+        wait(tickers, STOP_SECONDS)
         signal.signal(signal.SIGTERM, before)
+
+
+def _tick(
+    shard: Definition,
+    ticks: heartbeat.Ticks,
+    interval_seconds: float,
+    observe: bool | None,
+    stopped: threading.Event,
+) -> None:
+    output.progress(f"ticking every {interval_seconds:g} s with the prefix {shard.heartbeat_prefix}")
+    with closing(MessageCheck(shard)) as check:
+        heartbeat.run(
+            lambda: _connect(shard),
+            shard.heartbeat_prefix,
+            interval_seconds=interval_seconds,
+            stopped=stopped.is_set,
+            sleep=stopped.wait,
+            clock=time.monotonic,
+            report=output.progress,
+            ticks=ticks,
+            why_not=lambda: check.why_not(shard.heartbeat_prefix, only_ours=observe is None),
+        )
 
 
 def _interrupt(number: int, frame: FrameType | None) -> NoReturn:

@@ -14,6 +14,7 @@ from outbox_pipeline.watch.rules import (
     consumer,
     gaps,
     groups,
+    live_shards,
     pins,
     rabbitmq,
     relay,
@@ -26,8 +27,11 @@ from outbox_pipeline.watch.sources.sample import PostgresSample, Sample
 from outbox_pipeline.watch.thresholds import Thresholds
 from outbox_pipeline.watch.verdict import Unseen, Verdict, VerdictKey, rank
 
+SHARD_RULES: tuple[Rule, ...] = (live_shards.reshard_unfinished, live_shards.shards_differ)
+
 # Among findings of equal severity the earlier rule wins: it is the cause of the later ones.
 RULES: tuple[Rule, ...] = (
+    *SHARD_RULES,
     slot.slot_lost,
     relay.switch_unfinished,
     relay.two_publishers,
@@ -112,6 +116,7 @@ class Assessment:
     facts: Facts
     verdict: Verdict
     trend: tuple[TrendPoint, ...] = ()  # for the charts
+    shards: tuple[Assessment, ...] = ()  # if there are several; the facts above are those of the worst
 
     @property
     def nothing_seen(self) -> bool:
@@ -128,7 +133,7 @@ class Assessment:
 def verdict_of(facts: Facts) -> Verdict:
     """Apply every rule and choose the verdict among the findings."""
     by_relay = relay.relayed(facts)
-    rules = RELAY_RULES if by_relay else RULES
+    rules = RELAY_RULES if by_relay else SHARD_RULES if live_shards.others_are_live(facts) else RULES
     findings = [finding for rule in rules if (finding := rule(facts)) is not None]
     findings = pins.without_explained(findings)
     if any(finding.code in relay.SETTLED_BY_A_SWITCH for finding in findings):

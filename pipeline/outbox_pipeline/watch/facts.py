@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from itertools import pairwise
 
+from outbox_connectors.definition import CaptureShard
 from outbox_pipeline.watch.estimates import catch_up
 from outbox_pipeline.watch.estimates.forecast import forecasts
 from outbox_pipeline.watch.estimates.pins import Pin, left_of, other_slot, pin_of, standing_seconds
@@ -181,7 +182,9 @@ def facts_of(history: History, sample: Sample, thresholds: Thresholds) -> Facts:
     inserted_since = _since(counted_from, present, lambda p: p.inserted)
     undelivered = _undelivered(postgres, slot, present)
     unconfirmed = unconfirmed_bytes(postgres, slot)
-    other = other_slot(points, postgres, slot, thresholds) if postgres else None
+    other = (
+        other_slot(points, _without_shards(postgres, sample.names), slot, thresholds) if postgres else None
+    )
     return Facts(
         sample=sample,
         thresholds=thresholds,
@@ -212,6 +215,16 @@ def facts_of(history: History, sample: Sample, thresholds: Thresholds) -> Facts:
         pin=pin,
         other=other,
         reserve=reserve,
+    )
+
+
+def _without_shards(postgres: PostgresSample, names: WatchedNames) -> PostgresSample:
+    """Leave out the slots of this pipeline's shards: each is assessed by itself."""
+    if names.shard is None:
+        return postgres
+    base = names.slot.rpartition("_")[0]
+    return replace(
+        postgres, slots=tuple(one for one in postgres.slots if not CaptureShard.named(one.name, base))
     )
 
 

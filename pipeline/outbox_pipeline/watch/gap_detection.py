@@ -18,6 +18,7 @@ from outbox_pipeline.servers.positions import PositionCode
 from outbox_pipeline.watch.facts import Facts
 from outbox_pipeline.watch.past.points import Point
 from outbox_pipeline.watch.rules import slot as rules
+from outbox_pipeline.watch.rules.live_shards import others_are_live
 from outbox_pipeline.watch.rules.slot_and_offset import position, seen_before
 from outbox_pipeline.watch.sources.sample import ConnectSample, PostgresSample
 
@@ -44,6 +45,8 @@ def changes(facts: Facts, known: Sequence[Gap]) -> GapChanges:
     """Compare what a sample shows with the gaps that are known to be open."""
     postgres = facts.postgres
     if postgres is None or postgres.server.in_recovery or facts.is_copy or facts.names.exchange:
+        return GapChanges()
+    if others_are_live(facts):
         return GapChanges()
     at = postgres.server.clock
     present = dict(_present(facts, postgres))

@@ -7,6 +7,7 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext, suppress
 from dataclasses import dataclass, replace
+from functools import partial
 from pathlib import Path
 
 import psycopg
@@ -22,6 +23,7 @@ from outbox_pipeline.ids import publisher
 from outbox_pipeline.ids.publisher import Publisher
 from outbox_pipeline.servers import postgres
 from outbox_pipeline.watch import pacing, publishing
+from outbox_pipeline.watch.across_shards import assess_all
 from outbox_pipeline.watch.actions import scheduled
 from outbox_pipeline.watch.actions import ticker as heartbeat
 from outbox_pipeline.watch.actions.latency import LatencyProbe
@@ -29,7 +31,7 @@ from outbox_pipeline.watch.actions.restarts import FailedTaskRestarts
 from outbox_pipeline.watch.actions.scheduled import ScheduledRuns
 from outbox_pipeline.watch.assess import Assessment
 from outbox_pipeline.watch.gap_memory import GapMemory, StoredGaps
-from outbox_pipeline.watch.long_running import WatchCounts, WatchState
+from outbox_pipeline.watch.long_running import AssessmentLog, WatchCounts, WatchState
 from outbox_pipeline.watch.output import document, notify
 from outbox_pipeline.watch.output.notify import Notice, NotificationState
 from outbox_pipeline.watch.output.serve import StatusPages, StatusServer
@@ -62,31 +64,123 @@ class WatchOptions:
     restart_dry_run: bool = False  # say what would be restarted, and restart nothing
 
 
+class _WatchedShard:
+    """Samples one slot and its connector, sends their ticks, and restarts their task."""
+
+    def __init__(
+        self,
+        definition: Definition,
+        options: WatchOptions,
+        stopped: threading.Event,
+        report: Callable[[str], None],
+        announce: Callable[[str], None],
+    ) -> None:
+        self._definition, self._options, self._stopped = definition, options, stopped
+        self._report: Callable[[str], None] = lambda line: report(definition.about(line))
+        self._history_file = history.of_shard(options.history_file, definition.shard)
+        self._relayed = False  # written by the thread that samples
+        self.ticks = heartbeat.Ticks()
+        self.latency = LatencyProbe(definition.message_topic)
+        self.sampler = Sampler.of(definition)
+        past = history.load(self._history_file) if self._history_file else None
+        memory = GapMemory(None if options.observe else StoredGaps(definition))
+        self.state = WatchState(
+            self._take, thresholds_of(definition.watch), history=past, note_gaps=memory.noted
+        )
+        self.restarts = FailedTaskRestarts(
+            definition.connect.connector,
+            self._restart,
+            announce,
+            time.monotonic,
+            dry_run=options.restart_dry_run,
+        )
+
+    def _take(self) -> Sample:
+        interval = self._definition.watch.ticker
+        within = 3 * interval.total_seconds() if interval else 0.0
+        sample = self.sampler.take(self.latency.seconds(within) if self.ticks_itself() else None)
+        postgres = sample.postgres
+        self._relayed = (
+            publishing.by_relay(postgres, sample.names.slot)
+            if isinstance(postgres, PostgresSample)
+            else self._relayed
+        )
+        if not self._relayed:
+            return sample
+        self.latency.forget()
+        return replace(sample, canary_seconds=None)
+
+    def _why_no_tick(self, check: MessageCheck) -> str:
+        if self._relayed:
+            return "the relay publishes the outbox, and there is no slot to move"
+        return check.why_not(self._definition.heartbeat_prefix, only_ours=self._options.observe is None)
+
+    def ticks_itself(self) -> bool:
+        wanted = self._options.tick and not self._options.observe
+        return wanted and self._definition.watch.ticker is not None
+
+    def tick(self, interval_seconds: float) -> None:
+        check = MessageCheck(self._definition)
+        try:
+            self._tick_through(check, interval_seconds)
+        finally:
+            check.close()
+
+    def _tick_through(self, check: MessageCheck, interval_seconds: float) -> None:
+        heartbeat.run(
+            self._ticker_session,
+            self._definition.heartbeat_prefix,
+            interval_seconds=interval_seconds,
+            stopped=self._stopped.is_set,
+            sleep=self._stopped.wait,
+            clock=time.monotonic,
+            report=self._report,
+            ticks=self.ticks,
+            ticked=self.latency.sent,
+            why_not=lambda: self._why_no_tick(check),
+        )
+
+    def _ticker_session(self) -> psycopg.Connection[TupleRow]:
+        """Connect for the ticker. Converts Refused to Unreachable, which the ticker retries."""
+        try:
+            return postgres.as_admin(self._definition, TICKER_NAME)
+        except Refused as error:
+            raise Unreachable(str(error)) from error
+
+    def _restart(self) -> bool:
+        def database(name: str) -> psycopg.Connection[TupleRow]:
+            return postgres.connect(
+                self._definition.postgres.admin, application_name=APPLICATION_NAME, dbname=name
+            )
+
+        connect = self._definition.connect
+        with ConnectClient(connect) as client:
+            return failed_tasks.restart_failed(
+                client, connect.connector, database, dry_run=self._options.restart_dry_run
+            )
+
+    def save(self) -> None:
+        if self._history_file is not None:
+            try:
+                history.save(self._history_file, self.state.history)
+            except OSError as error:
+                self._report(f"the history cannot be kept: {error.strerror}")
+
+
 class RunningWatch:
     """A running watch. `stop` may be called from a signal handler or another thread."""
 
     def __init__(self, definition: Definition, options: WatchOptions, report: Callable[[str], None]) -> None:
         self._definition, self._options, self._report = definition, options, report
         self._stopped = threading.Event()
-        self._ticks = heartbeat.Ticks()
         self._maintenance_runs = ScheduledRuns()
-        self._latency = LatencyProbe(definition.message_topic)
-        self._sampler = Sampler.of(definition)
-        past = history.load(options.history_file) if options.history_file else None
-        memory = GapMemory(None if options.observe else StoredGaps(definition))
-        self.state = WatchState(
-            self._take, thresholds_of(definition.watch), history=past, note_gaps=memory.noted
-        )
+        self._shards = [
+            _WatchedShard(shard, options, self._stopped, report, self._announce)
+            for shard in definition.shards
+        ]
+        self.state = AssessmentLog(partial(assess_all, [shard.state.step for shard in self._shards]))
         self.pages = StatusPages(self.state, self.counts, 3 * options.interval_seconds + LONGEST_SECONDS)
         self._notification = NotificationState()
-        self._restarts = FailedTaskRestarts(
-            definition.connect.connector,
-            self._restart,
-            self._announce,
-            time.monotonic,
-            dry_run=options.restart_dry_run,
-        )
-        self._relayed = False  # written by the thread that samples
         self.url = ""
         self.failure = ""  # why the watch ended by itself
 
@@ -99,10 +193,10 @@ class RunningWatch:
         return replace(
             self.state.counts,
             pipeline=self._definition.pipeline,
-            ticks=self._ticks.sent,
-            failed_ticks=self._ticks.failed,
-            restarts=self._restarts.done,
-            refused_restarts=self._restarts.refused,
+            ticks=sum(shard.ticks.sent for shard in self._shards),
+            failed_ticks=sum(shard.ticks.failed for shard in self._shards),
+            restarts=sum(shard.restarts.done for shard in self._shards),
+            refused_restarts=sum(shard.restarts.refused for shard in self._shards),
             tidied=self._maintenance_runs.done,
             failed_tidies=self._maintenance_runs.failed,
             failed_tidies_in_a_row=self._maintenance_runs.failed_in_a_row,
@@ -115,7 +209,8 @@ class RunningWatch:
         Raises Failed if the port is in use, and Refused if postgres.admin leads to a pooler.
         """
         with ExitStack() as stack:
-            stack.callback(self._sampler.close)
+            for shard in self._shards:
+                stack.callback(shard.sampler.close)
             self._refuse_pooler()
             if self._options.serve:
                 server = stack.enter_context(
@@ -125,7 +220,8 @@ class RunningWatch:
                 self._report(f"serving {server.url}")
             if self._options.observe:
                 self._report("observing only: no ticks are sent, no partitions created, no rows pruned")
-            stack.enter_context(self._ticking())
+            for shard in self._shards:
+                stack.enter_context(self._ticking(shard))
             stack.enter_context(self._maintaining())
             self._sample(show, turn)
         self._save()
@@ -160,53 +256,31 @@ class RunningWatch:
                 answer = self.state.step()
             show(answer)
             self._notify(answer)
+            facts = [one.facts for one in answer.shards or (answer,)]
             if self._options.restart_failed:
-                self._restarts.consider(answer.facts)
+                for shard, own in zip(self._shards, facts, strict=True):
+                    shard.restarts.consider(own)
             if time.monotonic() - saved >= SAVE_SECONDS:
                 self._save()
                 saved = time.monotonic()
-            pause = pacing.next_pause(self._options.interval_seconds, answer.facts.reserve)
+            pause = min(pacing.next_pause(self._options.interval_seconds, one.reserve) for one in facts)
             due = max(due + pause, time.monotonic())
             self._stopped.wait(max(0.0, due - time.monotonic()))
 
-    def _take(self) -> Sample:
-        interval = self._definition.watch.ticker
-        within = 3 * interval.total_seconds() if interval else 0.0
-        sample = self._sampler.take(self._latency.seconds(within) if self._ticks_itself() else None)
-        postgres = sample.postgres
-        self._relayed = (
-            publishing.by_relay(postgres, sample.names.slot)
-            if isinstance(postgres, PostgresSample)
-            else self._relayed
-        )
-        if not self._relayed:
-            return sample
-        self._latency.forget()
-        return replace(sample, canary_seconds=None)
-
-    def _why_no_tick(self, check: MessageCheck) -> str:
-        if self._relayed:
-            return "the relay publishes the outbox, and there is no slot to move"
-        return check.why_not(self._definition.heartbeat_prefix, only_ours=self._options.observe is None)
-
-    def _ticks_itself(self) -> bool:
-        wanted = self._options.tick and not self._options.observe
-        return wanted and self._definition.watch.ticker is not None
-
     @contextmanager
-    def _ticking(self) -> Iterator[None]:
+    def _ticking(self, shard: _WatchedShard) -> Iterator[None]:
         """Send ticks and watch them arrive, in threads of their own."""
         interval = self._definition.watch.ticker
-        if not self._ticks_itself() or interval is None:
+        if not shard.ticks_itself() or interval is None:
             yield
             return
         ticker = threading.Thread(
-            target=self._guarded("ticker", self._tick, interval.total_seconds()),
+            target=self._guarded("ticker", shard.tick, interval.total_seconds()),
             name="ticker",
             daemon=True,
         )
         listener = threading.Thread(
-            target=self._guarded("latency", self._latency.run, self._definition.kafka, self._stopped),
+            target=self._guarded("latency", shard.latency.run, self._definition.kafka, self._stopped),
             name="latency",
             daemon=True,
         )
@@ -259,7 +333,7 @@ class RunningWatch:
         """Return why the outbox is not maintained; empty if a relay publishes it or the connector is ours."""
         if self._definition.rabbitmq is not None:
             return ""
-        check = MessageCheck(self._definition)
+        check = MessageCheck(self._definition.shards[0])
         try:
             reason = check.why_foreign()
         finally:
@@ -269,48 +343,8 @@ class RunningWatch:
         with postgres.as_admin(self._definition, APPLICATION_NAME) as conn:
             return "" if publisher.read_current(conn, self._definition) is Publisher.RELAY else reason
 
-    def _tick(self, interval_seconds: float) -> None:
-        check = MessageCheck(self._definition)
-        try:
-            self._tick_through(check, interval_seconds)
-        finally:
-            check.close()
-
-    def _tick_through(self, check: MessageCheck, interval_seconds: float) -> None:
-        heartbeat.run(
-            self._ticker_session,
-            self._definition.heartbeat_prefix,
-            interval_seconds=interval_seconds,
-            stopped=self._stopped.is_set,
-            sleep=self._wait,
-            clock=time.monotonic,
-            report=self._report,
-            ticks=self._ticks,
-            ticked=self._latency.sent,
-            why_not=lambda: self._why_no_tick(check),
-        )
-
-    def _ticker_session(self) -> psycopg.Connection[TupleRow]:
-        """Connect for the ticker. Converts Refused to Unreachable, which the ticker retries."""
-        try:
-            return postgres.as_admin(self._definition, TICKER_NAME)
-        except Refused as error:
-            raise Unreachable(str(error)) from error
-
     def _wait(self, seconds: float) -> None:
         self._stopped.wait(seconds)
-
-    def _restart(self) -> bool:
-        def database(name: str) -> psycopg.Connection[TupleRow]:
-            return postgres.connect(
-                self._definition.postgres.admin, application_name=APPLICATION_NAME, dbname=name
-            )
-
-        connect = self._definition.connect
-        with ConnectClient(connect) as client:
-            return failed_tasks.restart_failed(
-                client, connect.connector, database, dry_run=self._options.restart_dry_run
-            )
 
     def _announce(self, line: str) -> None:
         """Log a line about a restart, and send it through each notification channel."""
@@ -353,8 +387,5 @@ class RunningWatch:
             self._through(send)
 
     def _save(self) -> None:
-        if self._options.history_file is not None:
-            try:
-                history.save(self._options.history_file, self.state.history)
-            except OSError as error:
-                self._report(f"the history cannot be kept: {error.strerror}")
+        for shard in self._shards:
+            shard.save()

@@ -50,22 +50,12 @@ def _trend_point(facts: Facts) -> TrendPoint:
     return TrendPoint(now.at, facts.retained, now.inserted, now.produced, lags)
 
 
-class WatchState:
-    """Holds the last assessment, the history and the counts. One thread calls `step`; any thread may read."""
+class AssessmentLog:
+    """Holds the last assessment, the changes and the counts. One thread calls `step`; any thread may read."""
 
-    def __init__(
-        self,
-        take: Callable[[], Sample],
-        thresholds: Thresholds,
-        *,
-        clock: Callable[[], float] = time.monotonic,
-        history: History | None = None,
-        note_gaps: Callable[[Facts], Facts] = lambda facts: facts,
-    ) -> None:
-        self._take, self._thresholds, self._clock = take, thresholds, clock
-        self._note_gaps = note_gaps
+    def __init__(self, assess: Callable[[], Assessment], clock: Callable[[], float] = time.monotonic) -> None:
+        self._assess, self._clock = assess, clock
         self._lock = threading.Lock()
-        self._history = history or History()
         self._answer: Assessment | None = None
         self._answered_at = float("-inf")
         self._counts = WatchCounts()
@@ -74,18 +64,13 @@ class WatchState:
     def step(self) -> Assessment:
         """Take one sample and assess it."""
         began = self._clock()
-        sample = self._take()
-        past = remember(self._history, sample)
-        facts = self._note_gaps(facts_of(past, sample, self._thresholds))
-        past = replace(past, trend=extended(past.trend, _trend_point(facts)))
-        answer = Assessment(facts, verdict_of(facts), past.trend)
+        answer = self._assess()
         ended = self._clock()
         with self._lock:
             changed = self._answer is None or self._answer.verdict.key is not answer.verdict.key
             if changed or self._changes[-1].verdict.severity is not answer.verdict.severity:
-                self._changes.append(VerdictChange(sample.at, answer.verdict))
+                self._changes.append(VerdictChange(answer.facts.sample.at, answer.verdict))
             self._answer, self._answered_at = answer, ended
-            self._history = past
             self._counts = replace(
                 self._counts,
                 samples=self._counts.samples + 1,
@@ -99,12 +84,6 @@ class WatchState:
         """The last assessment; None before the first sample."""
         with self._lock:
             return self._answer
-
-    @property
-    def history(self) -> History:
-        """The history of earlier samples."""
-        with self._lock:
-            return self._history
 
     @property
     def changes(self) -> tuple[VerdictChange, ...]:
@@ -122,3 +101,28 @@ class WatchState:
         """Return the age of the last assessment in seconds; infinite before the first."""
         with self._lock:
             return self._clock() - self._answered_at
+
+
+class WatchState(AssessmentLog):
+    """Assesses the samples of one slot, and keeps their `history`."""
+
+    def __init__(
+        self,
+        take: Callable[[], Sample],
+        thresholds: Thresholds,
+        *,
+        clock: Callable[[], float] = time.monotonic,
+        history: History | None = None,
+        note_gaps: Callable[[Facts], Facts] = lambda facts: facts,
+    ) -> None:
+        super().__init__(self._assess_sample, clock)
+        self._take, self._thresholds, self._note_gaps = take, thresholds, note_gaps
+        self.history = history or History()
+
+    def _assess_sample(self) -> Assessment:
+        sample = self._take()
+        past = remember(self.history, sample)
+        facts = self._note_gaps(facts_of(past, sample, self._thresholds))
+        past = replace(past, trend=extended(past.trend, _trend_point(facts)))
+        self.history = past
+        return Assessment(facts, verdict_of(facts), past.trend)

@@ -24,7 +24,7 @@ from outbox_connectors.errors import AccessDenied, LoginFailed, OutboxError, Ref
 from outbox_pipeline.connect import registration
 from outbox_pipeline.connect.transport import NotKafkaConnect
 from outbox_pipeline.provision import background_thread
-from outbox_pipeline.servers import postgres, slots
+from outbox_pipeline.servers import postgres, shard_filter, slots
 from outbox_pipeline.watch.proof.arrivals import ArrivalReader
 from outbox_pipeline.watch.proof.prover import Prover
 from outbox_pipeline.watch.sources.connect import ConnectSource
@@ -93,6 +93,8 @@ def names_of(definition: Definition) -> WatchedNames:
         sets_password=bool(definition.postgres.connector.role_password),
         exchange=definition.rabbitmq.exchange if definition.rabbitmq else "",
         kafka_servers=definition.kafka.client.get("bootstrap.servers", ""),
+        shard=definition.shard,
+        key_column=shard_filter.key_of(definition),
     )
 
 

@@ -63,6 +63,9 @@ class VerdictKey(StrEnum):
     RABBITMQ_BLOCKED = "rabbitmq_blocked"
     EXCHANGE_UNWRITABLE = "exchange_unwritable"
     EVENTS_UNROUTABLE = "events_unroutable"
+    # the shards of the capture
+    SHARDS_DIFFER = "shards_differ"
+    RESHARD_UNFINISHED = "reshard_unfinished"
     # the servers
     POSTGRES_UNREACHABLE = "postgres_unreachable"
     KAFKA_UNREACHABLE = "kafka_unreachable"
@@ -131,3 +134,4 @@ class Verdict:
     notes: tuple[str, ...]  # breaks in the history (restart, failover, recreated slot), missing rights
     seconds_left: SecondsLeft | None
     catch_up_seconds: float | None
+    shards: tuple[Verdict, ...] = ()  # of each shard, if there are several

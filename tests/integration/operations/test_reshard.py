@@ -11,8 +11,10 @@ import os
 import signal
 import subprocess
 import sys
+import urllib.request
 from collections.abc import Iterator
 from contextlib import contextmanager
+from typing import Any
 
 import pytest
 
@@ -24,8 +26,10 @@ from outbox_pipeline.provision import pipeline_lock
 from outbox_pipeline.servers import slots
 from programs.reshard_killed_at import POINTS
 from programs.switch_killed_at import after_call
+from support.free_port import free_port
 from support.loaded_pipeline import TESTS, LoadedPipeline, check
 from support.run_length import LONG, sized
+from support.waiting import until
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(3600)]
 
@@ -72,6 +76,40 @@ def interrupt(pipeline: Pipeline, shards: int, point: str) -> None:
     print(f"reshard {shards}: killed after '{point}'")
 
 
+def verdict(pipeline: Pipeline, key: str) -> dict[str, Any]:
+    """Wait until `status` gives this verdict, and return its document."""
+    found: dict[str, Any] = {}
+
+    def given() -> bool:
+        found.update(pipeline.run("--json", "status", "--no-history").document())
+        print(found["verdict"], found["cause"])
+        return bool(found["verdict"] == key)
+
+    until(given, key)
+    return found
+
+
+def watch_until_healthy(pipeline: Pipeline) -> None:
+    """Run the watch until both shards are proven, and a tick of each has arrived."""
+    name, address = pipeline.site.definition.pipeline, f"127.0.0.1:{free_port()}"
+    wanted = [f'outbox_verdict{{key="healthy",pipeline="{name}",shard="{n}"}} 1' for n in (1, 2)]
+    wanted += [f'outbox_commit_to_kafka_seconds{{pipeline="{name}",shard="{n}"}}' for n in (1, 2)]
+
+    def exported() -> bool:
+        with urllib.request.urlopen(f"http://{address}/metrics") as answer:
+            text = answer.read().decode()
+        return all(series in text for series in wanted)
+
+    with pipeline.changed(watch={"ticker": "2s"}).start("watch", "--serve", address, "--no-history") as watch:
+        try:
+            assert watch.stderr
+            assert "serving" in watch.stderr.readline()
+            until(exported, "both shards are healthy", pause_seconds=1)
+        finally:
+            watch.terminate()
+            print(*watch.communicate())
+
+
 def drop_slot(site: LoadedPipeline, shard: Definition) -> None:
     with site.pipeline.client() as client, site.pipeline.site.admin() as conn:
         client.stop(shard.connect.connector)
@@ -85,13 +123,16 @@ def test_interrupted_after_every_step(own_pipeline: Pipeline) -> None:
             for point in POINTS:
                 interrupt(own_pipeline, shards, point)
             print(done(own_pipeline, "reshard", str(shards)).out)
-            assert own_pipeline.changed(postgres={"shards": shards}).plan() == {}
+            resharded = own_pipeline.changed(postgres={"shards": shards})
+            assert resharded.plan() == {}
+            verdict(resharded, "healthy")
 
 
 def test_refusals_and_a_slot_lost_after_the_cutover(own_pipeline: Pipeline) -> None:
     one, two = own_pipeline, own_pipeline.changed(postgres={"shards": 2})
     with under_load(one, may_repeat=True) as site:
         assert refusal(two, "apply").endswith("outboxctl reshard 2")
+        verdict(two, "shards_differ")
         assert "max_replication_slots is 64, " in refusal(one, "reshard", "64")
         with one.site.admin() as conn, pipeline_lock.hold(conn, site.definition.pipeline, say=print):
             assert "has been changing pipeline" in refusal(one, "reshard", "2")  # as switch and recover do
@@ -115,6 +156,7 @@ def test_refusals_and_a_slot_lost_after_the_cutover(own_pipeline: Pipeline) -> N
 
 def refuse_all(pipeline: Pipeline) -> None:
     """Check that nothing else starts a connector while old rows are undelivered."""
+    assert verdict(pipeline, "reshard_unfinished")["next_step"] == "outboxctl reshard 2"
     for command in ("apply --dry-run", "recover", "switch --to relay", "connectors register"):
         assert refusal(pipeline, *command.split()).endswith("outboxctl reshard 2")
 
@@ -131,9 +173,12 @@ def test_commands_know_all_shards(own_pipeline: Pipeline) -> None:
         assert pipeline.run("connectors", "offsets", "reset", "--yes").code == ExitCode.USAGE
         assert done(pipeline, "slots", "--interval", "0.2").out.count("(ours)") == 2
         done(pipeline, "tail", "--max", "1")
+        assert done(pipeline, "--json", "watch", "--tick-only", "--once").document()["sent"] == 2
+        watch_until_healthy(pipeline)
 
         session = pipeline.sql(reader)
         drop_slot(site, second)
+        assert verdict(pipeline, "slot_missing")["cause"].startswith("shard 2 of 2: ")
         assert f"shard 2 of 2: slot {second.postgres.slot} does not exist" in pipeline.run("doctor").out
         assert second.postgres.slot in refusal(pipeline.changed(outbox={"keep": "1s"}), "prune")
         assert "outboxctl recover" in refusal(pipeline, "reshard", "1")

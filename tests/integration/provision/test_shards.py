@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shlex
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from typing import LiteralString
@@ -19,7 +20,9 @@ from outbox_pipeline.errors import Failed, Refused
 from outbox_pipeline.ids import publisher
 from outbox_pipeline.operations import reshard
 from outbox_pipeline.servers.plan import ObjectPlan, State
-from support.waiting import until
+from outbox_pipeline.watch.sampling import Sampler
+from support.waiting import PATIENCE_SECONDS, until
+from support.watch_samples import postgres_of, verdict
 
 Connection = psycopg.Connection[TupleRow]
 
@@ -70,6 +73,20 @@ def test_a_changed_filter_is_found_and_the_remedy_restores_it(sharded: Site, row
         assert found.why.startswith("does not publish exactly shard 2 of 3")
         conn.execute(found.remedy)
         assert differing(conn, sharded.definition) == []
+
+
+def test_the_watch_sees_the_rows_and_the_filter_of_its_shard(sharded: Site) -> None:
+    shard = sharded.definition.shards[1]
+    with sharded.admin() as conn, Sampler.of(shard, only_postgres=True) as sampler:
+        write(conn, 30)
+        recent = postgres_of(sampler.take(longest_seconds=PATIENCE_SECONDS)).recent
+        assert recent
+        assert [len(recent.events)] == rows_in_slots(conn, shard)
+        conn.execute(f"ALTER PUBLICATION {shard.postgres.publication} SET TABLE outbox WHERE (position > 9)")
+        found = verdict(sampler.take())
+        assert found.key == "table_not_published"
+        conn.execute(shlex.split(found.next_step)[-1])
+        assert verdict(sampler.take()).key == "consumer_down"
 
 
 def test_an_outdated_definition_creates_no_slot_and_admits_no_relay(sharded: Site) -> None:

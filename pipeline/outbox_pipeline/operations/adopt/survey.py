@@ -8,7 +8,7 @@ from typing import Final
 
 from outbox_connectors.connector.config_view import CapturedTable, View
 from outbox_connectors.connector.wire_form import topic_template
-from outbox_connectors.definition import Kafka, TableName
+from outbox_connectors.definition import CaptureShard, Kafka, TableName
 from outbox_connectors.profile import Version
 from outbox_connectors.record_format import COLUMN_OPTIONS
 from outbox_connectors.text.masking import holds_reference, is_secret
@@ -115,6 +115,10 @@ def _obstacles(view: View) -> Iterator[str]:
         yield "it is not Debezium's connector for PostgreSQL"
     if view.get("plugin.name") != "pgoutput":
         yield "its plugin.name is not pgoutput"
+    slot = view.get("slot.name")
+    shard = CaptureShard.named(slot, slot.rpartition("_")[0])
+    if shard and view.get("topic.prefix").endswith(f"-{shard.suffix}"):
+        yield f"it is {shard} of a pipeline, and needs that pipeline's definition file"
     if len(view.routers) != 1:
         yield f"it has {len(view.routers)} Event Routers instead of one"
     yield from (f"{key} is missing" for key in _REQUIRED if not view.config.get(key))

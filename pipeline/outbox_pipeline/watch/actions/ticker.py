@@ -54,7 +54,7 @@ def run(
     *,
     interval_seconds: float,
     stopped: Callable[[], bool],
-    sleep: Callable[[float], None],
+    sleep: Callable[[float], object],
     clock: Callable[[], float],
     report: Callable[[str], None],
     ticks: Ticks | None = None,

@@ -12,11 +12,16 @@ POSTGRES_EXPORTER = "alerts_postgres_exporter.yml"
 
 
 def rules(definition: Definition, file: str = OWN) -> str:
-    """Fill in one of the two rule files.
+    """Fill in one of the two rule files. That for postgres_exporter gets a group of rules for each slot.
 
     Names of pipelines and slots contain no characters that need quoting.
     """
     text = resources.files(__package__).joinpath(file).read_text("utf-8")
+    first, *others = (_filled(text, one) for one in ((definition,) if file == OWN else definition.shards))
+    return first + "".join(other.partition("\ngroups:\n")[2] for other in others)
+
+
+def _filled(text: str, definition: Definition) -> str:
     return Template(text).substitute(
         pipeline=definition.pipeline,
         slot=definition.postgres.slot,

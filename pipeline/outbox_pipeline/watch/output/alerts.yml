@@ -4,21 +4,21 @@ groups:
   - name: outbox-$pipeline
     rules:
       - alert: OutboxEventsAtRisk
-        expr: max by (pipeline, key) (outbox_finding{pipeline="$pipeline", key=~"slot_lost|slot_missing|publication_missing|table_missing|table_not_published|offset_ahead_of_slot|offset_behind_slot|offset_unreadable|slot_foreign|history_diverged|events_missing|two_publishers"}) == 2
+        expr: max by (pipeline, shard, key) (outbox_finding{pipeline="$pipeline", key=~"slot_lost|slot_missing|publication_missing|table_missing|table_not_published|offset_ahead_of_slot|offset_behind_slot|offset_unreadable|slot_foreign|history_diverged|events_missing|two_publishers"}) == 2
         labels: {severity: critical}
         annotations:
           summary: "{{ $$labels.key }}: events of pipeline {{ $$labels.pipeline }} are being lost or were lost"
           runbook: outboxctl runbook OutboxEventsAtRisk
 
       - alert: OutboxEventsNotArriving
-        expr: max by (pipeline, key) (outbox_finding{pipeline="$pipeline", key=~"events_not_arriving|configuration_drift"}) == 2
+        expr: max by (pipeline, shard, key) (outbox_finding{pipeline="$pipeline", key=~"events_not_arriving|configuration_drift"}) == 2
         labels: {severity: critical}
         annotations:
           summary: "{{ $$labels.key }}: events of pipeline {{ $$labels.pipeline }} do not arrive in their topics"
           runbook: outboxctl runbook OutboxEventsNotArriving
 
       - alert: OutboxRescueWindow
-        expr: max by (pipeline) (outbox_finding{pipeline="$pipeline", key="rescue_window"}) == 2
+        expr: max by (pipeline, shard) (outbox_finding{pipeline="$pipeline", key="rescue_window"}) == 2
         labels: {severity: critical}
         annotations:
           summary: "the slot of pipeline {{ $$labels.pipeline }} is lost at the next checkpoint and can be saved until then"
@@ -32,7 +32,7 @@ groups:
           runbook: outboxctl runbook OutboxEndIsNear
 
       - alert: OutboxTimeRunsOut
-        expr: max by (pipeline) (outbox_time_left_seconds{pipeline="$pipeline", bound="earliest"}) < $critical_seconds
+        expr: max by (pipeline, shard) (outbox_time_left_seconds{pipeline="$pipeline", bound="earliest"}) < $critical_seconds
         for: 2m
         labels: {severity: critical}
         annotations:
@@ -40,7 +40,7 @@ groups:
           runbook: outboxctl runbook OutboxTimeRunsOut
 
       - alert: OutboxTimeRunsOutSoon
-        expr: max by (pipeline) (outbox_time_left_seconds{pipeline="$pipeline", bound="earliest"}) < $warn_seconds
+        expr: max by (pipeline, shard) (outbox_time_left_seconds{pipeline="$pipeline", bound="earliest"}) < $warn_seconds
         for: 10m
         labels: {severity: warning}
         annotations:
@@ -48,7 +48,7 @@ groups:
           runbook: outboxctl runbook OutboxTimeRunsOutSoon
 
       - alert: OutboxDeliveryStopped
-        expr: max by (pipeline) (outbox_verdict{pipeline="$pipeline", key=~"task_failed|message_too_large|consumer_down|consumer_frozen|sink_not_acking|kafka_unreachable|connect_unreachable|slot_taken|decode_loop|consumer_flapping|postgres_unreachable"}) == 1
+        expr: max by (pipeline, shard) (outbox_verdict{pipeline="$pipeline", key=~"task_failed|message_too_large|consumer_down|consumer_frozen|sink_not_acking|kafka_unreachable|connect_unreachable|slot_taken|decode_loop|consumer_flapping|postgres_unreachable"}) == 1
         for: 5m
         labels: {severity: critical}
         annotations:
@@ -56,7 +56,7 @@ groups:
           runbook: outboxctl runbook OutboxDeliveryStopped
 
       - alert: OutboxMessageTooLarge
-        expr: max by (pipeline) (outbox_verdict{pipeline="$pipeline", key="message_too_large"}) == 1
+        expr: max by (pipeline, shard) (outbox_verdict{pipeline="$pipeline", key="message_too_large"}) == 1
         for: 1m
         labels: {severity: critical}
         annotations:
@@ -64,12 +64,20 @@ groups:
           runbook: outboxctl runbook OutboxMessageTooLarge
 
       - alert: OutboxConnectorLeftStopped
-        expr: max by (pipeline, key) (outbox_finding{pipeline="$pipeline", key=~"connector_paused|connector_stopped"}) >= 1
+        expr: max by (pipeline, shard, key) (outbox_finding{pipeline="$pipeline", key=~"connector_paused|connector_stopped"}) >= 1
         for: 1h
         labels: {severity: warning}
         annotations:
           summary: "{{ $$labels.key }} in pipeline {{ $$labels.pipeline }} for an hour: resume it if it was forgotten"
           runbook: outboxctl runbook OutboxConnectorLeftStopped
+
+      - alert: OutboxShardsDiffer
+        expr: max by (pipeline, key) (outbox_finding{pipeline="$pipeline", key=~"shards_differ|reshard_unfinished"}) >= 1
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $$labels.key }}: the live shards of pipeline {{ $$labels.pipeline }} are not those that are watched"
+          runbook: outboxctl runbook OutboxShardsDiffer
 
       - alert: OutboxPinned
         expr: max by (pipeline) (outbox_finding{pipeline="$pipeline", key="pinned_by_transaction"}) >= 1
@@ -143,7 +151,7 @@ groups:
           runbook: outboxctl runbook OutboxNotTidied
 
       - alert: OutboxSlow
-        expr: max by (pipeline) (outbox_commit_to_kafka_seconds{pipeline="$pipeline"}) > 5
+        expr: max by (pipeline, shard) (outbox_commit_to_kafka_seconds{pipeline="$pipeline"}) > 5
         for: 10m
         labels: {severity: warning}
         annotations:

@@ -44,6 +44,17 @@ def status(facts: Facts, verdict: Verdict) -> dict[str, Any]:
         "tick": _tick(facts),
         "arrival": _arrival(facts),
         "evidence": dict(verdict.evidence),
+        **({"shards": [_shard(*one) for one in enumerate(verdict.shards, 1)]} if verdict.shards else {}),
+    }
+
+
+def _shard(number: int, verdict: Verdict) -> dict[str, Any]:
+    return {
+        "shard": number,
+        "verdict": verdict.key.value,
+        "severity": verdict.severity.value,
+        "cause": verdict.cause,
+        "next_step": verdict.next_step,
     }
 
 

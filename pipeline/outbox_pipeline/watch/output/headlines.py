@@ -14,6 +14,8 @@ _BY_STAGE: dict[str, dict[str, str]] = {
         VerdictKey.POSTGRES_UNREACHABLE: "PostgreSQL cannot be reached",
     },
     "slot": {
+        VerdictKey.SHARDS_DIFFER: "The live shards are not those of the definition",
+        VerdictKey.RESHARD_UNFINISHED: "A change of the number of shards is unfinished",
         VerdictKey.SLOT_LOST: "The replication slot is lost",
         VerdictKey.SLOT_MISSING: "The replication slot does not exist",
         VerdictKey.SLOT_FOREIGN: "The slot does not belong to this pipeline",

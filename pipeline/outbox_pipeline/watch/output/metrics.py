@@ -23,6 +23,18 @@ from outbox_pipeline.watch.verdict import End, VerdictKey, rank
 
 SOURCES = ("postgres", "connect", "kafka")
 BOUNDS = ("earliest", "expected")
+# With several shards, the metrics whose names begin like this have the label `shard`.
+PER_SHARD = (
+    "outbox_verdict",
+    "outbox_finding",
+    "outbox_time_left",
+    "outbox_reserve",
+    "outbox_slot",
+    "outbox_events",
+    "outbox_oldest_event",
+    "outbox_connector",
+    "outbox_commit_to_kafka",
+)
 
 
 def exposition(answer: Assessment | None, counts: WatchCounts) -> bytes:
@@ -60,16 +72,30 @@ class _AssessmentCollector(Collector):
 
     def collect(self) -> Iterator[Metric]:
         yield from _watch(self._counts)
-        if self._answer is not None:
-            yield from _verdict(self._answer)
-            yield from _time_left(self._answer.facts)
-            yield from _slot(self._answer.facts)
-            yield from _outbox(self._answer.facts)
-            yield from _events(self._answer.facts)
-            yield from _connector(self._answer.facts)
-            yield from relay_metrics.collected(self._answer.facts)
-            yield from relay_metrics.of_queues(self._answer.facts)
-            yield from _kafka(self._answer.facts)
+        if self._answer is None:
+            return
+        shards = self._answer.shards
+        yield from (one for one in _families(self._answer) if not (shards and one.name.startswith(PER_SHARD)))
+        for number, shard in enumerate(shards, 1):
+            for family in (one for one in _families(shard) if one.name.startswith(PER_SHARD)):
+                for series in family.samples:
+                    series.labels["shard"] = str(number)
+                yield family
+
+
+def _families(answer: Assessment) -> Iterator[Metric]:
+    yield from _verdict(answer)
+    for collect in (
+        _time_left,
+        _slot,
+        _outbox,
+        _events,
+        _connector,
+        relay_metrics.collected,
+        relay_metrics.of_queues,
+        _kafka,
+    ):
+        yield from collect(answer.facts)
 
 
 Number: TypeAlias = float | None

@@ -10,7 +10,7 @@ from typing import Protocol
 from outbox_connectors.service.http_port import JSON, PLAIN, HttpPort, Reply
 from outbox_connectors.text.escaping import json_text
 from outbox_pipeline.errors import Failed
-from outbox_pipeline.watch.long_running import WatchCounts, WatchState
+from outbox_pipeline.watch.long_running import AssessmentLog, WatchCounts
 from outbox_pipeline.watch.output import document, metrics, page
 
 HTML = "text/html; charset=utf-8"
@@ -21,7 +21,7 @@ METRICS = "text/plain; version=0.0.4; charset=utf-8"
 class StatusPages:
     """The paths that are served. An assessment older than `stale_seconds` means that the watch is stuck."""
 
-    state: WatchState
+    state: AssessmentLog
     counts: Callable[[], WatchCounts]
     stale_seconds: float
 

@@ -15,6 +15,7 @@ from dataclasses import asdict, astuple, dataclass, replace
 from pathlib import Path
 from typing import Any
 
+from outbox_connectors.definition import CaptureShard
 from outbox_pipeline.watch.past import undelivered
 from outbox_pipeline.watch.past.points import GroupPoint, Point, point_of
 from outbox_pipeline.watch.past.trend import TrendPoint, restored
@@ -159,6 +160,11 @@ def file_of(environ: Mapping[str, str], pipeline: str, source: str) -> Path:
     state = Path(environ.get("XDG_STATE_HOME", "") or home / ".local" / "state")
     digest = hashlib.sha256(os.path.abspath(source).encode()).hexdigest()[:12]
     return state / "outboxctl" / f"{pipeline}-{digest}.json"
+
+
+def of_shard(file: Path | None, shard: CaptureShard | None) -> Path | None:
+    """Return the history file of a shard, given that of its pipeline."""
+    return file.with_stem(f"{file.stem}-{shard.suffix}") if file and shard else file
 
 
 def load(path: Path) -> History:

@@ -183,6 +183,8 @@ def lacking(facts: Facts, proof: ArrivalProof | None) -> str:
         return (
             f"the rows of {facts.names.table} cannot be read by this role, so their ids are unknown{counts}"
         )
+    if not proof.ordered and facts.names.shard:
+        return "none of the newest events can be searched for through this shard"
     if not proof.ordered:
         return f"table {facts.names.table} holds no event that can be searched for in Kafka"
     return (

@@ -320,7 +320,7 @@ def sink_not_acking(facts: Facts) -> Finding | None:
         return missing
     kafka = facts.unreachable("kafka")
     unreachable = kafka is not None and not kafka.refused
-    pending = bool(facts.inserted_since) or ticking(facts)
+    pending = bool(_rows_waiting(facts)) or ticking(facts)
     standing = unacknowledged_seconds(facts)
     if unreachable:
         if still_delivers(facts) or not facts.unconfirmed or not pending:
@@ -341,6 +341,15 @@ def sink_not_acking(facts: Facts) -> Finding | None:
             "inserted_since": facts.inserted_since,
         },
     )
+
+
+def _rows_waiting(facts: Facts) -> int | None:
+    """Count the rows inserted since the slot last moved; 0 if the proof shows that other shards got them."""
+    proof, recent = facts.sample.proof, facts.postgres.recent if facts.postgres else None
+    if facts.names.shard is None or proof is None or recent is None or facts.kafka is None:
+        return facts.inserted_since
+    sees_new_rows = not proof.refused and (recent.ordered or not recent.events)
+    return 0 if sees_new_rows and not proof.pending else facts.inserted_since
 
 
 def _topic_missing(facts: Facts) -> Finding | None:
@@ -404,7 +413,7 @@ def heartbeat_missing(facts: Facts) -> Finding | None:
     slot = facts.slot
     if slot is None or not slot.active or facts.unconfirmed is None or silent(facts):
         return None
-    if facts.unconfirmed < facts.thresholds.quiet_bytes or facts.inserted_since != 0 or ticking(facts):
+    if facts.unconfirmed < facts.thresholds.quiet_bytes or _rows_waiting(facts) != 0 or ticking(facts):
         return None
     lag = facts.flush_lag
     long_enough = facts.confirmed_still >= facts.thresholds.stuck or (lag or 0.0) >= facts.thresholds.stuck

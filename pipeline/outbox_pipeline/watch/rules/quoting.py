@@ -4,6 +4,9 @@ from __future__ import annotations
 
 from psycopg import sql
 
+from outbox_pipeline.servers import shard_filter
+from outbox_pipeline.watch.sources.sample import WatchedNames
+
 
 def quoted(text: str) -> str:
     """Quote a value for a SQL statement that a person will paste."""
@@ -22,3 +25,9 @@ def table(name: str) -> str:
     """Quote `schema.table` for a SQL statement that a person will paste."""
     schema, _, relation = name.partition(".")
     return f"{identifier(schema)}.{identifier(relation)}"
+
+
+def add_table(names: WatchedNames) -> str:
+    """Return the statement that adds the outbox to the publication; for a shard, with its row filter."""
+    row_filter = shard_filter.where(names.shard, names.key_column).as_string(None)
+    return f"ALTER PUBLICATION {identifier(names.publication)} ADD TABLE {table(names.table)}{row_filter}"

@@ -9,7 +9,7 @@ from outbox_pipeline.servers.shell_commands import psql
 from outbox_pipeline.watch.estimates import checkpoints
 from outbox_pipeline.watch.facts import Facts
 from outbox_pipeline.watch.rules.formatting import duration, size
-from outbox_pipeline.watch.rules.quoting import identifier, quoted, table
+from outbox_pipeline.watch.rules.quoting import add_table, identifier, quoted, table
 from outbox_pipeline.watch.rules.slot_and_offset import confirmed_before, position, seen_before
 from outbox_pipeline.watch.sources.sample import ServerSettings, Slot
 from outbox_pipeline.watch.verdict import VerdictKey
@@ -162,15 +162,17 @@ def table_not_published(facts: Facts) -> Finding | None:
     publication, name = postgres.publication, identifier(names.publication)
     if not publication.covers_table:
         problem = f"table {names.table} is not in publication {names.publication}"
-        mend = f"ALTER PUBLICATION {name} ADD TABLE {table(names.table)}"
+        mend = add_table(names)
     elif not publication.publishes_insert:
         problem = f"publication {names.publication} does not publish inserts"
         mend = f"ALTER PUBLICATION {name} SET (publish = 'insert')"
     elif publication.row_filter:
         problem = f"publication {names.publication} lets only some rows through (it has a WHERE)"
+        if names.shard:
+            problem = f"publication {names.publication} does not have the row filter of its shard"
         # SET TABLE would take the publication's other tables out of it.
         mend = f"ALTER PUBLICATION {name} DROP TABLE {table(names.table)}; "
-        mend += f"ALTER PUBLICATION {name} ADD TABLE {table(names.table)}"
+        mend += add_table(names)
     else:
         return None
     return Finding(

@@ -16,7 +16,7 @@ from enum import StrEnum
 
 from outbox_pipeline.servers.positions import APPLY, RECOVER
 from outbox_pipeline.servers.shell_commands import psql, shell_word
-from outbox_pipeline.watch.rules.quoting import identifier, table
+from outbox_pipeline.watch.rules.quoting import add_table, identifier, table
 from outbox_pipeline.watch.sources.sample import WatchedNames
 
 RESTART = "outboxctl connectors restart --failed"
@@ -188,8 +188,8 @@ _MEANINGS: Mapping[FailureCause, tuple[str, str]] = {
 
 
 def _column_list(names: WatchedNames) -> tuple[str, str]:
-    of_table = f"ALTER PUBLICATION {identifier(names.publication)} {{}} TABLE {table(names.table)}"
-    both = "; ".join(of_table.format(verb) for verb in ("DROP", "ADD"))  # one -c, so one transaction
+    drop = f"ALTER PUBLICATION {identifier(names.publication)} DROP TABLE {table(names.table)}"
+    both = f"{drop}; {add_table(names)}"  # one -c, so one transaction
     return (
         f"publication {names.publication} leaves out columns of the outbox (it has a column list)",
         # Rows written before still arrive without these columns: recover publishes them again from the table.

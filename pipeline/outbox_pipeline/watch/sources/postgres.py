@@ -18,7 +18,7 @@ from outbox_pipeline.errors import AccessDenied, Refused, Unreachable
 from outbox_pipeline.ids import gap_table
 from outbox_pipeline.ids.gaps import read_gap
 from outbox_pipeline.ids.relay_names import RelayNames
-from outbox_pipeline.servers import outbox_shape, trust
+from outbox_pipeline.servers import outbox_shape, shard_filter, shard_layout, trust
 from outbox_pipeline.servers.outbox_shape import OutboxShape
 from outbox_pipeline.watch.sources import recent as recent_events
 from outbox_pipeline.watch.sources.relay import RelaySource, first
@@ -37,6 +37,7 @@ from outbox_pipeline.watch.sources.sample import (
 
 STATEMENT_TIMEOUT = "3s"
 LOCK_TIMEOUT = "300ms"
+NEWEST_ROWS = 32  # for each shard, as in watch_recent_events
 PAGE_BYTES = 8192
 SETTINGS = (
     "wal_level",
@@ -89,6 +90,13 @@ class PostgresSource:
             "slot": names.slot,
             "gap": gap_table.relation(table)["gap"],
         }
+        self._shard, self._key = names.shard, names.key_column
+        suffix = f"_{names.shard.suffix}" if names.shard else ""
+        self._base_names = {
+            "base_slot": names.slot.removesuffix(suffix),
+            "base_publication": names.publication.removesuffix(suffix),
+        }
+        self._wrong_filter = False
         self._relay = RelaySource(RelayNames(table.schema, table.name, names.pipeline))
         self._look_again = False
         self._conn: psycopg.Connection[Any] | None = None
@@ -152,16 +160,21 @@ class PostgresSource:
         """
         major = conn.info.server_version // 10000
         main, publication, found, wal, gaps, oldest, recent = (psycopg.Cursor(conn) for _ in range(7))
+        layout, row_filter = psycopg.Cursor(conn), psycopg.Cursor(conn)
         asked_at = time.monotonic()
         try:
             with conn.pipeline() as pipeline:
                 main.execute(sql.get("watch_sample", major), self._parameters, prepare=True)
                 publication.execute(sql.get("watch_publication", major), self._parameters, prepare=True)
+                layout.execute(sql.get("read_shard_layout"), self._base_names, prepare=True)
                 found.execute(sql.get("gap_find"), self._parameters, prepare=True)
                 self._relay.send_objects(conn)
                 pipeline.sync()  # a failure of what follows does not affect the sample
                 if self._may_list_wal:
                     wal.execute(sql.get("watch_wal_size"), prepare=True)
+                    pipeline.sync()
+                if self._shard:
+                    row_filter.execute(sql.get("watch_shard_filter", major), self._parameters, prepare=True)
                     pipeline.sync()
                 if self._gap_oid is not None:
                     gaps.execute(self._open_gaps(), self._parameters, prepare=True)
@@ -174,9 +187,7 @@ class PostgresSource:
                     )
                     pipeline.sync()
                 if self._readable and self._has_events:
-                    recent.execute(
-                        self._of_table("watch_recent_events", "watch_recent_events_adopted"), prepare=True
-                    )
+                    recent.execute(self._recent_events(), prepare=True)
         except HARMLESS as error:
             self._may_list_wal = self._readable = False
             self._relay.forget()
@@ -185,7 +196,7 @@ class PostgresSource:
         document = first(main)
         if document is None:
             raise psycopg.OperationalError("the statement was cut short by a lock or its time-out")
-        sample = read(document, first(publication))
+        sample = self._with_shards(read(document, first(publication)), first(layout), first(row_filter))
         self._may_list_wal = document["server"]["may_list_wal"]
         self._readable = self._trusted and sample.outbox is not None and sample.outbox.readable
         sample = replace(sample, gap_table=self._gaps(conn, first(found), first(gaps)))
@@ -195,6 +206,28 @@ class PostgresSource:
         if events is None:
             return sample
         return replace(sample, recent=recent_events.read(events, asked_at, self._shape.id_kind))
+
+    def _with_shards(self, sample: PostgresSample, layout: Any, row_filter: str | None) -> PostgresSample:
+        """Add the live shards, and compare a shard's row filter. A locked table leaves the last result."""
+        if layout is not None:
+            sample = replace(sample, layout=shard_layout.parse(layout, **self._base_names))
+        if self._shard is None or sample.publication is None:
+            return sample
+        if row_filter is not None:
+            self._wrong_filter = not shard_filter.matches(row_filter, self._shard, self._key)
+        wrong = self._wrong_filter or not sample.publication.row_filter
+        return replace(sample, publication=replace(sample.publication, row_filter=wrong))
+
+    def _recent_events(self) -> composed.SQL | composed.Composed:
+        if self._shard is None:
+            return self._of_table("watch_recent_events", "watch_recent_events_adopted")
+        of_shard = outbox_shape.beside_parameters(shard_filter.condition(self._shard, self._key))
+        newest = composed.Literal(NEWEST_ROWS * self._shard.count)
+        rows = self._shape.statement("watch_shard_rows", newest=newest, of_shard=of_shard)
+        table = composed.SQL("({}) AS shard").format(rows)
+        return outbox_shape.without_parameters(
+            self._shape.statement("watch_recent_events_adopted", table=table)
+        )
 
     def _gaps(self, conn: psycopg.Connection[Any], found: Any, gaps: Any) -> GapTable:
         """Return the state of the gap table.

@@ -7,10 +7,12 @@ Positions in the WAL are integers (bytes since the start of the WAL), times are 
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 from outbox_connectors.connector.drift import Drift
+from outbox_connectors.definition import CaptureShard
 from outbox_pipeline.ids.gaps import Gap
+from outbox_pipeline.servers.shard_layout import ShardLayout
 from outbox_pipeline.watch.sources.rabbitmq_sample import RabbitMQSample
 from outbox_pipeline.watch.sources.recent import RecentEvents
 from outbox_pipeline.watch.sources.relay_sample import RelaySample
@@ -35,6 +37,13 @@ class WatchedNames:
     kafka_servers: str = ""  # as in bootstrap.servers
     exchange: str = ""  # in RabbitMQ; empty: events go to Kafka
     sets_password: bool = True  # the definition holds the password of the connector's role
+    shard: CaptureShard | None = None  # None: the pipeline has one slot
+    key_column: str = "aggregate_id"
+
+    @property
+    def shard_count(self) -> int:
+        """The value of postgres.shards."""
+        return self.shard.count if self.shard else 1
 
 
 @dataclass(frozen=True, slots=True)
@@ -183,7 +192,7 @@ class Publication:
 
     publishes_insert: bool
     covers_table: bool
-    row_filter: bool  # PostgreSQL 15: some rows are left out
+    row_filter: bool  # PostgreSQL 15: the filter is not the definition's, so rows may be left out
     oid: int | None = None
     column_list: bool = False  # PostgreSQL 15: some columns are left out
 
@@ -213,6 +222,7 @@ class PostgresSample:
     gap_table: GapTable | None = None  # None: not read
     recent: RecentEvents | None = None  # None: not readable, or a table with other columns
     relay: RelaySample | None = None  # None: not looked for
+    layout: ShardLayout = field(default_factory=ShardLayout)
 
 
 @dataclass(frozen=True, slots=True)

@@ -1,0 +1,65 @@
+"""One verdict for a pipeline with several shards: each is assessed by itself, and the worst decides."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from dataclasses import replace
+
+from outbox_connectors.findings import Finding, Severity
+from outbox_pipeline.provision import background_thread
+from outbox_pipeline.watch.assess import RULES, Assessment
+from outbox_pipeline.watch.verdict import Verdict, VerdictKey, rank
+
+# Within a severity, causes come before their effects. One unproven shard makes the pipeline unproven.
+_ORDER = (*(rule.__name__ for rule in RULES), VerdictKey.UNPROVEN, VerdictKey.HEALTHY, VerdictKey.IDLE)
+_PRECEDENCE = {key: place for place, key in enumerate(_ORDER)}
+
+
+def assess_all(shards: Sequence[Callable[[], Assessment]]) -> Assessment:
+    """Assess all shards at the same time, the first in the calling thread, and combine the results."""
+    others = [background_thread.start(assess) for assess in shards[1:]]
+    return combine([shards[0](), *(other.result() for other in others)])
+
+
+def combine(answers: Sequence[Assessment]) -> Assessment:
+    """Return the worst shard's assessment with the findings of all; each names its shards. Pure."""
+    if len(answers) == 1:
+        return answers[0]
+    ranked = sorted(answers, key=lambda one: _urgency(_findings(one.verdict)[0]))
+    verdicts = tuple(one.verdict for one in answers)
+    first, *others = (found for one in ranked for found in _findings(one.verdict))
+    named = {first.code: _named(first, verdicts)}
+    for found in sorted(others, key=_urgency):
+        if found.severity is not Severity.OK and found.code not in named:
+            named[found.code] = _named(found, verdicts)
+    verdict = replace(
+        ranked[0].verdict,
+        cause=named.pop(first.code).cause,
+        findings=tuple(named.values()),
+        unseen=tuple({unseen.source: unseen for one in verdicts for unseen in one.unseen}.values()),
+        notes=tuple(dict.fromkeys(note for one in verdicts for note in one.notes)),
+        shards=verdicts,
+    )
+    return replace(ranked[0], verdict=verdict, shards=tuple(answers))
+
+
+def _urgency(found: Finding) -> tuple[int, int]:
+    return -rank(found.severity), _PRECEDENCE.get(found.code, -1)
+
+
+def _findings(verdict: Verdict) -> tuple[Finding, ...]:
+    own = Finding(verdict.key, verdict.severity, verdict.cause, verdict.next_step, evidence=verdict.evidence)
+    return (own, *verdict.findings)
+
+
+def _named(found: Finding, verdicts: Sequence[Verdict]) -> Finding:
+    """Begin the cause with the shards that have such a finding, unless all have it."""
+    numbers = [
+        str(number)
+        for number, verdict in enumerate(verdicts, 1)
+        if any(one.code == found.code for one in _findings(verdict))
+    ]
+    if len(numbers) == len(verdicts):
+        return found
+    noun = "shard" if len(numbers) == 1 else "shards"
+    return replace(found, cause=f"{noun} {', '.join(numbers)} of {len(verdicts)}: {found.cause}")

@@ -1,0 +1,34 @@
+"""Rules about the shards of the capture: the live ones are not the definition's, or are being replaced."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+from outbox_connectors.findings import Finding, Severity
+from outbox_pipeline.servers import shard_layout
+from outbox_pipeline.watch.facts import Facts
+from outbox_pipeline.watch.verdict import VerdictKey
+
+
+def others_are_live(facts: Facts) -> bool:
+    """Whether rows go to slots that are not watched. Findings about the watched slot would then mislead."""
+    return facts.postgres is not None and not facts.postgres.layout.serves(facts.names.shard_count)
+
+
+def shards_differ(facts: Facts) -> Finding | None:
+    """Report that the live pipeline has another number of shards than the definition."""
+    return _found(facts, VerdictKey.SHARDS_DIFFER)
+
+
+def reshard_unfinished(facts: Facts) -> Finding | None:
+    """Report a reshard that is running or was interrupted."""
+    return _found(facts, VerdictKey.RESHARD_UNFINISHED)
+
+
+def _found(facts: Facts, key: VerdictKey) -> Finding | None:
+    if facts.postgres is None:
+        return None
+    found = shard_layout.judge(facts.postgres.layout, facts.names.shard_count)
+    if found is None or found.code != key:
+        return None
+    return replace(found, severity=Severity.CRITICAL) if others_are_live(facts) else found

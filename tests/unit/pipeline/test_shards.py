@@ -1,0 +1,124 @@
+"""Shards of the capture: their definitions, the live layout, and the one verdict for all."""
+
+from __future__ import annotations
+
+import json
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import pytest
+import yaml
+
+from outbox_connectors.definition import CaptureShard, Definition
+from outbox_connectors.errors import DefinitionError
+from outbox_connectors.loading import loads
+from outbox_connectors.profile import render_for_oldest
+from outbox_pipeline import cli
+from outbox_pipeline.interruption import Interruption
+from outbox_pipeline.servers import shard_layout
+from outbox_pipeline.servers.shard_layout import ShardPhase
+from outbox_pipeline.watch import gap_detection
+from outbox_pipeline.watch.across_shards import combine
+from outbox_pipeline.watch.assess import Assessment
+from outbox_pipeline.watch.long_running import WatchCounts, WatchState
+from outbox_pipeline.watch.output import alerting, metrics
+from outbox_pipeline.watch.sources.recent import RecentEvents, Visibility
+from outbox_pipeline.watch.sources.sample import Sample
+from outbox_pipeline.watch.thresholds import Thresholds
+from support.watch_samples import HEALTHY, NAMES, PROOF, down, growing, verdict, with_connect, with_postgres
+
+
+def text(postgres: dict[str, Any], **sections: Any) -> str:
+    login = {"host": "db", "database": "shop", "user": "cdc", "password": "${env:PASSWORD}"}
+    kafka = {"client": {"bootstrap.servers": "kafka:9092"}}
+    return json.dumps(
+        {"pipeline": "shop", "postgres": {"connector": login, **postgres}, "kafka": kafka, **sections}
+    )
+
+
+def sharded(shards: int, **sections: Any) -> Definition:
+    return loads(text({"shards": shards}, **sections), source="outbox.yaml", environ={})
+
+
+def assessed(*shards: Sample) -> Assessment:
+    return combine([WatchState(iter([sample]).__next__, Thresholds()).step() for sample in shards])
+
+
+def test_one_shard_is_the_pipeline_without_the_key() -> None:
+    plain = loads(text({}), source="outbox.yaml", environ={})
+    assert sharded(1).shards == sharded(4).shards[2].with_shards(1).shards == (plain,)
+
+
+def test_connectors_differ_only_in_their_names(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    file = tmp_path / "outbox.yaml"
+    file.write_text(text({"shards": 2}))
+    assert cli.run(["-f", str(file), "render", "--debezium", "3.6", "--postgres", "15"], Interruption()) == 0
+    first, second = json.loads(capsys.readouterr().out)
+    assert (first["name"], second["config"]["slot.name"]) == ("shop-outbox-1of2", "shop_outbox_2of2")
+    unnamed = json.dumps(second["config"]).replace("-2of2", "").replace("_2of2", "")
+    assert json.loads(unnamed) == render_for_oldest(sharded(1))
+
+
+@pytest.mark.parametrize(
+    ("shards", "sections", "problem"),
+    [
+        (0, {}, "64"),
+        (2000, {}, "64"),
+        (2, {"pipeline": "p" * 56}, "longer than 63 bytes"),
+        (2, {"connect": {"adopted": True}}, "adopted"),
+        (2, {"connect": {"config": {"slot.name": "mine"}}}, "its own slot.name"),
+        (2, {"connect": {"config": {"snapshot.mode": "initial"}}}, "snapshot of all rows"),
+        (2, {"record": {"context_headers": True}}, "would differ"),
+    ],
+)
+def test_unusable_numbers(shards: int, sections: dict[str, Any], problem: str) -> None:
+    with pytest.raises(DefinitionError, match=f"postgres.shards .*{problem}"):
+        sharded(shards, **sections)
+
+
+@pytest.mark.parametrize("name", ["a_b", "a_1of1", "a_0of2", "a_3of2", "a_1of99", "a_b_1of2"])
+def test_slots_of_others_are_no_shards(name: str) -> None:
+    assert CaptureShard.named(name, "a") is None
+
+
+def test_the_worst_shard_gives_the_verdict_and_is_named() -> None:
+    paused, failed = with_connect(HEALTHY, state="PAUSED"), with_connect(HEALTHY, state="FAILED")
+    found = assessed(paused, HEALTHY, failed, paused).verdict
+    assert (found.key, found.cause.partition(":")[0]) == ("task_failed", "shard 3 of 4")
+    assert [one.cause.partition(":")[0] for one in found.findings] == ["shards 1, 4 of 4"]
+
+
+def test_healthy_needs_a_proof_for_every_shard() -> None:
+    assert assessed(HEALTHY, HEALTHY).verdict.key == "healthy"
+    assert assessed(HEALTHY, replace(HEALTHY, proof=None)).verdict.key == "unproven"
+
+
+@pytest.mark.parametrize("pending", [0, 3])
+def test_a_shard_is_stuck_only_if_its_own_rows_wait(pending: int) -> None:
+    names, proof = replace(NAMES, shard=CaptureShard(1, 2)), replace(PROOF, pending=pending)
+    recent = RecentEvents(0.0, 0, Visibility(1, 1), ())
+    samples = [replace(with_postgres(one, recent=recent), names=names, proof=proof) for one in growing(300)]
+    assert (verdict(*samples).key == "sink_not_acking") is bool(pending)
+
+
+@pytest.mark.parametrize(
+    ("old", "key"), [({}, "shards_differ"), ({"a": ShardPhase.DRAINING.comment}, "reshard_unfinished")]
+)
+def test_a_slot_that_a_reshard_replaces_is_not_reported_missing(old: dict[str, str], key: str) -> None:
+    layout = shard_layout.parse({"slots": ["a_1of2", "a_2of2"], "publications": old}, "a", "a")
+    answer = assessed(with_postgres(HEALTHY, slots=(), publication=None, layout=layout))
+    assert (answer.verdict.key, answer.verdict.findings) == (key, ())
+    assert not gap_detection.changes(answer.facts, ())
+
+
+def test_metrics_of_a_slot_are_labelled_and_the_others_appear_once() -> None:
+    lines = metrics.exposition(assessed(HEALTHY, down()), WatchCounts()).decode().splitlines()
+    assert 'outbox_slot_active{pipeline="shop",shard="2"} 0.0' in lines
+    assert 'outbox_rows_inserted_total{pipeline="shop"} 5000.0' in lines
+    assert len(set(lines)) == len(lines)
+
+
+def test_rules_for_postgres_exporter_cover_every_slot() -> None:
+    groups = yaml.safe_load(alerting.rules(sharded(2), alerting.POSTGRES_EXPORTER))["groups"]
+    assert [group["name"] for group in groups] == [f"outbox-slot-shop_outbox_{n}of2" for n in (1, 2)]
