@@ -197,10 +197,12 @@ class Sampler:
             "webhooks": self._ask("webhooks", self._webhooks),
         }
         connect = _seen("connect", asked["connect"], deadline, ConnectSample)
-        kafka = _seen("kafka", asked["kafka"], deadline, KafkaSample)
         seen = _seen(
             "postgres", asked["postgres"], deadline, PostgresSample, may_refuse=not self._postgres_seen
         )
+        if self._offset_seems_behind(connect, seen):
+            connect = _seen("connect", self._ask("connect", self._connect), deadline, ConnectSample)
+        kafka = _seen("kafka", asked["kafka"], deadline, KafkaSample)
         self._postgres_seen = self._postgres_seen or isinstance(seen, PostgresSample)
         sample = Sample(
             at=at,
@@ -217,6 +219,15 @@ class Sampler:
         )
         sample = replace(sample, proof=self._prove(sample, deadline), kafka=self._own_topics(kafka))
         return replace(sample, webhooks=_seen("webhooks", asked["webhooks"], deadline, WebhooksSample))
+
+    def _offset_seems_behind(
+        self, connect: ConnectSample | Unseen | None, seen: PostgresSample | Unseen | None
+    ) -> bool:
+        """Whether the slot begins after the stored offset; a fault only if the offset was read later."""
+        offset = connect.offset_lsn if isinstance(connect, ConnectSample) else None
+        if offset is None or not isinstance(seen, PostgresSample):
+            return False
+        return any(one.name == self._names.slot and (one.restart_lsn or 0) > offset for one in seen.slots)
 
     def _own_topics(self, kafka: KafkaSample | Unseen | None) -> KafkaSample | Unseen | None:
         """Apply kafka.only_aggregates. The proof needs all topics, since a row may have any type."""
