@@ -126,7 +126,7 @@ def test_a_slot_that_lost_its_log(pipeline: Pipeline) -> None:
     lose_the_log(pipeline)
     written.write(10)
     with pipeline.site.admin() as conn, pipeline.client() as client, pytest.MonkeyPatch.context() as patch:
-        patch.setattr(recover, "_publish_undelivered", _interrupted)
+        patch.setattr(recover, "publish_undelivered", _interrupted)
         with pytest.raises(KeyboardInterrupt):
             recover.recover(conn, client, pipeline.site.definition, say=print)
     written.write(10)
@@ -137,7 +137,7 @@ def test_a_slot_that_lost_its_log(pipeline: Pipeline) -> None:
     check(pipeline, written)
 
 
-def _interrupted(*_: object) -> int:
+def _interrupted(*_: object, **__: object) -> int:
     raise KeyboardInterrupt
 
 

@@ -34,6 +34,12 @@ from support.waiting import until
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(3600)]
 
 
+@pytest.fixture
+def untouched(untouched: Pipeline) -> Pipeline:
+    """With the profile's 10 ms, each idle connector would take a tenth of a core."""
+    return untouched.changed(connect={"config": {"poll.interval.ms": 100}})
+
+
 def done(pipeline: Pipeline, *arguments: str) -> Answer:
     answer = pipeline.run(*arguments)
     assert answer.code == ExitCode.OK, answer.out + answer.err
@@ -81,7 +87,8 @@ def verdict(pipeline: Pipeline, key: str) -> dict[str, Any]:
     found: dict[str, Any] = {}
 
     def given() -> bool:
-        found.update(pipeline.run("--json", "status", "--no-history").document())
+        # A process of its own: a status that gives up on a slow server leaves that session open.
+        found.update(json.loads(pipeline.start("--json", "status", "--no-history").communicate()[0]))
         print(found["verdict"], found["cause"])
         return bool(found["verdict"] == key)
 
@@ -125,7 +132,7 @@ def test_interrupted_after_every_step(own_pipeline: Pipeline) -> None:
             print(done(own_pipeline, "reshard", str(shards)).out)
             resharded = own_pipeline.changed(postgres={"shards": shards})
             assert resharded.plan() == {}
-            verdict(resharded, "healthy")
+        verdict(resharded, "healthy")
 
 
 def test_refusals_and_a_slot_lost_after_the_cutover(own_pipeline: Pipeline) -> None:
