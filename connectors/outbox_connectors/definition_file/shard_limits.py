@@ -23,8 +23,6 @@ def obstacle(definition: Definition) -> tuple[str, str] | None:
     if definition.postgres.shards == 1:
         return None
     config, last = definition.connect.config, definition.shards[-1].postgres
-    if definition.rabbitmq is not None:
-        return "a pipeline to RabbitMQ has no slot", "remove it; the relay has shards of its own"
     if definition.connect.adopted:
         return "an adopted connector has one slot", "keep one shard"
     if definition.record.context_headers:

@@ -37,7 +37,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.timeout(3600)]
 @pytest.fixture
 def untouched(untouched: Pipeline) -> Pipeline:
     """With the profile's 10 ms, each idle connector would take a tenth of a core."""
-    return untouched.changed(connect={"config": {"poll.interval.ms": 100}})
+    return untouched.changed(connect={"config": {"poll.interval.ms": sized(100, 10)}})
 
 
 def done(pipeline: Pipeline, *arguments: str) -> Answer:

@@ -22,6 +22,7 @@ REFUSED = (
     "render",
     "connectors list",
     "recover",
+    "reshard 2",
     "switch --to cdc",
     "doctor",
     "destroy",
