@@ -19,6 +19,7 @@ from fixtures.stack import Database
 from outbox_connectors.definition import TableName
 from outbox_pipeline import outbox
 from outbox_pipeline.operations import audit
+from support.run_length import sized
 from support.secret_files import from_file
 from support.waiting import PATIENCE_SECONDS, until
 
@@ -104,9 +105,11 @@ class LoadedPipeline:
 
 def check(site: LoadedPipeline, *, may_repeat: bool) -> None:
     def applied() -> bool:
-        return len(site.effects()) >= site.writer.written
+        ((count,),) = site.pipeline.sql("SELECT count(*) FROM effect")
+        print(f"{count:,} of {site.writer.written:,} events applied")
+        return bool(count >= site.writer.written)
 
-    until(applied, "every event is applied", pause_seconds=0.5)
+    until(applied, "every event is applied", pause_seconds=sized(0.5, 5.0))
     with site.pipeline.site.admin() as conn, site.database.connect() as far:
         inbox = audit.InboxTable(far, TableName("public", "inbox"))
         books = audit.audit(conn, site.definition, inbox=inbox, settle_seconds=PATIENCE_SECONDS)

@@ -29,7 +29,7 @@ from programs.switch_killed_at import after_call
 from support.free_port import free_port
 from support.loaded_pipeline import TESTS, LoadedPipeline, check
 from support.run_length import LONG, sized
-from support.waiting import until
+from support.waiting import PATIENCE_SECONDS, until
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(3600)]
 
@@ -57,13 +57,13 @@ def under_load(pipeline: Pipeline, *, may_repeat: bool = False) -> Iterator[Load
     """Apply a pipeline and write events during a block; afterwards check what a consumer has got."""
     done(pipeline, "apply", "--no-wait")
     site = LoadedPipeline(pipeline, sized(20, 300))
-    site.writer.start()
-    try:
-        yield site
-    finally:
-        site.writer.stop.set()
-        site.writer.join()
     with site.consuming():
+        site.writer.start()
+        try:
+            yield site
+        finally:
+            site.writer.stop.set()
+            site.writer.join()
         check(site, may_repeat=may_repeat)
 
 
@@ -132,7 +132,8 @@ def test_interrupted_after_every_step(own_pipeline: Pipeline) -> None:
             print(done(own_pipeline, "reshard", str(shards)).out)
             resharded = own_pipeline.changed(postgres={"shards": shards})
             assert resharded.plan() == {}
-        verdict(resharded, "healthy")
+            print(done(resharded, "audit", "--settle", str(PATIENCE_SECONDS)).out)
+    verdict(resharded, "healthy")
 
 
 def test_refusals_and_a_slot_lost_after_the_cutover(own_pipeline: Pipeline) -> None:
