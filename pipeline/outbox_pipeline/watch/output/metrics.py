@@ -7,6 +7,7 @@ vanished with a lost slot would resolve its own alert.
 from __future__ import annotations
 
 import math
+import re
 from collections.abc import Iterable, Iterator
 from typing import TypeAlias
 
@@ -24,16 +25,8 @@ from outbox_pipeline.watch.verdict import End, VerdictKey, rank
 SOURCES = ("postgres", "connect", "kafka")
 BOUNDS = ("earliest", "expected")
 # With several shards, the metrics whose names begin like this have the label `shard`.
-PER_SHARD = (
-    "outbox_verdict",
-    "outbox_finding",
-    "outbox_time_left",
-    "outbox_reserve",
-    "outbox_slot",
-    "outbox_events",
-    "outbox_oldest_event",
-    "outbox_connector",
-    "outbox_commit_to_kafka",
+PER_SHARD = re.compile(
+    r"outbox_(verdict|finding|time_left|reserve|slot|events|oldest_event|connector|commit)"
 )
 
 
@@ -75,9 +68,9 @@ class _AssessmentCollector(Collector):
         if self._answer is None:
             return
         shards = self._answer.shards
-        yield from (one for one in _families(self._answer) if not (shards and one.name.startswith(PER_SHARD)))
+        yield from (one for one in _families(self._answer) if not (shards and PER_SHARD.match(one.name)))
         for number, shard in enumerate(shards, 1):
-            for family in (one for one in _families(shard) if one.name.startswith(PER_SHARD)):
+            for family in (one for one in _families(shard) if PER_SHARD.match(one.name)):
                 for series in family.samples:
                     series.labels["shard"] = str(number)
                 yield family
