@@ -17,6 +17,7 @@ from outbox_pipeline.watch.assess import Assessment, verdict_of
 from outbox_pipeline.watch.facts import facts_of
 from outbox_pipeline.watch.long_running import WatchCounts
 from outbox_pipeline.watch.output.metrics import exposition
+from outbox_pipeline.watch.sources.rabbitmq_sample import BoundQueue, RabbitMQSample
 from outbox_pipeline.watch.thresholds import Thresholds
 from support.watch_samples import HEALTHY, MIB, WAL, history_of, later, relayed, with_slot
 
@@ -37,7 +38,8 @@ def _of_the_watch() -> Iterator[Metric]:
     """The watch omits what it does not know, so give it the tests' samples of both publishers."""
     first = replace(HEALTHY, disk_free_bytes=10**12, canary_seconds=0.025)
     second = with_slot(later(first, 10, wal=MIB), confirmed_lsn=WAL + 1)
-    for samples in ([relayed(first)], [first, second]):
+    queues = RabbitMQSample(queues=(BoundQueue("queue", 0, 0),))
+    for samples in ([replace(relayed(first), rabbitmq=queues)], [first, second]):
         facts = facts_of(history_of(samples), samples[-1], Thresholds())
         text = exposition(Assessment(facts, verdict_of(facts)), WatchCounts())
         yield from text_string_to_metric_families(text.decode())

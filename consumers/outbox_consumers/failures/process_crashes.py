@@ -63,7 +63,7 @@ class ProcessCrashes:
         crashed = self._run(conn, "remove_crashed_members", member=self._member).fetchall()
         if crashed:
             self.suspects = self._batch_size
-            log.warning("%d processes of this consumer crashed; handling events one by one", len(crashed))
+            log.warning("crashed processes of this consumer: %d; handling events one by one", len(crashed))
 
     def leave(self, conn: psycopg.Connection[Any]) -> None:
         """Remove the row of this process, because it ends without a crash."""
