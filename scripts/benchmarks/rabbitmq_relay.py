@@ -12,6 +12,7 @@ import psycopg
 from pika.adapters.blocking_connection import BlockingChannel
 
 from benchmarks.backlog import WARM_UP_SHARE, write_events
+from benchmarks.connectors import AGGREGATE_TYPE
 from benchmarks.figures import Figure, Goal
 from benchmarks.rounds import Log
 from benchmarks.servers import running
@@ -60,7 +61,7 @@ def _round(definition: Definition, conn: psycopg.Connection[Any], events: int) -
     with pika.BlockingConnection(settings) as connection:
         channel = connection.channel()
         channel.queue_declare(QUEUE, durable=True, arguments={"x-queue-type": "quorum"})
-        channel.queue_bind(QUEUE, EXCHANGE, "#")
+        channel.queue_bind(QUEUE, EXCHANGE, AGGREGATE_TYPE)
         write_events(conn, events)
         textbook = _textbook(conn, channel)
         began = time.monotonic()

@@ -27,12 +27,12 @@ def test_returned_events_are_dead_letters_until_a_queue_is_bound(to_rabbitmq: To
     site = to_rabbitmq
     assert site.run("relay", "--init", "--archive").code == 0
     site.write(12, keys=3, aggregate_type="payment")
-    site.write(200)
-    assert site.carry(Mode.ARCHIVE) == 200
+    site.write(1000, keys=700)
+    assert site.carry(Mode.ARCHIVE) == 1000
     assert causes(site) == 3 * [f"unroutable: exchange {EXCHANGE} has no queue for routing key 'payment'"]
     assert site.left() == 9
     audit = site.run("--json", "audit", "--settle", "0")
-    assert (audit.code, audit.document()["delivered"], audit.document()["missing_count"]) == (5, 200, 12)
+    assert (audit.code, audit.document()["delivered"], audit.document()["missing_count"]) == (5, 1000, 12)
 
     step = site.await_verdict("events_unroutable")["next_step"]
     assert "'payment'" in site.run(*step.partition("#")[0].split()[1:]).out

@@ -29,6 +29,9 @@ from outbox_pipeline.servers import time_limits
 from outbox_pipeline.servers.rabbitmq.connecting import CLIENT_ERRORS, failure, parameters
 
 CHECK_SECONDS: Final = 1.0  # between two checks for overdue confirms
+# pika sends only when its event loop runs. It does so after this many messages of a channel, so that the
+# broker works on them while the next ones are encoded.
+WRITE_MESSAGES: Final = 50
 _TOO_LARGE: Final = re.compile(r"message size \d+ is larger than (?:configured )?max size (\d+)")
 
 
@@ -45,13 +48,14 @@ class Confirms:
 class _ConfirmChannel:
     """A channel in confirm mode, with one call's messages at a time. It is not used after an error."""
 
-    def __init__(self, broker: RabbitMQ) -> None:
-        self._broker = broker
+    def __init__(self, broker: RabbitMQ, loop: IOLoop) -> None:
+        self._broker, self._loop = broker, loop
         self._channel: Channel | None = None
         self._messages: Sequence[AmqpMessage] = ()
         self._confirms: Confirms | None = None
         self._unconfirmed: dict[int, str] = {}  # message ids by delivery tag, in ascending order
         self._tag = 0
+        self._written = 0  # of the messages
         self.failed = False
         self.progress_at = 0.0
 
@@ -67,6 +71,7 @@ class _ConfirmChannel:
 
     def publish(self, messages: Sequence[AmqpMessage], confirms: Confirms) -> None:
         self._messages, self._confirms, self.progress_at = messages, confirms, time.monotonic()
+        self._written = 0
         if self._channel is not None:
             self._write(self._channel)
 
@@ -86,8 +91,12 @@ class _ConfirmChannel:
 
     def _write(self, channel: Channel) -> None:
         exchange = self._broker.exchange
+        some = self._messages[self._written : self._written + WRITE_MESSAGES]
+        self._written += len(some)
+        if self._written < len(self._messages):
+            self._loop.call_later(0, partial(self._write, channel))
         try:
-            for message in self._messages:
+            for message in some:
                 channel.basic_publish(exchange, message.routing_key, message.body, _properties(message), True)
                 self._tag += 1
                 self._unconfirmed[self._tag] = message.message_id
@@ -115,7 +124,7 @@ class _ConfirmChannel:
             remedy = "look for a bound queue that is full or unavailable"
             confirms.error = Unreachable("rejects messages (nack)", where=str(self._broker), remedy=remedy)
         self.progress_at = time.monotonic()
-        if not self._unconfirmed:
+        if not self._unconfirmed and self._written == len(self._messages):
             self._complete(confirms.error)
 
     def _on_close(self, _: Channel, reason: BaseException) -> None:
@@ -194,7 +203,7 @@ class ConfirmingConnection:
         if channel is not None and not channel.failed:
             channel.publish(messages, confirms)
             return
-        channel = self._channels[number] = _ConfirmChannel(self._broker)
+        channel = self._channels[number] = _ConfirmChannel(self._broker, self._loop)
         channel.publish(messages, confirms)
         if self._connection is None:
             self._connect()
