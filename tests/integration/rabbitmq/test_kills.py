@@ -17,8 +17,8 @@ from support.run_length import sized
 from support.waiting import until
 
 pytestmark = [NEEDS_RABBITMQ, pytest.mark.slow]
-VICTIMS = ("relay", "rabbitmq", "postgres") * sized(1, 2)
-EVENTS_PER_KILL = sized(1200, 8400)
+VICTIMS = ("relay", "rabbitmq", "postgres")
+EVENTS_PER_KILL = sized(1200, 17_000)
 
 
 def start(site: ToRabbitMQ) -> subprocess.Popen[str]:
@@ -31,7 +31,9 @@ def kill_while_publishing(site: ToRabbitMQ, victim: str, relay: subprocess.Popen
     targets = [psutil.Process(relay.pid)] if victim == "relay" else processes_of(site.servers, victim)
     with site.connect() as conn:
         with conn.transaction():
-            outbox.add_many(conn, site.events(f"k{number % 97}" for number in range(EVENTS_PER_KILL)))
+            outbox.add_many(
+                conn, site.events(f"k{number % sized(97, 997)}" for number in range(EVENTS_PER_KILL))
+            )
         counted = "SELECT FROM outbox HAVING count(*) < %s"
         until(lambda: conn.execute(counted, (EVENTS_PER_KILL * 0.9,)).rowcount, pause_seconds=0.005)
         print(f"killing {victim}, {conn.execute('SELECT FROM outbox').rowcount:,} rows left")
@@ -58,9 +60,10 @@ def test_nothing_is_missing_order_is_kept_and_each_effect_happens_once(to_rabbit
 
     with site.connect() as conn:
         schema.apply(conn, schema.steps())
-        conn.execute("SET synchronous_commit = off; CREATE TABLE effect (n serial, id text)")
-        for message_id in arrived:
+        conn.execute("CREATE TABLE effect (n serial, id text)")
+        for at in range(0, len(arrived), 100):
+            ids = arrived[at : at + 100]
             with conn.transaction():
-                if claim(conn, "billing", [message_id]):
-                    conn.execute("INSERT INTO effect (id) VALUES (%s)", (message_id,))
+                new = sorted(claim(conn, "billing", ids), key=ids.index)
+                conn.execute("INSERT INTO effect (id) SELECT unnest(%s::text[])", (new,))
         assert site.ledger_of(one for (one,) in conn.execute("SELECT id FROM effect ORDER BY n")).clean
