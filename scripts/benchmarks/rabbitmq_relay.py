@@ -11,7 +11,7 @@ import pika
 import psycopg
 from pika.adapters.blocking_connection import BlockingChannel
 
-from benchmarks.backlog import WARM_UP_SHARE, write_events
+from benchmarks.backlog import EVENTS_PER_TRANSACTION, WARM_UP_SHARE, write_events
 from benchmarks.connectors import AGGREGATE_TYPE
 from benchmarks.figures import Figure, Goal
 from benchmarks.rounds import Log
@@ -56,6 +56,7 @@ def measure(name: str, rounds: int, events: int, log: Log) -> list[Figure]:
 def _round(definition: Definition, conn: psycopg.Connection[Any], events: int) -> tuple[float, float]:
     """Return the events per second of the relay and of the textbook loop, with a new queue."""
     assert definition.rabbitmq is not None
+    events -= events % EVENTS_PER_TRANSACTION
     settings = parameters(definition.rabbitmq, "bench")
     settings.heartbeat = 0
     with pika.BlockingConnection(settings) as connection:
