@@ -19,7 +19,7 @@ from pathlib import Path
 import psycopg
 import pytest
 
-from outbox_pipeline import outbox
+from support.effect_ledger import EFFECT_TABLE, Ledger, Writer, read_effects
 from support.run_length import SEED, sized
 from support.secret_files import from_file
 from support.waiting import PATIENCE_SECONDS
@@ -28,7 +28,6 @@ ROOT = Path(__file__).parents[2]
 OUTBOXCTL = str(Path(sys.executable).with_name("outboxctl"))
 SECONDS = sized(120.0, 600.0)
 RATE = 200
-AGGREGATES = 50
 VICTIMS = ("connect", "kafka", "postgres", "consumer")
 
 pytestmark = [
@@ -72,75 +71,13 @@ class Process:
         return self._child.wait(timeout=PATIENCE_SECONDS)
 
 
-@dataclass(slots=True)
-class Writer:
-    """Commits `RATE` events a second, whatever happens to the server, until told to stop."""
-
-    dsn: str
-    stopped: threading.Event = field(default_factory=threading.Event)
-    attempts: int = 0
-
-    def run(self) -> None:
-        while not self.stopped.is_set():
-            with (
-                contextlib.suppress(psycopg.OperationalError),
-                psycopg.connect(self.dsn, connect_timeout=3) as conn,
-            ):
-                self._write(conn)
-            self.stopped.wait(0.2)
-
-    def _write(self, conn: psycopg.Connection) -> None:
-        started, first = time.monotonic(), self.attempts
-        while not self.stopped.is_set():
-            self.attempts += 1
-            with conn.transaction():
-                outbox.add(
-                    conn,
-                    aggregate_type="count",
-                    aggregate_id=f"c{self.attempts % AGGREGATES}",
-                    event_type="Counted",
-                    payload={"n": self.attempts},
-                )
-            ahead = (self.attempts - first) / RATE - (time.monotonic() - started)
-            if ahead > 0:
-                self.stopped.wait(ahead)
-
-
-@dataclass(frozen=True, slots=True)
-class Ledger:
-    """The ids in the two tables at the two ends of the pipeline."""
-
-    written: frozenset[str]
-    effects: tuple[tuple[str, str, int], ...]
-
-    @property
-    def missing(self) -> set[str]:
-        return set(self.written) - {event_id for event_id, _, _ in self.effects}
-
-    @property
-    def duplicated(self) -> int:
-        return len(self.effects) - len({event_id for event_id, _, _ in self.effects})
-
-    def out_of_order(self) -> list[str]:
-        last: dict[str, int] = {}
-        late = []
-        for event_id, aggregate, n in self.effects:
-            if n <= last.get(aggregate, 0):
-                late.append(event_id)
-            last[aggregate] = n
-        return late
-
-
 def ledger(admin: str) -> Ledger:
     with (
         psycopg.connect(f"{admin} dbname=shop") as shop,
         psycopg.connect(f"{admin} dbname=billing") as billing,
     ):
         written = shop.execute("SELECT id::text FROM outbox WHERE aggregate_type = 'count'").fetchall()
-        effects = billing.execute(
-            "SELECT event_id::text, aggregate_id, n FROM effect ORDER BY seq"
-        ).fetchall()
-    return Ledger(frozenset(row[0] for row in written), tuple((row[0], row[1], row[2]) for row in effects))
+        return Ledger(frozenset(row[0] for row in written), read_effects(billing))
 
 
 def wait_for(condition: Callable[[], bool], seconds: float) -> bool:
@@ -186,10 +123,7 @@ class WholePipeline:
         made = outboxctl(self.env, "inbox", "init", "--dsn", from_file(self.env["LEDGER_DSN"]))
         assert made.returncode == 0, made.stderr
         with psycopg.connect(self.env["LEDGER_DSN"]) as conn:
-            conn.execute(
-                "CREATE TABLE effect (seq bigint GENERATED ALWAYS AS IDENTITY,"
-                " event_id uuid NOT NULL, aggregate_id text NOT NULL, n int NOT NULL)"
-            )
+            conn.execute(EFFECT_TABLE)
 
     def kill(self, victim: str, pause: float) -> None:
         if victim == "consumer":
@@ -231,7 +165,7 @@ def kill_at_random(whole_pipeline: WholePipeline, chance: random.Random, end: fl
 
 
 def test_nothing_is_lost_or_doubled_while_everything_is_killed(whole_pipeline: WholePipeline) -> None:
-    writer = Writer(f"{whole_pipeline.admin} dbname=shop")
+    writer = Writer(f"{whole_pipeline.admin} dbname=shop", RATE)
     thread = threading.Thread(target=writer.run)
     thread.start()
     try:

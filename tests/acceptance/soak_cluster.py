@@ -1,0 +1,232 @@
+"""Three brokers and two Connect workers: each is killed in turn while the connector and the relay deliver.
+
+Events must arrive again while the victim is still down. Only `make soak` runs this file.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import json
+import os
+import re
+import subprocess
+import threading
+import time
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager, suppress
+from dataclasses import dataclass
+from functools import partial, reduce
+from pathlib import Path
+
+import psycopg
+import pytest
+import yaml
+from confluent_kafka.admin import AdminClient, NewTopic
+from psycopg import sql
+
+from fixtures.provision import PROGRAM, Pipeline, Site, overlaid, site_document
+from fixtures.stack import Database, Stack, run, running_stack
+from local_stack.cluster import BROKERS, WORKERS
+from local_stack.processes import descendants
+from outbox_pipeline.servers.topic_reader import Reader
+from support.effect_ledger import EFFECT_TABLE, Ledger, Writer, read_effects
+from support.secret_files import from_file
+from support.waiting import PATIENCE_SECONDS, until
+
+ROOT = Path(__file__).parents[2]
+EXAMPLE = yaml.safe_load((ROOT / "examples" / "three-brokers.yaml").read_text())
+NAME = "cluster"
+EVENTS_AFTER_A_KILL = 400  # enough to pass through every shard and partition
+MOST_MEGABYTES = 2048
+
+pytestmark = [pytest.mark.postgres, pytest.mark.kafka, pytest.mark.connect, pytest.mark.timeout(2400)]
+
+
+@pytest.fixture(scope="module")
+def cluster() -> Iterator[Stack]:
+    run(NAME, "reset")
+    try:
+        run(NAME, "--brokers", "3", "--workers", "2", "up")
+        yield running_stack(NAME)
+    finally:
+        run(NAME, "reset")
+
+
+def new_pipeline(cluster: Stack, name: str, folder: Path) -> Pipeline:
+    """Define a pipeline with the example's topic settings, in a database of its own."""
+    with psycopg.connect(cluster.conninfo(), autocommit=True) as conn:
+        conn.execute(sql.SQL("CREATE DATABASE {}").format(sql.Identifier(name)))
+    database = Database(name, cluster.conninfo(name), cluster)
+    kafka = {"defaults": EXAMPLE["kafka"]["defaults"], "aggregates": {"count": {}}}
+    document = site_document(name, database, cluster.environ["OUTBOX_CDC_PASSWORD"])
+    return Pipeline(Site(database, overlaid(document, {"outbox": EXAMPLE["outbox"], "kafka": kafka})), folder)
+
+
+def succeed(pipeline: Pipeline, *arguments: str) -> None:
+    answer = pipeline.run(*arguments)
+    assert answer.code == 0, answer
+
+
+@dataclass(frozen=True, slots=True)
+class LoadedPipeline:
+    """A pipeline with a writer at one end and a consumer at the other."""
+
+    pipeline: Pipeline
+    writer: Writer
+    writing: threading.Thread
+
+    def ledger(self) -> Ledger:
+        with self.pipeline.site.database.connect() as conn:
+            return Ledger(frozenset(self.writer.committed), read_effects(conn))
+
+    def await_applied(self, events: int) -> None:
+        """Wait until the writer's first `events` events have their effects."""
+        question = "SELECT count(DISTINCT n) FROM effect WHERE n <= %s"
+        with self.pipeline.site.database.connect() as conn:
+            what = f"delivery by {conn.info.dbname}"
+            until(lambda: conn.execute(question, (events,)).fetchone() == (events,), what, pause_seconds=1)
+
+    def longest_delay(self, since: float) -> float:
+        """Return the longest time from commit to effect among the events written since a moment."""
+        applied = self.pipeline.sql(
+            "SELECT event_id::text, extract(epoch FROM applied_at)::float FROM effect"
+        )
+        committed = self.writer.committed
+        return float(max(at - committed[one] for one, at in applied if committed.get(one, 0) >= since))
+
+    def repeated_records(self) -> int:
+        definition, ids = self.pipeline.site.definition, list[str | None]()
+        with Reader(definition.kafka) as reader:
+            reader.follow(re.compile(definition.kafka.topic_of("count")))
+            while (batch := reader.read(5)) or len(set(ids)) < len(self.writer.committed):
+                ids += [record.header("id") for record in batch]
+        return len(ids) - len(set(ids))
+
+
+@contextmanager
+def under_load(pipeline: Pipeline, *service: str) -> Iterator[LoadedPipeline]:
+    """Run a writer, a consumer and one more command of outboxctl; none of them may exit by itself."""
+    database, name = pipeline.site.database, pipeline.site.database.name
+    succeed(pipeline, "inbox", "init", "--dsn", from_file(database.conninfo))
+    pipeline.sql(EFFECT_TABLE)
+    file = pipeline.folder / f"{name}.yaml"
+    file.write_text(json.dumps(pipeline.site.document))
+    environ = os.environ | {
+        "OUTBOX_KAFKA_BOOTSTRAP": database.server.kafka,
+        "LEDGER_DSN": database.conninfo,
+        "LEDGER_GROUP": name,
+        "LEDGER_TOPIC": f"{name}.count",
+        "PYTHONPATH": str(ROOT / "tests" / "programs"),
+    }
+    with ExitStack() as started:
+        processes = []
+        for command in (("consume", "ledger_consumer:app"), service):
+            log = started.enter_context((pipeline.folder / f"{name}-{command[0]}.log").open("wb"))
+            process = subprocess.Popen([PROGRAM, "-f", file, *command], env=environ, stdout=log, stderr=log)
+            processes.append(started.enter_context(process))
+            started.callback(process.kill)
+        writer = Writer(database.conninfo, rate=100)
+        started.callback(writer.stopped.set)
+        writing = threading.Thread(target=writer.run)
+        writing.start()
+        yield LoadedPipeline(pipeline, writer, writing)
+        assert [process.poll() for process in processes] == [None, None]
+
+
+def admin_of(cluster: Stack) -> AdminClient:
+    return AdminClient({"bootstrap.servers": cluster.kafka, "log_level": 0})
+
+
+def leader(admin: AdminClient, topic: str, key: str = "") -> str:
+    """Return the leader of the partition that Java's hash of `key` selects, as Kafka finds a coordinator."""
+    partitions = admin.list_topics(timeout=PATIENCE_SECONDS).topics[topic].partitions
+    hashed = ctypes.c_int32(reduce(lambda so_far, byte: 31 * so_far + byte, key.encode(), 0)).value
+    return BROKERS[int(partitions[abs(hashed) % len(partitions)].leader) - 1]
+
+
+def all_in_sync(admin: AdminClient) -> bool:
+    topics = admin.list_topics(timeout=PATIENCE_SECONDS).topics.values()
+    return all(len(partition.isrs) == 3 for topic in topics for partition in topic.partitions.values())
+
+
+def victims(admin: AdminClient) -> Iterator[tuple[str, str]]:
+    """Yield a role and the service that has it now. Every broker dies, so the active controller does too."""
+    spared = set(BROKERS)
+    for role, topic, key in (
+        ("partition leader", "cdc.count", ""),
+        ("group coordinator", "__consumer_offsets", "cdc"),
+        ("transaction coordinator", "__transaction_state", "relayed.relay.0"),
+    ):
+        victim = leader(admin, topic, key)
+        spared.discard(victim)
+        yield role, victim
+    yield from (("broker", name) for name in sorted(spared))
+    yield from (("worker", name) for name in WORKERS[:2])
+
+
+def gaps_after(action: Callable[[], object], loaded: dict[str, LoadedPipeline]) -> str:
+    since = time.time()
+    action()
+    goals = [(one, one.writer.attempts + EVENTS_AFTER_A_KILL) for one in loaded.values()]
+    for one, events in goals:
+        one.await_applied(events)
+    return ", ".join(f"{name} {one.longest_delay(since):.1f} s" for name, one in loaded.items())
+
+
+def megabytes_of_servers() -> float:
+    """Add up the memory of all servers and their children, counting shared pages once."""
+    pids = [one["pid"] for one in json.loads(run(NAME, "status", "--json"))["services"] if one["pid"]]
+    pids += [child for pid in pids for child in descendants(pid)]
+    kilobytes = 0
+    for pid in pids:
+        with suppress(OSError):
+            kilobytes += int(re.findall(r"Pss:\s+(\d+)", Path(f"/proc/{pid}/smaps_rollup").read_text())[0])
+    return kilobytes / 1024
+
+
+def test_nothing_is_lost_doubled_or_reordered(cluster: Stack, tmp_path: Path) -> None:
+    cdc = new_pipeline(cluster, "cdc", tmp_path).changed(postgres={"shards": 4})
+    relayed, admin = new_pipeline(cluster, "relayed", tmp_path), admin_of(cluster)
+    succeed(cdc, "apply", "--no-wait")
+    succeed(relayed, "relay", "--init", "--shards", "2")
+    with under_load(cdc, "watch", "--tick-only") as first, under_load(relayed, "relay") as second:
+        loaded = {"CDC": first, "relay": second}
+        gaps_after(lambda: None, loaded)  # until everything has started
+        print(f"\nlongest delay from commit to effect\nno kill: {gaps_after(lambda: None, loaded)}")
+        megabytes = megabytes_of_servers()
+        for role, victim in victims(admin):
+            print(f"{role} {victim}: {gaps_after(partial(cluster.kill, victim), loaded)}", flush=True)
+            cluster.start(victim)
+            until(lambda: all_in_sync(admin), "all replicas are in sync", pause_seconds=1)
+        for name, one in loaded.items():
+            one.writer.stopped.set()
+            one.writing.join()
+            one.await_applied(one.writer.attempts)
+            ledger, repeated = one.ledger(), one.repeated_records()
+            faults = len(ledger.missing), ledger.duplicated, len(ledger.out_of_order())
+            print(f"{name}: {len(ledger.written)} written; missing, applied twice, out of order: {faults}")
+            print(f"{name}: {repeated} records twice in the topic")
+            assert faults == (0, 0, 0)
+            assert repeated == 0 or one is first  # a killed worker's task resumes from its stored offset
+    print(f"servers: {megabytes:.0f} MB")
+    assert megabytes < MOST_MEGABYTES
+
+
+def replica_findings(pipeline: Pipeline) -> set[str]:
+    report = pipeline.run("doctor", "--json").document()
+    assert report["unseen"] == []
+    return {one["code"] for one in report["findings"] if re.search("-replicas?$", one["code"])}
+
+
+def test_doctor_names_what_one_failure_would_stop(cluster: Stack, tmp_path: Path) -> None:
+    sound = new_pipeline(cluster, "examined", tmp_path)
+    strict = sound.changed(kafka={"defaults": {"config": {"min.insync.replicas": 3}}})
+    succeed(strict, "apply", "--no-wait")
+    assert replica_findings(strict) == {"min-insync-all-replicas"}
+    succeed(sound, "apply", "--no-wait")
+    assert replica_findings(sound) == set()
+    admin, compacted = admin_of(cluster), {"cleanup.policy": "compact"}
+    single = [NewTopic("examined.refund", 1, 1), NewTopic("my_connect_offsets", 1, 1, config=compacted)]
+    for created in admin.create_topics(single).values():
+        created.result(PATIENCE_SECONDS)
+    until(lambda: replica_findings(sound) == {"topic-one-replica", "connect-topic-one-replica"})
