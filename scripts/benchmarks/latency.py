@@ -31,6 +31,8 @@ class Listener:
 
     def __init__(self, bootstrap: str, topic: str, partitions: int) -> None:
         self.arrived: dict[str, int] = {}  # id -> perf_counter_ns
+        # id -> ms since the record's timestamp, which the Event Router sets to when Debezium read the row
+        self.age: dict[str, float] = {}
         self._stopping = threading.Event()
         self._consumer = Consumer(
             {"bootstrap.servers": bootstrap, "group.id": "bench", "enable.auto.commit": False}
@@ -59,7 +61,9 @@ class Listener:
             now = time.perf_counter_ns()
             if message is None or message.error() is not None:
                 continue
-            self.arrived.setdefault(event_id(message), now)
+            event = event_id(message)
+            self.age.setdefault(event, time.time() * 1000 - message.timestamp()[1])
+            self.arrived.setdefault(event, now)
 
 
 def measure(
@@ -91,12 +95,19 @@ def _round(connectors: BenchConnectors, variant: str, bootstrap: str, seconds: f
         Listener(bootstrap, connectors.by_variant[variant].topic, partitions) as listener,
         connectors.running(variant),
     ):
-        first = commit_event(connectors.conn)
-        wait_until(lambda: first in listener.arrived, f"no event through {variant}")
-        commit_at_rate(connectors.conn, WARM_UP_SECONDS)
-        committed = commit_at_rate(connectors.conn, seconds)
-        wait_until(lambda: committed.keys() <= listener.arrived.keys(), f"events missing through {variant}")
-    return [(listener.arrived[event] - at) / 1e6 for event, at in committed.items()]
+        return list(milliseconds_by_event(connectors.conn, listener, seconds, variant).values())
+
+
+def milliseconds_by_event(
+    conn: psycopg.Connection[Any], listener: Listener, seconds: float, variant: str
+) -> dict[str, float]:
+    """Commit events at RATE after a warm-up, and return the latency of each."""
+    first = commit_event(conn)
+    wait_until(lambda: first in listener.arrived, f"no event through {variant}")
+    commit_at_rate(conn, WARM_UP_SECONDS)
+    committed = commit_at_rate(conn, seconds)
+    wait_until(lambda: committed.keys() <= listener.arrived.keys(), f"events missing through {variant}")
+    return {event: (listener.arrived[event] - at) / 1e6 for event, at in committed.items()}
 
 
 def commit_at_rate(conn: psycopg.Connection[Any], seconds: float) -> dict[str, int]:

@@ -24,8 +24,10 @@ from benchmarks import (
     plain_loops,
     rabbitmq_relay,
     relay_throughput,
+    scale_out,
     startup,
     table,
+    tuned_latency,
     watch_cost,
     webhook_throughput,
 )
@@ -41,6 +43,8 @@ _NO_CONNECT = ("postgres", "kafka")
 NEEDS = {
     "latency": _ALL,
     "backlog": _ALL,
+    "two-shards": _ALL,
+    "tuning": _ALL,
     "consumers": _NO_CONNECT,
     "durable": _NO_CONNECT,
     "webhooks": ("postgres",),
@@ -48,6 +52,7 @@ NEEDS = {
     "relay": _NO_CONNECT,
     "audit": _NO_CONNECT,
     "rabbitmq": (),  # starts a stack of its own
+    "scale-out": (),  # starts a stack of its own
     "watch": (),  # starts a stack of its own
     "cli": (),
 }
@@ -56,7 +61,7 @@ ERRORS = (subprocess.SubprocessError, psycopg.Error, KafkaException, OutboxError
 DESCRIPTION = "Measure the pipeline and the consumers next to Debezium's defaults and hand-written code."
 EPILOG = """\
 Starts a stack of its own and stops it at the end. Prints one table with the median and the best round of
-every variant, and how long each part took. Takes less than ten minutes on two quiet cores. Exit code: 0
+every variant, and how long each part took. Takes about a quarter of an hour on two quiet cores. Exit code: 0
 measured, even if a goal was missed; 1 a part failed, and the figures before it were printed; 2 wrong usage.
 """
 
@@ -112,6 +117,10 @@ def _measured(
                 f"{options.name}-rabbitmq", size.relay_rounds, size.relay_events, log
             )
         yield figures
+    if "scale-out" in parts:
+        with _timed("scale-out", took):
+            figures = scale_out.measure(options.name, size.scale_out_events, log)
+        yield figures
     if "watch" in parts:
         with _timed("watch", took):
             figures = watch_cost.measure(options.name, size.watch_rounds, size.watch_samples, log)
@@ -132,6 +141,8 @@ def _on_servers(
 ) -> Mapping[str, Callable[[], list[Figure]]]:
     """Return the parts that run on the shared stack; creates the connectors if one needs them."""
     found: dict[str, Callable[[], list[Figure]]] = {
+        "two-shards": lambda: scale_out.measure_unlimited(servers, size.backlog_events, log),
+        "tuning": lambda: tuned_latency.measure(servers, size.latency_rounds, size.latency_seconds, log),
         "consumers": lambda: consumers.measure(
             servers, size.consumer_rounds, size.bulk_events, size.single_events, log
         ),
@@ -221,6 +232,8 @@ GOALS = (
     *durable_inbox.GOALS,
     *webhook_throughput.GOALS,
     *inbox_claims.GOALS,
+    *scale_out.GOALS,
+    *tuned_latency.GOALS,
     *watch_cost.GOALS,
     Goal(startup.WORK, startup.HELP, at_most=0.25, absolute=True),
 )

@@ -11,6 +11,7 @@ from dataclasses import dataclass
 
 from local_stack.exports import variables
 from local_stack.instance import load
+from local_stack.java import FLAGS_VARIABLE
 from local_stack.layout import Layout
 
 ROOT = Layout().repository
@@ -55,15 +56,26 @@ def running(name: str, services: Sequence[str], *, keep: bool) -> Iterator[Serve
 
 
 @contextmanager
-def started(name: str, services: Sequence[str], settings: Sequence[str]) -> Iterator[Servers]:
+def started(
+    name: str, services: Sequence[str], settings: Sequence[str], *, java_flags: str = ""
+) -> Iterator[Servers]:
     """Start a stack with PostgreSQL settings of its own, and delete it at the end."""
     _stack(name, "reset")
     try:
-        _stack(name, "up", *(word for setting in settings for word in ("--set", setting)), *services)
+        _stack(
+            name,
+            "up",
+            *(word for setting in settings for word in ("--set", setting)),
+            *services,
+            java_flags=java_flags,
+        )
         yield Servers(variables(load(Layout(), name)))
     finally:
         _stack(name, "reset")
 
 
-def _stack(name: str, *words: str) -> None:
-    subprocess.run([str(ROOT / "scripts" / "stack"), "--name", name, *words], check=True, stdout=sys.stderr)
+def _stack(name: str, *words: str, java_flags: str = "") -> None:
+    environ = os.environ | ({FLAGS_VARIABLE: java_flags} if java_flags else {})
+    subprocess.run(
+        [str(ROOT / "scripts" / "stack"), "--name", name, *words], check=True, stdout=sys.stderr, env=environ
+    )
