@@ -14,22 +14,28 @@ from upgrades.deployment import Deployment
 from upgrades.pg_upgrade import TARGET, programs, upgrade
 
 CHECK = f"outboxctl upgrade-check --to {TARGET}"
-STACK = "upgrade"
 
 
 @pytest.fixture
 def old_server(stack: Stack, major: int) -> Iterator[Stack]:
     """A PostgreSQL of its own, with Kafka and Connect of the test stack."""
-    run(STACK, "reset")
-    run(STACK, "up", "--postgres", str(major), "postgres")
-    own = {name: value for name, value in running_stack(STACK).environ.items() if name.startswith("PG")}
-    yield Stack(STACK, {**stack.environ, **own})
-    run(STACK, "reset")
+    name = f"upgrade{major}"
+    run(name, "reset")
+    run(name, "up", "--postgres", str(major), "postgres")
+    own = {key: value for key, value in running_stack(name).environ.items() if key.startswith("PG")}
+    yield Stack(name, {**stack.environ, **own})
+    run(name, "reset")
 
 
 @pytest.fixture
-def shop(old_server: Stack, new_site: NewSite, tmp_path: Path) -> Iterator[Deployment]:
-    pipeline = Pipeline(new_site(old_server, old_server.environ["OUTBOX_CDC_PASSWORD"]), tmp_path)
+def shards() -> int:
+    return 1
+
+
+@pytest.fixture
+def shop(old_server: Stack, new_site: NewSite, shards: int, tmp_path: Path) -> Iterator[Deployment]:
+    site = new_site(old_server, old_server.environ["OUTBOX_CDC_PASSWORD"], postgres={"shards": shards})
+    pipeline = Pipeline(site, tmp_path)
     deployment = Deployment.of(pipeline)
     yield deployment.with_variables(PATH=f"{programs(TARGET)}:{deployment.environ['PATH']}")
     pipeline.run("destroy", "--yes", "--data")
@@ -69,6 +75,13 @@ def leave_events_in_the_slot(shop: Deployment) -> None:
     print(shop.shell(CHECK, codes=(5,)))
 
 
+def upgrade_prepared(shop: Deployment, server: Stack) -> None:
+    """Upgrade; a second time, as the guide says, if autovacuum has committed since the check."""
+    if failure := upgrade(server):
+        assert follow(shop) == {"slot-not-at-end"}, failure
+        assert upgrade(server) == ""
+
+
 def finish(shop: Deployment) -> None:
     assert "PostgreSQL 18, after the upgrade" in shop.shell(CHECK)
     shop.shell("outboxctl apply")
@@ -102,9 +115,7 @@ def test_the_slot_is_kept(shop: Deployment, old_server: Stack) -> None:
         shop.write(10, transient=True)
         shop.shell(late_step)
         assert "events-in-slot" in follow(shop), "a step that is taken late skips no event"
-        if failure := upgrade(old_server):
-            assert follow(shop) == {"slot-not-at-end"}, failure
-            assert upgrade(old_server) == ""
+        upgrade_prepared(shop, old_server)
         shop.write(100, transient=True)  # too early; the slot holds these events
         assert follow(shop) == {"connector-not-running"}
         finish(shop)
@@ -127,3 +138,16 @@ def test_a_relay_continues_with_its_backlog(shop: Deployment, old_server: Stack)
     shop.shell("outboxctl relay --mode archive --until-empty")
     with shop.consuming():
         shop.check_ledger()
+
+
+@pytest.mark.parametrize(("major", "shards"), [(16, 2), (17, 2)])
+def test_two_shards(shop: Deployment, old_server: Stack) -> None:
+    shop.set_up(relay=False)
+    shop.write(200)
+    with shop.consuming():
+        shop.await_effects()
+        assert "other-slots" not in follow(shop)
+        upgrade_prepared(shop, old_server)
+        shop.write(100)
+        follow(shop)
+        finish(shop)
