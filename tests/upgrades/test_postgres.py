@@ -50,16 +50,17 @@ def steps(shop: Deployment) -> dict[str, str]:
 
 
 def follow(shop: Deployment) -> set[str]:
-    """Run the printed steps until there is none; return the codes of their findings."""
+    """Run the printed steps until nothing is critical; return the codes of their findings."""
     seen: set[str] = set()
     for _ in range(10):
-        if not (found := steps(shop)):
-            return seen
+        found = steps(shop)
         seen |= found.keys()
         for code, step in found.items():
             shop.shell(step)
             if code == "events-in-slot":
                 shop.await_effects()
+        if found.keys() <= {"slot-not-at-end"}:  # a warning that returns whenever the server writes WAL
+            return seen
     pytest.fail(f"the steps do not end: {found}")
 
 
