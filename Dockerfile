@@ -5,7 +5,7 @@ RUN python -m venv /tools && python -m venv --without-pip /opt/outbox
 # Dependencies first: they change less often than the code and stay in the layer cache.
 COPY pyproject.toml constraints-hashed.txt ./
 COPY scripts scripts
-RUN python scripts/supply_chain/dependencies.py rabbitmq > requirements.txt \
+RUN python scripts/supply_chain/dependencies.py rabbitmq webhooks > requirements.txt \
     && scripts/install-pinned /tools --group build \
     && PIP_PYTHON=/opt/outbox/bin/python scripts/install-pinned /tools --requirement requirements.txt
 COPY README.md LICENSE ./
