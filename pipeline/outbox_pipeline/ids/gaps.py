@@ -33,6 +33,7 @@ class GapCode(StrEnum):
     OFFSET_MOVED = "offset_moved"
     HISTORY_DIVERGED = "history_diverged"
     TOPIC_REMADE = "topic_remade"
+    NOT_ARRIVED = "not_arrived"
 
 
 # These gaps skip only rows that were written in the interval; the others can skip older rows as well.

@@ -52,10 +52,12 @@ def changes(facts: Facts, known: Sequence[Gap]) -> GapChanges:
     present = dict(_present(facts, postgres))
     under_way = {gap.code: gap for gap in known if gap.ended_at is None}
     over = [gap for code, gap in under_way.items() if code not in present and _judged(facts, gap)]
+    explained = present or any(not gap.empty for gap in known)
+    added = [*_between(facts, postgres, under_way), *([] if explained else _not_arrived(facts, postgres))]
     return GapChanges(
         begun=tuple(_begun(facts, code, cause) for code, cause in present.items() if code not in under_way),
         ended=tuple(replace(gap, ended_at=at, events=_events(facts, gap)) for gap in over),
-        added=tuple(gap for gap in _between(facts, postgres, under_way) if not gap.empty),
+        added=tuple(gap for gap in added if not gap.empty),
         settled=tuple(
             replace(gap, events=_events(facts, gap))
             for gap in known
@@ -221,6 +223,15 @@ def _topic_remade(facts: Facts, postgres: PostgresSample) -> Gap | None:
         None,
         postgres.server.clock,
     )
+
+
+def _not_arrived(facts: Facts, postgres: PostgresSample) -> list[Gap]:
+    """Return a gap if sampled rows are proven missing: only an audit can tell when all others are back."""
+    proof = facts.sample.proof
+    if proof is None or proof.missing_until is None:
+        return []
+    ended_at = proof.missing_until + postgres.server.clock - facts.sample.at
+    return [Gap(GapCode.NOT_ARRIVED, "confirmed events did not arrive in their topics", None, ended_at)]
 
 
 def _stopped(connect: ConnectSample | None) -> bool:

@@ -139,7 +139,8 @@ def _kept(known: Sequence[Gap], found: GapChanges) -> tuple[Gap, ...]:
     ]
     emptied = {key for key, gap in settled.items() if gap.empty}
     left = [gap for gap in after if (gap.code, gap.ended_at) not in emptied]
-    return (*left, *found.begun, *found.added)
+    # No audit can close a gap in this process. The proof remembers its own rows until they are found.
+    return (*left, *found.begun, *(gap for gap in found.added if gap.code != GapCode.NOT_ARRIVED))
 
 
 def _with(facts: Facts, gaps: Sequence[Gap], why: str) -> Facts:

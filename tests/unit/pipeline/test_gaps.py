@@ -14,7 +14,7 @@ from outbox_pipeline.watch.gap_detection import GapChanges, changes
 from outbox_pipeline.watch.gap_memory import GapMemory
 from outbox_pipeline.watch.rules.gaps import events_missing
 from outbox_pipeline.watch.rules.slot import history_diverged
-from outbox_pipeline.watch.sources.sample import GapTable, KafkaSample, Publication, Sample
+from outbox_pipeline.watch.sources.sample import ArrivalProof, GapTable, KafkaSample, Publication, Sample
 from outbox_pipeline.watch.thresholds import Thresholds
 from support.watch_samples import (
     HEALTHY,
@@ -140,6 +140,15 @@ def test_a_topic_that_was_deleted_and_made_anew() -> None:
     assert gap.code == GapCode.TOPIC_REMADE
     assert changes(facts(before, gone, anew, with_end(later(HEALTHY, 6), 60)), ()).added == ()
     assert changes(facts(before, with_end(later(HEALTHY, 2), 500)), ()).added == ()
+
+
+def test_rows_that_are_proven_missing_are_stored_as_one_gap() -> None:
+    proof = ArrivalProof(readable=True, missing=3, missing_until=HEALTHY.at - 9)
+    seen = facts(replace(with_postgres(HEALTHY, gap_table=TABLE), proof=proof))
+    (gap,) = GapMemory(Memory()).noted(seen).sample.gaps or ()
+    assert (gap.code, gap.severity, gap.ended_at) == ("not_arrived", Severity.CRITICAL, HEALTHY.at - 9)
+    assert not changes(seen, [gap])
+    assert not GapMemory(None).noted(seen).sample.gaps  # no audit could close it there
 
 
 def with_gaps(*gaps: Gap, sample: Sample = HEALTHY) -> Facts:

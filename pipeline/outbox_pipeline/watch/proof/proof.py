@@ -253,13 +253,19 @@ def conclude(state: ProofState, searched: Searched, confirmed: int | None, at: f
     return replace(
         state,
         pending=tuple(pending),
-        missing=tuple([*kept, *missing][:KEPT_MISSING]),
+        missing=_oldest_and_newest([*kept, *missing]),
         proven=state.proven + found,
         missed=state.missed + len(missing),
         proven_at=at if found or again else state.proven_at,
         found_types=frozenset(found_types),
         unfound_types=frozenset(unfound_types - found_types),
     )
+
+
+def _oldest_and_newest(missing: Sequence[Probe]) -> tuple[Probe, ...]:
+    """Keep both ends, because a recovery that is still running has published only the oldest rows."""
+    half = KEPT_MISSING // 2
+    return (*missing[:half], *missing[half:][-half:])
 
 
 def earlier_places(before: ProofState, after: ProofState) -> list[Probe]:
