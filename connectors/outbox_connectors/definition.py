@@ -165,7 +165,7 @@ class Placement:
 
 @dataclass(frozen=True, slots=True)
 class RecordFormat:
-    """What the Event Router makes of a row. The defaults are the contract's record."""
+    """The format of the record that the Event Router builds from a row. The defaults are the contract's."""
 
     key: Encoding = Encoding.PLAIN
     value: Encoding = Encoding.PLAIN

@@ -421,7 +421,10 @@ class Consumer:
         return retention.window_of(retentions(self._settings, self.topics), keep)
 
     def subscription(self) -> Subscription:
-        """Return which records leave an id in the inbox. Without handlers (see `batches`) all types do."""
+        """Describe the records whose ids this consumer stores in the inbox.
+
+        A consumer without handlers (see `batches`) stores the ids of all event types.
+        """
         types = frozenset(self._routes.by_type if self._routes.fallback is None else ())
         return Subscription(self.topics, types, self._naming, self._layout, self._unscoped_ids or ())
 

@@ -243,7 +243,7 @@ def _limits(view: View) -> Iterator[Finding]:
 
 
 def _slow(value: int, default: int) -> FindingKind:
-    """Return the kind `slow` for a value above Debezium's default, else `differs`: it is a valid choice."""
+    """Classify a value: `slow` above Debezium's default, otherwise `differs`, which is a valid choice."""
     return FindingKind.SLOW if value > default else FindingKind.DIFFERS
 
 
@@ -316,7 +316,7 @@ def _misspelt(view: View) -> Iterator[Finding]:
 
 
 def _letters(key: str) -> str:
-    """Return a key in lower case without separators and without any s, to recognise misspelt keys."""
+    """Reduce a key to its letters, in lower case and without the letter "s", to recognise misspellings."""
     return re.sub(r"[^a-z]", "", key.lower()).replace("s", "")
 
 

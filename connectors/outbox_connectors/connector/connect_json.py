@@ -57,8 +57,8 @@ def _java_double(number: float) -> str:
 def expand(payload: str, column: str) -> tuple[Any, ConnectSchema] | None:
     """Return value and schema of an expanded payload; None if the router leaves it a string.
 
-    Null members and empty arrays are dropped. The objects of an array all get the same members; if they had
-    different ones, Debezium's order of them is arbitrary, and here it is that of their first appearance.
+    Null members and empty arrays are dropped. All objects in an array get the same set of members. If their
+    members differed, Debezium orders them arbitrarily, whereas this function orders them by first appearance.
     Raises NoRecord.
     """
     if not payload.startswith(("{", "[")):

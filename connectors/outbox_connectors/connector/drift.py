@@ -73,7 +73,11 @@ def drift(definition: Definition, live: Mapping[str, str], postgres_major: int) 
 
 
 def _protecting(definition: Definition, wanted: Mapping[str, str]) -> dict[str, Property]:
-    """Return the properties to compare. For an adopted connector, also those that it leaves to a default."""
+    """Return the properties that protect events and have to be compared.
+
+    If the connector is adopted or does not follow the contract, this includes properties that are left at
+    their defaults.
+    """
     router = f"transforms.{router_alias(wanted)}."
     known = {p.key.replace("transforms.outbox.", router): p for p in profile.properties() if p.protects}
     defaults = definition.connect.adopted or not definition.follows_contract

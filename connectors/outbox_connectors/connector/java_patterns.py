@@ -1,4 +1,4 @@
-"""Evaluate the regular expressions of a connector's configuration, also those that take forever."""
+"""Evaluate the regular expressions of a connector's configuration without hanging on slow patterns."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ def matches(pattern: str, text: str) -> bool | None:
 
 
 def _is_cheap(pattern: str, length: int) -> bool:
-    """Tell whether there are only few ways to divide a text of this length among the parts of a pattern."""
+    """Tell whether matching the pattern against a text of this length needs only limited backtracking."""
     repeats, choices = sum(map(pattern.count, "*+{")), sum(map(pattern.count, "?|"))
     if repeats > 20 or _UNUSUAL.search(pattern):
         return False

@@ -77,7 +77,7 @@ def why_no_message(
 
 
 def takes_canaries(definition: Definition) -> bool:
-    """Tell whether the definition's connector captures canaries. Only an adopted one may not."""
+    """Tell whether the definition's connector captures canaries; always true unless it was adopted."""
     return not definition.connect.adopted or not why_no_message(
         definition, _rendered(definition), definition.canary_prefix, topic_exists=True
     )

@@ -65,7 +65,10 @@ def deviations(config: Mapping[str, str], definition: Definition) -> tuple[Devia
 
 
 def why_topics_unknown(config: Mapping[str, str], definition: Definition) -> str:
-    """Return the property of an adopted connector that may send a row elsewhere than `kafka.topic` says."""
+    """Return a property of an adopted connector that may route rows to topics other than `kafka.topic`.
+
+    Empty if there is no such property.
+    """
     if not definition.connect.adopted:
         return ""
     view = View(config, None, None, None)

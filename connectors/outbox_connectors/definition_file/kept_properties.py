@@ -18,9 +18,10 @@ SECRET: Final = "secret"
 
 
 def effective(stored: Mapping[str, str], keep: Mapping[str, KeptProperty]) -> dict[str, str]:
-    """Replace the kept properties of a stored configuration by what they stand for; leave out its secrets.
+    """Convert the configuration that Connect stores to the configuration in effect.
 
-    A property that is no longer stored as `keep` says is not replaced, so that the change is noticed.
+    Each property in `keep` is replaced by its effective value, and the secrets in `keep` are omitted. A
+    property whose stored value no longer matches `keep` is left unchanged, so that the change is noticed.
     """
     config = dict(stored)
     for key, kept in keep.items():
@@ -34,9 +35,10 @@ def effective(stored: Mapping[str, str], keep: Mapping[str, KeptProperty]) -> di
 def to_store(
     wanted: Mapping[str, str], keep: Mapping[str, KeptProperty], secrets: Mapping[str, str]
 ) -> dict[str, str]:
-    """Return a rendered configuration as Connect has to store it. Kept secrets are taken from `secrets`.
+    """Convert a rendered configuration to the form that Connect has to store.
 
-    Raises Failed if one is missing there, as it is after the connector was deleted.
+    The secrets listed in `keep` are taken from `secrets`. Raises Failed if a secret is missing from
+    `secrets`, which happens after the connector has been deleted.
     """
     config = dict(wanted)
     for key, kept in keep.items():

@@ -58,10 +58,10 @@ def base_url(host: str, port: int) -> str:
 
 
 def is_allowed_host(header: str, names: Collection[str]) -> bool:
-    """Tell whether a Host header is empty, an IP address or one of `names`, among which `*` is any name.
+    """Tell whether a Host header is empty, an IP address or in `names`; `*` in `names` allows any host.
 
-    A web page can read from a port on its visitor's machine by pointing its own name there (DNS rebinding).
-    The browser then sends that name.
+    This prevents DNS rebinding: a web page can read from a port on its visitor's machine by resolving its own
+    domain name to that machine. The browser then sends that domain name as the Host header.
     """
     host = re.sub(r":\d+$", "", header.strip().lower()).removesuffix(".")
     try:

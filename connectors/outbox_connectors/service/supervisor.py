@@ -65,7 +65,7 @@ class Wakeup(Protocol):
 
 @dataclass(slots=True)
 class _Member:
-    """A place for one process, and the process that occupies it now."""
+    """The state of one supervised process, kept across restarts under the name `place`."""
 
     place: str
     process: BaseProcess | None = None

@@ -51,6 +51,9 @@ def without_passwords(text: str) -> str:
 
 
 def _is_literal(value: str) -> bool:
-    """Tell whether a value is more than references, which may be quoted or form `user:password`."""
+    """Tell whether a value contains literal text besides `${provider:...}` references.
+
+    Quotes around references, and a colon between them as in `user:password`, do not count.
+    """
     rest, references = _REFERENCE.subn("", value)
     return bool(rest.strip(":\"'") if references else rest)

@@ -275,7 +275,10 @@ class DurableInbox(JobApplication):
         ]
 
     def redrive(self, conn: psycopg.Connection[Any], jobs: Sequence[DeadJob]) -> int:
-        """Make dead jobs ready again, with all attempts, in the caller's transaction; return their number."""
+        """Make dead jobs ready again and reset their attempt counts; return the number of jobs.
+
+        Runs in the caller's transaction.
+        """
         count = dead_jobs.redrive(conn, [job.position for job in jobs], self._table)
         self._writer.notify(conn)
         return count

@@ -179,7 +179,7 @@ class LeaseRenewal:
             self._woken.set()
 
     def _check_running(self, conn: psycopg.Connection[Any]) -> None:
-        """Give back the other jobs if the running one is slow; end that one if it exceeds its time limit."""
+        """Release the worker's other jobs if the running job is slow, and enforce that job's time limit."""
         worker, now = self._worker, self._clock()
         if worker is None:
             return

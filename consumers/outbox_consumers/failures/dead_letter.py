@@ -156,10 +156,10 @@ class DeadLetters:
 
 
 def row(consumer: str, event: Event, history: FailureHistory, error: str) -> dict[str, object]:
-    """Return the column values that store an event, from which `message_of` restores its record.
+    """Return the column values for storing an event; `message_of` rebuilds the record from them.
 
-    The column `key` holds the event's key, by which rows are ordered and found. If the record has another key
-    (see RecordLayout), that one is stored as a last header.
+    The column `key` holds the event's key, which is used to order and find rows. If the Kafka record has a
+    different key (see RecordLayout), the record's key is appended to the stored headers.
     """
     topic, partition, offset = event.position
     key, headers = event.raw_key, event.record_headers
@@ -232,7 +232,7 @@ def _bytes(value: object) -> bytes | None:
 
 @dataclass(frozen=True, slots=True)
 class ListCursor:
-    """Where a list continues: after this dead letter, and after this dead job, which died at that time."""
+    """A pagination cursor: the last dead letter listed, the last dead job, and the time that job died."""
 
     letter: int = 0
     job: int = 0

@@ -116,11 +116,11 @@ class Parked:
         return ParkedEvent(found["position"], event, found["queue"], history)
 
     def identified(self, conn: psycopg.Connection[Any], stored: Event) -> Event | None:
-        """Return the event to handle for a stored one; None if it turns out to be a duplicate.
+        """Resolve a stored event to the event to handle; None if it turns out to be a duplicate.
 
-        A record that was stored without a type is read again, since layout or decoder may have been repaired.
-        If that yields another id, it is claimed in the caller's transaction. Raises the error of a record
-        that still cannot be read.
+        A record that was stored without a type is decoded again, because the layout or decoder may have been
+        fixed since. If this yields a different id, the new id is claimed in the caller's transaction. If the
+        record is still unreadable, the decoding error is raised.
         """
         if stored.raw_type is not None:
             return stored

@@ -58,7 +58,10 @@ class Route:
         self.function(conn, [event] if self.batch_of else event)
 
     def note_duration(self, seconds: float) -> None:
-        """Update the estimated duration: a longer call counts at once, a shorter one lowers it by 10 %."""
+        """Update the estimated duration of a handler call.
+
+        A longer call replaces the estimate; a shorter call lowers it by at most 10 %.
+        """
         self.seconds = seconds if self.seconds == _NOT_CALLED else max(seconds, 0.9 * self.seconds)
 
     def gives_up(self, attempts: int, retry: RetryStrategy) -> bool:

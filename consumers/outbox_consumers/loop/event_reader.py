@@ -51,7 +51,10 @@ class RecordBatch:
 
 @dataclass(slots=True)
 class RecordsSeen:
-    """What a consumer has seen since it started. `derived` is true once an id was not a UUID."""
+    """What a consumer has seen in its records since it started.
+
+    `derived` becomes true at the first id that is not a UUID.
+    """
 
     typed: bool = False
     derived: bool = False
@@ -218,7 +221,7 @@ class EventReader:
         self._counters.without_id += 1
 
     def _note_number(self, event: Event, text: bytes) -> None:
-        """Count and report an id that is a lower number than an earlier one of its partition."""
+        """Count and report a numeric id that is lower than an earlier id in the same partition."""
         if not text.isdigit() or len(text) > _LONGEST_NUMBER:
             return
         topic, partition, offset = event.position
@@ -261,7 +264,7 @@ def _place(message: Message) -> str:
 
 
 def _listed(names: Sequence[str]) -> str:
-    """List the names of headers in one short line of ASCII characters, however many and long they are."""
+    """Format header names as one short ASCII line, truncating long names and long lists."""
     if not names:
         return "it has no headers"
     shown = ", ".join(ascii(name[:_LONGEST_NAME])[1:-1] for name in names[:_MOST_NAMES])

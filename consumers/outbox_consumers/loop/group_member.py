@@ -174,7 +174,8 @@ class GroupMember:
     def lag(self) -> dict[Partition, int]:
         """Return how many records of each assigned partition are not fetched yet. Sends no request.
 
-        The end of a partition is that of its last fetch; partitions without a fetch are left out.
+        Uses the end offset reported by each partition's last fetch. Partitions that have not been fetched
+        from yet are omitted.
         """
         client, behind = self._required(), {}
         for position in client.position(client.assignment()):

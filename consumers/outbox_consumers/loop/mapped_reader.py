@@ -84,7 +84,10 @@ class MappedReader(EventReader):
         return self._routes.untyped
 
     def _has_type(self, event: Event) -> bool:
-        """Return whether a record has a type. A topic that replaces a missing type needs a handler."""
+        """Return whether a record has an event type.
+
+        A topic name used as the fallback for a missing type counts only if a handler is registered for it.
+        """
         kind = event.raw_type
         if kind is None or kind in self._routes.by_type:
             return kind is not None

@@ -36,8 +36,8 @@ class TopicListing:
     def names(self, wanted: Iterable[str]) -> set[str]:
         """Return the topics that this user can see.
 
-        Kafka leaves forbidden topics out of its list. Raises AccessDenied if one of `wanted` is among them;
-        patterns cannot be checked. Raises Unreachable and LoginFailed.
+        Kafka does not list topics that the user may not access. Raises AccessDenied if a topic in `wanted` is
+        hidden for this reason; patterns cannot be checked. Also raises Unreachable and LoginFailed.
         """
         known = self._listed()
         for name in wanted:

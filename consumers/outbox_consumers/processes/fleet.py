@@ -105,7 +105,7 @@ class Fleet:
             supervisor.run(stop.is_set)
 
     def target(self, place: str, channel: Connection) -> tuple[Callable[..., object], tuple[object, ...]]:
-        """Return what the next process of a place runs, and give that process a new name."""
+        """Return the function and arguments for the next process at `place`, and give it a new name."""
         self._count += 1
         member = self._places[place]
         member.name = f"{self._run}/{place}.{self._count}"

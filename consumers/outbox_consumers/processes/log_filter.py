@@ -22,7 +22,10 @@ def escape_log_record(record: logging.LogRecord) -> bool:
 
 
 def _traceback_text(error: BaseException) -> str:
-    """Format a traceback in which a message is one line. All is indented, unlike a line of the log."""
+    """Format a traceback with each exception message on a single line.
+
+    Every line is indented, so that it cannot be mistaken for a log entry.
+    """
     lines: list[str] = []
     for part in traceback.format_exception(error):
         is_frame = part.lstrip(" |").startswith('File "')

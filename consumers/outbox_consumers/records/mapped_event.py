@@ -25,7 +25,7 @@ class MappedEvent(Event):
     __slots__ = ("_fields", "_raw_key", "error")
 
     def __init__(self, message: Message, layout: RecordLayout) -> None:
-        """Wrap a record. One of `identify`, `fail` and `restore` has to follow."""
+        """Wrap a record. The caller must then call `identify`, `fail` or `restore`."""
         self.message = message
         self.error: Exception | None = None
         self._fields = RecordFields(message, layout)
@@ -92,9 +92,9 @@ class MappedEvent(Event):
 
 
 def read_event(message: Message, naming: IdentityRules, layout: RecordLayout | None) -> Event:
-    """Create the event of a record, also of a malformed one.
+    """Create an event from a record, even if the record is malformed.
 
-    Raises the errors of the layout's decoders that do not mean a malformed record.
+    An error from one of the layout's decoders is raised unless it indicates a malformed record.
     """
     if layout is None:
         return Event.of(message, naming)

@@ -27,9 +27,10 @@ class Subscription:
     unscoped: tuple[str, ...] = ()
 
     def inbox_ids(self, message: Message) -> tuple[bytes, ...]:
-        """Return the ids of which the inbox holds one once the record is handled; none if it is skipped.
+        """Return the ids under which the inbox may store this record; empty if the consumer skips it.
 
-        A record whose type cannot be found is never skipped. Raises what `read_event` raises.
+        Once the record is handled, the inbox holds one of these ids. A record is never skipped for lacking a
+        type. Raises the same errors as `read_event`.
         """
         topic = message.topic() or ""
         if self.topics and not includes_topic(self.topics, topic):

@@ -50,7 +50,7 @@ def member(inbox: str) -> sql.Identifier:
 
 
 def attempt(inbox: str) -> sql.Identifier:
-    """Quote the name of an inbox's table of attempts of events that may have crashed a process."""
+    """Quote the name of the table that counts attempts for events suspected of crashing a process."""
     return table(f"{inbox}_attempt")
 
 

@@ -100,9 +100,10 @@ def adopt(
 
 
 def observed_definition(invocation: Invocation, *, reads_rows: bool) -> Definition:
-    """Describe the connector of --connector exactly as it is.
+    """Build a definition that describes the connector named by --connector, without corrections.
 
-    A command that `reads_rows` could run code of the table's owner, so it trusts no further role.
+    Set `reads_rows` for a command that reads the table. Reading could run code of the table's owner, so the
+    owner is then not added to the trusted roles.
     """
     access = _access(invocation.url, None, None)
     with ConnectClient(access.connect) as client:

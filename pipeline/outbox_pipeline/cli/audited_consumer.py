@@ -29,7 +29,10 @@ _COMMON_HEADERS: Final = RecordLayout(
 
 @dataclass(frozen=True, slots=True)
 class AuditedConsumer:
-    """Where the inbox is, and which events it has to hold. Without a `name` any consumer's claim counts."""
+    """The consumer being audited: the location of its inbox, and the events that the inbox must contain.
+
+    If `name` is None, an event counts as applied if any consumer has claimed it.
+    """
 
     dsn: Secret
     table: str
@@ -37,7 +40,10 @@ class AuditedConsumer:
     subscription: Subscription
 
     def inbox_ids(self, message: Message, outbox_id: bytes) -> Sequence[bytes]:
-        """Return the ids of which the inbox has to hold one. Raises Failed if the decoder fails."""
+        """Return the possible inbox ids of a record; the inbox must contain one of them.
+
+        Raises Failed if the decoder fails.
+        """
         try:
             ids = self.subscription.inbox_ids(message)
         except Exception as error:

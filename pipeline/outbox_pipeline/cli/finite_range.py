@@ -9,7 +9,7 @@ import click
 
 
 class FiniteRange(click.FloatRange):
-    """A FloatRange without infinity and NaN; the latter passes every comparison with a bound."""
+    """A FloatRange that rejects infinity and NaN. NaN would otherwise pass every bounds check."""
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> float:
         number: float = super().convert(value, param, ctx)

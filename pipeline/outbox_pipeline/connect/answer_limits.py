@@ -44,7 +44,10 @@ class TimedSession(requests.Session):
             self.mount(scheme, _TimedAdapter())
 
     def get_redirect_target(self, resp: requests.Response) -> None:
-        """Name no target. With allow_redirects=False requests would still parse it and read the body."""
+        """Return None, so that requests never processes a redirect.
+
+        With only allow_redirects=False, requests would still parse the target and read the body.
+        """
 
 
 def limited_content(response: requests.Response) -> bytes | None:

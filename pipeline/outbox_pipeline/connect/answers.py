@@ -56,7 +56,7 @@ class TaskStatus:
 
     @property
     def exceptions(self) -> tuple[str, ...]:
-        """Every exception of the trace in one line, outermost first."""
+        """The exceptions in the trace, one line each, outermost first."""
         return exceptions(self.trace)
 
 
@@ -78,7 +78,7 @@ class ConnectorStatus:
 
     @property
     def exceptions(self) -> tuple[str, ...]:
-        """Every exception of the connector's own trace in one line, outermost first."""
+        """The exceptions in the connector's own trace, one line each, outermost first."""
         return exceptions(self.trace)
 
     @property

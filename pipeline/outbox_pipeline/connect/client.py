@@ -117,12 +117,18 @@ class ConnectClient:
     # One connector
 
     def config(self, name: str) -> dict[str, str] | None:
-        """Read a connector's configuration, with what `connect.keep` stands for; None if it is absent."""
+        """Read a connector's effective configuration; None if the connector does not exist.
+
+        Properties listed in `connect.keep` are replaced by their effective values (see `kept_properties`).
+        """
         stored = self.stored_config(name)
         return None if stored is None else kept_properties.effective(stored, self._keep.get(name, {}))
 
     def to_store(self, name: str, rendered: Mapping[str, str]) -> dict[str, str]:
-        """Return a rendered configuration as it has to be registered. Raises Failed if a secret is gone."""
+        """Convert a rendered configuration to the form in which it is registered.
+
+        Raises Failed if Connect no longer stores a secret that `connect.keep` lists.
+        """
         keep = self._keep.get(name, {})
         return kept_properties.to_store(rendered, keep, (self.stored_config(name) if keep else None) or {})
 
@@ -277,7 +283,7 @@ class ConnectClient:
 
     @contextmanager
     def _parsing(self, what: str) -> Iterator[None]:
-        """Turn the errors of reading JSON of another structure into NotKafkaConnect."""
+        """Raise NotKafkaConnect if the block fails because a JSON response has an unexpected structure."""
         try:
             yield
         except (LookupError, TypeError, AttributeError, ValueError, OverflowError, RecursionError) as error:

@@ -51,8 +51,7 @@ class MessageCheck:
     def why_not(self, prefix: str, *, only_ours: bool = False) -> str:
         """Return why a message with this prefix must not be written now; empty if it may be.
 
-        With `only_ours`, a connector that `apply` did not create is a reason too, even if the message were
-        harmless.
+        With `only_ours`, even a harmless message is ruled out if `apply` did not create the connector.
         """
         self._look()
         if not self._seen:
@@ -65,7 +64,7 @@ class MessageCheck:
         return self._seen and (self._live is None or not ownership.captures(self._live, prefix))
 
     def why_foreign(self) -> str:
-        """Return why the connector was evidently not created by `apply`, or that this is not known.
+        """Return the evidence that `apply` did not create the connector, or a note that this is unknown.
 
         Empty if `apply` created it, or if there is no connector.
         """

@@ -17,10 +17,11 @@ from outbox_pipeline.servers.row_format import ONLY_THE_CONNECTOR
 
 
 def refuse_other_form(definition: Definition, client: ConnectClient | None) -> None:
-    """Raise Refused if the connector, as defined or as registered, writes other records than we would.
+    """Raise Refused if the connector's record format differs from the definition's.
 
-    If `client` is None, no connector publishes, so only the definition is checked. The message names the
-    property and its effect. Raises Unreachable.
+    Checks both the rendered and the registered configuration. If `client` is None, no connector publishes, so
+    only the rendered configuration is checked. The message names the property and its effect. Raises
+    Unreachable.
     """
     for shard in definition.shards:
         refuse(render_for_oldest(shard), shard, "connect.config")

@@ -27,10 +27,10 @@ def refuse(
     *,
     sleep: Callable[[float], None] = time.sleep,
 ) -> None:
-    """Raise Refused if rows without a record are older than a row that has one.
+    """Raise Refused if a row that is missing from the topics is older than a row that is in a topic.
 
-    If no row has a record and the topics have been trimmed, that applies to all rows. `records` must have
-    been read after `rows`.
+    Also refuses if all rows are missing and retention has trimmed the topics. `records` must have been read
+    after `rows`.
     """
     published = _ranges(conn, shape, (part.published for part in compare(rows, records.ids)), None)
     newest = max((last for _, _, last in published), default=None)

@@ -31,7 +31,10 @@ Read = tuple[Any, ...] | None
 
 @dataclass(frozen=True, slots=True)
 class AuditedMoment:
-    """A time on the server's clock, and which transactions were open then: an audit covers all others."""
+    """A time on the server's clock, and the range of transactions that may have been open at that time.
+
+    An audit covers the transactions that had already ended.
+    """
 
     at: float  # epoch seconds, the server's clock
     oldest: int  # every transaction before this one has ended
@@ -145,7 +148,10 @@ def settle(conn: Connection, definition: Definition, gap: Gap) -> None:
 
 
 def moment(conn: Connection) -> AuditedMoment:
-    """Read the server's time and its open transactions. Later queries see the rows of all that have ended."""
+    """Read the server's time and its open transactions.
+
+    Later queries see the rows of all transactions that had ended by then.
+    """
     row = conn.execute(statements.get("gap_read_moment")).fetchone()
     assert row is not None  # a SELECT without FROM
     return AuditedMoment(*row)
@@ -186,10 +192,10 @@ def close(
 ) -> int:
     """Close the gaps that ended before the time `upto`, and return their number.
 
-    A gap stays open while a transaction that was open at its end is still running: the audit has not seen its
-    rows, which may be in no topic. With `since`, only events that occurred later were audited, so only gaps
-    are closed that began later and have no older rows. Does nothing if there is no gap table. Raises psycopg
-    errors.
+    A gap stays open while any transaction that was open when the gap ended is still running: the audit has
+    not seen that transaction's rows, which may be missing from the topics. With `since`, only later events
+    were audited, so a gap is closed only if it began after `since` and contains no older rows. Does nothing
+    if there is no gap table. Raises psycopg errors.
     """
     if not usable(conn, definition):
         return 0

@@ -27,7 +27,7 @@ class ExpectedEvents:
     pairs: Spool  # an id in the inbox, followed by the id in the outbox
 
     def add(self, records: Sequence[tuple[Message, bytes]]) -> None:
-        """Add those of the records, each with its id in the outbox, that the consumer handles."""
+        """Add the records that the consumer handles. `records` holds pairs of a record and its outbox id."""
         pairs = [stored + one for message, one in records for stored in self.inbox_ids(message, one)]
         self.pairs.add(pairs)
         self.ids.add(pair[ID_BYTES:] for pair in pairs)

@@ -186,7 +186,10 @@ class Topics:
         return False
 
     def more(self, seconds: float, awaited: Container[bytes] = ()) -> list[bytes]:
-        """Read the ids of records that arrive within `seconds`. Only the `awaited` ones become expected."""
+        """Read the ids of records that arrive within `seconds`.
+
+        Only records whose ids are in `awaited` are added to the expected events.
+        """
         return self._noted_ids(self._take(seconds), awaited)
 
     def _take(self, seconds: float) -> list[Message]:

@@ -1,4 +1,4 @@
-"""Tell a pipeline's topics from those of others that its topic template matches as well."""
+"""Distinguish a pipeline's own topics from unrelated topics that also match its topic template."""
 
 from __future__ import annotations
 
@@ -31,10 +31,11 @@ class OwnTopics:
         self.others: set[str] = set()  # left out by the last call of `among`
 
     def among(self, topics: set[str], *, again: bool = False) -> set[str]:
-        """Return the pipeline's own of these topics; all if the topic of a row cannot be derived.
+        """Return the subset of `topics` that belongs to this pipeline.
 
-        Reads the tables if there is a topic that has not been decided yet. `again` also checks those that
-        were left out, because rows may have been written since.
+        Returns all topics if a row's topic cannot be derived. Queries the tables if any topic has not been
+        classified yet. `again` also rechecks topics that were excluded before, because rows may have been
+        written since.
         """
         if not self._follows_template:
             return topics
@@ -47,9 +48,9 @@ class OwnTopics:
 
 
 def for_proof(conn: Connection, definition: Definition, shape: OutboxShape) -> OwnTopics | None:
-    """Return the topics in which an id proves that a row of the outbox is delivered; None: any topic.
+    """Return the topics in which finding a row's id proves its delivery; None means any topic.
 
-    Another outbox has an event 17 as well, but never the same UUID.
+    A UUID is unique across outboxes, but an id such as 17 may also belong to an event of another outbox.
     """
     if shape.id_kind is IdKind.UUID:
         return None

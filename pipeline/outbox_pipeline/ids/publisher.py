@@ -36,7 +36,7 @@ class Publisher(StrEnum):
 
 
 def slot_seen(slot: str) -> str:
-    """Return the reason that is stored with the publisher after a slot has appeared beside the relay."""
+    """Return the reason to record when the connector becomes the publisher because its slot was found."""
     return f"slot {slot} was seen"
 
 
@@ -131,7 +131,7 @@ def _with_kafka(definition: Definition, remedy: str) -> str:
 
 
 def refuse_relay_while_connected(conn: Connection, definition: Definition) -> None:
-    """Raise Refused for a relay if the connector's slot exists, even if the slot is lost.
+    """Raise Refused to keep a relay from running while the connector's slot exists, even a lost slot.
 
     The connector will publish the rows in the outbox, or has published some of them already.
     """
@@ -153,7 +153,7 @@ def refuse_relay_while_connected(conn: Connection, definition: Definition) -> No
 
 
 def check_still_relay(conn: Connection, definition: Definition) -> None:
-    """Raise Refused for a worker if the connector has become the publisher since the relay was admitted."""
+    """Raise Refused to stop a relay worker if the connector has become the publisher since `admit_relay`."""
     refuse_relay_while_connected(conn, definition)
     if read_stored(conn, definition) is Publisher.CDC:
         raise Refused(
@@ -164,7 +164,7 @@ def check_still_relay(conn: Connection, definition: Definition) -> None:
 
 
 def refuse_connector_while_relayed(conn: Connection, definition: Definition) -> None:
-    """Raise Refused for a connector if a relay publishes the outbox.
+    """Raise Refused to keep a connector from starting while a relay publishes the outbox.
 
     If the connector's slot exists, stores the connector as the publisher and raises nothing.
     """

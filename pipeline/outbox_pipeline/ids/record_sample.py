@@ -32,7 +32,11 @@ PRUNED_AFTER: Final = timedelta(hours=1)  # an older record may have lost its ro
 
 @dataclass(frozen=True, slots=True)
 class SampleComparison:
-    """How many records equal ours, and why the relay must not replace the connector; empty if it may."""
+    """The result of comparing sampled records with the records that the relay would write.
+
+    `equal` counts identical records. `problem` says why the relay must not replace the connector, and is
+    empty if there is no such reason.
+    """
 
     equal: int
     problem: str = ""

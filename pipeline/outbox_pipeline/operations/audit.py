@@ -133,7 +133,10 @@ def _count_written_meanwhile(
     since: datetime | None,
     report: AuditReport,
 ) -> None:
-    """Look up the records without a row again: some rows were written after the rows had been read."""
+    """Query the tables again for the ids of records that had no matching row.
+
+    Their rows may have been written after the audit read the tables.
+    """
     for at in range(0, len(report.unexpected_ids), ASK_CHUNK):
         asked = report.unexpected_ids[at : at + ASK_CHUNK]
         found: set[object] = set()

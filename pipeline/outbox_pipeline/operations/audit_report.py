@@ -87,7 +87,7 @@ class AuditReport:
             self.unexpected_ids += sorted(unexpected)[: MAX_REMEMBERED - len(self.unexpected_ids)]
 
     def count_applied(self, parts: Iterable[tuple[set[bytes], set[bytes]]]) -> None:
-        """Replace the counts of the inbox by those of these buckets of applied and unapplied ids."""
+        """Recompute the inbox counts from `parts`: one pair of applied and unapplied ids per bucket."""
         self.applied, self.unapplied, self.unapplied_ids = 0, 0, []
         for applied, unapplied in parts:
             self.applied += len(applied)

@@ -70,7 +70,10 @@ def _start_at_slot(conn: psycopg.Connection[TupleRow], client: ConnectClient, de
 
 
 def refuse_operator(definition: Definition) -> None:
-    """Raise Refused if an operator owns the connector: it would start the connector while we work."""
+    """Raise Refused if a Kubernetes operator manages the connector.
+
+    The operator would start the connector again while the command is running.
+    """
     if definition.connect.managed_by is ManagedBy.OPERATOR:
         raise Refused(
             "this command stops and starts the connector, which a Kubernetes operator manages",

@@ -190,7 +190,11 @@ def _refuse_to_skip_slot(conn: Connection, client: ConnectClient, definition: De
 
 
 def _is_corrected(definition: Definition, config: Mapping[str, str] | None) -> bool:
-    """Return whether a recovery also registers the definition's configuration, which `apply` could not."""
+    """Return whether the recovery must also register the definition's connector configuration.
+
+    This applies to adopted connectors and to those that drop their slot when they stop, where `apply` could
+    not register it.
+    """
     return config is not None and (definition.connect.adopted or restart_guard.drops_slot(config))
 
 
@@ -321,7 +325,7 @@ def recover(
 def _close_trimmed(
     conn: Connection, definition: Definition, since: datetime | None, after: int | None, report: AuditReport
 ) -> None:
-    """Close the gaps if the ids that the audit misses belong to records that retention has removed."""
+    """Close the gaps if all ids that the audit reports as missing belong to records removed by retention."""
     began = gap_table.moment(conn)
     if not any(undelivered_ids(conn, shard, since, None, after) for shard in definition.shards):
         audit.close_gaps(conn, definition, began, "recover", since=since)

@@ -1,4 +1,4 @@
-"""Check that the outbox table holds everything in an adopted connector's slot, before that is discarded."""
+"""Check, before an adopted connector's slot is discarded, that all its events are in the outbox table."""
 
 from __future__ import annotations
 

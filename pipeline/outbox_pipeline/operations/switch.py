@@ -204,7 +204,10 @@ def _spooled(relayed: _RelayedOutbox) -> SpooledTopics:
 
 
 def _archive_expired(relayed: _RelayedOutbox, records: SpooledTopics, until: int | None) -> int:
-    """Move the rows up to a position to the history. Without one, raise Refused if records may be gone."""
+    """Move the rows up to position `until` to the history table; return their number.
+
+    If `until` is None, moves nothing, and raises Refused if Kafka may have removed the records of some rows.
+    """
     conn, shape, table = relayed.conn, relayed.rows.shape, relayed.names.qualified(relayed.names.outbox)
     if until is not None:
         with spooled_rows(conn, shape, [table], until=until) as rows:

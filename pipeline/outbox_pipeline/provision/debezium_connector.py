@@ -83,7 +83,7 @@ def halted(planned: ObjectPlan) -> bool:
 
 
 def is_left_to_operator(definition: Definition, kind: str = KIND) -> bool:
-    """Return whether an object is the connector, and an operator registers it instead of `apply`."""
+    """Return whether `kind` is the connector and a Kubernetes operator, not `apply`, registers it."""
     return kind == KIND and definition.connect.managed_by is ManagedBy.OPERATOR
 
 

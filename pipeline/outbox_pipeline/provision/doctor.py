@@ -139,9 +139,9 @@ def _plan_findings(planned: ObjectPlan) -> Iterator[Finding]:
 
 
 def _with_position_next_step(found: list[Finding]) -> list[Finding]:
-    """Correct the next step of the plan's findings about the slot.
+    """Give the plan's findings about the slot the next step that `servers.positions` recommends.
 
-    The plan does not know the stored offset. `servers.positions` does, so its next step is used instead.
+    Unlike the plan, `servers.positions` takes the stored offset into account.
     """
     codes = tuple(code for code in PositionCode if code.startswith("slot_"))
     step = next((finding.next_step for finding in found if finding.code in codes), None)

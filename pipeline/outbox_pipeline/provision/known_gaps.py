@@ -92,7 +92,10 @@ def warned(conn: Connection, definition: Definition, planned: ObjectPlan) -> Obj
 
 
 def findings(conn: Connection, definition: Definition) -> tuple[Finding, ...]:
-    """Return the open gaps as a finding of `doctor`, after storing a gap that the server still shows."""
+    """Return the open gaps as a finding for `doctor`.
+
+    First stores a gap if the publication is newer than WAL that the slot still has to read.
+    """
     with suppress(psycopg.errors.InsufficientPrivilege):  # a separate finding reports that
         gap_table.add_late_publication(conn, definition)
     gaps = _open(conn, definition)

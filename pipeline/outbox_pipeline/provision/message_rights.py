@@ -31,7 +31,10 @@ AFFECTED = "other heartbeat queries and outboxes in this database that call it n
 
 @dataclass(frozen=True, slots=True)
 class LiveMessageRights:
-    """Which roles may execute the function. `ours` tells whether the current role may change that."""
+    """The current EXECUTE privileges on `pg_logical_emit_message`.
+
+    `ours` tells whether the current role may change them.
+    """
 
     public: bool
     ours: bool

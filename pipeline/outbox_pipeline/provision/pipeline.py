@@ -231,7 +231,7 @@ def apply(
 
 
 def awaits_operator(definition: Definition, done: Plan) -> bool:
-    """Return whether `apply` has left a connector that differs to the operator that manages it."""
+    """Return whether the connector differs from the definition and awaits its Kubernetes operator."""
     left = (one for one in done.objects if debezium_connector.is_left_to_operator(definition, one.kind))
     return any(one.state is not State.PRESENT for one in left)
 

@@ -23,7 +23,10 @@ SHOWN_NAMES = 5
 
 @dataclass(frozen=True, slots=True)
 class RoleReach:
-    """What a role can use. `plugins` is None if the server has no such setting or does not show it."""
+    """The memberships of a role, and the databases, tables and schemas that it can access.
+
+    `plugins` is None if the server has no such setting or does not show it.
+    """
 
     memberships: list[str]
     databases: list[str]
@@ -35,7 +38,10 @@ class RoleReach:
 
 
 def read(conn: psycopg.Connection[TupleRow], definition: Definition) -> RoleReach | None:
-    """Read the reach of the connector's role; None if it is missing or a superuser, which `plan` reports."""
+    """Read what the connector's role can access.
+
+    Returns None if the role does not exist or is a superuser; `plan` reports both cases.
+    """
     table = definition.outbox.table
     values = {"role": definition.postgres.connector.user, "schema": table.schema, "table": table.name}
     with conn.cursor(row_factory=class_row(RoleReach)) as cursor:

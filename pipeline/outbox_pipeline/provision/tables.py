@@ -215,7 +215,7 @@ def _object_plan(
 
 
 def _plan_adopted(live: LiveTable | None, outbox: Outbox, rights: Rights) -> ObjectPlan:
-    """Plan the row trigger for a table that belongs to an application, and what the definition asks for."""
+    """Plan the row trigger for an application's own table, and any changes that the definition requests."""
     if live is not None:
         return _plan_changes(live, outbox, rights, [*_trigger(live, outbox), *_requested(live, outbox)])
     why = "does not exist, and apply does not create the table if outbox.columns is set"

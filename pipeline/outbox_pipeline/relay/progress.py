@@ -86,7 +86,10 @@ def read_number(config: Mapping[str, Any], topic: str, shard: int, abandoned: Ev
 
 
 def _newest(consumer: Consumer, part: TopicPartition, abandoned: Event) -> int | None:
-    """Read the end of the partition, and a longer part of it as long as only aborted batches are found."""
+    """Return the number of the last committed batch in the partition; None if there is none.
+
+    Reads the tail of the partition, and starts further back as long as it finds only aborted batches.
+    """
     ends = consumer.get_watermark_offsets(part, timeout=CALL_SECONDS)
     if ends is None:
         raise KafkaException(KafkaError(KafkaError._TIMED_OUT))

@@ -22,9 +22,9 @@ FORGET_SECONDS: Final = 60.0
 
 @dataclass(frozen=True, slots=True)
 class Horizon:
-    """The sequence's last position, and the transactions that could write to the outbox after it was read.
+    """The sequence's last value, and the transactions that could write to the outbox once it had been read.
 
-    If `position` is None, it is unknown, because sessions take blocks of positions from the sequence (CACHE).
+    `position` is None if the value is unknown because sessions preallocate sequence values (CACHE).
     """
 
     position: int | None

@@ -28,7 +28,10 @@ class RefusalDecision:
 
 
 def broken(rows: Sequence[Row], *, contract: bool) -> BrokenRows | None:
-    """Find the rows of a batch that could never become records. Only the contract needs more than a topic."""
+    """Find the rows of a batch that can never become records.
+
+    With `contract`, rows are checked against the contract; otherwise they only need a valid topic name.
+    """
     why = why_undeliverable if contract else why_no_topic
     found = [(at, cause) for at, row in enumerate(rows) if (cause := why(row))]
     return BrokenRows(found) if found else None

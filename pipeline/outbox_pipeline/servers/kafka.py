@@ -161,9 +161,10 @@ def _token_function(module: str) -> object:
 
 
 def await_login(consumer: Consumer, reasons: list[KafkaError], servers: str) -> None:
-    """Raise Unreachable at once if the brokers reject a new consumer; a request would wait for its time-out.
+    """Raise Unreachable early if the brokers reject a new consumer's login or TLS connection.
 
-    `reasons` is filled by its error callback. No partition may be assigned: this discards fetched records.
+    An ordinary request would fail only after its time-out. The consumer's error callback fills `reasons`.
+    Call this before assigning partitions, because it discards fetched records.
     """
     try:
         consumer.list_topics(timeout=time_limits.KAFKA_LOGIN)
@@ -178,8 +179,8 @@ def readable_topics(
 ) -> dict[str, list[int]]:
     """List the topics that this user can see, with their partition numbers.
 
-    Kafka leaves a forbidden topic out of the list, so that its events would seem to be missing. Raises
-    AccessDenied if that happens to a topic of `expected`, and KafkaException.
+    Kafka does not list a topic that the user may not access, so its events would appear to be missing. Raises
+    AccessDenied if a topic in `expected` is hidden for this reason. Also raises KafkaException.
     """
     listed = consumer.list_topics(timeout=timeout_seconds).topics
     for name in sorted(set(expected) - set(listed)):

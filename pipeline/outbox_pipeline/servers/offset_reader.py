@@ -97,7 +97,10 @@ class OffsetReader:
         self._reasons.clear()
 
     def partitions(self, expected: Collection[str] = ()) -> dict[str, list[int]]:
-        """Return every topic with its partitions. Raises AccessDenied for a forbidden `expected` one."""
+        """Return every topic with its partitions.
+
+        Raises AccessDenied if this user may not access a topic in `expected`.
+        """
         return self._ask(
             lambda: readable_topics(self._consumer, expected, self._servers, time_limits.KAFKA_OFFSETS)
         )

@@ -66,10 +66,10 @@ class IdKind(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class OutboxShape:
-    """The columns of one outbox by the contract's names; a column that the outbox lacks is absent.
+    """The mapping from the contract's column names to the columns of one outbox table.
 
-    `live` are all columns of the table by their own names; empty
-    for an outbox with the contract's own columns.
+    `columns` omits any column that the table lacks. `live` holds all columns of the table under their actual
+    names; it is empty if the table has the contract's own columns.
     """
 
     table: TableName
@@ -113,8 +113,8 @@ class OutboxShape:
     def rows(self, texts: Sequence[str] = (), table: sql.Identifier | None = None) -> sql.Composable:
         """Compose a FROM item with the contract's column names, for the outbox or a table like it.
 
-        `texts` names columns whose values it has as a JSON array in `headers`. PostgreSQL merges the subquery
-        into the statement, so indexes are used.
+        The item's `headers` column holds the values of the columns named in `texts`, as a JSON array.
+        PostgreSQL merges the subquery into the statement, so indexes are used.
         """
         table = table or sql.Identifier(self.table.schema, self.table.name)
         if self.is_ours and not texts:
@@ -262,7 +262,7 @@ _ABSENT: Final[Mapping[str, LiteralString]] = {
 
 
 def packed(kind: IdKind, text: bytes) -> bytes | None:
-    """Convert the text of an id in a record to 16 bytes; None for a UUID and for text that is no valid id."""
+    """Convert the text of a record's id to 16 bytes; None if `kind` is UUID or the text is not a valid id."""
     if kind is IdKind.NUMBER:
         number = int(text) if _NUMBER.fullmatch(text) else 2**63
         return None if not -(2**63) <= number < 2**63 else bytes(8) + number.to_bytes(8, "big", signed=True)

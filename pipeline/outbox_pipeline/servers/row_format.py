@@ -45,9 +45,10 @@ class RowFormat:
 
 
 def read(conn: Connection, definition: Definition) -> RowFormat:
-    """Read the format of a definition's outbox from the catalogs; sends no query for the contract.
+    """Read the row format of a definition's outbox from the catalogs.
 
-    Raises Refused if its records cannot be reproduced byte for byte.
+    Sends no query if the definition follows the contract. Raises Refused if the connector's records cannot be
+    reproduced byte for byte.
     """
     shape = outbox_shape.read(conn, definition.outbox)
     if definition.follows_contract:

@@ -69,9 +69,9 @@ def find_untrusted(
 def find_untrusted_of_outbox(
     conn: psycopg.Connection[Any], table: TableName, owner: str = ""
 ) -> list[Untrusted]:
-    """Return what is not trusted of an outbox table, its auxiliary tables and the relay's function.
+    """Return the untrusted objects among an outbox table, its auxiliary tables and the relay's function.
 
-    `owner` is one more trusted role: the one that `outbox.owner` names.
+    `owner` is an additional trusted role, named by `outbox.owner`.
     """
     names = (table.name, *(f"{table.name}_{suffix}" for suffix in SUFFIXES))
     wake = sql.Identifier(table.schema, f"{table.name}_wake_relay").as_string(None)

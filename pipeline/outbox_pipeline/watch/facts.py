@@ -265,9 +265,9 @@ def _undelivered(postgres: PostgresSample | None, slot: Slot | None, present: Po
 def _flush_lag(points: Sequence[Point], still_from: Point | None, sender: Sender | None) -> float | None:
     """Return the server's flush lag, or None if the confirmed position has been seen to advance.
 
-    Until then the lag is the time for which the position has not moved. Afterwards it is not: PostgreSQL
-    interpolates it from the last position it measured (LagTrackerRead in walsender.c), which may lie before a
-    long silence.
+    As long as the position has not advanced, the lag equals the time for which it has stood still. Once it
+    advances, PostgreSQL interpolates the lag from the last position it measured (LagTrackerRead in
+    walsender.c), which may predate a long idle period.
     """
     if sender is None or still_from is None:
         return None
@@ -276,7 +276,7 @@ def _flush_lag(points: Sequence[Point], still_from: Point | None, sender: Sender
 
 
 def _counted_from(points: Sequence[Point], still_from: Point | None, lag: float | None) -> Point | None:
-    """Find the point after which every row that the statistics add is one that is not confirmed yet.
+    """Find the sample after which every insert that PostgreSQL's statistics count is still unconfirmed.
 
     A session's rows reach the statistics up to a second late, so the confirmed position may pass a row before
     it is counted. If the server's flush lag shows that the position stopped long before the first sample, all

@@ -167,8 +167,9 @@ def _remade(facts: Facts, postgres: PostgresSample, under_way: dict[str, Gap]) -
 def _slot_moved(facts: Facts) -> Gap | None:
     """Return a gap if the slot was advanced beyond the stored offset while nobody was reading it.
 
-    Somebody moved it by hand or recreated it. The check looks back by one sample, because Connect may store
-    an offset shortly before the slot is confirmed, and that offset has been seen by then.
+    This means that the slot was moved by hand or recreated. The slot's position in the previous sample is
+    compared with the current offset: Connect may store an offset just before the slot is confirmed, and such
+    an offset is visible one sample later.
     """
     points = [point for point in facts.points if point.confirmed is not None]
     if len(points) < 3 or any(point.pid is not None for point in points[-3:]):

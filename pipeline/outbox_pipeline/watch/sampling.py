@@ -230,7 +230,10 @@ class Sampler:
         return any(one.name == self._names.slot and (one.restart_lsn or 0) > offset for one in seen.slots)
 
     def _own_topics(self, kafka: KafkaSample | Unseen | None) -> KafkaSample | Unseen | None:
-        """Apply kafka.only_aggregates. The proof needs all topics, since a row may have any type."""
+        """Limit the sample to the definition's topics if kafka.only_aggregates is set.
+
+        The delivery proof needs the unfiltered sample, because a row may have any aggregate type.
+        """
         if not (
             self._definition and self._definition.kafka.only_aggregates and isinstance(kafka, KafkaSample)
         ):

@@ -90,7 +90,7 @@ class VerdictKey(StrEnum):
 
 
 class End(StrEnum):
-    """The two ends to which retained WAL can lead: the slot is invalidated, or the disk is full."""
+    """The two possible outcomes of accumulating WAL: the slot is invalidated, or the disk fills up."""
 
     INVALIDATION = "invalidation"
     DISK = "disk"
@@ -122,7 +122,7 @@ class Unseen:
 
 @dataclass(frozen=True, slots=True)
 class Verdict:
-    """The finding that explains the others, those other findings, and what could not be seen."""
+    """The main finding, the other findings that it explains, and the sources that could not be sampled."""
 
     key: VerdictKey
     severity: Severity

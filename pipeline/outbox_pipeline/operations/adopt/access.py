@@ -1,4 +1,4 @@
-"""How to reach the servers before a definition file exists, and how that file will say it."""
+"""Connection settings for use before a definition file exists, and the keys to write to that file."""
 
 from __future__ import annotations
 
@@ -22,7 +22,11 @@ from outbox_pipeline.operations.adopt.survey import ANY_TOPIC, ExistingConnector
 
 @dataclass(frozen=True, slots=True)
 class ServerAccess:
-    """Settings for clients, the same as keys of a definition, and the variables that hold their secrets."""
+    """The client settings for Kafka Connect and Kafka.
+
+    `keys` holds the same settings as keys of a definition file. `secrets` holds the environment variables
+    that supply their secrets.
+    """
 
     connect: Connect
     kafka: Kafka
@@ -78,8 +82,8 @@ def _read_properties(path: Path) -> dict[str, str]:
 def connectors_login(connector: ExistingConnector, environ: Mapping[str, str]) -> str:
     """Return the connector's own login as a conninfo, if the environment does not name a PostgreSQL server.
 
-    Empty unless the connector holds its password as a literal, so that no password of this machine is sent to
-    a host that a configuration names.
+    Empty unless the connector's configuration contains a literal password. This ensures that a password
+    stored on this machine is never sent to a host taken from a connector's configuration.
     """
     view = connector.view
     names = {"host": "hostname", "port": "port", "user": "user", "password": "password"}

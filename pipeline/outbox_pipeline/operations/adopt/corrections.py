@@ -35,7 +35,7 @@ _SAFE_VALUES: Final[Mapping[str, Mapping[str, str]]] = {
 
 @dataclass(frozen=True, slots=True)
 class Correction:
-    """How events get lost, and the properties that prevent it."""
+    """A cause of event loss, and the connector properties that fix it."""
 
     code: str
     cause: str

@@ -40,7 +40,10 @@ _TIME_COLUMNS: Final = (
 
 @dataclass(frozen=True, slots=True)
 class AdoptionChoices:
-    """What the servers cannot tell. `access` holds kafka.client, connect.url and connect.auth."""
+    """The settings for an adoption that cannot be read from the servers.
+
+    `access` holds kafka.client, connect.url and connect.auth.
+    """
 
     access: Tree = field(repr=False)
     pipeline: str = ""
@@ -171,7 +174,10 @@ def _record(survey: Survey) -> Tree:
 
 
 def _encoding(survey: Survey, part: str, *, structured: bool) -> Encoding:
-    """Return the encoding of the `key` or the `value`. Only records show a worker's default."""
+    """Return the encoding of the record's `key` or `value`.
+
+    If the connector uses the worker's default converter, the encoding is inferred from sampled records.
+    """
     config, binary = survey.connector.config, part == "value" and _is_binary(survey)
     if f"{part}.converter" in config:
         return encoding_of(config, part, binary=binary)
@@ -182,7 +188,10 @@ def _encoding(survey: Survey, part: str, *, structured: bool) -> Encoding:
 
 
 def encoding_seen(raw: bytes, *, structured: bool) -> Encoding:
-    """Tell the encoding of a key or value from its bytes. `structured`: the router made an object of it."""
+    """Infer the encoding of a key or value from its bytes.
+
+    `structured` means that the Event Router turned it into an object.
+    """
     try:
         text = raw.decode()
     except UnicodeDecodeError:
@@ -216,7 +225,10 @@ def _topics(survey: Survey) -> Tree:
 
 
 def _remaining_properties(survey: Survey, draft: Definition, needed: list[Correction]) -> Tree:
-    """Return `connect.keep` and `connect.config`: all that the other keys do not render as it is stored."""
+    """Return the `connect.keep` and `connect.config` sections of the definition.
+
+    They cover every stored connector property that the definition's other keys do not reproduce.
+    """
     rendered = profile.render_for_oldest(draft)
     stored = corrections.corrected(survey.connector.stored, needed)
     wanted = corrections.corrected(survey.connector.config, needed)

@@ -29,7 +29,7 @@ _NOT_TASTE = (FindingKind.LOSES_EVENTS, FindingKind.STOPS, FindingKind.EXPOSES)
 
 @dataclass(frozen=True, slots=True)
 class Risk:
-    """A way to lose events: the changes with which `apply` ends it, or else what a person has to do."""
+    """A risk of losing events, with the changes that `apply` makes to remove it or the manual step needed."""
 
     cause: str
     changes: tuple[str, ...] = ()
@@ -83,7 +83,7 @@ def build(
 
 
 def _changes(planned: ObjectPlan, description: Description) -> Iterator[tuple[str, str]]:
-    """Yield each change that `apply` would make to an object, after its reason."""
+    """Yield a (reason, change) pair for each change that `apply` would make to an object."""
     title = f"{planned.kind} {planned.name}"
     causes = {key: one.cause for one in description.corrections for key in one.properties}
     causes[f"trigger {tables.TRIGGER}"] = (

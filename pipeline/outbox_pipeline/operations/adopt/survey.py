@@ -37,7 +37,11 @@ _RESOLVED: Final = (*_REQUIRED[1:], "slot.name", "publication.name", "table.incl
 
 @dataclass(frozen=True, slots=True)
 class ExistingConnector:
-    """A connector as Connect stores it, and `config` with Debezium's defaults and references filled in."""
+    """The configuration of an existing connector.
+
+    `stored` is what Connect stores. `config` is the same with Debezium's defaults added and references
+    resolved.
+    """
 
     name: str
     stored: Mapping[str, str] = field(repr=False)
@@ -50,7 +54,10 @@ class ExistingConnector:
 
     @property
     def topic(self) -> str:
-        """Its topics in the form of `kafka.topic`; any topic if the router alone does not tell."""
+        """The connector's topics as a `kafka.topic` template.
+
+        ANY_TOPIC if the router's settings alone do not determine them.
+        """
         return topic_template(self.view, self.view.routers[0]) or ANY_TOPIC
 
     @property

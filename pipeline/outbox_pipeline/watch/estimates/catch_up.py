@@ -31,12 +31,11 @@ def by_rows(
     *,
     fresh: bool,
 ) -> float | None:
-    """Return in how many seconds every counted row will be on Kafka; None if rows do not explain the backlog.
+    """Estimate the seconds until all counted rows are in Kafka; None if rows do not explain the backlog.
 
-    `rows` is the number of rows written since the confirmed position stopped advancing. `fresh` means that
-    this was so recently that the connector may not have had time to confirm what it delivered. The statistics
-    also count rows that were rolled back, so the estimate can be too long, but never too short because of
-    them.
+    `rows` is the number of rows written since the confirmed position stopped advancing. `fresh` means that it
+    stopped so recently that the connector may not yet have confirmed what it delivered. PostgreSQL's
+    statistics include rolled-back rows, which can lengthen the estimate but never shorten it.
     """
     if not unconfirmed or not rows or unconfirmed > rows * ROW_BYTES:
         return None
@@ -57,10 +56,11 @@ def catch_up_seconds(positions: float | None, rows: float | None) -> float | Non
 
 
 def gone_in_time(eta: float | None, earliest: float | None, at_present_rate: float | None) -> bool:
-    """Tell whether the backlog is gone in a tenth of the time until the slot is lost or the disk is full.
+    """Tell whether the backlog will be cleared within a tenth of the time left.
 
-    That time is the longer of `earliest` and `at_present_rate`. False if `eta`, the time until the
-    backlog is gone, is None; otherwise True if one of the other two is None: nothing is in danger.
+    The time left until the slot is lost or the disk is full is the longer of `earliest` and
+    `at_present_rate`. `eta` is the time needed to clear the backlog. Returns False if `eta` is None.
+    Otherwise returns True if `earliest` or `at_present_rate` is None, because nothing is then at risk.
     """
     if eta is None:
         return False

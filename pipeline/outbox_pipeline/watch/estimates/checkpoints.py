@@ -1,9 +1,9 @@
-"""When the next checkpoints start and end. Pure.
+"""Forecast when the next checkpoints start and end. Pure.
 
 A checkpoint starts after checkpoint_timeout, or after max_wal_size / (1 + checkpoint_completion_target) bytes
-of WAL (measured with a max_wal_size of 200 MB: 120-140 MB on PostgreSQL 13, 100-120 MB on 18). It spreads its
-writes over the share checkpoint_completion_target of both, or ends earlier if it has little to write
-(PostgreSQL docs, WAL configuration).
+of WAL (measured with a max_wal_size of 200 MB: 120-140 MB on PostgreSQL 13, 100-120 MB on 18). It paces its
+writes to finish within the fraction checkpoint_completion_target of both that time and that amount of WAL,
+and ends earlier if it has little to write (PostgreSQL docs, WAL configuration).
 """
 
 from __future__ import annotations
@@ -79,7 +79,10 @@ def _since_checkpoint(server: ServerSample, points: Sequence[Point]) -> list[tup
 
 
 def observed_duration(points: Sequence[Point], server: ServerSample) -> float | None:
-    """Return how long a checkpoint takes, judged by the last; None unless it ended between two points."""
+    """Estimate how long a checkpoint takes from the most recent checkpoint.
+
+    Returns None unless that checkpoint ended between two of the samples in `points`.
+    """
     target = server.settings.checkpoint_completion_target
     longest = server.settings.checkpoint_timeout * target
     known = [point for point in points if point.redo is not None]

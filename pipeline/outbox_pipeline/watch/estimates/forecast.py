@@ -46,7 +46,10 @@ HORIZON_DAYS = 400  # nothing that is further away is reported
 
 @dataclass(frozen=True, slots=True)
 class Rates:
-    """How fast WAL was written: per five minutes of a day, per ten seconds of half an hour, and now."""
+    """The observed WAL write rates.
+
+    Covers the last day in five-minute steps, the last half hour in ten-second steps, and the current rate.
+    """
 
     buckets: tuple[Bucket, ...]  # oldest first, without those that were hardly watched
     recent: float | None  # bytes per second over the last two minutes
@@ -123,7 +126,10 @@ def _day(rates: Rates) -> list[float]:
 
 
 def _pattern(rates: Rates, now: float, headroom: float) -> tuple[WalPattern, bool]:
-    """Choose how the next `headroom` bytes will be written, and tell whether the WAL follows that now."""
+    """Choose the pattern for forecasting the next `headroom` bytes of WAL.
+
+    The second value tells whether current WAL writes follow that pattern.
+    """
     bursts = _bursts(rates)
     if not rates.whole_day:
         return (bursts, True) if bursts else (WalPattern.of([rates.rate or 0.0], 1.0), False)
@@ -152,7 +158,10 @@ def expected_seconds(rates: Rates, now: float, headroom: float) -> float | None:
 
 
 def earliest_seconds(rates: Rates, now: float, headroom: float) -> float | None:
-    """Return in how many seconds `headroom` bytes could be written in a bad case; None as above."""
+    """Return a pessimistic estimate of the seconds until `headroom` bytes have been written.
+
+    None if that cannot be estimated or is more than HORIZON_DAYS away.
+    """
     if headroom <= 0:
         return 0.0
     pattern, followed = _pattern(rates, now, headroom)
@@ -225,8 +234,8 @@ def forecasts(
 def _invalidation(rates: Rates, points: Sequence[Point], server: ServerSample, safe: int) -> SecondsLeft:
     """Forecast the end of the first checkpoint after max_slot_wal_keep_size is exceeded.
 
-    Until one has been seen to end, a running checkpoint is assumed to end at any moment. A CHECKPOINT command
-    or a restart is not foreseen.
+    Until a checkpoint's duration has been observed, assumes that a running checkpoint may end at any moment.
+    Does not account for CHECKPOINT commands or restarts.
     """
     pattern, followed = _pattern(rates, server.clock, float(safe))
     duration = checkpoints.observed_duration(points, server)

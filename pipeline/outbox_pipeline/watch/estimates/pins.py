@@ -63,8 +63,9 @@ def restart_age(points: Sequence[Point], slot: Slot, retained: int, wal_rate: fl
 def young_limit(left: SecondsLeft | None, thresholds: Thresholds) -> float:
     """Return how many seconds a transaction may be open before it counts as the cause of kept WAL.
 
-    Usually `thresholds.pinned`. If less than `warn_left` is left until the slot is lost, a transaction counts
-    as soon as it must have been in a list of running transactions, at the latest after a third of that time.
+    This is usually `thresholds.pinned`. If the slot may be lost within `warn_left`, the limit is also capped
+    at a third of the time left, and at the time after which the server must have logged the transaction in a
+    list of running transactions.
     """
     if left is None or left.earliest is None or left.earliest >= thresholds.warn_left:
         return thresholds.pinned

@@ -17,7 +17,10 @@ SHORTEST_OVERLAP = 9  # steps; fewer may correlate by chance
 
 @dataclass(frozen=True, slots=True)
 class WalPattern:
-    """A cycle of equally long steps. `totals` are the bytes written before each step, and in all of them."""
+    """A repeating cycle of WAL writes, divided into steps of equal length.
+
+    `totals` holds the cumulative bytes at the start of each step, followed by the total for the cycle.
+    """
 
     totals: tuple[float, ...]
     step_seconds: float
@@ -60,7 +63,7 @@ def interpolated(xs: Sequence[float], ys: Sequence[float], x: float) -> float:
 
 @lru_cache(maxsize=1)  # `slots` asks for each slot of a server
 def period_of(steps: tuple[float, ...]) -> int | None:
-    """Return after how many steps a history repeats, if it has done so at least twice; otherwise None."""
+    """Return the period of a series in steps; None unless the series contains at least two cycles."""
     smooth = [before + after for before, after in pairwise(steps)]  # a burst may be split between two steps
     mean = sum(smooth) / max(1, len(smooth))
     swings = [value - mean for value in smooth]

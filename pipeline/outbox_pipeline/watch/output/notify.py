@@ -76,7 +76,7 @@ def decide(
 
 
 def _cannot_wait(verdict: Verdict, quiet_seconds: float) -> bool:
-    """Tell whether the time since the last notification is a tenth of the time left or more."""
+    """Tell whether the time since the last notification is at least a tenth of the verdict's time left."""
     left = verdict.seconds_left.earliest if verdict.seconds_left else None
     return left is not None and quiet_seconds >= left * NOTICE_SHARE
 

@@ -151,7 +151,10 @@ def _table(facts: Facts) -> Stage:
 
 
 def _publishers(facts: Facts) -> list[Stage]:
-    """Return slot and connector, or the relay; all three if workers or dead letters of a relay remain."""
+    """Return the stages that publish the outbox: either the relay, or the slot and the connector.
+
+    While the connector publishes, the relay is also included if it still has workers or dead letters.
+    """
     relay = facts.postgres.relay if facts.postgres else None
     if relayed(facts):
         return [_relay(facts, relay), *_exchange(facts)]

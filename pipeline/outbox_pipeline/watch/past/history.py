@@ -34,7 +34,7 @@ RESTART_TOLERANCE = 2.0
 
 @dataclass(frozen=True, slots=True)
 class Bucket:
-    """WAL written in an interval of five minutes, as far as it was watched."""
+    """The WAL written during the observed part of a five-minute interval."""
 
     number: int  # epoch seconds // BUCKET_SECONDS
     seconds: float

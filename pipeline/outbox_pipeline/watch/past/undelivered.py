@@ -1,9 +1,10 @@
 """Compute the age of the oldest event that is not on Kafka, from the samples of the watch. Pure.
 
-The connector delivers in the order of the WAL. Each point holds a time and the end of the WAL at that time,
-so once that position is confirmed, everything written before that time is on Kafka. The first row written
-later is at most as old as the point before the insert counter grew. Both times are carried from point to
-point, because an outage can last longer than points are kept.
+The connector delivers in WAL order. Each point (the numbers of one sample) holds a time and the end of the
+WAL at that time. Once that position is confirmed, everything written before that time (`delivered_at`) is in
+Kafka. The oldest undelivered row was written no earlier than the last point before the insert counter next
+grew (`waiting_from`). Both times are copied from point to point, because an outage can last longer than
+points are kept.
 """
 
 from __future__ import annotations
@@ -19,10 +20,10 @@ QUIET_SECONDS = 5.0
 
 
 def carried(points: Sequence[Point]) -> Point:
-    """Return the newest point with what is known about its undelivered events.
+    """Return the newest point, updated with what is known about undelivered events.
 
-    `points` are comparable with the newest, oldest first. If a slot had events to deliver when it was first
-    seen, nothing is known until it has passed the position of the first point.
+    `points` are ordered oldest first and must be comparable with the newest point. If the slot already had a
+    backlog when it was first sampled, nothing is known until it passes the WAL position of the first point.
     """
     *past, present = points
     if present.wal is None:

@@ -43,7 +43,7 @@ class _Read:
 
     @property
     def gaps(self) -> bool:
-        """Whether offsets have no record: compaction, retention, or the markers of transactions."""
+        """Whether some offsets read had no record, due to compaction, retention or transaction markers."""
         return self.next - self.start > self.records
 
 
@@ -58,7 +58,10 @@ class ArrivalReader:
     def __init__(
         self, kafka: Kafka, *, plain_keys: bool = True, clock: Callable[[], float] = time.monotonic
     ) -> None:
-        """Without `plain_keys` the aggregate id does not tell the partition, so all partitions are read."""
+        """Create a reader.
+
+        If `plain_keys` is false, the aggregate id does not determine the partition, so all are read.
+        """
         self._kafka, self._plain_keys, self._clock = kafka, plain_keys, clock
         self._consumers = _CONSUMERS.of(kafka)
 

@@ -66,9 +66,10 @@ def _bring_back(facts: Facts, proof: ArrivalProof) -> str:
 
 
 def configuration_drift(facts: Facts) -> Finding | None:
-    """Report properties that keep events safe and differ from what `apply` sets.
+    """Report connector properties that protect against event loss and differ from what `apply` sets.
 
-    Critical if events do not arrive with such a value; a warning if only a protection is missing.
+    The finding is critical if the live value keeps events from reaching their topics, and a warning if it
+    only removes a safeguard.
     """
     found = facts.sample.drift
     if not found:

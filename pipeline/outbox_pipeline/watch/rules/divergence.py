@@ -20,7 +20,7 @@ SAMPLE_SECONDS = 5.0
 
 
 def diverged(facts: Facts) -> bool:
-    """Tell whether earlier samples or stored gaps prove that the stored offset is such an offset."""
+    """Tell whether earlier samples or stored gaps prove that the offset predates a restore or failover."""
     offset = facts.present.offset
     if offset is None:
         return False

@@ -1,4 +1,4 @@
-"""Next steps that several rules print: a command that only reads, and what ends the problem."""
+"""Next steps shared by several rules: a read-only command, and advice on how to resolve the problem."""
 
 from __future__ import annotations
 

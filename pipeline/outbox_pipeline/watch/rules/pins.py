@@ -78,7 +78,7 @@ def pinned_by_transaction(facts: Facts) -> Finding | None:
 
 
 def _many(facts: Facts) -> int:
-    """Return how many bytes a transaction must hold back to be reported while much time is left."""
+    """Return the minimum bytes of WAL that a transaction must hold back to be reported when time is ample."""
     cap = facts.postgres.server.settings.slot_cap_bytes if facts.postgres else None
     limit = facts.thresholds.pinned_bytes
     return min(limit, cap // 10) if cap else limit

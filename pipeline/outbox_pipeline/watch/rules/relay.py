@@ -26,7 +26,10 @@ STEPS_OF_A_SWITCH = frozenset(
 
 
 def relayed(facts: Facts) -> bool:
-    """Whether the relay publishes the outbox; if PostgreSQL is not seen, by the last sample that saw it."""
+    """Tell whether the relay publishes the outbox.
+
+    If PostgreSQL did not answer, uses the last sample in which it did.
+    """
     if facts.names.exchange:
         return True
     if facts.postgres is not None:

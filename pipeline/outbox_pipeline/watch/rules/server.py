@@ -165,9 +165,9 @@ def outbox_not_vacuumable(facts: Facts) -> Finding | None:
 def _vacuum_holder(facts: Facts, postgres: PostgresSample) -> tuple[str, str, dict[str, object]] | None:
     """Find what keeps vacuum from removing the outbox's dead rows.
 
-    A prepared transaction of the same database does, and so does a physical slot's xmin
-    (hot_standby_feedback). A session of another database does not (measured), and a logical slot's
-    catalog_xmin never does.
+    An open or prepared transaction in the same database blocks vacuum, as does a physical slot's xmin
+    (hot_standby_feedback). A session in another database does not (measured), nor does a logical slot's
+    catalog_xmin.
     """
     found: list[tuple[int, Holder | Slot]] = []
     for holder in postgres.holders:

@@ -1,8 +1,8 @@
 """Apply the rules about slot and stored offset (`servers.positions`) to a sample.
 
-PostgreSQL and Connect answer one after the other, so a position of one may be newer than that of the other.
-The slot's position is therefore taken from the previous sample, if there is one. On a standby the rules are
-not applied, because its slots are copies or not yet in use.
+PostgreSQL and Connect answer at different moments, so one may report a newer position than the other. The
+slot's position is therefore taken from the previous sample, if there is one. A standby's slots are copies or
+not yet in use, so on a standby only SLOT_LOST and SLOT_TAKEN are reported, and never for a copy.
 """
 
 from __future__ import annotations

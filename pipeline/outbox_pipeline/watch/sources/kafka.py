@@ -106,7 +106,7 @@ class KafkaSource:
         self._listed_at = self._clock()
 
     def _ends_and_starts(self, reader: OffsetReader) -> tuple[Offsets, Offsets]:
-        """Read the first and the end offsets, without partitions that were deleted since they were listed."""
+        """Read the end offsets and the start offsets, omitting partitions deleted since they were listed."""
         try:
             ends, starts = self._offsets(reader, OFFSET_END), self._offsets(reader, OFFSET_BEGINNING)
         except KafkaException as error:

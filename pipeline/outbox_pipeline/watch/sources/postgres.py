@@ -153,10 +153,11 @@ class PostgresSource:
         return True
 
     def _look(self, conn: psycopg.Connection[Any]) -> PostgresSample:
-        """Send the statements of a sample in one round trip, without those for which this role lacks rights.
+        """Send a sample's statements in one round trip, omitting those that this role may not run.
 
-        Each statement is prepared at its first use: psycopg (3.3) notices if the pipeline is aborted before
-        that, but not if it prepares a statement later, as it does by itself after five uses.
+        Each statement is prepared on first use, because psycopg (3.3) then notices if the pipeline is aborted
+        before the statement is prepared. It does not notice this for a statement that it prepares later, as
+        it does automatically after five uses.
         """
         major = conn.info.server_version // 10000
         main, publication, found, wal, gaps, oldest, recent = (psycopg.Cursor(conn) for _ in range(7))
@@ -232,7 +233,7 @@ class PostgresSource:
     def _gaps(self, conn: psycopg.Connection[Any], found: Any, gaps: Any) -> GapTable:
         """Return the state of the gap table.
 
-        Its content is read only if an earlier sample has found this table, and that it is trusted.
+        Its rows are read only after an earlier sample has found the table and verified that it is trusted.
         """
         name = gap_table.name_of(self._table).as_string(None)
         if found is None:

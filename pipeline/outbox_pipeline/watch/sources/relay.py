@@ -51,7 +51,10 @@ class RelaySource:
     def send_contents(
         self, conn: psycopg.Connection[Any], shape: OutboxShape, *, trusted: bool, readable: bool
     ) -> None:
-        """Send the queries for the tables' contents: none unless `trusted`, no outbox unless `readable`."""
+        """Send the queries that read the tables' contents.
+
+        Sends nothing unless `trusted` is true, and omits the query on the outbox unless `readable` is true.
+        """
         self._sent = self._known if trusted else ()
         if not readable:
             self._sent = tuple(name for name in self._sent if name != "oldest")
