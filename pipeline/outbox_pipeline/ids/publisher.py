@@ -18,7 +18,7 @@ from psycopg.rows import TupleRow
 from outbox_connectors.definition import Definition
 from outbox_pipeline import sql as statements
 from outbox_pipeline.errors import Refused
-from outbox_pipeline.ids import own_topics
+from outbox_pipeline.ids import gap_table, own_topics
 from outbox_pipeline.ids.comparison import SpooledTopics, compare, spooled_rows
 from outbox_pipeline.ids.relay_names import relay_names
 from outbox_pipeline.servers import outbox_shape, slots, trust
@@ -117,6 +117,9 @@ def _prove_unpublished(
             remedy=_with_kafka(definition, TO_RELAY),
         )
     if definition.rabbitmq is not None:
+        if found is None and gap_table.exists(conn, definition):  # created only together with a connector
+            problem = "a connector was set up for this outbox: its rows may be in Kafka already"
+            raise Refused(problem, where=table, remedy=_with_kafka(definition, TO_RELAY))
         return  # there is no topic that could hold a row
     count = published(conn, definition)
     # Another relay may have been admitted and have published rows since this one started.

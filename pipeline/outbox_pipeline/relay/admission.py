@@ -108,6 +108,7 @@ def open_session(
                 return None
             waiter.wait(SWITCH_POLL_SECONDS)
         publisher.check_still_relay(session.conn, definition)
+        _refuse_other_destination(session.conn, definition, names)
         if shards_ahead(session.conn, names, published):
             # `admit` reads all topics, which takes longer than a worker's session may be idle.
             with postgres.as_admin(definition, "outboxctl relay") as conn:
@@ -116,6 +117,23 @@ def open_session(
         session.close()
         raise
     return session
+
+
+def _refuse_other_destination(conn: Connection, definition: Definition, names: RelayNames) -> None:
+    def mixed() -> bool:
+        found = conn.execute(statements.get("relay_read_other_destination"), {"lock": names.lock})
+        return found.fetchone() == (True,)
+
+    if not mixed():
+        return
+    time.sleep(SWITCH_POLL_SECONDS)  # a session that is ending releases its locks one by one
+    if mixed():
+        raise Refused(
+            f"another relay publishes to {'Kafka' if definition.rabbitmq else 'RabbitMQ'}, "
+            "and each would get only a part of the events",
+            where=f"table {definition.outbox.table}",
+            remedy="stop every relay before you change relay.destination",
+        )
 
 
 def admit(conn: Connection, definition: Definition, names: RelayNames, published: Mapping[int, int]) -> None:

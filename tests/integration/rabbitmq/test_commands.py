@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import os
 import subprocess
+from contextlib import closing
+from dataclasses import replace
 from ipaddress import ip_address
 from pathlib import Path
 
@@ -13,7 +15,11 @@ import requests
 from fixtures.provision import PROGRAM
 from fixtures.rabbitmq import EXCHANGE, NEEDS_RABBITMQ, QUEUE, ToRabbitMQ, processes_of
 from fixtures.stack import Stack
+from outbox_connectors.errors import ExitCode
+from outbox_pipeline.ids import gap_table, publisher
+from outbox_pipeline.ids.relay_names import relay_names
 from outbox_pipeline.relay import Mode
+from outbox_pipeline.relay.worker_session import RelaySession
 from support import pages
 from support.waiting import PATIENCE_SECONDS, until
 
@@ -161,3 +167,22 @@ def test_the_guide_bills_a_repeated_event_once_and_audit_proves_it(
     with site.connect() as conn:
         invoices = conn.execute("SELECT order_id, total FROM invoice ORDER BY 1").fetchall()
     assert invoices == [("1", 5), ("2", 7)]
+
+
+def test_rows_that_belong_to_kafka_are_left_alone(to_rabbitmq: ToRabbitMQ) -> None:
+    definition, relay_once = to_rabbitmq.definition, ("relay", "--until-empty")
+    with to_rabbitmq.connect() as conn:
+        gap_table.create(conn, definition)  # as `apply` does for a connector
+        assert to_rabbitmq.run("send", "order", "1", "Placed", "{}").code == ExitCode.OK
+        publisher.drop_stored(conn, definition)
+        publisher.create_table(conn, definition)
+        assert "a connector was set up" in to_rabbitmq.run(*relay_once).err
+        gap_table.forget(conn, definition)
+    with closing(RelaySession.open(replace(definition, rabbitmq=None), relay_names(definition), 8)) as other:
+        other.conn.execute("SET idle_session_timeout = 0")
+        assert other.try_enter()
+        refused = to_rabbitmq.run(*relay_once)
+        assert refused.code == ExitCode.REFUSED
+        assert "another relay publishes to Kafka" in refused.err
+    until(lambda: to_rabbitmq.run(*relay_once).code == ExitCode.OK, "a relay that is admitted")
+    assert len(to_rabbitmq.take_ids()) == 1
