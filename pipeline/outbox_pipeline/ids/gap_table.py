@@ -164,6 +164,13 @@ def end_all(conn: Connection, definition: Definition) -> None:
             _run(conn, shard, "gap_end_all")
 
 
+def move(conn: Connection, old: Definition, successor: Definition) -> None:
+    """End the open gaps of a shard that is being removed, and assign them to a shard that replaces it."""
+    if open_gaps(conn, old):
+        end_all(conn, old)
+        _run(conn, old, "gap_move", successor=successor.postgres.slot)
+
+
 def await_writers(
     conn: Connection,
     definition: Definition,

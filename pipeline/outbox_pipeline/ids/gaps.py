@@ -34,6 +34,7 @@ class GapCode(StrEnum):
     HISTORY_DIVERGED = "history_diverged"
     TOPIC_REMADE = "topic_remade"
     NOT_ARRIVED = "not_arrived"
+    RECOVERY_UNFINISHED = "recovery_unfinished"
 
 
 # These gaps skip only rows that were written in the interval; the others can skip older rows as well.

@@ -12,7 +12,7 @@ Of several shards, only the broken ones are stopped; the others keep delivering.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from dataclasses import dataclass, replace
 from datetime import datetime
 from functools import partial
@@ -42,7 +42,7 @@ from outbox_pipeline.connect.detaching import detach
 from outbox_pipeline.errors import Refused
 from outbox_pipeline.ids import expired_rows, gap_table, own_topics, publisher
 from outbox_pipeline.ids.comparison import ComparedIds, SpooledTopics, compare, spooled_rows
-from outbox_pipeline.ids.gaps import EVENTS_MISSING, Gap, described
+from outbox_pipeline.ids.gaps import EVENTS_MISSING, Gap, GapCode, described
 from outbox_pipeline.ids.publisher import Publisher
 from outbox_pipeline.operations import audit, connector_start, cutover, replay, slot_contents
 from outbox_pipeline.operations.audit import AuditReport
@@ -64,6 +64,7 @@ SETTLE_SECONDS = 60.0
 GAP_SETTLE_SECONDS = 10.0
 QUERY_CHUNK = 50_000
 UNFINISHED_OFFSET = 1  # marks an unfinished recovery: an LSN that no slot can start from
+_UNFINISHED = Gap(GapCode.RECOVERY_UNFINISHED, "a recovery was unfinished", None, None)
 _AUDIT_STEP = "compare the ids of outbox and topics: no event may be missing"
 
 
@@ -163,6 +164,9 @@ def diagnose(conn: Connection, client: ConnectClient, definition: Definition) ->
     stopped = stopped or (None if broken else narrowed_rows.look(status))
     if not (broken or stopped) and restart_guard.drops_slot(config):
         stopped = Finding("slot-drop-on-stop", Severity.CRITICAL, restart_guard.DROPS_SLOT)
+    gaps = tuple(gap for gap in gap_table.open_gaps(conn, definition) if not gap.empty)
+    if not broken and config is None and any(gap.code == _UNFINISHED.code for gap in gaps):
+        worst, broken = Finding(EVENTS_MISSING, Severity.CRITICAL, _UNFINISHED.cause), True
     if stopped is not None:
         _refuse_to_skip_slot(conn, client, definition, stopped.cause)
         worst, broken = stopped, True
@@ -170,7 +174,6 @@ def diagnose(conn: Connection, client: ConnectClient, definition: Definition) ->
         connector_start.refuse_operator(definition)
         if not (_is_corrected(definition, config) and takes_canaries(definition)):
             message_check.refuse(definition, definition.heartbeat_prefix, "the cutover")
-    gaps = tuple(gap for gap in gap_table.open_gaps(conn, definition) if not gap.empty)
     steps = _steps(definition, positions, broken, status is not None)
     if gaps and not broken:
         return RecoveryPlan(EVENTS_MISSING, described(gaps), broken, steps, gaps)
@@ -335,10 +338,14 @@ def _close_trimmed(
 def _stop(conn: Connection, client: ConnectClient, definition: Definition, say: Say) -> None:
     """Stop the connector and replace its offset, which belongs to a WAL or a slot that no longer exists.
 
-    The new offset is older than every slot, and marks the recovery as unfinished.
+    The new offset is older than every slot, and marks the recovery as unfinished. If there is no connector,
+    a stored gap is that mark.
     """
     name = definition.connect.connector
     if client.config(name) is None:
+        with suppress(psycopg.errors.InsufficientPrivilege):
+            if gap_table.usable(conn, definition):
+                gap_table.begin(conn, definition, _UNFINISHED, gap_table.moment(conn).at)
         return
     stored = client.offsets(name)
     detach(
@@ -413,7 +420,12 @@ def undelivered_ids(
             return _after_position(conn, shape, missing, after)
         if not missing or since is not None or not records.topics.trimmed():
             return missing
-        first = _first_delivered(conn, shape, compare(rows, records.ids))
+        # Retention is judged by all shards: a quiet one may have no record left from before its gap.
+        everything = (
+            spooled_rows(conn, shape, [table], until=until) if definition.shard else nullcontext(rows)
+        )
+        with everything as all_rows:
+            first = _first_delivered(conn, shape, compare(all_rows, records.ids))
         if first is None:
             raise Refused(
                 f"{len(missing):,} rows are in no topic, but the topics have been trimmed, "

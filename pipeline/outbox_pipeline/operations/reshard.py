@@ -38,6 +38,7 @@ from outbox_pipeline.operations import connector_start, cutover, recover
 from outbox_pipeline.provision import (
     debezium_connector,
     destroy,
+    known_gaps,
     pipeline_lock,
     preflight,
     publications,
@@ -212,12 +213,15 @@ def reshard(
         say(f"new rows go to the new slots; writers waited for at most {waited * 1000:.0f} ms")
     for shard in _shards_in(conn, wanted, ShardPhase.DRAINING):
         _drain(conn, client, shard, since, say)
+        gap_table.move(conn, shard, wanted.shards[0])
         _store_phase(conn, shard, ShardPhase.DRAINED)
     for shard in _shards_in(conn, wanted, ShardPhase.DRAINED):
         destroy.remove_shard(conn, client, shard, say)
     for shard in wanted.shards:
         _start(conn, client, shard)
     connector_start.wait_for_canary(conn, client, wanted, say)
+    for text in known_gaps.warnings(conn, wanted):
+        say(f"warning: {text}")
     return waited
 
 

@@ -17,16 +17,21 @@ from contextlib import contextmanager
 from typing import Any
 
 import pytest
+from confluent_kafka import OFFSET_END, TopicPartition
 
 from fixtures.provision import Answer, Pipeline
 from outbox_connectors.definition import Definition
 from outbox_connectors.errors import ExitCode, Failed
-from outbox_pipeline.operations import connector_start, reshard
+from outbox_pipeline import outbox
+from outbox_pipeline.ids import gap_table
+from outbox_pipeline.ids.gaps import Gap, GapCode
+from outbox_pipeline.operations import connector_start, cutover, recover, replay, reshard
 from outbox_pipeline.provision import pipeline_lock
 from outbox_pipeline.servers import slots
 from programs.reshard_killed_at import POINTS
 from programs.switch_killed_at import after_call
 from support.free_port import free_port
+from support.kafka_admin import administrator
 from support.loaded_pipeline import TESTS, LoadedPipeline, check
 from support.run_length import LONG, sized
 from support.waiting import PATIENCE_SECONDS, until
@@ -160,6 +165,58 @@ def test_refusals_and_a_slot_lost_after_the_cutover(own_pipeline: Pipeline) -> N
             assert "rows are in no topic" in done(one, "reshard", "2").err
     done(one, "destroy", "--yes")
     assert one.sql("SELECT slot_name FROM pg_replication_slots WHERE database = current_database()") == []
+
+
+def test_gaps_survive_a_reshard_and_an_interrupted_recovery(own_pipeline: Pipeline) -> None:
+    one, two = own_pipeline, own_pipeline.changed(postgres={"shards": 2})
+    old, new = one.site.definition, two.site.definition
+
+    def fail() -> None:
+        raise Failed("interrupted")
+
+    with under_load(one) as site, one.site.admin() as conn:
+
+        def damage() -> None:
+            gap = Gap(GapCode.NOT_ARRIVED, "events did not arrive", None, gap_table.moment(conn).at)
+            gap_table.add(conn, old, gap)
+            site.writer.await_more(25)
+            slots.drop(conn, new.shards[1].postgres.slot)
+
+        with after_call(reshard, "cut_over", 1, damage):
+            assert "outboxctl recover" in refusal(one, "reshard", "2")
+        assert [gap.code for gap in gap_table.open_gaps(conn, new)] == [GapCode.NOT_ARRIVED]
+        with after_call(cutover, "establish", 1, fail):
+            assert two.run("recover").code == ExitCode.FAILED
+        assert "a recovery was unfinished" in refusal(two, "reshard", "2")
+        done(two, "recover")
+        assert not gap_table.open_gaps(conn, new)
+
+
+def test_retention_is_judged_by_the_records_of_all_shards(own_pipeline: Pipeline) -> None:
+    pipeline = own_pipeline.changed(postgres={"shards": 2})
+    definition = pipeline.site.definition
+    done(pipeline, "apply", "--no-wait")
+    with pipeline.client() as client, pipeline.site.admin() as conn:
+        for shard in definition.shards:
+            client.delete(shard.connect.connector)
+            slots.drop(conn, shard.postgres.slot)
+        with conn.transaction():
+            first, *others = (
+                outbox.add(conn, aggregate_type="order", aggregate_id=str(n), event_type="Placed", payload={})
+                for n in range(20)
+            )
+        replay.replay(conn, definition, replay.Selection([first]), "a record that expires", say=print)
+        admin, topic = administrator(definition.kafka.client), definition.kafka.topic_of("order")
+        partitions = admin.list_topics(timeout=PATIENCE_SECONDS).topics[topic].partitions
+        for deletion in admin.delete_records(
+            [TopicPartition(topic, n, OFFSET_END) for n in partitions]
+        ).values():
+            deletion.result(PATIENCE_SECONDS)
+        replay.replay(conn, definition, replay.Selection([first]), "the only record left", say=print)
+        missing = [
+            one for shard in definition.shards for one in recover.undelivered_ids(conn, shard, None, None)
+        ]
+    assert sorted(missing) == sorted(one.bytes for one in others)
 
 
 def refuse_all(pipeline: Pipeline) -> None:
