@@ -92,7 +92,10 @@ class CaptureShard:
 
     @property
     def suffix(self) -> str:
-        """The end of its objects' names. It includes the count: during a reshard, two sets exist."""
+        """The suffix of this shard's object names, such as `1of4`.
+
+        It includes the shard count because old and new shards coexist during a reshard.
+        """
         return f"{self.number}of{self.count}"
 
     @classmethod
@@ -307,7 +310,10 @@ class Definition:
 
     @property
     def shards(self) -> tuple[Definition, ...]:
-        """One definition for each slot with its publication and connector; itself if there is only one."""
+        """One definition per shard, each with its own slot, publication and connector.
+
+        Contains only this definition if it is unsharded or already describes a single shard.
+        """
         count = self.postgres.shards
         if count == 1 or self.shard is not None:
             return (self,)
@@ -315,7 +321,7 @@ class Definition:
 
     @property
     def whole(self) -> Definition:
-        """The definition from which that of a shard was derived; otherwise itself."""
+        """The definition of the whole pipeline; `self` unless this definition describes a shard."""
         return self if self.shard is None else self._of_shard(None)
 
     def with_shards(self, count: int) -> Definition:
@@ -337,7 +343,7 @@ class Definition:
         )
 
     def about(self, text: str) -> str:
-        """Begin a message with the shard that it is about, if this is the definition of a shard."""
+        """Prefix a message with the shard's name, if this definition describes a shard."""
         return f"{self.shard}: {text}" if self.shard else text
 
     @property

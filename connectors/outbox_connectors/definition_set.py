@@ -17,7 +17,7 @@ SUFFIXES: Final = (".yaml", ".yml")
 
 @dataclass(frozen=True, slots=True)
 class DefinitionSet:
-    """The definitions that can be used, and why the other files and folders cannot, by path."""
+    """The usable definitions, and the error for each rejected file or folder, keyed by path."""
 
     definitions: tuple[Definition, ...]
     rejected: Mapping[str, DefinitionError]

@@ -50,7 +50,7 @@ class OutboxError(Exception):
         return f"{place}{self.problem}{advice}"
 
     def in_file(self, file: str) -> str:
-        """Return the line of this error so that it begins with the definition file that it concerns."""
+        """Format this error as one line that starts with the name of the definition file."""
         return str(self) if self.where.startswith(file) else f"{file}: {self}"
 
 

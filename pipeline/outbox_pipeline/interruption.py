@@ -20,7 +20,7 @@ _REPEAT_SECONDS = 0.001
 
 
 class Interruption:
-    """Records a Ctrl-C in the main thread, from the call of `watch` to that of `ignore_from_now`."""
+    """Records whether the main thread received a Ctrl-C between `watch()` and `ignore_from_now()`."""
 
     def __init__(self) -> None:
         self.received = False

@@ -31,7 +31,7 @@ def frozen(pids: Collection[int]) -> Iterator[None]:
 
 @contextmanager
 def limited(pids: Collection[int], share: float) -> Iterator[None]:
-    """Stop each process whenever its CPU time since the start of the block exceeds `share` of that time."""
+    """Limit each process's CPU time to `share` of the time elapsed in the block, by pausing it as needed."""
     ended, began = threading.Event(), time.monotonic()
     before = {pid: cpu_seconds([pid]) for pid in pids}
 

@@ -35,7 +35,10 @@ def sections() -> str:
 
 
 def _of_the_watch() -> Iterator[Metric]:
-    """The watch omits what it does not know, so give it the tests' samples of both publishers."""
+    """Yield the watch's metrics, using test samples for both the relay and the connector.
+
+    Both are needed because the watch omits metrics for which it has no value.
+    """
     first = replace(HEALTHY, disk_free_bytes=10**12, canary_seconds=0.025)
     second = with_slot(later(first, 10, wal=MIB), confirmed_lsn=WAL + 1)
     queues = RabbitMQSample(queues=(BoundQueue("queue", 0, 0),))

@@ -65,7 +65,7 @@ def running(instance: Instance, name: str) -> Process | None:
 
 
 def names_of(instance: Instance) -> list[str]:
-    """Return the services that a stack has: an OIDC server if it is secured, RabbitMQ once it was named."""
+    """List a stack's services. OIDC is included only if it is secured, RabbitMQ only if ever requested."""
     optional = {"oidc": instance.secured, "rabbitmq": "rabbitmq" in instance.ports}
     return [name for name in NAMES if optional.get(name, True) and name not in instance.absent_nodes]
 

@@ -138,7 +138,10 @@ def admin_of(cluster: Stack) -> AdminClient:
 
 
 def leader(admin: AdminClient, topic: str, key: str = "") -> str:
-    """Return the leader of the partition that Java's hash of `key` selects, as Kafka finds a coordinator."""
+    """Return the leader of the partition for `key`.
+
+    Chooses the partition by Java's string hash, as Kafka does when it looks up a coordinator.
+    """
     partitions = admin.list_topics(timeout=PATIENCE_SECONDS).topics[topic].partitions
     hashed = ctypes.c_int32(reduce(lambda so_far, byte: 31 * so_far + byte, key.encode(), 0)).value
     return BROKERS[int(partitions[abs(hashed) % len(partitions)].leader) - 1]

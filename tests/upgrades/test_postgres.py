@@ -77,7 +77,7 @@ def leave_events_in_the_slot(shop: Deployment) -> None:
 
 
 def upgrade_prepared(shop: Deployment, server: Stack) -> None:
-    """Upgrade; a second time, as the guide says, if autovacuum has committed since the check."""
+    """Run the upgrade. If autovacuum has committed since the check, follow the guide and retry once."""
     if failure := upgrade(server):
         assert follow(shop) == {"slot-not-at-end"}, failure
         assert upgrade(server) == ""

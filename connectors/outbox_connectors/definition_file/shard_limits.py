@@ -19,7 +19,7 @@ _PER_SHARD: Final = (
 
 
 def obstacle(definition: Definition) -> tuple[str, str] | None:
-    """Return why the definition must have only one shard, and what to do; None if its number is usable."""
+    """Return a (problem, remedy) pair if `postgres.shards` cannot be used as set; otherwise None."""
     if definition.postgres.shards == 1:
         return None
     config, last = definition.connect.config, definition.shards[-1].postgres

@@ -104,7 +104,7 @@ class JobApplication(ABC):
 
     @abstractmethod
     def _new_worker(self, name: str, kill: bool) -> RegisteredWorker:
-        """Create a worker. With `kill` it has a process of its own, which it may end."""
+        """Create a worker. `kill` means that it runs in its own process and may terminate that process."""
 
     @abstractmethod
     def _check_tables(self, conn: psycopg.Connection[Any]) -> None:

@@ -117,7 +117,7 @@ class Fleet:
         process.terminate()
 
     def receive(self, place: str, message: object) -> None:
-        """Store why a process cannot work, for `handle_exit`."""
+        """Save the failure reason that a child process reported, for later use by `handle_exit`."""
         assert isinstance(message, tuple)
         reason, temporary = message
         self._places[place].reason, self._places[place].temporary = str(reason), bool(temporary)

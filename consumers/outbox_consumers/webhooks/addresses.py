@@ -36,7 +36,7 @@ def is_allowed(address: str, networks: Sequence[str] = ()) -> bool:
 
 
 def _unwrapped(address: IPv4Address | IPv6Address) -> IPv4Address | IPv6Address:
-    """Return the IPv4 address to which an IPv6 address is translated, if it is."""
+    """Extract the IPv4 address from an IPv4-mapped or NAT64 address; return other addresses unchanged."""
     if isinstance(address, IPv6Address) and (address.ipv4_mapped or address in _NAT64):
         return IPv4Address(address.packed[-4:])
     return address
@@ -53,7 +53,7 @@ def resolve_host(host: str) -> list[str]:
 
 
 def check_url(url: str, *, allow_http: bool) -> None:
-    """Raise UsageError, which does not repeat the URL, unless an endpoint may have it."""
+    """Raise UsageError if the URL is not acceptable for an endpoint. The message omits the URL."""
     if not _is_http_url(url):
         raise UsageError("the URL is malformed", remedy="write https://host/path")
     parts = urlsplit(url)

@@ -1,4 +1,4 @@
-"""The limits of deliveries, and what follows from an attempt for its job and its endpoint. No I/O."""
+"""Delivery limits, and the rules for updating a job and its endpoint after an attempt. No I/O."""
 
 from __future__ import annotations
 

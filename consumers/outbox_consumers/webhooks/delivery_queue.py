@@ -27,7 +27,7 @@ PRUNE_AT_ONCE: Final = 1000
 
 @dataclass(frozen=True, slots=True)
 class DeliveryAttempt:
-    """An attempt that has ended, and the seconds until the next one if there is one."""
+    """A finished delivery attempt. `delay` is the number of seconds until the retry, if there is one."""
 
     endpoint: str
     job: LeasedJob
@@ -65,7 +65,7 @@ class DeliveryQueue:
     def take(
         self, conn: psycopg.Connection[Any], worker: int, limits: RequestLimits, now: datetime
     ) -> list[tuple[Endpoint, LeasedJob]]:
-        """Lease as many jobs of active endpoints as may be sent at once."""
+        """Lease jobs for active endpoints, up to the number of requests that `limits` allows to start."""
         free = limits.free()
         values = {
             "names": list(free),

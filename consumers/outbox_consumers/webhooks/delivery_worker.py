@@ -98,7 +98,10 @@ class DeliveryWorker(RegisteredWorker):
             self._round(take=False)
 
     def _round(self, *, take: bool) -> bool:
-        """Record attempts and start new ones; return whether more jobs wait to be sorted or taken."""
+        """Record finished attempts and, if `take` is set, start new ones.
+
+        Returns True if sorting or leasing jobs reached its batch limit, so that more jobs may be waiting.
+        """
         conn, now = self._session.connection(), datetime.fromtimestamp(self._clock(), UTC)
         changed, taken, held, new = [], [], 0, 0
         if self._unrecorded:

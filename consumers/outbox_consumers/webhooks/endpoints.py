@@ -111,7 +111,11 @@ class Endpoints:
         self._execute("webhook_retry_now", name=name)
 
     def rotate(self, name: str, secret: str, overlap: timedelta = timedelta(days=1)) -> None:
-        """Sign with a new secret, and for `overlap` also with the current one, but with no earlier one."""
+        """Switch an endpoint to a new signing secret.
+
+        Requests are also signed with the replaced secret until `overlap` has passed. Any older secret is no
+        longer used.
+        """
         check_reference(secret)
         if overlap > LONGEST_OVERLAP:
             raise UsageError("the overlap is too long", remedy=f"use at most {LONGEST_OVERLAP.days} days")
@@ -145,9 +149,10 @@ class Endpoints:
         return found
 
     def redeliver(self, name: str, ids: Sequence[UUID] = ()) -> int:
-        """Queue an endpoint's dead letters again, or these dead or delivered events; return how many.
+        """Requeue events for an endpoint and return how many were requeued.
 
-        They keep their ids, and arrive after the later events of their keys that were delivered meanwhile.
+        `ids` may name dead or delivered events; by default all dead letters are requeued. The events keep
+        their ids, and arrive after any newer events with the same key that have already been delivered.
         """
         self.get(name)
         found = self._execute("webhook_find_ended", name=name, ids=list(ids)).fetchall()

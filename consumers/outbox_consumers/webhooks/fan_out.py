@@ -68,7 +68,10 @@ def body_of(event: Event) -> bytes:
 
 
 def _data_of(event: Event) -> str:
-    """Return the payload as JSON. That of our own outbox is not rewritten, so numbers keep all digits."""
+    """Return the payload as JSON text.
+
+    Payloads from our own outbox are passed through unchanged, so numbers lose no precision.
+    """
     if isinstance(event, MappedEvent):
         return json.dumps(event.data, default=str, allow_nan=False)
     text = "null" if event.payload is None else event.payload.decode()

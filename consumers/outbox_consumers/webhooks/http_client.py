@@ -68,7 +68,7 @@ class WebhookClient:
         self._thread.join()
 
     def send(self, endpoint: Endpoint, event_id: str, body: bytes) -> AttemptResult:
-        """Make one attempt. It has a result within the time-out, whatever fails."""
+        """Make one delivery attempt. Always returns a result within the time-out, even on failure."""
         return asyncio.run_coroutine_threadsafe(self._attempt(endpoint, event_id, body), self._loop).result()
 
     def start(self, deliveries: Sequence[tuple[Endpoint, LeasedJob]], on_end: OnEnd) -> None:
@@ -163,7 +163,7 @@ def _detail(text: str) -> str:
 
 
 async def _start_of(body: aiohttp.StreamReader) -> bytes:
-    """Read what arrives of the first BODY_BYTES within BODY_SECONDS."""
+    """Read up to BODY_BYTES of a response body, waiting at most BODY_SECONDS."""
     start = b""
     if not body.at_eof():
         with suppress(TimeoutError, aiohttp.ClientError):

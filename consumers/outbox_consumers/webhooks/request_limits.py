@@ -12,10 +12,11 @@ RESERVED: Final = 64  # for endpoints without a request in progress
 
 
 class RequestLimits:
-    """An endpoint's limit grows by one with each success and is halved by each failure.
+    """Adaptive limits on the number of concurrent requests per endpoint.
 
-    So an endpoint that hangs soon holds a single connection. The limit is also at most an equal share of half
-    the total. If many busy endpoints begin to hang at once, RESERVED requests are still left for the others.
+    Each success raises an endpoint's limit by one and each failure halves it, so a hanging endpoint is soon
+    down to one connection. The limit is capped at half of TOTAL_LIMIT divided by the number of busy
+    endpoints. If many of them hang at once, RESERVED requests remain available to the others.
     """
 
     def __init__(self, highest: int) -> None:
@@ -36,7 +37,7 @@ class RequestLimits:
         return {name: max(0, min(limit, share) - self._running[name]) for name, limit in self._limits.items()}
 
     def free_in_all(self) -> int:
-        """Return how many requests may start before the limits have to be read again."""
+        """Return how many requests may start in the next batch, across all endpoints."""
         return min(START_AT_ONCE, TOTAL_LIMIT - self.running)
 
     def begin(self, endpoint: str) -> None:

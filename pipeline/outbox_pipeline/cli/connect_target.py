@@ -116,9 +116,10 @@ class ConnectTarget:
 
 
 def each_shard(command: Callable[..., int | None]) -> Callable[..., int | None]:
-    """Make a command that is given no connector run for that of each shard, even if it fails for one.
+    """Decorate a command so that it runs for each shard's connector when no connector is named.
 
-    The exit code is the highest. With --json, the documents are printed as one array.
+    A failure on one shard does not stop the others, and the highest exit code is returned. With --json, the
+    documents are printed as one array.
     """
 
     @wraps(command)

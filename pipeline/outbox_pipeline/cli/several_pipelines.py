@@ -38,9 +38,10 @@ Result = TypeVar("Result")
 
 
 def load(invocation: Invocation) -> tuple[DefinitionSet, float]:
-    """Read the files and folders of -f. Also return how many times longer that took than on a free core.
+    """Load the definitions given with -f, and return them with a slowdown factor.
 
-    Time limits are stretched by that factor, so that servers are not blamed when this process lacks CPU.
+    The factor is the ratio of elapsed time to CPU time during loading. Time limits are multiplied by it, so
+    that servers are not blamed when this process is short of CPU.
     """
     _prepare_process()
     began, used = time.monotonic(), time.thread_time()

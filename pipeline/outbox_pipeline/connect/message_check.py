@@ -64,9 +64,10 @@ class MessageCheck:
         return self._seen and (self._live is None or not ownership.captures(self._live, prefix))
 
     def why_foreign(self) -> str:
-        """Return the evidence that `apply` did not create the connector, or a note that this is unknown.
+        """Explain why the connector does not count as created by `apply`.
 
-        Empty if `apply` created it, or if there is no connector.
+        The text either gives the evidence or says that the creator is unknown. It is empty if `apply` created
+        the connector, or if there is no connector.
         """
         self._look()
         if not self._seen:

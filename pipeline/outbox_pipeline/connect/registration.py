@@ -181,9 +181,9 @@ def save_copy(folder: Path, name: str, config: Mapping[str, str], now: datetime)
 
 
 def await_restart(client: ConnectClient, name: str, seconds: float = 0.0) -> None:
-    """Wait until the failure from before a restart or update has left Connect's status, which lags.
+    """Wait until Connect stops reporting a failure after a restart or update; its status lags behind.
 
-    Gives up after `seconds`, but not before RESTART_SECONDS: the task may have failed again at once.
+    Gives up after the longer of `seconds` and RESTART_SECONDS, because the task may have failed again.
     """
     deadline = time.monotonic() + max(seconds, RESTART_SECONDS)
     while (status := client.status(name)) and status.failed and time.monotonic() < deadline:

@@ -50,7 +50,7 @@ def read_of_types(
     types: Sequence[str],
     into: Spool,
 ) -> None:
-    """Read ids as `read` does, but only those of these event types; of all, if `types` is empty."""
+    """Read ids like `read`, filtered by event type. An empty `types` selects all events."""
     _read(
         conn, shape.statement, "ids_read_rows_of_types", tables, {"since": since, "types": list(types)}, into
     )

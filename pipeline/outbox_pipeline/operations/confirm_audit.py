@@ -38,10 +38,10 @@ def audit_confirms(
     types: Sequence[str],
     settle_seconds: float,
 ) -> AuditReport:
-    """Find the events that are not confirmed after `settle_seconds`, and archived ones that an inbox lacks.
+    """Find events still unconfirmed after `settle_seconds`, and archived events missing from the inbox.
 
-    The inbox has to hold the events of `types`; all, if that is empty. Changes nothing. Raises Failed if the
-    relay is not set up, and UsageError for an inbox if there is no history to compare it with.
+    `types` lists the event types expected in the inbox; empty means all. Changes nothing. Raises Failed if
+    the relay is not set up, and UsageError if `inbox` is given but there is no history table.
     """
     names, shape = relay_names(definition), outbox_shape.read(conn, definition.outbox)
     live = relay_objects.read(conn, names)

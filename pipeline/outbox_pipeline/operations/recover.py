@@ -195,8 +195,8 @@ def _refuse_to_skip_slot(conn: Connection, client: ConnectClient, definition: De
 def _is_corrected(definition: Definition, config: Mapping[str, str] | None) -> bool:
     """Return whether the recovery must also register the definition's connector configuration.
 
-    This applies to adopted connectors and to those that drop their slot when they stop, where `apply` could
-    not register it.
+    This applies if the connector is adopted or drops its slot when it stops. In these cases `apply` could not
+    register the configuration.
     """
     return config is not None and (definition.connect.adopted or restart_guard.drops_slot(config))
 
@@ -398,12 +398,14 @@ def undelivered_ids(
     until: int | None,
     after: int | None = None,
 ) -> list[bytes]:
-    """Find the ids that are in no topic, among the rows whose column `position` is at most `until`.
+    """Return the ids of the rows up to position `until` that are missing from the topics.
 
-    If the topics have been trimmed, a row without a record may have been delivered. So rows that are older
-    than the first row with a record are left out. Raises Refused if no row has a record, and Unreachable.
-    In a table that we do not prune, old rows are not judged this way: the caller gives `since` or `after`.
-    For the definition of a shard, only the rows of that shard count.
+    If retention has trimmed the topics, a row without a record may still have been delivered, so rows older
+    than the first row with a record are skipped. This heuristic does not apply to a table that we do not
+    prune: the caller must exclude old rows with `since` or `after`. If `definition` describes a shard, only
+    that shard's rows are checked.
+
+    Raises Refused if the topics were trimmed and no row has a record. Also raises Unreachable.
     """
     outbox = definition.outbox.table
     table = sql.Identifier(outbox.schema, outbox.name)

@@ -197,10 +197,12 @@ def _check_new(conn: Connection, client: ConnectClient, live: Definition, wanted
 def reshard(
     conn: Connection, client: ConnectClient, planned: ReshardPlan, *, since: datetime | None = None, say: Say
 ) -> float:
-    """Carry out a plan under the lock that it was made with; return how many seconds writers had to wait.
+    """Execute a reshard plan, and return how many seconds writers were blocked.
 
-    If an old slot is lost after the cutover, its rows are published from the table as by `recover`, which
-    explains `since`. Raises Failed, Refused and Unreachable; plan and call it again to continue.
+    The caller must have held the pipeline's lock since making the plan. If an old slot is lost after the
+    cutover, its rows are published from the table; see `recover` for this and for `since`.
+
+    Raises Failed, Refused and Unreachable. To resume, make a new plan and call this function again.
     """
     wanted, waited = planned.wanted, 0.0
     for shard in planned.abandoned:
@@ -254,7 +256,10 @@ def cut_over(conn: Connection, live: Definition, wanted: Definition) -> float:
 
 
 def _store_no_gap(conn: Connection, shard: Definition) -> None:
-    """Store that the new publication skips no row; a watch may remember an older one of the same name."""
+    """Record an empty, closed gap to show that creating the publication skipped no rows.
+
+    This is needed because a watch may remember an older publication with the same name.
+    """
     with suppress(psycopg.errors.InsufficientPrivilege), conn.transaction():
         if gap_table.usable(conn, shard):
             at, cause = gap_table.moment(conn).at, f"publication {shard.postgres.publication} was created"

@@ -112,7 +112,10 @@ def _read_server(conn: Connection, definition: Definition, own_slots: list[str])
 def _refuse_unsupported(
     conn: Connection, client: ConnectClient, definition: Definition, server: UpgradeServer
 ) -> None:
-    """Raise Refused, while the old server still exists, if a later step would be refused or skip changes."""
+    """Raise Refused if a later upgrade step would be refused or would skip changes.
+
+    This is checked early, while the old server still exists.
+    """
     connector_start.refuse_operator(definition)
     shard_layout.refuse_other(conn, definition)
     name = definition.connect.connector

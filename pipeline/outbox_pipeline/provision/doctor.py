@@ -139,7 +139,7 @@ def _plan_findings(planned: ObjectPlan) -> Iterator[Finding]:
 
 
 def _with_position_next_step(found: list[Finding]) -> list[Finding]:
-    """Give the plan's findings about the slot the next step that `servers.positions` recommends.
+    """Replace the next step for a missing or blocked slot with the advice of `servers.positions`.
 
     Unlike the plan, `servers.positions` takes the stored offset into account.
     """

@@ -157,9 +157,9 @@ def compare(
 ) -> Plan:
     """Compare every object with the definition. Changes nothing.
 
-    Queries PostgreSQL, Kafka and Connect at the same time, so that systems that do not answer cost only one
-    time-out. If Kafka or Connect does not answer, its objects are blocked with the reason (`unseen`).
-    If the live pipeline has other shards, the plan says only that: none of its statements may be run.
+    Queries PostgreSQL, Kafka and Connect concurrently, so that their time-outs do not add up. If Kafka or
+    Connect does not answer, its objects are blocked with the reason (`unseen`). If the live shards differ
+    from the definition, the plan reports only this mismatch, because no statement would be safe to run.
     """
     if other := sharding.other_layout(conn, definition):
         return Plan((other,))

@@ -1,4 +1,4 @@
-"""What keeps a pipeline from having the shards of its definition: server, table, or other live shards."""
+"""Check that the server, the table and the existing shards allow the shards that a definition asks for."""
 
 from __future__ import annotations
 

@@ -92,10 +92,11 @@ def plan(
     *,
     require_spare: bool = False,
 ) -> ObjectPlan:
-    """Compare a table with the definition. Pure. `taken` is the result of `days_in_default`.
+    """Compare a table with the definition. Pure.
 
-    The partition of the spare day is missing from each midnight until the next maintenance. That alone is no
-    difference, unless `require_spare` is set.
+    `taken` is the result of `days_in_default`. The last expected daily partition is a spare, and is normally
+    missing between midnight and the next maintenance run. If nothing else differs, it is reported only when
+    `require_spare` is set.
     """
     if outbox.columns is not None:
         return _plan_adopted(live, outbox, rights)

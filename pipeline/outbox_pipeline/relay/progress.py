@@ -41,9 +41,10 @@ class Abandoned(OutboxError):
 
 
 def check_rights(reason: KafkaError, topic: str, *, about_topic: bool) -> None:
-    """Raise AccessDenied if an error means that rights for the relay's transactions are missing.
+    """Raise AccessDenied if the error shows that the relay lacks the ACLs for its transactions.
 
-    `about_topic` means that an error about a topic can only concern the progress topic.
+    Set `about_topic` if a topic authorization error can only refer to the progress topic; such an error then
+    counts too.
     """
     if reason.code() in _FORBIDDEN or (
         about_topic and reason.code() == KafkaError.TOPIC_AUTHORIZATION_FAILED

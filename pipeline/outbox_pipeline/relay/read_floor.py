@@ -22,9 +22,10 @@ FORGET_SECONDS: Final = 60.0
 
 @dataclass(frozen=True, slots=True)
 class Horizon:
-    """The sequence's last value, and the transactions that could write to the outbox once it had been read.
+    """A snapshot of the outbox's sequence and its possible writers.
 
-    `position` is None if the value is unknown because sessions preallocate sequence values (CACHE).
+    `position` is the sequence's last value, or None if sessions preallocate values (CACHE). `writers` holds
+    the transactions that could write to the outbox just after that value was read.
     """
 
     position: int | None

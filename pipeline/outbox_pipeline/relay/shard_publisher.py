@@ -80,7 +80,7 @@ def publish(
 
 
 def _topics_of(records: Sequence[Record]) -> set[str]:
-    """Return the topics of a batch. A topic that can never exist is the fault of its row: RefusedBatch."""
+    """Return the topics of a batch. Raises RefusedBatch for the first row whose topic name is too long."""
     topics = {made.topic for made in records}
     if any(len(topic) > MAX_TOPIC for topic in topics):
         at = next(at for at, made in enumerate(records) if len(made.topic) > MAX_TOPIC)

@@ -45,7 +45,7 @@ class LiveShard:
     phase: ShardPhase = ShardPhase.ACTIVE
 
     def definition(self, pipeline: Definition) -> Definition:
-        """Derive its definition from that of its pipeline."""
+        """Derive this shard's definition from the pipeline's definition."""
         return pipeline.with_shards(self.shard.count).shards[self.shard.number - 1]
 
 
@@ -60,11 +60,11 @@ class ShardLayout:
         return [one for one in self.shards if one.phase in phases]
 
     def counts(self, *phases: ShardPhase) -> list[int]:
-        """List the values of postgres.shards that the shards in these phases belong to."""
+        """List the distinct shard counts (`postgres.shards`) among the shards in these phases."""
         return sorted({one.shard.count for one in self.having(*phases)})
 
     def serves(self, count: int) -> bool:
-        """Tell whether only the shards of a definition with `count` shards have rows to deliver."""
+        """Tell whether all active, draining and drained shards belong to a layout of `count` shards."""
         return self.counts(ShardPhase.ACTIVE, ShardPhase.DRAINING, ShardPhase.DRAINED) in ([], [count])
 
 

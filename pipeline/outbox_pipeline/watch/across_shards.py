@@ -53,7 +53,7 @@ def _findings(verdict: Verdict) -> tuple[Finding, ...]:
 
 
 def _named(found: Finding, verdicts: Sequence[Verdict]) -> Finding:
-    """Begin the cause with the shards that have such a finding, unless all have it."""
+    """Prefix a finding's cause with the numbers of the affected shards, unless all shards are affected."""
     numbers = [
         str(number)
         for number, verdict in enumerate(verdicts, 1)

@@ -80,7 +80,10 @@ class CombinedWatch:
                 )
 
     def _turns_of(self, watch: RunningWatch) -> Turns:
-        """Let pipelines with a server that did not answer wait only for each other."""
+        """Choose the queue in which a watch waits to take its next sample.
+
+        Pipelines with an unresponsive server use a separate queue, so that they do not delay the others.
+        """
         answer = watch.state.answer
         return self._silent if answer is not None and answer.facts.sample.unseen else self._answering
 

@@ -276,11 +276,11 @@ def _flush_lag(points: Sequence[Point], still_from: Point | None, sender: Sender
 
 
 def _counted_from(points: Sequence[Point], still_from: Point | None, lag: float | None) -> Point | None:
-    """Find the sample after which every insert that PostgreSQL's statistics count is still unconfirmed.
+    """Find the sample to use as the baseline for counting unconfirmed inserts.
 
-    A session's rows reach the statistics up to a second late, so the confirmed position may pass a row before
-    it is counted. If the server's flush lag shows that the position stopped long before the first sample, all
-    confirmed rows are counted already.
+    Inserts reach PostgreSQL's statistics up to a second late, so a row may be confirmed before it is counted.
+    The baseline is therefore at least STATISTICS_SECONDS after the confirmed position stopped. If the flush
+    lag shows that it stopped long enough before `still_from`, that sample is used.
     """
     if still_from is None:
         return None

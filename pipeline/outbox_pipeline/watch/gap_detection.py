@@ -227,7 +227,10 @@ def _topic_remade(facts: Facts, postgres: PostgresSample) -> Gap | None:
 
 
 def _not_arrived(facts: Facts, postgres: PostgresSample) -> list[Gap]:
-    """Return a gap if sampled rows are proven missing: only an audit can tell when all others are back."""
+    """Return a gap if sampled rows are proven missing.
+
+    Rows outside the sample may be missing too, and only an audit can show that all have been recovered.
+    """
     proof = facts.sample.proof
     if proof is None or proof.missing_until is None:
         return []

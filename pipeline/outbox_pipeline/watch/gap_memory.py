@@ -111,7 +111,10 @@ class GapMemory:
         return not self._observing(facts) and not standby and table is not None and table.writable
 
     def _write(self, store: GapStore, found: GapChanges, seen_at: float) -> tuple[Gap, ...] | None:
-        """Store the new changes and the gaps kept so far; return the open gaps, or None if that failed."""
+        """Write `found` to the gap table, along with any gaps that are still only in memory.
+
+        Returns the open gaps, or None if the write failed.
+        """
         kept = GapChanges(
             begun=tuple(gap for gap in self._kept if gap.ended_at is None),
             added=tuple(gap for gap in self._kept if gap.ended_at is not None and not gap.empty),

@@ -223,7 +223,10 @@ class Sampler:
     def _offset_seems_behind(
         self, connect: ConnectSample | Unseen | None, seen: PostgresSample | Unseen | None
     ) -> bool:
-        """Whether the slot begins after the stored offset; a fault only if the offset was read later."""
+        """Tell whether the stored offset is behind the slot's `restart_lsn`.
+
+        This indicates a fault only if the offset was read after the slot.
+        """
         offset = connect.offset_lsn if isinstance(connect, ConnectSample) else None
         if offset is None or not isinstance(seen, PostgresSample):
             return False

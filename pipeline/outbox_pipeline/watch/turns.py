@@ -11,9 +11,10 @@ SLOW_SECONDS: Final = 1.0  # a pipeline that takes longer waits for a server, an
 
 
 class Turns:
-    """Lets AT_ONCE threads work inside `with`. One that hangs holds up the next for SLOW_SECONDS at most.
+    """A context manager that admits AT_ONCE threads at a time.
 
-    `slowdown` stretches that time: it is 4 for a process that gets a quarter of a core.
+    A thread stops counting towards the limit after SLOW_SECONDS, so a hanging thread cannot block the others.
+    `slowdown` multiplies that time: it is 4 for a process that gets a quarter of a core.
     """
 
     def __init__(self, slowdown: float = 1.0) -> None:

@@ -98,10 +98,10 @@ class End(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class SecondsLeft:
-    """How long until the slot is invalidated or the disk is full, and the length of the history used.
+    """A forecast of the time until the slot is invalidated or the disk is full.
 
-    `earliest` is the worst case that the history shows, `expected` the probable time. None means that the end
-    is not in sight, for example because no WAL is written.
+    `earliest` is the worst case and `expected` the likely case, based on `history_seconds` of history. Either
+    is None if no end is in sight, for example because no WAL is being written.
     """
 
     end: End

@@ -41,7 +41,10 @@ pytestmark = [pytest.mark.slow, pytest.mark.timeout(3600)]
 
 @pytest.fixture
 def untouched(untouched: Pipeline) -> Pipeline:
-    """With the profile's 10 ms, each idle connector would take a tenth of a core."""
+    """Poll less often in the short test run.
+
+    At the profile's 10 ms, each idle connector uses 10 % of a core.
+    """
     return untouched.changed(connect={"config": {"poll.interval.ms": sized(100, 10)}})
 
 

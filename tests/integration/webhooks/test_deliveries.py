@@ -32,7 +32,10 @@ DEFAULT_RETRIES = replace(POLICY, retry=ABOUT_A_DAY)
 
 
 class SkippingClock:
-    """The clock of the workers. It skips the wait for a retry, which PostgreSQL's clock cannot."""
+    """A worker clock that jumps ahead to the next retry.
+
+    PostgreSQL's clock cannot be advanced, so the job's due time is reset instead.
+    """
 
     def __init__(self, hooks: Hooks) -> None:
         self.hooks = hooks

@@ -38,7 +38,10 @@ class Risk:
 
 @dataclass(frozen=True, slots=True)
 class AdoptionReport:
-    """The three parts of the report, and `limits`: the commands that cannot work here, with the reason."""
+    """The findings about an existing connector, grouped into `same`, `unsafe` and `different`.
+
+    `limits` lists the commands that cannot work for this connector, each with the reason.
+    """
 
     same: tuple[str, ...]
     unsafe: tuple[Risk, ...]
@@ -116,7 +119,10 @@ def _same(survey: Survey, definition: Definition, positions: offsets.Positions, 
 
 
 def _limits(conn: Connection, survey: Survey, definition: Definition) -> tuple[int, tuple[str, ...]]:
-    """Return how many records could be reproduced, and the commands that cannot work."""
+    """Check which commands cannot work for the adopted connector.
+
+    Returns the number of sampled records that could be reproduced, and one message per limitation.
+    """
     equal, reasons = 0, [str(one) for one in deviations(profile.render_for_oldest(definition), definition)]
     # Reading a table can run code of its owner, whom nobody has agreed to trust yet.
     readable = not trust.find_untrusted_of_outbox(conn, survey.table_name)

@@ -37,7 +37,10 @@ _TOO_LARGE: Final = re.compile(r"message size \d+ is larger than (?:configured )
 
 @dataclass(slots=True)
 class Confirms:
-    """What became of some messages, by id. Each is delivered or undeliverable unless `error` is set."""
+    """The outcome of publishing a group of messages.
+
+    Unless `error` is set, every message id is in either `delivered` or `undeliverable`.
+    """
 
     delivered: set[str] = field(default_factory=set)  # confirmed and not returned
     undeliverable: dict[str, str] = field(default_factory=dict)  # returned or too large, with the cause

@@ -43,9 +43,9 @@ class ExchangeClient:
             self._declare(channel)
 
     def difference(self) -> str:
-        """Return how the existing exchange differs in type or durability; empty if not, or not known.
+        """Describe a mismatch in the existing exchange's type or durability; empty if none is detected.
 
-        AMQP only tells that by refusing a declaration, which needs the permission configure.
+        AMQP reveals a mismatch only by rejecting a declaration, which requires the `configure` permission.
         """
         with self._channel() as channel:
             try:
@@ -91,7 +91,7 @@ class ExchangeClient:
 
     @contextmanager
     def _channel(self) -> Iterator[Channel]:
-        """Give a new channel, since an old one has cached the permissions."""
+        """Yield a new channel, because RabbitMQ caches permissions per channel."""
         try:
             channel = self._open_channel()
             channel.add_on_close_callback(self._on_answer)
@@ -168,6 +168,9 @@ def declare(broker: RabbitMQ) -> None:
 
 
 def require_writable(broker: RabbitMQ) -> None:
-    """Raise Unreachable unless the user may publish to the exchange. An alarm passes, since it will end."""
+    """Raise Unreachable unless the user may publish to the exchange.
+
+    A broker alarm is not an error, because it is temporary.
+    """
     with closing(ExchangeClient(broker)) as client:
         client.is_blocked()

@@ -72,7 +72,10 @@ class LatencyProbe:
 
 
 class _TickReader:
-    """One consumer for all probes on a cluster. The thread of one reads; another takes over when it ends."""
+    """A Kafka consumer shared by all latency probes on a cluster.
+
+    One probe's thread reads for all of them. When it stops, another probe's thread takes over.
+    """
 
     def __init__(self) -> None:
         self._probes: set[LatencyProbe] = set()

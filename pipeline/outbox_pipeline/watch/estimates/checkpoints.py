@@ -29,9 +29,9 @@ def next_start(server: ServerSample, rate: float | None) -> float:
 def end_after(
     seconds: float, server: ServerSample, wal: WalPattern, duration: float, points: Sequence[Point] = ()
 ) -> float:
-    """Return the end of the first checkpoint that ends at `seconds` or later, both counted from now.
+    """Return the seconds until the first checkpoint completion that is at least `seconds` away.
 
-    `duration` is how long a checkpoint takes unless much WAL makes it hurry. `points` show when a running
+    `duration` is a checkpoint's normal length; heavy WAL traffic shortens it. `points` show when a running
     checkpoint started; without them, WAL is assumed to have been written at an even rate.
     """
     ends = _ends(server, wal, points, duration, _distance(server))
@@ -58,7 +58,10 @@ def earliest_end_after(
 def _ends(
     server: ServerSample, wal: WalPattern, points: Sequence[Point], duration: float, distance: float
 ) -> Iterator[float]:
-    """Yield in how many seconds each of the next checkpoints ends, if `distance` bytes of WAL trigger one."""
+    """Yield the seconds until each upcoming checkpoint ends.
+
+    `distance` is the number of WAL bytes that triggers a checkpoint.
+    """
     settings = server.settings
     times, positions = zip(*_since_checkpoint(server, points), strict=True)
     start, position = times[0], positions[0]

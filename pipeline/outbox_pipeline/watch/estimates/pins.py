@@ -61,11 +61,11 @@ def restart_age(points: Sequence[Point], slot: Slot, retained: int, wal_rate: fl
 
 
 def young_limit(left: SecondsLeft | None, thresholds: Thresholds) -> float:
-    """Return how many seconds a transaction may be open before it counts as the cause of kept WAL.
+    """Return the age in seconds at which an open transaction is blamed for retaining WAL.
 
-    This is usually `thresholds.pinned`. If the slot may be lost within `warn_left`, the limit is also capped
-    at a third of the time left, and at the time after which the server must have logged the transaction in a
-    list of running transactions.
+    This is usually `thresholds.pinned`. If the slot may be lost within `warn_left`, the age is capped at a
+    third of the time left and at SNAPSHOT_SECONDS. After SNAPSHOT_SECONDS, the server must have logged the
+    transaction as running.
     """
     if left is None or left.earliest is None or left.earliest >= thresholds.warn_left:
         return thresholds.pinned

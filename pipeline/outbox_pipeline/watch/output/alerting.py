@@ -12,9 +12,10 @@ POSTGRES_EXPORTER = "alerts_postgres_exporter.yml"
 
 
 def rules(definition: Definition, file: str = OWN) -> str:
-    """Fill in one of the two rule files. That for postgres_exporter gets a group of rules for each slot.
+    """Render one of the two alert rule templates for a pipeline.
 
-    Names of pipelines and slots contain no characters that need quoting.
+    The postgres_exporter template produces one rule group per slot. Pipeline and slot names never need
+    quoting.
     """
     text = resources.files(__package__).joinpath(file).read_text("utf-8")
     first, *others = (_filled(text, one) for one in ((definition,) if file == OWN else definition.shards))

@@ -98,7 +98,10 @@ def charts_of(answer: Assessment, period: TrendPeriod = HOURS) -> list[Chart]:
 
 
 def forecast_of(facts: Facts) -> ChartForecast | None:
-    """Return the forecast while WAL piles up, otherwise for the case that it began to; None if far off."""
+    """Forecast when the slot will be lost or the disk will be full; None if that is unknown or far off.
+
+    If WAL is not piling up, the forecast assumes that the connector stops now.
+    """
     piling_up = None if facts.will_be_gone else facts.left
     known = [left for left in ([piling_up] if piling_up else facts.reserve) if left.expected is not None]
     left = min(known, key=lambda one: one.expected or 0.0, default=None)

@@ -20,7 +20,7 @@ _PATHS = b"try / /metrics /healthz /readyz /status.json /pipelines/NAME/\n"
 
 @dataclass(frozen=True, slots=True)
 class CombinedPages:
-    """The pages of each pipeline by its name, and why other files are not watched."""
+    """The status pages keyed by pipeline name, and the error for each definition file that is not watched."""
 
     sites: Mapping[str, StatusPages]
     errors: Mapping[str, OutboxError]

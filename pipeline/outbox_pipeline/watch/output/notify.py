@@ -51,10 +51,11 @@ def decide(
 ) -> tuple[NotificationState, Notice | None]:
     """Decide whether to send a notification. Pure; call it with every verdict.
 
-    A verdict is reported once it has lasted SETTLE_SECONDS, or at once if it is critical and worse than the
-    last one reported. All verdicts of severity ok count as one, so a change between healthy, idle and
-    catching up is not reported. While verdicts keep changing, there is at most one notification in
-    STORM_SECONDS, unless it gets worse or little time is left.
+    A verdict is reported once it has lasted SETTLE_SECONDS, and no sooner than STORM_SECONDS after the last
+    notification. A critical verdict skips both waits if it is worse than the last one reported, or if little
+    time is left.
+
+    Changes between verdicts of severity ok (healthy, idle, catching up) are not reported.
     """
     key = _reported_key(verdict)
     if state.seen is not key:

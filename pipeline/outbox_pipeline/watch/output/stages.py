@@ -64,7 +64,7 @@ def tree(facts: Facts) -> list[Stage]:
 
 
 def judged(answer: Assessment) -> list[Stage]:
-    """List the tree of stages; a finding about a stage raises the severity of its own state."""
+    """List the stages in tree order, raising each stage's severity to that of its worst finding."""
     verdict = answer.verdict
     findings = [(verdict.key.value, verdict.severity), *((f.code, f.severity) for f in verdict.findings)]
 

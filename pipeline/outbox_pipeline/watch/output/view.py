@@ -29,7 +29,7 @@ CURVE_COLUMNS = 72
 
 
 def sparkline(chart: Chart, series: ChartSeries, width: int) -> str:
-    """Draw a line as blocks along the chart's time, scaled to its highest line. Gaps stay blank."""
+    """Draw a series as block characters, scaled to the peak of all series in the chart. Gaps stay blank."""
     top = max(one.peak for one in chart.series) or 1.0
     cells = [" "] * width
     for segment in series.segments:

@@ -23,7 +23,10 @@ HOURS = TrendPeriod(6 * 3600, 120)
 
 @dataclass(frozen=True, slots=True)
 class TrendPoint:
-    """The peaks of an interval that ends `at`, and the counters at its end. None: not seen."""
+    """The peak values and final counter values of the interval that ends at time `at`.
+
+    A value is None if it was not observed.
+    """
 
     at: float
     retained: int | None = None

@@ -208,9 +208,9 @@ def _start(probe: Probe, number: int, ends: Offsets, starts: Offsets) -> int:
 def _reads(
     probes: Sequence[Probe], parts: Mapping[bytes, Sequence[int]], ends: Offsets, starts: Offsets
 ) -> dict[Partition, _Read]:
-    """Plan which partitions to read, without those in which nothing has arrived since the last search.
+    """Plan which partitions to read, skipping those with no new records since the last search.
 
-    A partition that is read is searched for all of its probes, because reading goes on beyond `ends`.
+    Each read looks for all of the partition's probes, because it may continue past the offset in `ends`.
     """
     found: dict[Partition, _Read] = {}
     needed: set[Partition] = set()

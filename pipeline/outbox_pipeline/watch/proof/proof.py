@@ -263,13 +263,16 @@ def conclude(state: ProofState, searched: Searched, confirmed: int | None, at: f
 
 
 def _oldest_and_newest(missing: Sequence[Probe]) -> tuple[Probe, ...]:
-    """Keep both ends, because a recovery that is still running has published only the oldest rows."""
+    """Limit the missing rows to KEPT_MISSING, keeping the oldest and the newest.
+
+    Both ends are needed because a recovery that is still running has published only the oldest rows.
+    """
     half = KEPT_MISSING // 2
     return (*missing[:half], *missing[half:][-half:])
 
 
 def earlier_places(before: ProofState, after: ProofState) -> list[Probe]:
-    """Return the rows that have just been concluded missing, to be searched for before their `starts`.
+    """Return probes for the newly missing rows, rewound to search the records before their `starts`.
 
     PostgreSQL sends a transaction to a slot as soon as its commit is flushed. If the commit then waits for a
     synchronous standby, its records are in Kafka before its rows become visible (measured on 18).

@@ -75,7 +75,7 @@ class Prover:
     def _searched(
         self, state: ProofState, sample: Sample, kafka: KafkaSample, settled: int | None
     ) -> ProofState:
-        """Search for the wanted rows, and once more among earlier records before one counts as missing."""
+        """Search Kafka for the wanted rows, and check earlier offsets before declaring a row missing."""
         search = partial(self._reader.search, ends=kafka.ends, starts=kafka.starts, names=self._names(sample))
         searched = search(proof.wanted(state))
         earlier = search(proof.earlier_places(state, proof.conclude(state, searched, settled, sample.at)))

@@ -1,4 +1,4 @@
-"""Rules about the shards of the capture: the live ones are not the definition's, or are being replaced."""
+"""Rules that report an unfinished reshard, or live shards that differ from the definition."""
 
 from __future__ import annotations
 

@@ -136,7 +136,7 @@ def without_explained(findings: list[Finding]) -> list[Finding]:
 
 
 def _seen(facts: Facts, slot: Slot, left: SecondsLeft) -> Iterator[tuple[str, str]]:
-    """Yield each thing that keeps WAL with the step that ends it, the most important first."""
+    """Yield a (description, next step) pair for each cause of WAL retention, most important first."""
     postgres = facts.postgres
     if postgres is None:
         return

@@ -248,7 +248,7 @@ def kafka_unreachable(facts: Facts) -> Finding | None:
 
 
 def longest_wait(relay: RelaySample) -> str:
-    """Return how long the oldest event has waited, for the end of a cause; empty if none waits."""
+    """Format the oldest event's waiting time as a suffix for a finding's cause; empty if none waits."""
     waits = relay.oldest_seconds
     return f"; the oldest event has waited {duration(waits)}" if waits is not None and waits >= 1 else ""
 

@@ -17,7 +17,7 @@ _ERROR_BYTES = 200
 
 
 def webhook_failing(facts: Facts) -> Finding | None:
-    """Report endpoints that the workers have stopped, or else those with dead letters."""
+    """Report endpoints that the workers have stopped; if there are none, endpoints with dead letters."""
     sample = facts.sample.webhooks
     if not isinstance(sample, WebhooksSample):
         return None

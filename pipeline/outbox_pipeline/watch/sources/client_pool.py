@@ -21,7 +21,7 @@ class PerCluster(Generic[Shared]):
         self._objects: WeakValueDictionary[frozenset[tuple[str, str]], Shared] = WeakValueDictionary()
 
     def of(self, kafka: Kafka) -> Shared:
-        """Return the object for these client settings."""
+        """Return the object shared by all callers with these client settings, creating it if needed."""
         with self._lock:
             return self._objects.setdefault(frozenset(kafka.client.items()), self._create())
 
@@ -44,5 +44,5 @@ class ClientPool(Generic[Shared]):
         idle.append(client)
 
     def clear(self) -> None:
-        """Drop all clients; those in use when their blocks end."""
+        """Drop the idle clients now. Borrowed clients are dropped when they are returned."""
         self._idle = []

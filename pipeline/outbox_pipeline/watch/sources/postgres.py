@@ -209,7 +209,10 @@ class PostgresSource:
         return replace(sample, recent=recent_events.read(events, asked_at, self._shape.id_kind))
 
     def _with_shards(self, sample: PostgresSample, layout: Any, row_filter: str | None) -> PostgresSample:
-        """Add the live shards, and compare a shard's row filter. A locked table leaves the last result."""
+        """Add the live shard layout to a sample, and check this shard's row filter.
+
+        If the filter could not be read because the table is locked, the previous result is reused.
+        """
         if layout is not None:
             sample = replace(sample, layout=shard_layout.parse(layout, **self._base_names))
         if self._shard is None or sample.publication is None:
