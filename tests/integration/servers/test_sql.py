@@ -180,7 +180,8 @@ def _fields(name: str) -> set[str]:
 
 
 def _of_relay(name: str, rows: RowFormat) -> sql.Composed:
-    return sql.SQL(statements.get(name)).format(**identifiers(relay_names(rows.definition), rows, 8))
+    places = identifiers(relay_names(rows.definition), rows, 8)
+    return sql.SQL(statements.get(name)).format(unroutable="x", **places)
 
 
 def relay_ddl(rows: RowFormat) -> tuple[sql.Composed, ...]:
