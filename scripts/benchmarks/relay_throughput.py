@@ -67,6 +67,7 @@ def measure(servers: Servers, rounds: int, events: int, seconds: float, log: Log
     values = {"dsn": servers.dsn("shop"), "bootstrap": servers.bootstrap, "aggregate": AGGREGATE_TYPE}
     definition = loads(DEFINITION.format(**values), source="bench", environ=os.environ)
     with postgres.as_admin(definition, "bench") as conn:
+        conn.execute("SET search_path = public")  # an administrative session searches only pg_catalog
         conn.execute("CREATE EXTENSION IF NOT EXISTS pg_walinspect")
         conn.execute("DROP TABLE IF EXISTS outbox CASCADE")
         conn.execute("DROP TABLE IF EXISTS outbox_relay, outbox_relay_batch, outbox_dead_letter, outbox_road")
