@@ -82,7 +82,7 @@ class Postgres:
 
 @dataclass(frozen=True, slots=True)
 class CaptureShard:
-    """One of `count` parts of the capture, each with its own publication, slot and connector."""
+    """One of `count` shards of an outbox, each with its own publication, slot and connector."""
 
     number: int  # from 1
     count: int
@@ -100,7 +100,10 @@ class CaptureShard:
 
     @classmethod
     def named(cls, name: str, base: str) -> Self | None:
-        """Return the shard of a slot or publication; None if its name is not derived from `base`."""
+        """Parse the shard from a slot or publication name such as `<base>_1of4`.
+
+        `base` alone means shard 1 of 1. Returns None if `name` is not derived from `base`.
+        """
         if name == base:
             return cls(1, 1)
         match = re.fullmatch(rf"{re.escape(base)}_([1-9]\d?)of([1-9]\d?)", name)
@@ -110,10 +113,10 @@ class CaptureShard:
 
 @dataclass(frozen=True, slots=True)
 class OutboxColumns:
-    """The column names of a table that `apply` did not create, as PostgreSQL stores them.
+    """The unquoted column names of an existing outbox table that `apply` did not create.
 
-    An empty text means that the key is not set. Then the column with the contract's name is used, if the
-    table has one.
+    An empty string means that no name is configured. In that case the column with the standard name is used,
+    if the table has such a column.
     """
 
     id: str = ""
@@ -132,7 +135,7 @@ class OutboxColumns:
 
 @dataclass(frozen=True, slots=True)
 class Outbox:
-    """The outbox table and the roles that write to it. `columns` is None for the columns of the contract."""
+    """The settings of the outbox table. `columns` is None if the table has the standard columns."""
 
     table: TableName
     writers: tuple[str, ...]
@@ -145,7 +148,7 @@ class Outbox:
     add_constraints: bool = False  # apply adds CHECK constraints to such a table
 
     def column(self, name: str) -> str:
-        """Return the table's name for a column of the contract."""
+        """Map a standard column name, such as `aggregate_id`, to the actual column name in this table."""
         return (getattr(self.columns, name) if self.columns else "") or name
 
 
@@ -160,7 +163,7 @@ class Encoding(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class Placement:
-    """A column, and its name as a header or as a member of the envelope."""
+    """A mapping from an outbox column to the name of a record header or envelope field."""
 
     column: str
     name: str
@@ -168,7 +171,7 @@ class Placement:
 
 @dataclass(frozen=True, slots=True)
 class RecordFormat:
-    """The format of the record that the Event Router builds from a row. The defaults are the contract's."""
+    """The format of the Kafka records built from outbox rows. The defaults give the standard format."""
 
     key: Encoding = Encoding.PLAIN
     value: Encoding = Encoding.PLAIN
@@ -192,7 +195,7 @@ class TopicSpec:
 
 @dataclass(frozen=True, slots=True)
 class Kafka:
-    """The Kafka side. `client` is passed to librdkafka unchanged and may contain secrets."""
+    """A pipeline's Kafka settings. `client` is passed to librdkafka unchanged and may contain secrets."""
 
     client: Mapping[str, str] = field(repr=False)
     topic: str  # template with {aggregate_type}
@@ -218,7 +221,7 @@ class ConnectAuth:
 
 
 class ManagedBy(StrEnum):
-    """Who registers the connector's configuration."""
+    """The tool that registers the connector with Kafka Connect: outboxctl or an external operator."""
 
     OUTBOXCTL = "outboxctl"
     OPERATOR = "operator"
@@ -226,10 +229,13 @@ class ManagedBy(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class KeptProperty:
-    """A property that Kafka Connect does not store as its plain value; see `kept_properties`."""
+    """An entry of `connect.keep`: a property of an adopted connector whose stored form is preserved.
+
+    In Kafka Connect, the property is unset, a literal secret or a reference. See `kept_properties`.
+    """
 
     stored: str  # `absent`, `secret` or a `${provider:...}` reference
-    value: str | None = None  # what that stands for, if the definition says so
+    value: str | None = None  # the effective value, if the definition provides one
 
 
 @dataclass(frozen=True, slots=True)
@@ -270,7 +276,7 @@ class RabbitMQ:
 
 @dataclass(frozen=True, slots=True)
 class WatchedWebhooks:
-    """The inbox whose webhook endpoints are watched; none if `inbox` is empty."""
+    """The settings for monitoring the webhook endpoints of an inbox. An empty `inbox` disables monitoring."""
 
     inbox: str
     dsn: Secret  # empty: the outbox's database, as the administrator
@@ -279,7 +285,11 @@ class WatchedWebhooks:
 
 @dataclass(frozen=True, slots=True)
 class WatchSection:
-    """How the pipeline is watched. `ticker` is None if the connector sends its own heartbeat."""
+    """A pipeline's monitoring settings.
+
+    `ticker` is the interval between the heartbeats that `outboxctl watch` sends, or None if the connector
+    sends its own heartbeats.
+    """
 
     ticker: timedelta | None
     roles: tuple[
@@ -305,7 +315,7 @@ class Definition:
     connect: Connect
     watch: WatchSection
     record: RecordFormat = RecordFormat()
-    rabbitmq: RabbitMQ | None = None  # if set, `kafka` names no broker and the connector's login no role
+    rabbitmq: RabbitMQ | None = None  # if set, the Kafka settings and the connector's role are empty
     shard: CaptureShard | None = None  # set in the definitions that `shards` derives
 
     @property
@@ -321,11 +331,11 @@ class Definition:
 
     @property
     def whole(self) -> Definition:
-        """The definition of the whole pipeline; `self` unless this definition describes a shard."""
+        """The definition of the pipeline that this shard belongs to, or `self` if this is not a shard."""
         return self if self.shard is None else self._of_shard(None)
 
     def with_shards(self, count: int) -> Definition:
-        """Return the definition of the whole pipeline with another value of postgres.shards."""
+        """Return a copy of the whole pipeline's definition with `postgres.shards` set to `count`."""
         return replace(self.whole, postgres=replace(self.whole.postgres, shards=count))
 
     def _of_shard(self, shard: CaptureShard | None) -> Definition:
@@ -348,12 +358,12 @@ class Definition:
 
     @property
     def capture_name(self) -> str:
-        """The pipeline's name; for a shard, with the shard's suffix."""
+        """The pipeline's name, followed by a suffix such as `-1of4` if this definition describes a shard."""
         return f"{self.pipeline}-{self.shard.suffix}" if self.shard else self.pipeline
 
     @property
     def follows_contract(self) -> bool:
-        """Whether the table has the contract's columns and its rows become the contract's records."""
+        """Whether the pipeline uses the standard outbox columns and the standard record format."""
         return self.outbox.columns is None and self.record == RecordFormat()
 
     @property

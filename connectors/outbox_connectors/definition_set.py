@@ -24,10 +24,11 @@ class DefinitionSet:
 
 
 def load_all(paths: Iterable[Path], environ: Mapping[str, str]) -> DefinitionSet:
-    """Read files in the given order, and the YAML files of folders in the order of their names.
+    """Load the definitions from files and folders, collecting errors instead of raising them.
 
-    Of two files that name the same pipeline, slot or connector, the later one is rejected. A file that is
-    given twice is read once.
+    Paths are read in the given order, and the YAML files in a folder are sorted by name. If two files use the
+    same pipeline, slot or connector name, the later file is rejected. A file that is given twice is read
+    once.
     """
     files: dict[str, Path] = {}
     rejected: dict[str, DefinitionError] = {}
@@ -73,7 +74,10 @@ def _claim_names(definition: Definition, owners: dict[tuple[str, str], str]) -> 
 
 
 def _unique_names(definition: Definition) -> Iterator[tuple[str, str]]:
-    """Yield each name that only one pipeline may have, with the server on which it must be unique."""
+    """Yield (name, server) pairs for the pipeline, slot and connector names that must be unique.
+
+    `server` is the scope of uniqueness. It is empty for the pipeline name, which must be globally unique.
+    """
     login = definition.postgres.connector
     yield f"pipeline {definition.pipeline}", ""
     for one in (definition, *definition.shards):

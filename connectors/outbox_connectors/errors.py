@@ -6,8 +6,8 @@
     ├── EventError (ValueError)      2  an event that could never be delivered
     ├── Unreachable                  6  PostgreSQL, Kafka or Connect does not answer, or denies access
     │   ├── LoginFailed              6  the server rejects the user or password
-    │   └── AccessDenied             6  the user can log in but lacks a right
-    ├── Refused                      7  a guard stopped what could lose or repeat events
+    │   └── AccessDenied             6  the user can log in but lacks a privilege
+    ├── Refused                      7  a safety check blocked an operation that could lose or repeat events
     └── Failed                       1  the operation was attempted and failed
 
 Every error is one line: what is wrong, where, and what to do next. The other packages add subclasses.
@@ -34,7 +34,7 @@ class ExitCode(IntEnum):
 
 
 class OutboxError(Exception):
-    """The root of every error this project raises on purpose."""
+    """The base class of all errors that this project raises deliberately."""
 
     exit_code: ClassVar[ExitCode] = ExitCode.FAILED
 
@@ -61,7 +61,7 @@ class DefinitionError(OutboxError):
 
 
 class UsageError(OutboxError):
-    """The call itself is wrong, independent of the state of the pipeline."""
+    """The command line or the arguments of a function call are invalid."""
 
     exit_code = ExitCode.USAGE
 
@@ -83,7 +83,7 @@ class LoginFailed(Unreachable):
 
 
 class AccessDenied(Unreachable):
-    """The server answers, but the user lacks a right."""
+    """The server is reachable, but the user lacks a required privilege."""
 
 
 class Refused(OutboxError):

@@ -1,7 +1,7 @@
-"""Validate an event before the database is touched, and print its JSON as PostgreSQL's jsonb does.
+"""Validate events before they reach the database, and format JSON as PostgreSQL's jsonb does.
 
-`validate` rejects exactly the events that could not be delivered, by the limits in `record`; the table's
-CHECK constraints enforce the same limits on every other writer.
+`validate` rejects exactly the events that could not be delivered, using the limits in `record`. The table's
+CHECK constraints enforce the same limits on all other writers.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ class UnsafeAggregateType(EventError):
 
 
 class InvalidText(EventError):
-    """A text that PostgreSQL or Kafka cannot store, or an empty text where a value is required."""
+    """A string that PostgreSQL or Kafka cannot store, or an empty string where a value is required."""
 
 
 class InvalidJson(EventError):
@@ -62,7 +62,7 @@ class Encoded:
 def validate(event: Event, payload: Payload | None = None) -> None:
     """Raise EventError for an event that could never be delivered. No I/O.
 
-    `payload` is the type of the outbox's payload column; None accepts what either type could hold.
+    `payload` is the type of the outbox's payload column. If it is None, both JSON and bytes are accepted.
     """
     encode(event, payload)
 
@@ -170,8 +170,8 @@ def _utf8(name: str, text: str) -> bytes:
 def json_text(name: str, value: Json | JsonText, limit: int) -> str:
     """Encode a JSON value for a jsonb column.
 
-    `limit` is the maximum size in bytes of the text that PostgreSQL prints for the jsonb: the record contains
-    that text. `name` is the field that errors mention. Raises InvalidJson, InvalidText or TooLarge if
+    `limit` is the maximum size in bytes of the jsonb's text representation, which is the form sent to Kafka.
+    `name` is the field name to use in error messages. Raises InvalidJson, InvalidText or TooLarge if
     PostgreSQL would reject the value or it exceeds the limit.
     """
     try:
@@ -219,12 +219,12 @@ _Tree: TypeAlias = "bool | str | Decimal | list[_Tree] | dict[str, _Tree] | None
 
 
 def jsonb_text(text: str) -> str:
-    """Print a JSON text as PostgreSQL's jsonb does.
+    """Normalize a JSON string to the text that PostgreSQL outputs for the same jsonb value.
 
-    Keys are sorted by their length in bytes, then by their bytes; of duplicate keys the last one is kept. One
-    blank follows each `:` and `,`. Numbers are printed without exponent (`1e3` as `1000`) and keep their
-    digits (`1.50`). Unicode escapes become characters. Raises ValueError for invalid JSON and for a number
-    that jsonb cannot store.
+    Keys are sorted by their length in bytes, then bytewise. If a key is duplicated, the last value wins. One
+    space follows each `:` and `,`. Numbers have no exponent (`1e3` becomes `1000`) and keep trailing zeros
+    (`1.50`). Unicode escapes are decoded. Raises ValueError for invalid JSON and for a number that jsonb
+    cannot store.
     """
     tree: _Tree = json.loads(text, parse_float=Decimal, parse_int=Decimal, parse_constant=_no_constant)
     return "".join(_printed(tree))

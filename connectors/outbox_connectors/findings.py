@@ -1,4 +1,4 @@
-"""A finding: code, severity, cause and next step, each in one line."""
+"""The result type of all checks: a finding with a code, a severity, a cause and a next step."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from outbox_connectors.errors import ExitCode
 
 
 class Severity(StrEnum):
-    """How severe a finding is. Critical: events can be lost, or none are delivered."""
+    """The severity of a finding. CRITICAL means that events can be lost or that delivery has stopped."""
 
     OK = "ok"
     WARNING = "warning"
@@ -38,11 +38,11 @@ class FindingKind(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class Finding:
-    """A result of a check, written so that it is understood without a manual.
+    """The result of a check, worded so that a user can understand it without the manual.
 
-    `cause` is a sentence that contains the relevant names and numbers; `next_step` is a command or a setting,
-    empty if nothing needs to be done. `source` names the documentation or measurement that it rests on,
-    `evidence` the figures that led to it. `kind` is set for findings about a connector's configuration.
+    `cause` is a sentence with the relevant names and numbers. `next_step` is a command or a setting, and is
+    empty if no action is needed. `source` cites the supporting documentation or measurement. `evidence` holds
+    the observed values. `kind` is set only for findings about a connector's configuration.
     """
 
     code: str

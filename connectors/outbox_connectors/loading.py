@@ -62,7 +62,7 @@ def load(path: Path, environ: Mapping[str, str]) -> Definition:
 
 
 def loads(text: str, *, source: str, environ: Mapping[str, str]) -> Definition:
-    """Read a definition from `text`; `source` names it in messages. Raises DefinitionError."""
+    """Parse a definition from `text`, using `source` as the file name in errors. Raises DefinitionError."""
     try:
         root = yaml.compose(text, Loader=yaml.SafeLoader)
     except yaml.MarkedYAMLError as error:
@@ -88,7 +88,7 @@ def loads(text: str, *, source: str, environ: Mapping[str, str]) -> Definition:
 
 
 def _with_kept_values(definition: Definition) -> Definition:
-    """Add to each property of `connect.keep` the value that it stands for."""
+    """Return the definition with the effective value filled in for each `connect.keep` property."""
     connect = definition.connect
     if not connect.keep:
         return definition
@@ -117,7 +117,7 @@ def _syntax_error(error: yaml.MarkedYAMLError, source: str) -> DefinitionError:
 
 
 class _Tree:
-    """Convert PyYAML's nodes to those of `nodes`, each only once even if several aliases refer to it."""
+    """A converter from PyYAML nodes to `Node` objects. A node shared by aliases is converted only once."""
 
     def __init__(self, source: str, environ: Mapping[str, str]) -> None:
         self._source = source

@@ -24,7 +24,7 @@ from outbox_connectors.text.masking import shown
 _VERSION = re.compile(r"(\d+)\.(\d+)(?:\.(\d+))?(?:[.-]([A-Za-z]+)(\d*))?.*")
 _QUALIFIERS = ("snapshot", "alpha", "beta", "cr", "final")
 
-# The properties that say what a connector reads. An adopted connector gets no others from the profile.
+# The properties that select the data source. An adopted connector gets only these from the profile.
 _SOURCE: Final = (
     "connector.class",
     "database.",
@@ -49,7 +49,7 @@ class Version:
 
     @classmethod
     def parse(cls, text: str) -> Self:
-        """Read `3.7.0.Final`, `3.7`, `3.8.0-SNAPSHOT`. Raises ValueError."""
+        """Parse a version such as `3.7.0.Final`, `3.7` or `3.8.0-SNAPSHOT`. Raises ValueError."""
         match = _VERSION.fullmatch(text.strip())
         if match is None:
             raise ValueError(f"not a Debezium version: {text!r}")
@@ -74,7 +74,7 @@ FIXES_COPY_PAGES: Final = Version(3, 7, 1)
 
 @dataclass(frozen=True, slots=True)
 class Property:
-    """One property of the profile. The comment at the top of `event_router.yaml` explains the fields."""
+    """A connector property listed in `event_router.yaml`, whose header comment explains the fields."""
 
     key: str
     value: str
@@ -88,7 +88,10 @@ class Property:
     routes: bool = False
 
     def applies(self, form: str, payload: str, debezium: Version) -> bool:
-        """Tell whether the property applies to this heartbeat form, payload type and version."""
+        """Return whether the property applies to this heartbeat mode, payload type and Debezium version.
+
+        `form` is "ticker" if `outboxctl watch` sends the heartbeats, or "heartbeat" if the connector does.
+        """
         if self.form not in ("", form) or self.payload not in ("", payload):
             return False
         if self.since and debezium < Version.parse(self.since):
@@ -110,7 +113,7 @@ class Reason:
 
 @cache
 def properties() -> tuple[Property, ...]:
-    """Read the whole profile: the properties of all forms and versions."""
+    """Load all connector properties from `event_router.yaml`, regardless of when they apply."""
     text = resources.files(__package__).joinpath("event_router.yaml").read_text("utf-8")
     return tuple(
         Property(**entry) for entry in yaml.load(text, getattr(yaml, "CSafeLoader", yaml.SafeLoader))
@@ -130,9 +133,9 @@ def render(definition: Definition, *, debezium: Version, postgres_major: int) ->
 
 
 def render_for_oldest(definition: Definition) -> dict[str, str]:
-    """Render the configuration for the oldest supported versions.
+    """Render the connector configuration for the oldest supported Debezium and PostgreSQL versions.
 
-    Use it for what is the same in every version, such as the names of headers and the form of records.
+    Use this to look up version-independent settings, such as header names and the record format.
     """
     return render(definition, debezium=OLDEST, postgres_major=OLDEST_POSTGRES)
 
@@ -197,7 +200,11 @@ def pattern(name: str) -> str:
 
 
 def _topic_creation(definition: Definition) -> dict[str, str]:
-    """Render topic.creation.*: the defaults, and a group for messages and for each aggregate that differs."""
+    """Render the connector's `topic.creation.*` properties.
+
+    They consist of the defaults, a group for the logical message topics, and a group for each aggregate type
+    with non-default topic settings. The result is empty for an adopted connector.
+    """
     if definition.connect.adopted:
         return {}
     defaults = definition.kafka.defaults
@@ -258,7 +265,7 @@ def reasons(definition: Definition, *, debezium: Version, postgres_major: int) -
 def protected_overrides(
     definition: Definition, *, debezium: Version, postgres_major: int
 ) -> tuple[Finding, ...]:
-    """Find the overrides in `connect.config` that remove a protection or contradict the definition."""
+    """Return a warning for each `connect.config` override that is unsafe or contradicts the definition."""
     if definition.connect.adopted:
         return ()  # connect.config holds its whole configuration, which `checks` examines
     found = []
@@ -267,8 +274,8 @@ def protected_overrides(
         if prop.key not in own or own[prop.key] == value:
             continue
         if prop.set_by:
-            cause = f"connect.config sets {prop.key}, which follows {prop.set_by}"
-            remedy = f"set {prop.set_by} instead: everything else follows it too"
+            cause = f"connect.config sets {prop.key}, which is derived from {prop.set_by}"
+            remedy = f"set {prop.set_by} instead: other settings are derived from it too"
         elif prop.protects:
             cause = f"connect.config sets {prop.key}={shown(prop.key, own[prop.key])}. {prop.why}"
             remedy = f"remove it: the profile sets {value}"
@@ -279,13 +286,14 @@ def protected_overrides(
 
 
 def known_losses(definition: Definition, *, debezium: Version) -> tuple[Finding, ...]:
-    """Report how this Debezium version can lose events with this definition.
+    """Return warnings about known Debezium bugs that can lose events with this definition.
 
-    Nothing is reported with the default ticker, for which no loss is known.
+    These bugs affect the connector's own heartbeats. No loss is known when `watch.ticker` is enabled, which
+    is the default.
     """
     if definition.watch.ticker is not None or "heartbeat.interval.ms" not in render_for_oldest(definition):
         return ()
-    remedy = "set watch.ticker (10s) and run `outboxctl watch`: no loss is known then"
+    remedy = "set watch.ticker (10s) and run `outboxctl watch`: that setup has no known loss"
     if debezium < FIXES_COMMIT_OFFSETS:
         cause = (
             f"Debezium {debezium} with its own heartbeat: a crash within one heartbeat interval after a"

@@ -1,4 +1,4 @@
-"""An event, the row that holds it and the Kafka record it becomes: the contract, byte for byte.
+"""The contract: the exact formats of an event, its outbox row and the resulting Kafka record.
 
 Two programs must produce the same record from the same row: Debezium's EventRouter as `profile`
 configures it, and the relay. This module contains everything they have to agree on, and nothing else.
@@ -94,7 +94,10 @@ MAX_EVENT_VERSION: Final = 2**31 - 1
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Event:
-    """An event as a writer describes it. Without a `payload` it is a tombstone; bytes need a bytea column."""
+    """An event that an application writes to the outbox.
+
+    A `payload` of None produces a tombstone. A bytes payload requires an outbox with a bytea column.
+    """
 
     id: UUID
     aggregate_type: str
@@ -110,7 +113,7 @@ class Event:
 
 
 class EventFields(TypedDict, total=False):
-    """The keyword arguments of every function that creates an Event, besides its id and time."""
+    """The keyword arguments shared by all functions that create an Event, excluding the id and timestamp."""
 
     aggregate_type: Required[str]
     aggregate_id: Required[str]

@@ -1,4 +1,4 @@
-"""The connector properties that follow from `outbox.columns` and `record` of a definition. Pure."""
+"""Derive connector properties from a definition's `outbox.columns` and `record`. Performs no I/O."""
 
 from __future__ import annotations
 
@@ -27,10 +27,10 @@ DEFAULT_ROUTE: Final = "outbox.event.${routedByValue}"
 
 
 def headers_of(definition: Definition) -> tuple[Placement, ...]:
-    """Return the headers after `id`, in order.
+    """Return the column-to-header mappings for all record headers that follow `id`, in order.
 
-    The router fails on a column that the table lacks. So if `outbox.columns` is set and `record.headers` is
-    not, only the columns that are named there become headers.
+    If `outbox.columns` is set and `record.headers` is not, only columns listed in `outbox.columns` become
+    headers. This is because the router fails on a column that the table lacks.
     """
     if definition.record.headers is not None:
         return definition.record.headers
@@ -40,7 +40,10 @@ def headers_of(definition: Definition) -> tuple[Placement, ...]:
 
 
 def format_properties(definition: Definition) -> dict[str, str]:
-    """Render the properties that decide the bytes of a record. An empty value stands for the default."""
+    """Render the connector properties that determine the record format.
+
+    An empty value means that the property should be left at its default.
+    """
     record, binary = definition.record, definition.outbox.payload is Payload.BYTEA
     prefix = f"transforms.{router_alias(definition.connect.config)}."
     return {
@@ -52,13 +55,16 @@ def format_properties(definition: Definition) -> dict[str, str]:
 
 
 def router_alias(config: Mapping[str, str]) -> str:
-    """Return the name of the Event Router in `transforms`; `outbox` if the configuration has none."""
+    """Return the name of the Event Router in `transforms`, or `outbox` if the configuration has none."""
     aliases = (alias.strip() for alias in config.get("transforms", "").split(","))
     return next((alias for alias in aliases if config.get(f"transforms.{alias}.type") == ROUTER), "outbox")
 
 
 def encoding_of(config: Mapping[str, str], part: str, *, binary: bool = False) -> Encoding:
-    """Return how a configuration encodes the `key` or the `value`. `binary` means that it is a bytea."""
+    """Return the encoding that a connector uses for `part`, which is "key" or "value".
+
+    Pass `binary=True` if the source column is a bytea.
+    """
     converter = config.get(f"{part}.converter", "").strip()
     if converter == JSON_CONVERTER:
         schemas = config.get(f"{part}.converter.schemas.enable", "").strip().lower()

@@ -21,10 +21,10 @@ _NO_TEXT = frozenset({"on", "off", "yes", "no", "y", "n", "true", "false", "null
 
 
 def text(pipeline: str, *, database: str, destination: str = "kafka") -> str:
-    """Return a commented definition for a pipeline of that name, with defaults for everything else.
+    """Return the commented YAML of a new definition file for `pipeline`, using default settings.
 
-    Topic names begin with the pipeline's name, which is shortened if the longest topic name would be too
-    long. Raises UsageError for an invalid name.
+    Topic names start with the pipeline's name, truncated if necessary to fit Kafka's length limit. Raises
+    UsageError for an invalid name.
     """
     name = "starting_file_rabbitmq.yaml" if destination == "rabbitmq" else "starting_file.yaml"
     template = files(__package__).joinpath(name).read_text("utf-8")
@@ -41,7 +41,10 @@ def scalar(name: str) -> str:
 
 
 def _check_names(pipeline: str, database: str) -> None:
-    """Validate the names on their own, so that the error does not refer to a line of the template."""
+    """Raise UsageError if the pipeline or database name is invalid.
+
+    The names are validated separately so that the error does not point to a line of the template.
+    """
     connector = {"database": database, "host": "localhost", "user": f"{pipeline}_cdc", "password": "${env:X}"}
     minimal = {
         "pipeline": pipeline,
@@ -55,7 +58,10 @@ def _check_names(pipeline: str, database: str) -> None:
 
 
 def write_schema(folder: Path) -> Path | None:
-    """Write the JSON Schema for editors and return its path; None if it exists already. Raises UsageError."""
+    """Write `outbox.schema.json` to `folder` and return its path, or None if the file already exists.
+
+    Raises UsageError if the file cannot be written.
+    """
     path = folder / SCHEMA_FILE
     if path.exists():
         return None

@@ -1,7 +1,7 @@
 """Handle each event of the outbox once.
 
-Three layers, each usable alone: `claim` on any connection, `Consumer.batches` for a loop of your own, and
-`Consumer` with handlers. `DurableInbox` is for handlers that take long.
+There are three layers, and each can be used on its own: `claim` on any connection, `Consumer.batches` for a
+loop of your own, and `Consumer` with handlers. `DurableInbox` is for long-running handlers.
 """
 
 from outbox_consumers.consumer import Consumer

@@ -15,10 +15,10 @@ Application: TypeAlias = Consumer | JobApplication
 
 
 def load(reference: str) -> Application:
-    """Import `module` and return its attribute: a Consumer, a DurableInbox or Webhooks.
+    """Import and return the Consumer, DurableInbox or Webhooks object given as `module:attribute`.
 
-    Raises a UsageError that names the wrong part. An OutboxError that the module itself raises (a refused
-    setting, a handler with a wrong signature) is raised unchanged.
+    Raises UsageError if the reference is invalid or the import fails. An OutboxError raised by the module
+    itself, such as a refused setting or a wrong handler signature, propagates unchanged.
     """
     module_name, colon, attribute = reference.partition(":")
     if not colon or not module_name or not attribute:
@@ -39,7 +39,7 @@ def _module(name: str) -> ModuleType:
     except OutboxError:
         raise
     except ModuleNotFoundError as error:
-        # Only the requested name is the caller's mistake; any other module is missing inside that one.
+        # Distinguish a wrong module name from a missing dependency of that module.
         if error.name is not None and (name == error.name or name.startswith(f"{error.name}.")):
             raise UsageError(
                 f"no module named {error.name}", remedy="run the command in its folder, or set PYTHONPATH"

@@ -79,7 +79,7 @@ class Consumer:
     """A consumer application that applies the effects of each event exactly once, in your PostgreSQL.
 
     Events are deduplicated by consumer name: an event that was handled once is a duplicate for every consumer
-    of the same name, also in another consumer group. Run at most one process per partition.
+    of the same name, even in another consumer group. Run at most one process per partition.
 
         app = Consumer("billing", kafka={"bootstrap.servers": "..."}, dsn="...", topics=["orders"])
 
@@ -89,40 +89,41 @@ class Consumer:
 
         app.run()
 
-    An event is done when its handler returns. If the handler raises an exception, the event is retried later;
-    until then its partition waits and the others continue. A handler raises `Reject` to make the event a dead
-    letter at once, and `Skip` to finish it without an error.
+    An event is done when its handler returns. If the handler raises an exception, the event is retried later.
+    Until then its partition is blocked, while other partitions continue. A handler raises `Reject` to make
+    the event a dead letter at once, and `Skip` to finish it without an error.
 
     A dead letter is an event that is not retried any more. It is stored in a table next to the inbox, and a
-    copy is sent to the topic `dead_letter`, if one is set. `unknown` says what happens to events whose type
-    has no handler, and `stale` what happens to events so old that the inbox no longer remembers their ids.
+    copy is sent to the topic `dead_letter`, if one is set. `unknown` sets the policy for events whose type
+    has no handler. `stale` sets the policy for events so old that the inbox no longer remembers their ids.
 
-    `record` describes the records of another outbox: a RecordLayout, or the name of a ready-made one
-    ("debezium", "cloudevents-binary", "cloudevents-structured"). If only two headers have other names,
-    `type_header` and `id_header` name the headers that contain an event's type and id. `untyped` says what
-    happens to records without a type. With "stop", such a record ends the consumer if no record since its
-    start had a type; otherwise it is treated as `unknown` says.
+    `record` describes the record format of a third-party outbox. It is a RecordLayout or the name of a
+    predefined layout ("debezium", "cloudevents-binary", "cloudevents-structured"). If only the names of the
+    type and id headers differ, set `type_header` and `id_header` instead. `untyped` sets the policy for
+    records without a type. With "stop", such a record follows the `unknown` policy, except that the consumer
+    stops instead of skipping it if no record since startup has had a type.
 
     An id that is not a UUID is unique only within its scope. By default each topic is a scope of its own;
     `id_scope` sets one scope for all topics, or for some: {"orders": "shop", "payments": "shop"}. Earlier
-    versions had no scopes. `unscoped_ids` names the topics that were consumed with such a version, so that
-    events handled then are recognised; () if there are none. While it is not set, the consumer stops when it
-    finds an id in the inbox that was stored without a scope.
+    versions had no scopes. `unscoped_ids` lists the topics that were consumed with such a version, so that
+    the events it handled are recognised as duplicates. Pass () if there are none. If `unscoped_ids` is not
+    set, the consumer stops when it finds an id in the inbox that was stored without a scope.
 
     Times are in seconds. `lock_timeout` limits the wait for another transaction's claim or row, and
-    `idle_timeout` how long a frozen process may keep its transaction open. `commit_timeout` applies only with
-    group.protocol=consumer: a member fetches no more records once Kafka has not accepted its offset commits
-    for that long. Set it to the group's session time-out on the broker (45 by default).
+    `idle_timeout` limits how long a frozen process may keep its transaction open. `commit_timeout` applies
+    only with group.protocol=consumer: a member fetches no more records once Kafka has not accepted its offset
+    commits for that long. Set it to the group's session time-out on the broker (45 by default).
 
-    Set `pooler` if `dsn` leads to a pooler that assigns a server connection for each transaction, such as
+    Set `pooler` if `dsn` points to a pooler that assigns a server connection for each transaction, such as
     PgBouncer with pool_mode=transaction. The consumer then leaves no settings in the session, but it cannot
-    find an event that crashes its process, because that needs a lock that the session holds.
+    identify an event that crashes its process, because crash detection needs a session-level lock.
 
     A topic that begins with `^` is a regular expression, such as `^outbox[.]event[.]`: topics that appear
     later are found within seconds.
 
-    `kafka` takes librdkafka properties; those that would lose events are refused. `dsn` is a libpq
-    connection string; empty means libpq's PG* environment variables. `start` says where a new group begins.
+    `kafka` takes librdkafka properties. Values that would lose events are refused. `dsn` is a libpq
+    connection string. If it is empty, the PG* environment variables apply. `start` sets where a new consumer
+    group starts reading.
     """
 
     def __init__(
@@ -194,10 +195,10 @@ class Consumer:
     ) -> Callable[[H], H]:
         """Register a function `(conn, event)` for an event type.
 
-        What the function writes through `conn` is committed in the same transaction as the claim of the
-        event. In a batch, handlers run in psycopg's pipeline mode, where the statements of many events share
-        a round trip and an error may be raised at a later statement; the batch is then rolled back and each
-        event handled alone, without pipeline mode. `pipeline=False` turns pipeline mode off.
+        The function's writes through `conn` are committed in the same transaction as the claim of the event.
+        In a batch, handlers run in psycopg's pipeline mode, where the statements of many events share a round
+        trip and an error may be raised at a later statement. After an error, the batch is rolled back and its
+        events are handled individually, without pipeline mode. `pipeline=False` turns pipeline mode off.
 
         With `cursor=True` the function is `(cursor, event)`, and all events share one cursor. That is much
         cheaper than `conn.execute`, which creates a cursor for each statement. Each statement replaces the
@@ -205,15 +206,15 @@ class Consumer:
 
         An `async def` handler gets an AsyncConnection in the same transaction. It runs to completion in the
         consumer's thread, without pipeline mode: it may await several things at once, but the next event is
-        handled only after it.
+        not handled until it returns.
 
-        `on_failure` says what happens to an event that fails: "block" holds its partition and retries
-        forever; "park" moves it to a table and retries it from there, so that only later events with its key
+        `on_failure` sets the policy for a failed event. "block" blocks its partition and retries forever.
+        "park" moves the event to a table and retries it from there, so that only later events with its key
         wait. Once the attempts of the RetryStrategy are used up (5 if it sets none), "dead_letter" makes the
-        event a dead letter and "stop" ends the consumer.
+        event a dead letter and "stop" stops the consumer.
 
-        `version` is the version of `event.data` that the handler expects; older ones are upcast, others
-        rejected. Without it the handler gets the result of all upcasts.
+        `version` is the version of `event.data` that the handler expects. Older payloads are upcast to it,
+        and payloads that cannot be converted are rejected. If `version` is omitted, all upcasts are applied.
         """
 
         def register(function: H) -> H:
@@ -233,9 +234,9 @@ class Consumer:
     ) -> Callable[[B], B]:
         """Register a function `(conn, events)` that gets up to `max_size` events of a type in one call.
 
-        That is five to ten times faster than one call per event if the function writes all events with one
+        This is five to ten times faster than one call per event if the function writes all events with one
         statement. If it raises an exception, it is called again with fewer events, and finally with each
-        event alone. `on_failure` and `version` are those of `handler`.
+        event alone. `on_failure` and `version` have the same meaning as in `handler`.
         """
 
         def register(function: B) -> B:
@@ -261,14 +262,17 @@ class Consumer:
         return register
 
     def run(self, workers: int = 1, listen: Address | None = None) -> None:
-        """Consume until SIGTERM, SIGINT or `stop`; finish the current transaction, then leave the group.
+        """Consume events until SIGTERM, SIGINT or a call to `stop`.
 
-        With several `workers`, each is a child process, which is restarted when it ends; workers beyond the
-        number of partitions stay idle. With `listen` (host and port) health and metrics are served on that
-        port, those of further workers on the following ports.
+        On shutdown, the consumer finishes its current transaction and leaves the group.
 
-        Raises Unreachable, InboxUnusable, ReadOnlyDatabase or Failed when it cannot start, FencedConsumer
-        when Kafka removes this member permanently. Waits for a database that becomes unreachable later.
+        If `workers` is more than 1, each worker is a child process that is restarted if it exits. Workers
+        beyond the number of partitions stay idle. With `listen` (host and port), the first worker serves
+        health and metrics on that port, and the other workers use the following ports.
+
+        Raises Unreachable, InboxUnusable, ReadOnlyDatabase or Failed if the consumer cannot start, and
+        FencedConsumer if Kafka removes it from the group permanently. If the database becomes unreachable
+        after startup, the consumer waits for it.
         """
         if not self._routes.by_type:
             raise UsageError(f"{self!r} has no handlers", remedy='add one with @app.handler("OrderPlaced")')
@@ -282,7 +286,7 @@ class Consumer:
         Fleet(roles, lambda name: None, STOP_SECONDS, listen).run(self._stop)
 
     def role(self) -> Role:
-        """Return how each process of this consumer runs, how it is stopped and what its HTTP port serves."""
+        """Return the callbacks and health source needed to run, stop and monitor a consumer process."""
         return Role(lambda name: self._consume(), self.stop, self.watched)
 
     def _consume(self) -> None:
@@ -310,15 +314,15 @@ class Consumer:
 
     @contextmanager
     def batches(self, *, max_size: int = 1000, wait: float = 0.0) -> Iterator[Batches]:
-        """Consume in a loop of your own: every event of the topics, of any type, without handlers.
+        """Yield an iterator over batches of all events, for use in your own loop instead of handlers.
 
             with app.batches(max_size=500) as batches:
                 for batch in batches:
                     with batch.transaction() as (conn, events):
                         ...
 
-        `wait` is how many seconds to wait for a batch to become full. The loop ends after `stop`. Installs
-        no signal handlers. Raises what `run` raises.
+        `wait` is how many seconds to wait for a batch to become full. The loop ends after `stop`. Installs no
+        signal handlers. Raises the same errors as `run`.
         """
         self._stop.clear()
         database = located(self._database)
@@ -396,7 +400,7 @@ class Consumer:
         return self._routes if wrap is None else self._routes.wrapped(wrap)
 
     def test(self, events: Iterable[Event], conn: psycopg.Connection[Any]) -> Result:
-        """Run events through the handlers on a test's connection: no Kafka, no commit, no waiting.
+        """Run events through the handlers on a test connection, without Kafka, commits or retries.
 
         Needs an open transaction and the inbox table. Each event gets one attempt in a savepoint, so the
         test sees the effects and rolls them back. Asynchronous handlers need `testing.connection`.
@@ -404,7 +408,7 @@ class Consumer:
         return trial.run(self._routes, self.name, self._database.table, conn, events)
 
     def health(self) -> Health:
-        """Return whether `run` is polling Kafka and has its database. May be called from any thread."""
+        """Report whether `run` is polling Kafka and can reach the database. Safe to call from any thread."""
         return self.watched.health()
 
     @property
@@ -414,14 +418,15 @@ class Consumer:
         return MonitoredConsumer(self.name, self.counters, self._state, limit, self._clock.now)
 
     def window(self, keep: timedelta | None = None) -> timedelta | None:
-        """Return how long the inbox must remember ids, from the retention of the topics; None: forever.
+        """Return how long the inbox must keep event ids, or None if it must keep them forever.
 
-        Raises RefusedWindow for a `keep` that is shorter, Unreachable if no broker answers.
+        The minimum is derived from the retention of the topics, and `keep` can extend it. Raises
+        RefusedWindow if `keep` is below the minimum, and Unreachable if no broker responds.
         """
         return retention.window_of(retentions(self._settings, self.topics), keep)
 
     def subscription(self) -> Subscription:
-        """Describe the records whose ids this consumer stores in the inbox.
+        """Return the topics, event types and id rules that determine which ids this consumer stores.
 
         A consumer without handlers (see `batches`) stores the ids of all event types.
         """

@@ -1,20 +1,20 @@
-"""The errors of the consumers, and the two exceptions with which a handler ends an event.
+"""Consumer errors, and the exceptions that a handler raises to reject or skip an event.
 
 OutboxError                            exit code
-├── UsageError                         2  a handler or a setting that cannot be right
+├── UsageError                         2  an invalid handler or setting
 │   └── RefusedSetting                 2  a Kafka property that would lose or skip events
 ├── Unreachable                        6  PostgreSQL or Kafka does not answer, or denies access
 ├── Refused
-│   ├── ReadOnlyDatabase               7  a standby, or a session that may not write
+│   ├── ReadOnlyDatabase               7  a standby, or a read-only session
 │   ├── RefusedWindow                  7  an inbox that would forget ids of events that the topics still have
 │   └── SharedSession                  7  a pooler that assigns the session to others between transactions
 └── Failed                             1
     ├── BatchNotCommitted              1  a loop over `batches` never committed its batch
     ├── FencedConsumer                 1  Kafka removed this member permanently
-    ├── InboxUnusable                  1  no inbox table, or one with another definition
+    ├── InboxUnusable                  1  no inbox table, or one with the wrong definition
     │   └── InboxDenied                6  the role lacks rights on it
     ├── NotDelivered                   1  Kafka does not accept the copy of a dead letter; retried
-    ├── Stopped                        1  an event failed whose handler says on_failure="stop"
+    ├── Stopped                        1  an event failed and its handler has on_failure="stop"
     │   ├── TooManyDeadLetters         1  too many events became dead letters
     │   ├── UndeclaredIds              1  the inbox contains an id without its scope (see `unscoped_ids`)
     │   ├── UnknownEventType           1  no handler, and unknown="fail"
@@ -65,7 +65,7 @@ class RefusedSetting(UsageError):
 
 
 class SharedSession(Refused):
-    """The dsn leads to a pooler that assigns server sessions per transaction, and pooler=True is not set."""
+    """The dsn points to a connection pooler in transaction mode, but pooler=True is not set."""
 
 
 class ReadOnlyDatabase(Refused):
@@ -73,11 +73,11 @@ class ReadOnlyDatabase(Refused):
 
 
 class RefusedWindow(Refused):
-    """An inbox that would forget events which its topics can still deliver."""
+    """The requested inbox retention would delete the ids of events that Kafka can still redeliver."""
 
 
 class InboxUnusable(Failed):
-    """The inbox table is missing or has another definition, or this role lacks rights on it."""
+    """The inbox table is missing, has the wrong definition, or is not accessible to this role."""
 
 
 class InboxDenied(InboxUnusable):
@@ -91,15 +91,15 @@ class BatchNotCommitted(Failed):
 
 
 class FencedConsumer(Failed):
-    """Kafka removed this member permanently, for example because another took its group.instance.id."""
+    """Kafka removed this group member permanently, for example because of a duplicate group.instance.id."""
 
 
 class Stopped(Failed):
-    """The consumer has to stop because of an event, and continues with that event when restarted."""
+    """An event forced the consumer to stop. After a restart, the consumer resumes at that event."""
 
 
 class TooManyDeadLetters(Stopped):
-    """So many events became dead letters that the cause is probably not in the events."""
+    """The dead letter limit was exceeded, which suggests a systemic failure rather than bad events."""
 
 
 class UnknownEventType(Stopped):
@@ -107,17 +107,17 @@ class UnknownEventType(Stopped):
 
 
 class UntypedRecords(Stopped):
-    """No record so far has an event type. The type is probably in another header than the configured one.
+    """No record read so far has an event type, probably because the wrong type header is configured.
 
     Skipping such records would lose every event, so the consumer stops.
     """
 
 
 class UndeclaredIds(Stopped):
-    """The inbox contains an id without its scope, as earlier versions stored ids that are not UUIDs.
+    """An event's non-UUID id matches an inbox entry that an earlier version stored without a scope.
 
-    Handling the event could repeat its effect, and skipping it could lose it, so the application has to set
-    `unscoped_ids`.
+    The entry may belong to this event or to an event of another topic. Handling the event could repeat its
+    effect, and skipping it could lose it, so the application has to set `unscoped_ids`.
     """
 
 
@@ -126,7 +126,7 @@ class NotDelivered(Failed):
 
 
 class UnprovenTransaction(Failed):
-    """It is not proven that the transaction was committed, so its offsets are not stored."""
+    """The commit could not be confirmed, so the Kafka offsets of its events are not stored."""
 
 
 class SwallowedDatabaseError(UnprovenTransaction):
@@ -138,7 +138,10 @@ class TransactionEndedByHandler(UnprovenTransaction):
 
 
 class Reject(Exception):
-    """Raised by a handler: this event can never succeed. It becomes a dead letter, without effects."""
+    """Raised by a handler for an event that can never succeed.
+
+    The handler's writes are rolled back and the event becomes a dead letter.
+    """
 
 
 class UnreadablePayload(Reject):
@@ -146,4 +149,4 @@ class UnreadablePayload(Reject):
 
 
 class Skip(Exception):
-    """Raised by a handler to finish an event. What the handler has written is committed."""
+    """Raised by a handler to finish an event early. The handler's writes so far are committed."""

@@ -1,4 +1,4 @@
-"""An event as a handler sees it. Nothing is decoded before it is read.
+"""The event object passed to handlers. Its fields are decoded lazily.
 
 Building the UUID, parsing the JSON and copying the headers of every event in advance costs a bulk consumer
 a third of its throughput (measured), so an event keeps the Kafka record and decodes it on demand.
@@ -49,11 +49,13 @@ def about(event: Event, attempt: int | None = None) -> dict[str, object]:
 
 
 class Event:
-    """One event. A handler reads it; a test builds it: `Event("OrderPlaced", {"total": 5}, key="42")`.
+    """An event passed to a handler.
 
-    `has_own_id` is False for a record without an id, or with one that identifies nothing (empty, blank,
-    `null`, the nil UUID). A second delivery of the same record is then recognised, but not a second record
-    that the producer sends for the same event.
+    Tests can build one directly: `Event("OrderPlaced", {"total": 5}, key="42")`.
+
+    `has_own_id` is False if the record's id is missing or is a placeholder (empty, blank, `null`, the nil
+    UUID). The id is then derived from topic, partition and offset. This detects a redelivery of the same
+    record, but not an event that the producer sends twice.
     """
 
     __slots__ = ("_attempt", "_data", "_place", "_raw_type", "_route", "id_text", "message", "packed_id")
@@ -96,7 +98,7 @@ class Event:
 
     @classmethod
     def of(cls, message: Message, naming: IdentityRules = USUAL) -> Event:
-        """Create the event of a Kafka record. Decodes only its id and type. Never raises.
+        """Create an event from a Kafka record, decoding only its id and type. Never raises.
 
         If the headers of the record cannot be read, the event has no type, and an id derived from its
         position.
@@ -113,7 +115,7 @@ class Event:
 
     @classmethod
     def kept(cls, message: Message, packed_id: bytes, event_type: str) -> Event:
-        """Restore an event that is stored in a table, with the id and type that are stored there."""
+        """Rebuild an event from a table row, using the stored id and type."""
         event = cls.__new__(cls)
         event.message = message
         event.packed_id = packed_id
@@ -153,7 +155,7 @@ class Event:
 
     @property
     def raw_type(self) -> bytes | None:
-        """The type as the bytes of the record; None for a record without a type."""
+        """The event type as undecoded bytes, or None if the record has no type."""
         found = getattr(self, "_raw_type", _NOT_READ)
         return type_of(self.record_headers, USUAL) if found is _NOT_READ else found
 
@@ -184,7 +186,7 @@ class Event:
     def data(self) -> Any:
         """The payload, parsed, in the version that the handler expects; None for a tombstone.
 
-        Raises UnreadablePayload if it is not JSON, or if no upcasts lead to that version.
+        Raises UnreadablePayload if it is not JSON, or if it cannot be upcast to that version.
         """
         try:
             return self._data
@@ -223,7 +225,7 @@ class Event:
 
     @property
     def occurred_at(self) -> datetime | None:
-        """When it happened, by the writer's clock (UTC). None for a record without a time."""
+        """The time of the event by the writer's clock (UTC), or None if the record has no valid time."""
         text = self._text("occurred_at", 3)
         try:
             return datetime.fromisoformat(text) if text else None
@@ -232,7 +234,7 @@ class Event:
 
     @property
     def traceparent(self) -> str | None:
-        """The W3C trace context of its writer, if any."""
+        """The W3C trace context in which the event was written, if any."""
         return self._text("traceparent", 4)
 
     @property
@@ -252,12 +254,12 @@ class Event:
         try:
             found = json.loads(value) if value else {}
         except (ValueError, RecursionError) as error:
-            raise UnreadablePayload(f"header headers of {self!r} is not JSON: {error}") from None
+            raise UnreadablePayload(f"the header 'headers' of {self!r} is not JSON: {error}") from None
         return found if isinstance(found, dict) else {}
 
     @property
     def record_headers(self) -> Headers:
-        """Every header of the Kafka record, unchanged; empty if a name is not UTF-8."""
+        """All headers of the Kafka record, unchanged. Empty if any header name is not valid UTF-8."""
         return read_headers(self.message) or []
 
     @property

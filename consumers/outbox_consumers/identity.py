@@ -1,8 +1,8 @@
-"""The identity of an event: the 16 bytes by which the inbox knows it, derived from its record.
+"""Derive the 16-byte id under which the inbox stores an event.
 
-A UUID is unique everywhere. Any other text, such as a number from a sequence, is unique only within its
-source, so its id is derived from the text and a scope, which is the topic unless the application names
-another. A text that identifies nothing (empty, blank, a word for null, the nil UUID) does not count as an id.
+A UUID is globally unique and is used as is. Any other id, such as a sequence number, is unique only within
+its source, so it is hashed together with a scope. The scope is the topic unless the application configures
+another. A placeholder (empty, blank, a word such as "null", the nil UUID) counts as a missing id.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ _BLANK: Final = b" \t\r\n\v\f\0"
 
 @dataclass(frozen=True, slots=True)
 class IdentityRules:
-    """Which headers contain an event's id and type, and in which scope ids that are not UUIDs are unique.
+    """The names of the id and type headers, and the scope within which non-UUID ids are unique.
 
     `scope` is one name for all topics, or a mapping from some topics to names; every other topic is its own
     scope. Raises UsageError for names that are empty or contain NUL.
@@ -58,11 +58,14 @@ class IdentityRules:
 
     @property
     def is_usual(self) -> bool:
-        """Whether id and type are read from the headers that our outbox's records use."""
+        """Whether the id and type headers have their default names."""
         return self.id_header == ID_HEADER and self.type_header == TYPE_HEADER
 
     def scope_of(self, topic: str, source: bytes | None = None) -> str:
-        """Return the scope of a topic's ids. A `source` that the record names takes the topic's place."""
+        """Return the scope within which a topic's non-UUID ids are unique.
+
+        If the record has a `source` field, the source is used instead of the topic name.
+        """
         given = self.scope if isinstance(self.scope, str) else self.scope.get(topic, "")
         return f"{given}/{source.hex()}" if source else given or topic
 
@@ -72,7 +75,10 @@ USUAL: Final = IdentityRules()
 
 @dataclass(frozen=True, slots=True)
 class Identity:
-    """The id of a record. `text` is what it was derived from; empty for a UUID and for a missing id."""
+    """The 16-byte inbox id of a record.
+
+    `text` is the record's original id. It is empty if that id is a UUID or is missing.
+    """
 
     packed: bytes
     own: bool  # whether the record has an id
@@ -86,7 +92,7 @@ def identify(headers: Headers, position: tuple[str, int, int], naming: IdentityR
 
 
 def identity_of(text: bytes | None, scope: str, headers: Headers, position: tuple[str, int, int]) -> Identity:
-    """Return the id of a record in which `text` was found as the id. Never raises."""
+    """Derive a record's inbox id from `text`, the raw value of its id field. Never raises."""
     packed = packed_uuid(text or b"")
     if packed and packed != NIL:
         return Identity(packed, own=True)
@@ -96,7 +102,7 @@ def identity_of(text: bytes | None, scope: str, headers: Headers, position: tupl
 
 
 def type_of(headers: Headers, naming: IdentityRules) -> bytes | None:
-    """Return the type as the bytes of the record; None for a record without a type."""
+    """Return the raw value of the event type header, or None if it is missing or blank."""
     return unless_blank(header_value(headers, naming.type_header, 1))
 
 
@@ -106,7 +112,7 @@ def unless_blank(text: bytes | None) -> bytes | None:
 
 
 def packed_uuid(text: bytes) -> bytes:
-    """Pack the text of a UUID into 16 bytes; empty for any other text.
+    """Convert a UUID string to 16 bytes, or return empty bytes if the text is not a UUID.
 
     Case is ignored. A text without hyphens must have a version and the variant of RFC 9562, because 32
     hexadecimal digits may also be a number with leading zeros.
@@ -124,18 +130,18 @@ def packed_uuid(text: bytes) -> bytes:
 
 
 def says_nothing(text: bytes) -> bool:
-    """Return whether a text identifies nothing: empty, blank, the nil UUID, or a word for null."""
+    """Return whether an id is a placeholder: empty, blank, the nil UUID, or a word such as "null"."""
     return text.strip(_BLANK).lower() in _NOTHING or packed_uuid(text.strip(_BLANK + b"{}")) == NIL
 
 
 def scoped_id(scope: str, text: bytes) -> bytes:
-    """Derive the id of a text that is unique within its scope: a UUIDv5 of both."""
+    """Return the inbox id for a non-UUID id, computed as a UUIDv5 of `scope` and `text`."""
     name = scope.encode() + b"\0" + text
     return UUID(bytes=sha1(_SCOPED_IDS.bytes + name, usedforsecurity=False).digest()[:16], version=5).bytes
 
 
 def unscoped_id(text: bytes) -> bytes:
-    """Derive the id as versions without scopes did: equal texts give the same id, whatever their source."""
+    """Derive an inbox id from `text` alone, as this package did before ids had scopes."""
     try:
         packed = unhexlify(text.replace(b"-", b""))
     except ValueError:
@@ -144,12 +150,15 @@ def unscoped_id(text: bytes) -> bytes:
 
 
 def position_id(topic: str, partition: int, offset: int) -> bytes:
-    """Derive an id for a record without one. It detects a second delivery of this record only."""
+    """Derive an id from the topic, partition and offset of a record that has no id.
+
+    Such an id detects a redelivery of the same record, but not an event that was published twice.
+    """
     return uuid5(_POSITION_IDS, f"{topic}/{partition}/{offset}").bytes
 
 
 def _dead_letter_id(headers: Headers) -> bytes:
-    """Read the event's id from the copy of a dead letter; empty for any other record."""
+    """Return the original event id from a dead letter copy's headers, or empty bytes for other records."""
     text = header_value(headers, DEAD_LETTER_ID_HEADER, len(headers))
     packed = b"" if text is None else packed_uuid(text)
     return b"" if packed == NIL else packed

@@ -1,11 +1,11 @@
-"""For the tests of your consumers: a connection that never commits, and a matrix of process crashes.
+"""Helpers for testing your consumers: a connection that never commits, and crash injection.
 
     with testing.connection(dsn) as conn:
         result = app.test([Event("OrderPlaced", {"total": 5}, key="42")], conn)
         assert result.processed == 1
 
-`crash_matrix` runs an application in child processes, kills each with SIGKILL at a different step of the
-loop and lets the last one finish. Your test then checks the effects, by ids. For the workers of a durable
+`crash_matrix` runs an application in child processes, kills each with SIGKILL at a different step of the loop
+and lets the last one finish. Your test then checks the effects of each event id. For the workers of a durable
 inbox pass `steps=JOB_STEPS`, for its receiver `steps=STEPS`.
 """
 
@@ -66,7 +66,7 @@ _MAY_BE_EMPTY: Final = ("_take", "fetch")  # an empty result does not count as a
 
 @contextmanager
 def connection(dsn: str = "") -> Iterator[psycopg.Connection[Any]]:
-    """Open a connection as handlers get it, in a transaction that is rolled back at the end."""
+    """Open the kind of connection that handlers receive, in a transaction that is rolled back on exit."""
     conn = HandlerConnection.connect(dsn, autocommit=True, cursor_factory=HandlerCursor)
     try:
         psycopg.Cursor(conn).execute("BEGIN")
@@ -77,7 +77,10 @@ def connection(dsn: str = "") -> Iterator[psycopg.Connection[Any]]:
 
 @dataclass(frozen=True, slots=True)
 class Crash:
-    """One process of the matrix, and whether it was killed when it reached `step` for the `nth` time."""
+    """The result of one `crash_matrix` run.
+
+    `killed` is true if the process reached `step` for the `nth` time and was killed there.
+    """
 
     step: str
     nth: int
@@ -97,11 +100,12 @@ def crash_matrix(
 ) -> list[Crash]:
     """Run the application MODULE:APP once for each step and kill it there, then let one process finish.
 
-    `reference` is MODULE:APP: a Consumer, or a DurableInbox of which one worker or the receiver is killed.
+    `reference` is MODULE:APP: a Consumer, or a DurableInbox. For a DurableInbox, the step determines whether
+    a worker or the receiver is run.
 
-    `done` returns whether everything is handled; `before_each` may send more events, so that every process
+    `done` returns whether everything is handled. `before_each` can send more events, so that every process
     has something to do. A process that does not reach its step within `patience` seconds is killed and
-    reported with `killed` False. Raises TimeoutError if the last one does not finish.
+    reported with `killed` False. Raises TimeoutError if the final process does not finish.
     """
     crashes = []
     for step in steps:

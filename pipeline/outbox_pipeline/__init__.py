@@ -1,1 +1,1 @@
-"""Write events; create, watch, repair and replace the pipeline that delivers them to Kafka."""
+"""Write outbox events, and set up, monitor and repair the pipeline that delivers them to Kafka."""

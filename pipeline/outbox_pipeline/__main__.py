@@ -1,7 +1,6 @@
-"""The program `outboxctl`, also `python -m outbox_pipeline`.
+"""The entry point of `outboxctl` and `python -m outbox_pipeline`.
 
-It is separate from the command line and imports almost nothing, because a Ctrl-C during the import of click
-and the commands must be handled like any other.
+This module imports very little, so that Ctrl-C handling is in place before click and the commands load.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
-"""Compose the statements that write events, from the columns of the contract.
+"""Build the INSERT statements for an outbox table with the standard columns.
 
-They still contain `{table}`, which the caller replaces with `psycopg.sql`, and have a parameter `%(name)s`
-for each column that a writer sets.
+Each statement has a `{table}` placeholder, which the caller fills in using `psycopg.sql`, and a `%(name)s`
+parameter for each column that the application sets.
 """
 
 from __future__ import annotations
@@ -16,9 +16,9 @@ from outbox_pipeline import sql as statements
 
 @cache
 def add_event(payload: Payload | None) -> LiteralString:
-    """Compose the INSERT of one event.
+    """Build the INSERT statement for one event.
 
-    If `payload` is None, the event is a tombstone, for an outbox with either type of payload.
+    `payload` is the type of the payload column. Pass None for a tombstone, which works with either type.
     """
     return statements.get("add_event").format(
         table="{table}",
@@ -29,7 +29,7 @@ def add_event(payload: Payload | None) -> LiteralString:
 
 @cache
 def add_events(payload: Payload | None) -> LiteralString:
-    """Compose the INSERT of many events, whose parameters are lists. `payload` is as in `add_event`."""
+    """Build a multi-event INSERT that takes one list parameter per column. See `add_event` for `payload`."""
     # A NULL cast to jsonb does not fit a bytea column, nor vice versa: a tombstone has no payload parameter.
     sent = [column for column in WRITTEN if payload or column.name != "payload"]
     return statements.get("add_events").format(
@@ -42,16 +42,16 @@ def add_events(payload: Payload | None) -> LiteralString:
 
 
 def _type(column: Column, payload: Payload | None) -> LiteralString | None:
-    """Return the SQL type of a column's value; None for the payload of a tombstone, which is a plain NULL."""
+    """Return the SQL type of a column's value, or None for a tombstone's payload (an untyped NULL)."""
     if column.name != "payload":
         return column.sql_type
     return payload.value if payload else None
 
 
 def _sent_as(column: Column, payload: Payload | None) -> LiteralString | None:
-    """Return the SQL type as which the parameter of a column is sent.
+    """Return the SQL type used to send a column's parameter to the server.
 
-    That is text for JSON, so that it does not depend on how a driver encodes jsonb.
+    JSON is sent as text, so that the statement does not depend on how the driver encodes jsonb.
     """
     name = _type(column, payload)
     return "text" if name == "jsonb" else name

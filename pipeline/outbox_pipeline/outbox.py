@@ -1,4 +1,4 @@
-"""Write events into the outbox, in the transaction of the data that they are about.
+"""Write events into the outbox, in the same transaction as the application's data.
 
     with psycopg.connect("dbname=shop") as conn:
         conn.execute("INSERT INTO orders (id, total) VALUES (%s, %s)", (42, 99))
@@ -11,11 +11,11 @@ are raised unchanged. An event that could never be delivered raises an EventErro
 database is touched. Ids are UUIDv7 and increase within a process, across threads too; a forked child
 generates its own ids.
 
-On a connection in autocommit mode an event would be committed without the data that it is about. So the
-functions raise UsageError there, unless `conn.transaction()` is open (or `allow_autocommit=True` confirms
-that there is no such data).
+On a connection in autocommit mode an event would be committed separately from the application's data. The
+functions therefore raise UsageError on such a connection, unless `conn.transaction()` is open. Pass
+`allow_autocommit=True` if the event has no accompanying data.
 
-Other drivers: `statement(event(...))` gives SQL and parameters.
+For other database drivers, `statement(event(...))` returns the SQL and its parameters.
 """
 
 from __future__ import annotations
@@ -74,7 +74,7 @@ _F = TypeVar("_F", bound=Callable[..., object])
 
 
 def _shows_event_fields(function: _F) -> _F:
-    """Make `help()` and run-time completion show each field of the event with its default."""
+    """Expand `**fields` in a function's signature, so that `help()` and completion list the event fields."""
     own = inspect.signature(function)
     fields = inspect.signature(Event).parameters
     shown = {name: fields[name] for name in EventFields.__annotations__}
@@ -96,7 +96,7 @@ def event(
     occurred_at: datetime | None = None,
     **fields: Unpack[EventFields],
 ) -> Event:
-    """Create an event for `add_many` or `statement`; the fields are those of `add`."""
+    """Create an event to pass to `add_many` or `statement`. See `add` for the fields."""
     return Event(id=event_id or new_id(), occurred_at=occurred_at or datetime.now(UTC), **fields)
 
 
@@ -122,8 +122,8 @@ def add(
     used. `keep=False` deletes the row again in the same transaction, so that the event is only in the WAL.
     If a relay is set up, the row stays, because a relay reads rows.
 
-    `table` is the name of the outbox, or an OutboxTable if its columns differ from the contract's; an id that
-    the database generates there is not returned. `traceparent` is not taken from the current trace context.
+    `table` is the name of the outbox, or an OutboxTable for a table with custom columns. Ids that such a
+    table generates itself are not returned. `traceparent` is not taken from the current trace context.
     Raises EventError before anything is sent, UsageError in autocommit mode, and psycopg's errors unchanged,
     except that a payload of the wrong type for its column is a UsageError, which aborts the transaction.
     """
@@ -239,8 +239,8 @@ def statement(
 
     The styles are those of PEP 249: `pyformat` and `named` (SQLAlchemy's `text()`) with a dict,
     `format`, `qmark` and `numeric` with a tuple; `numeric_dollar` is `$1`, for asyncpg. Parameters
-    are str, int, bytes, None and an aware datetime, which every driver can send. Execute it in the
-    transaction of the data. Raises EventError.
+    are str, int, bytes, None and an aware datetime, which every driver can send. Execute the statement in
+    the same transaction as the application's data. Raises EventError.
 
         cursor.execute(*outbox.statement(event))                # Django, psycopg2: inside atomic()
         text, values = outbox.statement(event, "named")
@@ -264,7 +264,10 @@ def statement(
 
 
 def _statement(event: Event, table: str | TableName | OutboxTable) -> tuple[str, dict[str, Any]]:
-    """Return the INSERT in one line, with parameters as `%(name)s` and percent signs doubled."""
+    """Return (SQL, parameters) for an event's INSERT.
+
+    The SQL is a single line with `%(name)s` placeholders. Literal percent signs are doubled.
+    """
     if isinstance(table, OutboxTable):
         return " ".join(_COMMENT.sub("", insertion(table)).split()), parameters(event, table)
     payload, values = _parameters(event)
@@ -274,7 +277,7 @@ def _statement(event: Event, table: str | TableName | OutboxTable) -> tuple[str,
 
 
 def _parameters(event: Event) -> tuple[Payload | None, dict[str, Any]]:
-    """Validate an event; return the type of its payload (None for a tombstone) and the parameters."""
+    """Validate an event and return (payload type, INSERT parameters). The type is None for a tombstone."""
     encoded = encode(event)
     values = dict(zip(_COLUMNS, _fields(event), strict=True))
     values["headers"] = encoded.headers
@@ -303,7 +306,7 @@ def _removal(ids: list[UUID], table: str | TableName | OutboxTable) -> tuple[sql
 def _many(
     events: Iterable[Event], table: str | TableName | OutboxTable
 ) -> tuple[list[UUID], Iterator[tuple[sql.SQL, dict[str, Any]]]]:
-    """Validate all events and split them into statements."""
+    """Validate all events, and return their ids and an iterator of (INSERT statement, parameters) pairs."""
     if isinstance(table, OutboxTable):
         pairs = [(one.id, _one(one, table)) for one in events]
         return [event_id for event_id, _ in pairs], (statement for _, statement in pairs)
@@ -362,8 +365,8 @@ def _parts(table: str | TableName) -> tuple[str, ...]:
 
 
 def _explain_mismatch(error: DatatypeMismatch) -> NoReturn:
-    """Raise UsageError if the payload has the wrong type for its column, otherwise the error itself."""
-    # The server names the column's type first. Not an EventError: after that the transaction is still usable.
+    """Raise UsageError if `error` was caused by a payload of the wrong type. Otherwise re-raise `error`."""
+    # The server names the column's type first. EventError would wrongly imply a usable transaction.
     match re.findall(r"\b(?:bytea|jsonb)\b", error.diag.message_primary or ""):
         case ["bytea", "jsonb"]:
             problem = "the payload is JSON, but the outbox stores bytea"
@@ -386,5 +389,5 @@ def _check_connection(conn: object, kind: type[Connection], allow_autocommit: bo
     if conn.autocommit and not allow_autocommit and conn.info.transaction_status == TransactionStatus.IDLE:
         raise UsageError(
             "the connection is in autocommit mode, so the event would be committed without its data",
-            remedy="open conn.transaction() around both, or pass allow_autocommit=True",
+            remedy="open conn.transaction() around both writes, or pass allow_autocommit=True",
         )

@@ -1,4 +1,4 @@
-"""Write events into a table whose columns differ from the contract's."""
+"""Write events into an existing outbox table that has custom columns."""
 
 from __future__ import annotations
 
@@ -25,10 +25,10 @@ _USUAL: Final[Mapping[str, object]] = {"event_version": 1}  # the default values
 class OutboxTable:
     """An application's existing table: its name, and the column for each field of an event.
 
-    `columns` maps fields of `outbox.add` to columns, as PostgreSQL stores their names (no quotes); the id has
-    the field `id`. A field without a column is not written. `constants` are the values of further columns.
+    `columns` maps fields of `outbox.add` to unquoted column names. Use the key `id` for the event id.
+    A field without a column is not written. `constants` maps additional columns to fixed values.
     Values are converted by the server to the columns' types; times are written in UTC. Raises UsageError for
-    a field that no event has.
+    an unknown field name.
 
         TABLE = OutboxTable("app.Outbox", {"id": "Id", "aggregate_type": "Kind", "aggregate_id": "Key",
                                            "event_type": "Type", "payload": "Body"})
@@ -56,7 +56,7 @@ class OutboxTable:
 
     @property
     def identifier(self) -> sql.Identifier:
-        """The table's name, quoted. Raises UsageError if the text is not a name."""
+        """The table's name as an SQL identifier. Raises UsageError if `name` is not a valid table name."""
         if isinstance(self.name, TableName):
             return sql.Identifier(self.name.schema, self.name.name)
         parts = self.name.split(".")
@@ -69,7 +69,7 @@ class OutboxTable:
 
 @lru_cache(maxsize=64)
 def insertion(table: OutboxTable) -> LiteralString:
-    """Compose the INSERT of one event; its parameters are those of `parameters`."""
+    """Build the INSERT statement for one event. Call `parameters` to get the values to bind."""
     names = [*table.columns.values(), *table.constants]
     places = [f"%({one})s" for one in (*table.columns, *_constants(table))]
     text: LiteralString = (
@@ -85,7 +85,7 @@ def insertion(table: OutboxTable) -> LiteralString:
 
 
 def _doubled(name: sql.Identifier) -> LiteralString:
-    """Quote a name, with percent signs doubled: a driver takes a single one for the start of a parameter."""
+    """Quote an identifier, doubling percent signs so that the driver does not treat them as placeholders."""
     text: LiteralString = name.as_string(None).replace("%", "%%")
     return text
 
@@ -108,6 +108,6 @@ def parameters(event: Event, table: OutboxTable) -> dict[str, Any]:
         if dropped and name not in ("id", "occurred_at"):
             raise EventError(
                 f"{name} is given, and table {table.name} has no column for it",
-                remedy=f"name one in OutboxTable.columns, or leave out {name}",
+                remedy=f"add a column to OutboxTable.columns, or leave out {name}",
             )
     return {**{name: values[name] for name in table.columns}, **_constants(table)}

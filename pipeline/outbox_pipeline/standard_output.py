@@ -1,8 +1,8 @@
 """Keep running when the reader of stdout or stderr closes its pipe, as `head` does.
 
-SIGPIPE is ignored, because it would also end the process when the other end of any socket is closed,
-including those of HTTP clients. Output to a standard stream without a reader is discarded. So a command that
-changes something completes, and every command keeps its exit code.
+SIGPIPE is ignored, because it would also terminate the process whenever a socket's peer, such as an HTTP
+client, disconnects. Output to a closed pipe is discarded. As a result, commands finish making their changes
+and return their normal exit code.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 
 
 class _Outlet(io.FileIO):
-    """The file of a standard stream. Discards output after the stream's reader has closed it."""
+    """A raw file for stdout or stderr that discards output once the reading end has been closed."""
 
     reader_gone = False
 
@@ -32,11 +32,11 @@ class _Outlet(io.FileIO):
 
 
 def outlive_readers() -> None:
-    """Ignore SIGPIPE, and continue without a reader of stdout or stderr.
+    """Ignore SIGPIPE, and make stdout and stderr discard output once their pipe is closed.
 
-    Child processes started by subprocess get the signal's default action (`restore_signals`). A stream that
-    is closed when the process starts is replaced by the null device. Otherwise the next connection would get
-    its file descriptor, and receive what a library prints.
+    Child processes started by subprocess still get the default SIGPIPE action (`restore_signals`). A stream
+    that is already closed at startup is redirected to the null device. Otherwise the next connection would
+    reuse its file descriptor and receive any output printed by libraries.
     """
     signal.signal(signal.SIGPIPE, signal.SIG_IGN)
     sys.stdout = _opened(sys.stdout, 1)
@@ -44,7 +44,7 @@ def outlive_readers() -> None:
 
 
 def reader_gone() -> bool:
-    """Tell whether a write has shown that stdout has no reader any more."""
+    """Return whether a write to stdout has failed because the reading end was closed."""
     buffer = getattr(sys.stdout, "buffer", None)
     outlet = getattr(buffer, "raw", buffer)
     return isinstance(outlet, _Outlet) and outlet.reader_gone

@@ -64,7 +64,7 @@ def test_a_record_that_a_group_does_not_get_past(watched: Scene) -> None:
         thread.join()
         consumer.close()
     print(f"{time.monotonic() - began:.0f} s: {verdict.cause} | {verdict.next_step}")
-    assert f"has stood at offset {stands_at} of partition 0 of {topic}" in verdict.cause
+    assert f"stuck at offset {stands_at} of partition 0 of {topic}" in verdict.cause
     assert f"--topic {topic} --partition 0 --offset {stands_at} " in verdict.next_step
     standing = verdict.evidence["standing_seconds"]
     assert isinstance(standing, float)

@@ -1,7 +1,8 @@
 """Check a connector's configuration for mistakes that Connect's own validation does not find.
 
-The checks ask no server: they take configuration, the versions and the table's columns, and return findings.
-A configuration that `profile` renders has no findings; one written by hand usually has several.
+The checks contact no server. They take the configuration, the server versions and the table's columns, and
+return findings. A configuration rendered by `profile` has no findings, whereas a handwritten configuration
+usually has several.
 """
 
 from __future__ import annotations
@@ -43,12 +44,12 @@ def check(
     table: CapturedTable | None = None,
     own_format: bool = False,
 ) -> list[Finding]:
-    """Find mistakes in a connector's configuration, the most severe first.
+    """Return the mistakes found in a connector's configuration, most severe first.
 
-    Each finding has a kind. A finding of the kind `differs` only reports a difference from the contract and
-    has the severity `ok`. An unknown version (None) counts as the newest known one, so it causes no finding.
-    Without `table`, the live table is not checked. `own_format` means that the records are meant to differ
-    from the contract's.
+    A finding of kind `differs` only reports a difference from this project's record format and has severity
+    `ok`. An unknown version (None) is treated as the newest known version, so it causes no finding. The live
+    table is checked only if `table` is given. Pass `own_format=True` if the connector intentionally uses a
+    custom record format.
     """
     view = View(config, debezium, postgres_major, table)
     found = [finding for rule in _RULES for finding in rule(view)]
@@ -84,7 +85,10 @@ _OF_MESSAGES: Final = frozenset(("excluded-ticks", "no-heartbeat", "foreign-mess
 
 
 def _about_a_reference(finding: Finding, view: View) -> bool:
-    """Tell whether a finding is about a `${provider:...}` value, which only a Connect worker resolves."""
+    """Return whether a finding concerns a property whose value is a `${provider:...}` reference.
+
+    Only a Connect worker can resolve such a value, so the finding may be wrong.
+    """
     for key in view.references:
         if re.search(rf"(?<![\w.]){re.escape(key)}(?![\w-]|\.\w)", finding.cause):
             return True
@@ -98,9 +102,9 @@ def _about_a_reference(finding: Finding, view: View) -> bool:
 
 
 def _references(view: View) -> Iterator[Finding]:
-    """Yield a finding that says how many values are references and were not checked.
+    """Yield a finding that reports how many `${provider:...}` values could not be checked.
 
-    Yields nothing if only secrets are references, as they should be.
+    Yields nothing if references are used only for secrets.
     """
     if view.references:
         count = sum(holds_reference(text) for text in view.config.values())
@@ -110,16 +114,16 @@ def _references(view: View) -> Iterator[Finding]:
             "references",
             Severity.OK,
             cause,
-            "find out on the worker what they stand for",
+            "check their resolved values on the Connect worker",
             "Kafka documentation, ConfigProvider",
         )
 
 
 def releases(*, debezium: Version | None, postgres_major: int | None) -> list[Finding]:
-    """Find problems of the Debezium and PostgreSQL versions, independent of the configuration."""
+    """Return findings for Debezium or PostgreSQL versions that are unsupported or known to lose rows."""
     found = []
     if debezium is not None and debezium < OLDEST:
-        cause = f"Debezium {debezium} is older than {OLDEST}, the oldest that was tried with this profile"
+        cause = f"Debezium {debezium} is older than {OLDEST}, the oldest tested version"
         found.append(
             Finding("old-debezium", Severity.CRITICAL, cause, "upgrade to 3.7 or later", "Debezium releases")
         )
@@ -128,7 +132,7 @@ def releases(*, debezium: Version | None, postgres_major: int | None) -> list[Fi
         remedy = "upgrade to 3.7 or later; until then keep watch.ticker on and the outbox's row trigger"
         found.append(Finding("old-debezium", Severity.WARNING, cause, remedy, "Debezium dbz#76 and dbz#1554"))
     if postgres_major is not None and postgres_major < 14:
-        cause = f"PostgreSQL {postgres_major} is older than 14, the oldest that is tested"
+        cause = f"PostgreSQL {postgres_major} is older than 14, the oldest tested version"
         found.append(
             Finding("old-postgresql", Severity.CRITICAL, cause, "upgrade the server", "PostgreSQL versioning")
         )
@@ -136,10 +140,10 @@ def releases(*, debezium: Version | None, postgres_major: int | None) -> list[Fi
 
 
 def retention(definition: Definition) -> list[Finding]:
-    """Find topics whose retention is not longer than `outbox.keep`.
+    """Return a warning for each topic whose retention is not longer than `outbox.keep`.
 
-    A row is pruned only while its record is still in the topic (outbox_pipeline.operations.prune). For a
-    topic without its own retention.ms the broker's default applies, which is not checked.
+    A row is pruned only while its record is still in the topic (see outbox_pipeline.operations.prune). Topics
+    that use the broker's default retention.ms are not checked.
     """
     found = []
     for spec in (definition.kafka.defaults, *definition.kafka.aggregates.values()):
@@ -148,7 +152,7 @@ def retention(definition: Definition) -> list[Finding]:
         if re.fullmatch("[0-9]{1,19}", kept) and int(kept) <= keep_ms:
             cause = (
                 f"topic {spec.name} keeps records for {kept} ms, which is not longer than outbox.keep "
-                f"({keep_ms} ms) keeps rows: a row whose record is gone is never pruned"
+                f"({keep_ms} ms): a row whose record has expired is never pruned"
             )
             remedy = f"set its retention.ms well above {keep_ms}, or outbox.keep below it"
             found.append(
@@ -158,6 +162,6 @@ def retention(definition: Definition) -> list[Finding]:
 
 
 def worst(findings: list[Finding]) -> Severity:
-    """Return the severity of the worst finding; OK if there is none."""
+    """Return the severity of the worst finding, or OK if there is none."""
     order = (Severity.OK, Severity.WARNING, Severity.CRITICAL)
     return max((finding.severity for finding in findings), key=order.index, default=Severity.OK)

@@ -1,4 +1,4 @@
-"""The kind of each finding about a connector's configuration, and the choice of findings to print."""
+"""Classify connector configuration findings by their effect, and select the findings to print."""
 
 from __future__ import annotations
 
@@ -97,15 +97,15 @@ KINDS: Final = {code: kind for kind, codes in _CODES.items() for code in codes}
 
 
 def with_kind(finding: Finding) -> Finding:
-    """Return a finding with the kind that belongs to its code, unless its rule has already set a kind."""
+    """Return the finding with `kind` looked up from its code, unless `kind` is already set."""
     return finding if finding.kind is not None else replace(finding, kind=KINDS.get(finding.code))
 
 
 def as_difference(finding: Finding) -> Finding:
-    """Return a finding with the severity `ok` if it only reports a difference from the contract."""
+    """Return the finding, with its severity lowered to `ok` if its kind is `differs`."""
     return replace(finding, severity=Severity.OK) if finding.kind is FindingKind.DIFFERS else finding
 
 
 def mentioned(findings: Iterable[Finding], *, everything: bool = False) -> tuple[Finding, ...]:
-    """Return the findings to print: mere differences from the contract only if `everything` is true."""
+    """Return the findings to print, omitting the kind `differs` unless `everything` is true."""
     return tuple(found for found in findings if everything or found.kind is not FindingKind.DIFFERS)

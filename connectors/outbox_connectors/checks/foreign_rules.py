@@ -1,8 +1,8 @@
-"""Remedies for connectors that do not follow this project's contract but may work correctly.
+"""Adapt remedies for connectors that use a different table layout or record format from this project's.
 
-A remedy that is right for the contract's table can stop a connector that reads another table, or change what
-its consumers receive. So each remedy that is not safe for every table is replaced by advice on what to find
-out first.
+Such a connector may work correctly, and the standard remedy could break it or change the records that its
+consumers receive. Remedies that are not safe for every table are therefore replaced with advice to
+investigate first.
 """
 
 from __future__ import annotations
@@ -31,7 +31,8 @@ _HEARTBEAT: Final = (
     "write a Struct: the producer waits forever for a missing topic and delivers no later event"
 )
 _FAILING: Final = (
-    "find out in the worker's log which rows it drops: once this is fail or none, the first such row stops it"
+    "find out in the worker's log which rows are dropped: with the strict setting (fail or none), "
+    "the first such row stops the connector"
 )
 
 # code -> (severity, or None to keep it; what to find out first, or "" to keep the remedy)
@@ -45,8 +46,8 @@ FOREIGN_REMEDIES: Final[dict[str, tuple[Severity | None, str]]] = {
     "binary-mode": (Severity.WARNING, _READERS),
     "expand-json": (
         Severity.WARNING,
-        "find out whether payloads have null members or mixed arrays; without it a JsonConverter puts the "
-        "payload into quotes",
+        "find out whether payloads have null members or mixed arrays; without expansion, JsonConverter "
+        "writes the payload as a quoted string",
     ),
     "no-router": (Severity.WARNING, "find out what routes its rows; it may be another transformation"),
     "unlisted-alias": (
@@ -66,9 +67,10 @@ FOREIGN_REMEDIES: Final[dict[str, tuple[Severity | None, str]]] = {
     ),
     "op-invalid-behavior": (
         None,
-        "find out whether the application updates rows of the table: with fatal the first UPDATE stops it",
+        "find out whether the application updates rows of the table: with the value fatal, the first "
+        "UPDATE stops the connector",
     ),
-    "route-regex": (None, "find out which types go to which topic: another expression moves them"),
+    "route-regex": (None, "find out which types go to which topic: a new expression can reroute them"),
     "plugin-name": (
         Severity.WARNING,
         "keep the plug-in that the slot was created with: SELECT plugin FROM pg_replication_slots",
@@ -86,10 +88,13 @@ FOREIGN_REMEDIES: Final[dict[str, tuple[Severity | None, str]]] = {
         "stops the connector",
     ),
     "tombstones-on-delete": (None, "find out whether it captures a table whose topic is compacted"),
-    "topic-prefix": (None, "stored offsets are kept under it: find out which prefix they have, and set that"),
+    "topic-prefix": (
+        None,
+        "find out which prefix the stored offsets are keyed by, and set topic.prefix to that value",
+    ),
     "slot-name": (None, _NAME),
     "publication-name": (None, _NAME),
-    "table-include-list": (None, "find out which tables it is to capture, and name them: schema\\.table"),
+    "table-include-list": (None, "find out which tables should be captured, and list them as schema\\.table"),
     "snapshot-mode": (
         None,
         "find out whether an offset is stored (outboxctl connectors offsets show): if so, no_data changes "
@@ -104,20 +109,26 @@ FOREIGN_REMEDIES: Final[dict[str, tuple[Severity | None, str]]] = {
         "leave it if the slot is monitored (outboxctl status); with a limit the task fails in a "
         "longer outage",
     ),
-    "skipped-inserts": (None, "find out which table's inserts it is to skip: those of an outbox are events"),
+    "skipped-inserts": (
+        None,
+        "find out which table's inserts should be skipped: skipping outbox inserts loses events",
+    ),
     "topic-creation": (
         Severity.WARNING,
         "find out whether the brokers create topics (auto.create.topics.enable)",
     ),
     "unchecked-option": (None, "find out what it is for before it is changed"),
-    "no-tls": (None, "find out whether the server offers TLS (SHOW ssl) before verify-full is asked for"),
+    "no-tls": (None, "find out whether the server offers TLS (SHOW ssl) before setting verify-full"),
     "bare-heartbeat": (None, _HEARTBEAT.format("<topic.prefix>.message")),
-    "heartbeat-query": (None, "find out whether what it writes reaches the connector; nothing to do if so"),
+    "heartbeat-query": (
+        None,
+        "find out whether the connector captures the query's writes; nothing to do if so",
+    ),
     "heartbeat-query-unused": (None, _HEARTBEAT.format("__debezium-heartbeat.<topic.prefix>")),
     "excluded-ticks": (Severity.WARNING, _HEARTBEAT.format("<topic.prefix>.message")),
     "no-heartbeat": (None, _HEARTBEAT.format("<topic.prefix>.message")),
     "foreign-messages": (None, "find out which prefixes its readers need, and name them"),
-    "no-row-trigger": (None, "find out whether it is written with COPY; nothing to do if not"),
+    "no-row-trigger": (None, "find out whether the table is written with COPY; nothing to do if not"),
 }
 # Findings that are about the contract of this project only, or about a default of Debezium that works.
 _DIFFERS: Final = frozenset(
@@ -138,7 +149,10 @@ _SAFE_REMEDY: Final = "write column:header:name"  # right for every table: the t
 
 
 def follows_contract(view: View) -> bool:
-    """Tell whether the table has the contract's columns; without a table, whether the router expects them."""
+    """Return whether the outbox table has this project's standard columns.
+
+    If the live table is unknown, the answer is inferred from the EventRouter's column settings.
+    """
     if view.table is not None:
         return all(view.table.column(c.name) for c in COLUMNS if c.place is not Place.NOWHERE)
     router = f"transforms.{view.routers[0]}." if view.routers else "transforms.?."
@@ -150,7 +164,10 @@ def follows_contract(view: View) -> bool:
 
 
 def adapt_remedy(finding: Finding) -> Finding:
-    """Adapt a finding to a third-party connector: reclassify it, and turn a risky remedy into a check."""
+    """Return the finding adjusted for a connector that does not use this project's record format.
+
+    Its kind and severity may change, and a risky remedy is replaced with advice to investigate first.
+    """
     if finding.next_step == _SAFE_REMEDY:
         return finding
     if _only_differs(finding):
@@ -162,7 +179,7 @@ def adapt_remedy(finding: Finding) -> Finding:
 
 
 def _only_differs(finding: Finding) -> bool:
-    """Tell whether a finding is a mistake in our own connectors but a valid choice in all others."""
+    """Return whether the reported setting is a valid choice for a connector with a custom record format."""
     if finding.kind is FindingKind.LOSES_EVENTS:
         return False
     if finding.code == "publication-autocreate":

@@ -53,14 +53,14 @@ def _often(view: View) -> Iterator[Finding]:
     interval = view.number(_INTERVAL, 0)
     if 0 < interval < 1000 or (0 < interval < 10_000 and not view.older_than(FIXES_COMMIT_OFFSETS)):
         cause = (
-            f"{_INTERVAL}={interval} makes a heartbeat between BEGIN and first row, and so a loss, "
-            "more likely"
+            f"{_INTERVAL}={interval} makes it more likely that a heartbeat falls between BEGIN and a "
+            "transaction's first row, which can lose rows"
         )
         yield Finding("heartbeat-too-often", W, cause, f"set {_INTERVAL}=10000", "Debezium dbz#76")
 
 
 def _nothing_moves(view: View) -> Iterator[Finding]:
-    """Find a connector whose slot nothing advances: it sends no heartbeats and includes no message prefix."""
+    """Yield a finding if neither heartbeats nor captured logical messages can advance an idle slot."""
     if view.heartbeats:
         return
     if view.get("message.prefix.exclude.list"):
@@ -79,7 +79,7 @@ def _nothing_moves(view: View) -> Iterator[Finding]:
 def _prefixes(view: View) -> Iterator[Finding]:
     include, exclude = view.get("message.prefix.include.list"), view.get("message.prefix.exclude.list")
     if include and exclude:
-        cause = "message.prefix.include.list and .exclude.list exclude each other"
+        cause = "message.prefix.include.list and .exclude.list are mutually exclusive"
         yield Finding("message-prefixes", C, cause, "keep the include list", MEASURED)
     elif not include and not exclude:
         cause = "logical messages of all other tools on the database become records"

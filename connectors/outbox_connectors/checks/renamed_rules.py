@@ -1,7 +1,7 @@
-"""Find properties, values and classes that Debezium renamed or removed in its releases 2 and 3.
+"""Find properties, values and classes that were renamed or removed in Debezium 2.x and 3.x.
 
-Debezium ignores a property that it does not know, without a message. The classes of Debezium 3.7.0.Final hold
-none of the old property names. The release in which each was dropped is approximate: it was not measured.
+Debezium silently ignores unknown properties. None of the old property names appear in the classes of Debezium
+3.7.0.Final. The release given for each removal is approximate and has not been verified.
 """
 
 from __future__ import annotations

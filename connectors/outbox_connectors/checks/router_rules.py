@@ -164,7 +164,7 @@ def _placements(view: View) -> Iterator[Finding]:
             remedy = f"set transforms.{alias}.table.fields.additional.placement={PLACEMENT}"
             yield Finding("contract-headers", C, cause, remedy, "the contract")
         elif placed[: len(PLACEMENT.split(","))] != PLACEMENT.split(","):
-            cause = "the headers have another order than in this project's record format"
+            cause = "the headers are ordered differently from this project's record format"
             yield Finding("contract-headers", W, cause, f"use {PLACEMENT}", "the contract")
 
 
@@ -172,7 +172,7 @@ def _other_place(entry: str, place: str) -> Iterator[Finding]:
     if place == "envelope":
         cause = f"placement {entry} wraps the payload: the value is no longer what was written"
     else:
-        cause = f"placement {entry} chooses the partition: a number without a partition blocks the connector"
+        cause = f"placement {entry} chooses the partition: a nonexistent partition blocks the connector"
     yield Finding("placement", C, cause, "place it as a header", MEASURED)
 
 
@@ -199,7 +199,7 @@ def _routing(view: View) -> Iterator[Finding]:
             yield Finding("route-regex", C, cause, "remove it", MEASURED)
         elif not known:
             cause = (
-                f"route.topic.regex={regex} does not match every type: other rows go to a topic named like "
+                f"route.topic.regex={regex} does not match every type: other rows go to a topic named after "
                 "their type"
             )
             yield Finding("route-regex", W, cause, "remove it", MEASURED, kind=FindingKind.DIFFERS)
@@ -250,12 +250,12 @@ _WITH_DELEGATE: Final = (
 _TEXT_TYPES: Final = ("json", "jsonb", "text", "character varying")
 _ASK_TYPE: Final = (
     "find out the type of the payload column: StringConverter destroys a bytea (its value becomes the name "
-    "of a Java buffer), which needs BinaryDataConverter; and the format that its consumers expect"
+    "of a Java buffer), so bytea needs BinaryDataConverter; also check which format consumers expect"
 )
 
 
 def _payload_type(view: View) -> str:
-    """Return the type of the live payload column; empty if it is not known."""
+    """Return the SQL type of the live table's payload column, or an empty string if it is unknown."""
     if view.table is None or not view.routers:
         return ""
     live = view.table.column(_option(view, view.routers[0], "table.field.event.payload") or "payload")
@@ -296,7 +296,7 @@ def _value_converter(view: View) -> Iterator[Finding]:
 
 
 def _bytea(shown: str, converter: str) -> Iterator[Finding]:
-    """Yield a finding unless the converter writes a bytea payload unchanged. StringConverter destroys it."""
+    """Yield a finding if the value converter would corrupt or re-encode a bytea payload."""
     if converter == _STRING:
         cause = f"{shown} cannot write a bytea payload unchanged"
         kind = FindingKind.LOSES_EVENTS

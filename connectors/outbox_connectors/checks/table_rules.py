@@ -1,4 +1,4 @@
-"""Check whether the live outbox table fits the connector that reads it."""
+"""Check that the live outbox table is compatible with the connector that reads it."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Find passwords and tokens that are sent to another host without encryption or without verifying it."""
+"""Find passwords and tokens that are sent unencrypted or to a server whose identity is not verified."""
 
 from __future__ import annotations
 
@@ -12,9 +12,10 @@ from outbox_connectors.findings import Finding, Severity
 
 
 def sslmode_findings(host: str, mode: str, *, prefix: str) -> Iterator[Finding]:
-    """Report an sslmode below verify-full. `prefix` precedes the names of settings in the finding.
+    """Yield a warning if a remote database is accessed with an sslmode weaker than verify-full.
 
-    A host name without a dot is not reported: it is taken for a container on the same machine.
+    `prefix` is prepended to the setting names in the warning. A host name without a dot is assumed to be a
+    container on the same machine and is not reported.
     """
     if mode.lower() != "verify-full" and ("." in host or ":" in host) and not _is_local(host):
         cause = f"{prefix}sslmode={mode} to {host} sends the password to an unverified server"

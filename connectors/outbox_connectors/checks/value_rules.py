@@ -1,4 +1,4 @@
-"""Check single properties: those with one right value, and those with limits."""
+"""Check individual connector properties against their required values and limits."""
 
 from __future__ import annotations
 
@@ -93,7 +93,7 @@ EXPECTATIONS: Final = (
     ),
     Expectation(
         "extended-headers", "extended.headers.enabled", ("false",), "true", W,
-        "adds four headers of Debezium before the eight of this project's record format",
+        "adds four Debezium headers before the eight headers of this project's record format",
     ),
     Expectation(
         "tombstones-on-delete", "tombstones.on.delete", ("false",), "true", W,
@@ -111,7 +111,7 @@ EXPECTATIONS: Final = (
     ),
     Expectation(
         "key-converter", "key.converter", ("org.apache.kafka.connect.storage.StringConverter",), "", C,
-        "writes the key as other bytes: another partition, and order is lost if both formats exist",
+        "encodes the key differently, which changes its partition: order is lost if both formats exist",
     ),
     Expectation(
         "header-converter", "header.converter",
@@ -243,7 +243,7 @@ def _limits(view: View) -> Iterator[Finding]:
 
 
 def _slow(value: int, default: int) -> FindingKind:
-    """Classify a value: `slow` above Debezium's default, otherwise `differs`, which is a valid choice."""
+    """Return the finding kind for a delay setting: SLOW if it exceeds Debezium's default, else DIFFERS."""
     return FindingKind.SLOW if value > default else FindingKind.DIFFERS
 
 
@@ -316,7 +316,7 @@ def _misspelt(view: View) -> Iterator[Finding]:
 
 
 def _letters(key: str) -> str:
-    """Reduce a key to its letters, in lower case and without the letter "s", to recognise misspellings."""
+    """Normalize a property name for typo detection: lower-case it and drop non-letters and every "s"."""
     return re.sub(r"[^a-z]", "", key.lower()).replace("s", "")
 
 

@@ -1,1 +1,1 @@
-"""What the PostgreSQL and Kafka clients of pipeline and consumers share: settings, statements, errors."""
+"""PostgreSQL and Kafka client helpers shared by the pipeline and consumer packages."""

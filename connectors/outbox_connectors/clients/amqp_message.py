@@ -1,4 +1,4 @@
-"""The AMQP 0-9-1 message that a row becomes: the contract with consumers on RabbitMQ. Pure."""
+"""Convert an outbox row to the AMQP 0-9-1 message that RabbitMQ consumers receive. Performs no I/O."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ UNROUTABLE: Final = "unroutable"
 
 
 class AmqpMessage(NamedTuple):
-    """A message, which is always published as persistent and mandatory. None: the property is absent."""
+    """An AMQP message, always published as persistent and mandatory. Properties set to None are omitted."""
 
     routing_key: str
     body: bytes
@@ -28,14 +28,17 @@ class AmqpMessage(NamedTuple):
 
 
 def routing_key_of(event: Row | Event, template: str) -> str:
-    """Fill in the placeholders of `relay.routing_key`."""
+    """Return an event's routing key by filling in the `relay.routing_key` template."""
     return template.format(
         aggregate_type=event.aggregate_type, aggregate_id=event.aggregate_id, event_type=event.event_type
     )
 
 
 def row_message(row: Row, template: str) -> AmqpMessage:
-    """Build the message of a row. Body and header values have the bytes of the Kafka record."""
+    """Build the AMQP message for an outbox row, using `template` for the routing key.
+
+    The body and the header values are encoded exactly as in the row's Kafka record.
+    """
     headers = {
         "aggregate_type": row.aggregate_type,
         "aggregate_id": row.aggregate_id,
@@ -62,7 +65,10 @@ def _content(payload: str | bytes | None) -> tuple[bytes, str | None]:
 
 
 def _timestamp(printed: str) -> int | None:
-    """Return the seconds since 1970; None outside the years 1970 to 9999, which clients cannot read."""
+    """Convert a PostgreSQL timestamp string to Unix seconds.
+
+    Returns None outside the years 1970 to 9999, because AMQP clients cannot decode such timestamps.
+    """
     try:
         moment = datetime.fromisoformat(printed)
     except ValueError:
@@ -71,7 +77,7 @@ def _timestamp(printed: str) -> int | None:
 
 
 def why_unsendable(message: AmqpMessage) -> str:
-    """Return why AMQP cannot carry a message; empty if it can."""
+    """Describe the AMQP size limit that a message exceeds, or return an empty string if it can be sent."""
     for name, text in (
         ("the routing key", message.routing_key),
         ("event_type", message.type),

@@ -1,4 +1,4 @@
-"""Find properties that librdkafka accepts but that cannot work together, and properties of the Java client.
+"""Detect librdkafka properties that conflict with each other or belong to a different Kafka client.
 
 Without a SASL security.protocol librdkafka ignores every sasl property and connects in plain text. Without a
 mechanism it uses GSSAPI, which its Python wheels do not support (librdkafka CONFIGURATION.md).
@@ -43,7 +43,10 @@ _WITH_PASSWORD: Final = ("PLAIN", "SCRAM-SHA-256", "SCRAM-SHA-512")
 
 @dataclass(frozen=True, slots=True)
 class PropertyProblem:
-    """A property that cannot work, the reason and the remedy. Contains no value, which may be a secret."""
+    """An invalid Kafka client property, with an explanation and a remedy.
+
+    The property's value is omitted because it may be a secret.
+    """
 
     key: str
     problem: str
@@ -51,7 +54,7 @@ class PropertyProblem:
 
 
 def find_problem(properties: Mapping[str, Any]) -> PropertyProblem | None:
-    """Return the first problem of a client's properties; None if there is none. Pure."""
+    """Return the first problem found in a Kafka client's properties, or None. Performs no I/O."""
     for key in properties:
         if key in OTHER_NAMES:
             return PropertyProblem(key, "is not a property of librdkafka", OTHER_NAMES[key])

@@ -1,4 +1,4 @@
-"""Turn librdkafka's reason for a failed connection, and a missing ACL, into one line with a remedy."""
+"""Convert librdkafka connection failures and missing ACLs to one-line errors with a remedy."""
 
 from __future__ import annotations
 
@@ -6,9 +6,9 @@ from outbox_connectors.errors import AccessDenied, LoginFailed, Unreachable
 
 
 def failed_connection(code: str, message: str, where: str, *, setting: str) -> Unreachable:
-    """Build the error for the name and the message of a KafkaError. Pure.
+    """Build an Unreachable or LoginFailed error from the name (`code`) and message of a KafkaError.
 
-    `setting` names the place of the client's properties, for the remedy.
+    `setting` is the configuration key that holds the client's properties. The remedy refers the user to it.
     """
     cause = _without_counters(message)
     if "AUTHENTICATION" in code:

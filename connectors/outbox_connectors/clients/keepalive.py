@@ -1,9 +1,9 @@
-"""TCP time limits for a PostgreSQL host that stops answering because the machine or the network failed.
+"""TCP keepalive and timeout settings that detect a dead PostgreSQL host or a broken network.
 
-Without them a client that is sending notices the failure only after about 15 minutes (tcp_retries2), and a
-client that waits for an answer only after more than two hours (tcp_keepalive_time); psycopg itself has no
-time limit. A server that is merely slow is not affected, because its kernel still answers. The keepalives
-also prevent a firewall from dropping an idle session.
+Without these settings, a sending client notices the failure only after about 15 minutes (tcp_retries2), and a
+waiting client only after more than two hours (tcp_keepalive_time). psycopg has no timeout of its own. A slow
+server is not affected, because its kernel still responds. The keepalives also prevent firewalls from dropping
+idle sessions.
 """
 
 from __future__ import annotations
@@ -22,5 +22,5 @@ KEEPALIVE: Final = {
 
 
 def kept_alive(settings: Mapping[str, Any]) -> dict[str, Any]:
-    """Add the time limits to connection parameters; parameters that are already set keep their value."""
+    """Return libpq connection parameters with defaults added for any missing TCP keepalive settings."""
     return {**KEEPALIVE, **settings}

@@ -1,9 +1,9 @@
-"""Detect a transaction pooler without changing the server session that other clients use next.
+"""Detect a connection pooler in transaction mode without changing any server session state.
 
-A pooler reports its own process id when a client connects, because cancel requests have to go through it
-(seen with PgBouncer 1.18). So does a pooler in session mode (PgBouncer with pool_mode=session), which is as
-good as a direct connection. The difference: in transaction mode a second client can get the first client's
-server session while the first is still connected.
+Any pooler reports its own process id to the client, because cancel requests must pass through the pooler
+(observed with PgBouncer 1.18). The process id alone therefore cannot distinguish transaction mode from
+session mode, which is as safe as a direct connection. Only in transaction mode can a second client be given
+the first client's server session while the first client is still connected.
 """
 
 from __future__ import annotations
@@ -24,11 +24,11 @@ _PATIENCE_SECONDS: Final = 3.0
 def shares_sessions(
     conn: psycopg.Connection[Any], connect_again: Callable[[], psycopg.Connection[Any]]
 ) -> bool:
-    """Tell whether a pooler assigns server sessions per transaction or statement rather than per connection.
+    """Return whether `conn` goes through a pooler in transaction or statement mode.
 
-    `conn` is in autocommit mode and nothing has been sent on it. Takes one round trip if there is no pooler
-    or proxy; otherwise `connect_again` opens a second connection to the same server, which is closed again.
-    Sets nothing, prepares nothing, takes no lock. Raises psycopg.Error.
+    `conn` must be a fresh connection in autocommit mode. The check takes one round trip if there is no pooler
+    or proxy. Otherwise it calls `connect_again` to open a temporary second connection to the same server. It
+    changes no settings, prepares no statements and takes no locks. Raises psycopg.Error.
     """
     serving = _serving(conn, None)
     if serving is None or serving == conn.info.backend_pid:
@@ -36,7 +36,7 @@ def shares_sessions(
     with closing(connect_again()) as second:
         for _ in range(_ATTEMPTS):
             other = _serving(second, _PATIENCE_SECONDS)
-            if other is None:  # it waits for a server session: the pool assigns each for a whole connection
+            if other is None:  # the second client is waiting for a backend, which implies session mode
                 return False
             if other == serving or _serving(conn, None) != serving:
                 return True
@@ -44,14 +44,17 @@ def shares_sessions(
 
 
 def _is_ready(socket: int, event: int, timeout_seconds: float | None) -> bool:
-    """Wait for a socket. select.select() would fail in a process with more than 1,024 open files."""
+    """Wait until a socket is ready for `event`, and return False on timeout.
+
+    Uses a selector because select.select() fails in a process with more than 1,024 open files.
+    """
     with selectors.DefaultSelector() as selector:
         selector.register(socket, event)
         return bool(selector.select(timeout_seconds))
 
 
 def _serving(conn: psycopg.Connection[Any], patience_seconds: float | None) -> int | None:
-    """Return the process id of the server session behind a connection; None if no answer comes in time."""
+    """Return the PID of the PostgreSQL backend that currently serves `conn`, or None on timeout."""
     protocol = conn.pgconn
     protocol.send_query(_STATEMENT.encode())
     while protocol.flush():

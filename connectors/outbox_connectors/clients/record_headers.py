@@ -1,4 +1,4 @@
-"""Read the headers of any Kafka record. Only this module asks the client for them."""
+"""Read Kafka record headers safely. All calls to `Message.headers()` go through this module."""
 
 from __future__ import annotations
 
@@ -6,10 +6,10 @@ from collections.abc import Callable
 from operator import methodcaller
 from typing import Any, Final, Protocol, TypeAlias
 
-# What the client returns: bytes from Kafka, str only in messages that a test has built.
+# Header values are bytes when read from Kafka. They are str only in messages built by tests.
 Headers: TypeAlias = list[tuple[str, str | bytes | None]]
 
-# What the client raises for a header name that is not UTF-8 (confluent-kafka 2.16.1: the former).
+# The errors raised for a header name that is not UTF-8. confluent-kafka 2.16.1 raises SystemError.
 HEADER_ERRORS: Final = (SystemError, UnicodeDecodeError)
 # Calls message.headers() in a way that raises its error here. Python code must not call that method directly:
 # from the second call on, CPython (3.11 to 3.14) does not check whether it failed. It then returns an
@@ -30,10 +30,11 @@ class Carrier(Protocol):
 
 
 def read_headers(message: Carrier) -> Headers | None:
-    """Return a record's headers in order, or None if they cannot be read. May be called repeatedly.
+    """Return a record's headers in order, or None if they cannot be decoded.
 
-    A record without headers has an empty list. Never raises: Kafka allows any bytes in a header's name, and
-    for one that is not UTF-8 confluent-kafka (2.16.1) raises SystemError and returns no header at all.
+    Returns an empty list if the record has no headers. This function never raises and is safe to call
+    repeatedly. Kafka allows arbitrary bytes in a header name, but confluent-kafka (2.16.1) raises SystemError
+    and returns no headers if a name is not valid UTF-8.
     """
     try:
         found = ask_headers(message)
@@ -46,16 +47,20 @@ def read_headers(message: Carrier) -> Headers | None:
 
 
 def give_up_headers(message: Carrier) -> None:
-    """Mark a record's headers as unreadable. Must be called wherever the client raised one of HEADER_ERRORS.
+    """Mark a record's headers as unreadable, so that reading them again cannot crash the process.
 
-    When asked again, confluent-kafka (2.16.1) returns the incomplete list: names that could not be decoded
-    are NULL pointers in it, and any access to one ends the process with a segmentation fault.
+    Call this whenever the client raises one of HEADER_ERRORS. On a second read, confluent-kafka (2.16.1)
+    returns a list with NULL pointers in place of the undecodable names. Accessing such a name causes a
+    segmentation fault.
     """
     message.set_headers(_UNREADABLE)
 
 
 def header_value(headers: Headers, name: str, expected_at: int) -> bytes | None:
-    """Return the value of the first header of that name, trying the index `expected_at` first."""
+    """Return the value of the header `name`, or None if it is missing.
+
+    The index `expected_at` is tried first. Otherwise the first header with that name is used.
+    """
     if len(headers) > expected_at and headers[expected_at][0] == name:
         value = headers[expected_at][1]
     else:

@@ -46,10 +46,10 @@ _UNRESOLVED: Final = re.compile(r"failed to resolve host (?:None|'[^']*'): (?:\[
 
 
 def unreachable(message: str, where: str, *, dsn: str, database: str, otherwise: str = "") -> Unreachable:
-    """Build the error for a message of libpq, which often has one line for each address it tried.
+    """Convert a libpq connection error message to a one-line Unreachable error with a remedy.
 
-    `dsn` and `database` name the settings that a remedy refers to; `otherwise` is the remedy for an
-    unknown message.
+    libpq's message often has one line per address tried. `dsn` and `database` are the names of the settings
+    to mention in the remedy. `otherwise` is the remedy to use if the message is not recognised.
     """
     lines = dict.fromkeys(" ".join(line.split()) for line in message.splitlines() if line.strip())
     problem = _UNRESOLVED.sub(r"the host's name cannot be resolved: \1", "; ".join(lines))
@@ -58,6 +58,6 @@ def unreachable(message: str, where: str, *, dsn: str, database: str, otherwise:
 
 
 def _kind(problem: str) -> type[Unreachable]:
-    """Return the error class for a message of libpq. Only its text tells whether the server denied access."""
+    """Choose LoginFailed, AccessDenied or Unreachable based on the text of a libpq connection error."""
     kinds = (kind for part, kind in _REJECTIONS if part in problem)
     return next(kinds, Unreachable)

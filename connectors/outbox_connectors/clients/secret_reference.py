@@ -1,4 +1,4 @@
-"""Resolve a reference to a secret on this machine, in the syntax of Kafka's config providers."""
+"""Resolve `${env:...}` and `${file:...}` secret references (Kafka's config provider syntax) locally."""
 
 from __future__ import annotations
 
@@ -15,9 +15,10 @@ _MAX_FILE_CHARACTERS: Final = 65_536
 
 
 def resolve(written: Secret, environ: Mapping[str, str]) -> Secret:
-    """Return the secret that a reference stands for; any other text is the secret itself.
+    """Resolve an `${env:...}` or `${file:...}` reference to its secret. Return other values unchanged.
 
-    Reads a file at every call, so a new secret needs no restart. Raises DefinitionError.
+    Files are read on every call, so a secret can be rotated without a restart. Raises DefinitionError if the
+    secret is missing, empty or unreadable.
     """
     found = REFERENCE.fullmatch(written.value)
     if found is None:

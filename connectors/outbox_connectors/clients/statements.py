@@ -17,7 +17,7 @@ _VARIANT = re.compile(r"^(?P<name>.+)_pg(?P<major>\d+)$")
 
 @cache
 def variants(package: str) -> dict[str, dict[int, str]]:
-    """Return the files of each statement: the lowest server version that a file supports, and its name."""
+    """Index a package's SQL files as `{statement name: {minimum PostgreSQL major version: file name}}`."""
     found: dict[str, dict[int, str]] = {}
     for entry in resources.files(package).iterdir():
         if not entry.name.endswith(".sql"):

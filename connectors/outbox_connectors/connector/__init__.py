@@ -1,1 +1,1 @@
-"""What a connector's configuration means: what it captures, which records it writes, how it has drifted."""
+"""Interpret a connector's configuration: captured tables, record format and drift from the definition."""

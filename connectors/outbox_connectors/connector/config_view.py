@@ -45,7 +45,10 @@ class CapturedTable:
 
 @dataclass(frozen=True, slots=True)
 class View:
-    """A connector's configuration with versions and table; None where these are not known."""
+    """The input to the checks: a connector's configuration, the server versions and the outbox table.
+
+    The versions and the table are None if unknown.
+    """
 
     config: Mapping[str, str]
     debezium: Version | None
@@ -58,19 +61,19 @@ class View:
         object.__setattr__(self, "routers", tuple(routers))
 
     def get(self, key: str, default: str = "") -> str:
-        """Return the value of a property without surrounding blanks; empty if it contains a reference."""
+        """Return a property's stripped value, or an empty string if it contains `${provider:...}`."""
         value = self.config.get(key, default).strip()
         return "" if holds_reference(value) else value
 
     def number(self, key: str, default: int) -> int:
-        """Return a property as an integer; the default if it is absent or not a number."""
+        """Return a property as an integer, or the default if it is absent or not a number."""
         try:
             return int(self.get(key) or default)
         except ValueError:
             return default
 
     def true(self, key: str, *, default: bool = False) -> bool:
-        """Tell whether a property is true."""
+        """Return whether a property is true."""
         return self.get(key, str(default)).lower() == "true"
 
     def names(self, key: str) -> tuple[str, ...]:
@@ -78,7 +81,7 @@ class View:
         return _entries(self.config.get(key, ""))
 
     def older_than(self, version: Version) -> bool:
-        """Tell whether the Debezium version is known and older than `version`."""
+        """Return whether the Debezium version is known and older than `version`."""
         return self.debezium is not None and self.debezium < version
 
     @property
@@ -88,7 +91,7 @@ class View:
 
     @property
     def heartbeats(self) -> bool:
-        """Tell whether the connector sends heartbeats of its own."""
+        """Return whether the connector sends heartbeats of its own."""
         return self.number("heartbeat.interval.ms", 0) > 0
 
 
@@ -98,9 +101,9 @@ def _entries(text: str) -> tuple[str, ...]:
 
 
 def passes_filters(config: Mapping[str, str], table: str) -> bool:
-    """Tell whether a connector's include and exclude lists let `schema.table` through.
+    """Return whether `table` (as `schema.table`) passes a connector's include and exclude lists.
 
-    An entry has to match the whole name, in any case (Debezium documentation).
+    An entry must match the whole name, ignoring case (Debezium documentation).
     """
     view = View(config, None, None, None)
     for kind, name in (("schema", table.partition(".")[0]), ("table", table)):

@@ -1,4 +1,4 @@
-"""JSON as Kafka Connect's JsonConverter writes it, and payloads as the Event Router expands them. Pure.
+"""Reproduce the output of Connect's JsonConverter and the Event Router's JSON expansion, without I/O.
 
 Measured on Debezium 3.7.0.Final with Kafka Connect 4.3.1 (tests/conformance/test_formats.py).
 """
@@ -19,11 +19,11 @@ _SHORT_ESCAPES: Final = dict(zip('"\\\b\t\n\f\r', '"\\btnfr', strict=True))
 
 
 class NoRecord(ValueError):
-    """A row on which Debezium fails, or for which its record cannot be predicted."""
+    """Raised if Debezium would fail on a row, or if the resulting Kafka record cannot be predicted."""
 
 
 class _NotExpandable(ValueError):
-    """A payload that the router passes on as a string."""
+    """Raised if the Event Router would leave a payload as a string instead of expanding it."""
 
 
 def dumps(value: Any) -> str:
@@ -45,7 +45,10 @@ def _escape(match: re.Match[str]) -> str:
 
 
 def _java_double(number: float) -> str:
-    """Format a number as Double.toString does. Before Java 19 that prints a digit more for a few numbers."""
+    """Format a number as Java's Double.toString does.
+
+    Java versions before 19 print one extra digit for a few numbers, which is not reproduced here.
+    """
     if math.isinf(number):
         return '"Infinity"' if number > 0 else '"-Infinity"'
     if number == 0 or 1e-3 <= abs(number) < 1e7:
@@ -55,11 +58,12 @@ def _java_double(number: float) -> str:
 
 
 def expand(payload: str, column: str) -> tuple[Any, ConnectSchema] | None:
-    """Return value and schema of an expanded payload; None if the router leaves it a string.
+    """Parse a JSON payload as `table.expand.json.payload` does, and return (value, Connect schema).
 
-    Null members and empty arrays are dropped. All objects in an array get the same set of members. If their
-    members differed, Debezium orders them arbitrarily, whereas this function orders them by first appearance.
-    Raises NoRecord.
+    Returns None if the Event Router would leave the payload as a string. Null members and empty arrays are
+    dropped. All objects in an array get the same set of members. If the objects had different members,
+    Debezium orders the members arbitrarily, whereas this function orders them by first appearance. Raises
+    NoRecord.
     """
     if not payload.startswith(("{", "[")):
         return None
@@ -115,7 +119,7 @@ def _item_schema(items: Sequence[Any], path: str) -> ConnectSchema:
 
 
 def _fitted(value: Any, schema: ConnectSchema) -> Any:
-    """Return a value with exactly the members of its schema."""
+    """Return `value` reshaped to match `schema`, dropping extra members and setting missing ones to None."""
     if value is None and not schema["optional"]:
         raise NoRecord("an array in the payload mixes null with objects whose fields differ")
     if value is None:

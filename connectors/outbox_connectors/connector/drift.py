@@ -1,8 +1,8 @@
-"""Compare the properties of a live connector that protect events with what `apply` renders.
+"""Detect safety-critical differences between a live connector and the configuration that `apply` renders.
 
-`event_router.yaml` marks these properties with `protects`, and with `routes` those that also decide which
-rows become records and in which topic. `plan` shows every difference; this module reports only those that can
-lose events or stop the pipeline without an error. Pure.
+`event_router.yaml` marks safety-critical properties with `protects`. It adds `routes` if a property also
+determines which rows are published, and to which topic. Unlike `plan`, which shows every difference, this
+module reports only differences that can lose events or silently stop the pipeline. It performs no I/O.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from outbox_connectors.profile import FIXES_COPY_PAGES, OLDEST, Property
 from outbox_connectors.record_format import router_alias
 from outbox_connectors.text.masking import holds_reference, shown
 
-# If a smaller share of these properties agrees, the connector was written by hand, with intended values.
+# If less than this fraction of the safety-critical properties match, assume a handwritten configuration.
 OURS: Final = 0.7
 # If one of these differs, the connector does not read this outbox, and nothing is reported.
 _IDENTITY: Final = ("connector.class", "database.dbname")
@@ -33,12 +33,15 @@ _NEWEST: Final = FIXES_COPY_PAGES
 
 @dataclass(frozen=True, slots=True)
 class Drift:
-    """A property that differs from what `apply` renders. None means absent. Secrets are hidden."""
+    """A connector property whose live value (`have`) differs from the value `apply` would set (`want`).
+
+    A value of None means that the property is not set. Secrets are masked.
+    """
 
     key: str
     have: str | None
     want: str | None
-    routes: bool  # with this value events do not arrive, or not in their topic
+    routes: bool  # True if the live value drops events or sends them to the wrong topic
     why: str  # from the profile
 
     def __str__(self) -> str:
@@ -46,12 +49,12 @@ class Drift:
 
 
 def drift(definition: Definition, live: Mapping[str, str], postgres_major: int) -> tuple[Drift, ...]:
-    """Find the protecting properties of a live connector that differ from what its definition renders.
+    """Return the safety-critical properties in which a live connector differs from its definition.
 
-    Those that decide whether events arrive in their topic come first. Returns nothing for a connector that
-    `apply` did not create. A value is accepted if it is rendered for the oldest or the newest Debezium
-    version; an override in `connect.config` counts as rendered. A `${provider:...}` reference is not
-    compared, because only a worker can resolve it.
+    Properties that affect routing come first. The result is empty for a connector that `apply` did not
+    create. A value is accepted if it matches the configuration rendered for either the oldest or the newest
+    Debezium version, including `connect.config` overrides. `${provider:...}` references are skipped, because
+    only a worker can resolve them.
     """
     renderings = [
         profile.render(definition, debezium=version, postgres_major=postgres_major)
@@ -73,10 +76,9 @@ def drift(definition: Definition, live: Mapping[str, str], postgres_major: int) 
 
 
 def _protecting(definition: Definition, wanted: Mapping[str, str]) -> dict[str, Property]:
-    """Return the properties that protect events and have to be compared.
+    """Return the safety-critical properties to compare with the live connector, keyed by name.
 
-    If the connector is adopted or does not follow the contract, this includes properties that are left at
-    their defaults.
+    For an adopted connector or a custom record format, this includes properties that `wanted` does not set.
     """
     router = f"transforms.{router_alias(wanted)}."
     known = {p.key.replace("transforms.outbox.", router): p for p in profile.properties() if p.protects}
@@ -104,7 +106,7 @@ def _changed(
 
 
 def _lists(live: Mapping[str, str], wanted: Mapping[str, str]) -> Iterator[Drift]:
-    """Find include and exclude lists that the profile does not set: they can omit the outbox or a column."""
+    """Yield a Drift for each unexpected include or exclude list, which could filter out outbox data."""
     for key, value in live.items():
         if _LIST.fullmatch(key) and key not in wanted and value.strip():
             yield Drift(key, value, None, True, "It can leave out the outbox table or a column of it.")

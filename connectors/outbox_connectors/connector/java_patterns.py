@@ -11,9 +11,9 @@ from functools import lru_cache
 from typing import Final
 
 _MAX_STEPS: Final = 1_000_000
-# A repeated group, whose cost has no simple bound, and what Python prints a FutureWarning for.
+# Matches repeated groups, whose cost has no simple bound, and syntax that triggers a FutureWarning.
 _UNUSUAL = re.compile(r"\)[*+{]|\(\?\w*[x#]|\[\[|--|&&|~~|\|\|")
-# `re` has no time limit, and a thread cannot be ended. The kernel ends this program after 0.5 s of CPU time.
+# `re` has no time limit, and a thread cannot be killed. The kernel kills this script after 0.5 s of CPU time.
 _LIMITED_MATCH: Final = """
 import json, re, signal, sys
 signal.setitimer(signal.ITIMER_VIRTUAL, 0.5)
@@ -22,10 +22,10 @@ print(re.fullmatch(*json.load(sys.stdin)) is not None)
 
 
 def matches(pattern: str, text: str) -> bool | None:
-    """Tell whether a Java regular expression matches the whole text.
+    """Return whether a Java regular expression matches the whole text.
 
-    Returns None if Python cannot compile it or needs too long. Usual patterns are evaluated in this process,
-    those that may backtrack for a long time in a child process.
+    Returns None if Python cannot compile the pattern or the match times out. Patterns that could backtrack
+    heavily run in a child process with a time limit. All other patterns run in this process.
     """
     # Java writes named groups without the P; the other syntax that is used for names is the same.
     pattern = pattern.replace("(?<", "(?P<")
@@ -38,7 +38,7 @@ def matches(pattern: str, text: str) -> bool | None:
 
 
 def _is_cheap(pattern: str, length: int) -> bool:
-    """Tell whether matching the pattern against a text of this length needs only limited backtracking."""
+    """Return whether matching the pattern against a text of this length needs only limited backtracking."""
     repeats, choices = sum(map(pattern.count, "*+{")), sum(map(pattern.count, "?|"))
     if repeats > 20 or _UNUSUAL.search(pattern):
         return False

@@ -1,8 +1,8 @@
-"""Tell whether `apply` created a connector, and whether logical messages may be written while it runs.
+"""Determine whether `apply` created a connector, and whether it can safely handle logical messages.
 
-Kafka Connect does not record who registered a connector, so its configuration is compared with what the
-definition renders, in the properties that determine what it reads and which messages it captures. These
-properties are the same for every version. Pure.
+Kafka Connect does not record who registered a connector, so the live configuration is compared with the
+configuration rendered from the definition. Only the properties that select the data source and the captured
+messages are compared. These properties are the same for every version. This module performs no I/O.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from outbox_connectors.text.masking import holds_reference, shown
 DEBEZIUM_POSTGRES: Final = "io.debezium.connector.postgresql.PostgresConnector"
 INCLUDED: Final = "message.prefix.include.list"
 EXCLUDED: Final = "message.prefix.exclude.list"
-# They determine what the connector reads, the key of its offsets, and which messages it captures.
+# These properties determine the connector's data source, the key of its offsets, and the captured messages.
 IDENTIFYING: Final = (
     "connector.class",
     "database.dbname",
@@ -43,13 +43,19 @@ _DELEGATING: Final = (
 
 
 def foreign_properties(definition: Definition, live: Mapping[str, str]) -> tuple[str, ...]:
-    """Return the identifying properties that differ from what `apply` writes; empty if `apply` created it."""
+    """Return the names of the IDENTIFYING properties whose live value differs from the definition.
+
+    An empty result means that `apply` created the connector.
+    """
     wanted = _rendered(definition)
     return tuple(key for key in IDENTIFYING if live.get(key, "") != wanted.get(key, ""))
 
 
 def why_foreign(definition: Definition, live: Mapping[str, str]) -> str:
-    """Return in one line why a connector was not created by `apply`; empty if it was."""
+    """Return a one-line message with the evidence that `apply` did not create the live connector.
+
+    Returns an empty string if the connector's identifying properties match the definition.
+    """
     found = foreign_properties(definition, live)
     if not found:
         return ""
@@ -65,11 +71,11 @@ def why_foreign(definition: Definition, live: Mapping[str, str]) -> str:
 def why_no_message(
     definition: Definition, live: Mapping[str, str] | None, prefix: str, topic_exists: bool | None
 ) -> str:
-    """Return why a logical message with `prefix` must not be written; empty if it may.
+    """Return the reason why emitting a logical message with `prefix` is unsafe, or "" if it is safe.
 
-    A captured message becomes a record of the topic `<topic.prefix>.message`. If that does not exist,
-    Connect's producer waits for it forever and delivers no further event, and the state stays RUNNING
-    (measured on Debezium 3.7.0.Final). `topic_exists` is None if that is not known.
+    The connector writes captured messages to the topic `<topic.prefix>.message`. If that topic is missing,
+    Connect's producer waits forever and delivers no more events, while the connector stays RUNNING (measured
+    on Debezium 3.7.0.Final). Pass None for `topic_exists` if it is unknown whether the topic exists.
     """
     if live is None:
         return f"there is no connector {definition.connect.connector}"
@@ -77,14 +83,20 @@ def why_no_message(
 
 
 def takes_canaries(definition: Definition) -> bool:
-    """Tell whether the definition's connector captures canaries; always true unless it was adopted."""
+    """Return whether the connector captures canaries, the logical messages that test end-to-end delivery.
+
+    The result can be False only for an adopted connector.
+    """
     return not definition.connect.adopted or not why_no_message(
         definition, _rendered(definition), definition.canary_prefix, topic_exists=True
     )
 
 
 def captures(live: Mapping[str, str], prefix: str) -> bool:
-    """Tell whether a connector may capture messages with a prefix; False only if it certainly does not."""
+    """Return whether the connector's include list accepts logical messages with `prefix`.
+
+    Returns True if the list is not set or cannot be evaluated.
+    """
     included = live.get(INCLUDED, "").strip()
     if not included or holds_reference(included):
         return True
@@ -114,7 +126,10 @@ def _obstacles(definition: Definition, view: View, prefix: str, topic_exists: bo
 
 
 def _prefixes(definition: Definition, view: View, prefix: str) -> Iterator[str]:
-    """Yield the reasons why the connector may capture messages of others, or misses those with `prefix`."""
+    """Yield the problems with the connector's logical message filter.
+
+    The filter must accept `prefix` and must not let through the messages of other applications.
+    """
     name, included = definition.connect.connector, view.config.get(INCLUDED, "").strip()
     if view.config.get(EXCLUDED, "").strip():
         yield f"connector {name} captures all messages but those of {view.config[EXCLUDED].strip()}"
@@ -131,5 +146,8 @@ def _prefixes(definition: Definition, view: View, prefix: str) -> Iterator[str]:
 
 
 def _rendered(definition: Definition) -> dict[str, str]:
-    """Render the connector for one version; the identifying properties are the same for all versions."""
+    """Render the expected connector configuration for comparing identifying properties.
+
+    The server versions are fixed, because these properties do not depend on them.
+    """
     return profile.render(definition, debezium=profile.OLDEST, postgres_major=18)

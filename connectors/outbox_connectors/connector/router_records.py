@@ -1,7 +1,8 @@
-"""Build the record that the Event Router makes of a row, for any `outbox.columns` and `record`. Pure.
+"""Reproduce the Kafka records that Debezium's Event Router builds from outbox rows, without I/O.
 
-`record.row_record` does the same, faster, for the contract. Measured on Debezium 3.7.0.Final with Kafka
-Connect 4.3.1 (tests/conformance/test_formats.py).
+This module supports custom `outbox.columns` and `record` settings. `record.row_record` is a faster equivalent
+for the standard format. Measured on Debezium 3.7.0.Final with Kafka Connect 4.3.1
+(tests/conformance/test_formats.py).
 """
 
 from __future__ import annotations
@@ -41,7 +42,7 @@ _SCHEMAS: Final[Mapping[str, tuple[str, str]]] = {
 
 
 def used_columns(definition: Definition) -> tuple[str, ...]:
-    """Return the columns that a record is made of, except the payload."""
+    """Return the names of the columns needed to build a Kafka record, excluding the payload column."""
     record, outbox = definition.record, definition.outbox
     names = [outbox.column(name) for name in ("id", "aggregate_type", "aggregate_id")]
     names += [placed.column for placed in (*headers_of(definition), *record.envelope)]
@@ -71,16 +72,20 @@ def obstacles(definition: Definition, columns: Mapping[str, TableColumn]) -> Ite
 
 @dataclass(frozen=True, slots=True)
 class RouterRecords:
-    """The records of one table. Check `obstacles` first. `run_id` is the value of the header RUN_ID."""
+    """A builder that converts the rows of one table to Kafka records, as the Event Router would.
+
+    Call `obstacles` first to check that the table is supported. `run_id` is the value of the RUN_ID header.
+    """
 
     definition: Definition
     columns: Mapping[str, TableColumn]
     run_id: str
 
     def record(self, texts: Mapping[str, str | None], payload: str | bytes | None) -> Record:
-        """Build the record of a row. `texts` are its `used_columns`, as PostgreSQL prints them in UTC.
+        """Build the Kafka record for a row.
 
-        Raises NoRecord.
+        `texts` maps each name in `used_columns` to its value in PostgreSQL's text format, with times in UTC.
+        Raises NoRecord if the record cannot be reproduced.
         """
         outbox = self.definition.outbox
         try:
@@ -128,7 +133,7 @@ class RouterRecords:
 
 
 def _converted(column: TableColumn, text: str | bytes | None) -> Any:
-    """Convert the text of a column to the value that Debezium gives it."""
+    """Convert a column value from PostgreSQL's text format to Debezium's representation."""
     if text is None and column.default:
         raise NoRecord(f"column {column.name} is NULL, which Debezium replaces by the column's default")
     if not isinstance(text, str):

@@ -1,4 +1,4 @@
-"""The KafkaConnector and KafkaTopic resources of the Strimzi operator. Pure."""
+"""Build and parse the Strimzi operator's KafkaConnector and KafkaTopic resources. Performs no I/O."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ _IN_SPEC: Final = {"class": "connector.class", "tasksMax": "tasks.max"}
 
 
 def resource(name: str, config: Mapping[str, str], cluster: str, api: str = "v1beta2") -> dict[str, Any]:
-    """Build the resource of a connector on the KafkaConnect resource named `cluster`."""
+    """Build a KafkaConnector resource that belongs to the KafkaConnect resource named `cluster`."""
     tasks = config.get("tasks.max", "")
     return {
         **_head(KIND, name, cluster, api),
@@ -32,7 +32,7 @@ def resource(name: str, config: Mapping[str, str], cluster: str, api: str = "v1b
 
 
 def topic_resource(topic: TopicSpec, cluster: str, api: str) -> dict[str, Any]:
-    """Build the resource of a topic on the Kafka resource named `cluster`."""
+    """Build a KafkaTopic resource that belongs to the Kafka resource named `cluster`."""
     return {
         **_head("KafkaTopic", _resource_name(topic.name), cluster, api),
         "spec": {
@@ -45,12 +45,16 @@ def topic_resource(topic: TopicSpec, cluster: str, api: str) -> dict[str, Any]:
 
 
 def is_resource_name(name: str) -> bool:
-    """Tell whether Kubernetes accepts a name for a resource (a subdomain of RFC 1123)."""
+    """Return whether `name` is a valid Kubernetes resource name (an RFC 1123 subdomain)."""
     return len(name) <= 253 and _RESOURCE_NAME.fullmatch(name) is not None
 
 
 def _resource_name(topic: str) -> str:
-    """Derive a valid name. The digest keeps topics apart that differ only in case or punctuation."""
+    """Convert a topic name to a valid Kubernetes resource name.
+
+    A name that has to be changed gets a hash suffix, so that topics differing only in case or punctuation do
+    not collide.
+    """
     if is_resource_name(topic):
         return topic
     return "-".join([*re.findall("[a-z0-9]+", topic.lower()[:200]), sha256(topic.encode()).hexdigest()[:8]])
@@ -69,7 +73,7 @@ def as_yaml(document: Mapping[str, Any]) -> str:
 def read_connector(text: str, source: str, name: str | None) -> dict[str, Any]:
     """Find a KafkaConnector among YAML documents and return it as `{"name", "config"}`.
 
-    `name` chooses among several. Raises UsageError.
+    If the text contains several connectors, `name` selects which to return. Raises UsageError.
     """
     try:
         documents = list(yaml.load_all(text, Loader=yaml.BaseLoader))  # every scalar stays text

@@ -1,9 +1,10 @@
-"""Tell whether a connector's configuration produces the records that a definition describes, byte for byte.
+"""Check that a connector's configuration produces exactly the record format that a definition describes.
 
-The relay, `replay`, `recover` and `switch` write the definition's records. If the connector writes different
-ones, an event could arrive twice with different keys, or with headers that its consumers do not know. The
-rules below name each property that changes a record, and how; a property that is not known to be harmless
-counts as one of them. Source: EventRouter and Kafka Connect as measured on Debezium 3.6.1 and 3.7.0.
+The relay, `replay`, `recover` and `switch` write records in the definition's format. If the connector uses a
+different format, an event could arrive twice with different keys, or with headers that consumers do not
+expect. The rules below report each property that changes a record, together with its effect. Any property
+that is not known to be harmless is reported too. Source: EventRouter and Kafka Connect as measured on
+Debezium 3.6.1 and 3.7.0.
 """
 
 from __future__ import annotations
@@ -35,7 +36,7 @@ _UTF_8: Final = ("UTF-8", "UTF8")
 
 @dataclass(frozen=True, slots=True)
 class Deviation:
-    """A property that makes records differ from the definition's, and how they differ."""
+    """A connector property that makes records differ from the defined format. `changes` is its effect."""
 
     key: str
     value: str | None  # None: the property is absent; a secret is hidden
@@ -47,10 +48,10 @@ class Deviation:
 
 
 def deviations(config: Mapping[str, str], definition: Definition) -> tuple[Deviation, ...]:
-    """Find the properties that make a connector's records differ from the definition's. Pure.
+    """Return the properties that make a connector's records differ from the format in the definition.
 
-    `config` is a complete configuration as Connect stores it. A value that Connect resolves on the worker
-    (`${provider:...}`) is not known here, so it is a deviation in any property that affects records.
+    `config` is a complete configuration as Connect stores it. `${provider:...}` references cannot be resolved
+    here, so they count as deviations in any property that affects records. Performs no I/O.
     """
     view = View(config, None, None, None)
     found = {
@@ -65,9 +66,9 @@ def deviations(config: Mapping[str, str], definition: Definition) -> tuple[Devia
 
 
 def why_topics_unknown(config: Mapping[str, str], definition: Definition) -> str:
-    """Return a property of an adopted connector that may route rows to topics other than `kafka.topic`.
+    """Return the name of a property that could route rows to topics other than `kafka.topic`.
 
-    Empty if there is no such property.
+    Returns an empty string if there is no such property. Only adopted connectors are checked.
     """
     if not definition.connect.adopted:
         return ""
@@ -77,10 +78,10 @@ def why_topics_unknown(config: Mapping[str, str], definition: Definition) -> str
 
 
 def header_names(config: Mapping[str, str], column: str) -> tuple[str, ...]:
-    """Return the names of the headers that may contain a column of the outbox, the most likely first.
+    """Return the names of the headers that could contain an outbox column, most likely first.
 
-    First EventRouter's own header `id` for the column it takes the id from (by default `id`), then those that
-    `table.fields.additional.placement` adds, then the contract's name.
+    `id` comes first if `column` is the EventRouter's id column. The headers configured in
+    `table.fields.additional.placement` come next, and the column's own name comes last.
     """
     view = View(config, None, None, None)
     names = []
@@ -92,7 +93,7 @@ def header_names(config: Mapping[str, str], column: str) -> tuple[str, ...]:
 
 
 def placements(view: View, alias: str) -> Iterator[tuple[str, str, str]]:
-    """Yield column, place and name of each valid entry of a router's `table.fields.additional.placement`."""
+    """Yield (column, place, name) for each valid entry in a router's `table.fields.additional.placement`."""
     for entry in view.names(f"transforms.{alias}.table.fields.additional.placement"):
         parts = [part.strip() for part in entry.split(":")]
         if len(parts) in (2, 3):
@@ -105,7 +106,10 @@ def placed_in(view: View, alias: str, place: str) -> tuple[Placement, ...]:
 
 
 def topic_template(view: View, alias: str) -> str | None:
-    """Return a router's topics in the form of `kafka.topic`; None if a template cannot describe them."""
+    """Convert a router's topic routing options to a template such as `outbox.event.{aggregate_type}`.
+
+    Returns None if the routing cannot be expressed as a `kafka.topic` template.
+    """
     group = _EVERY_TYPE.fullmatch(_option(view, alias, "route.topic.regex") or "(?<routedByValue>.*)")
     if group is None:
         return None
@@ -127,7 +131,7 @@ def _connector(view: View, _: Definition) -> _Found:
 def _converters(view: View, definition: Definition) -> _Found:
     record, binary = definition.record, definition.outbox.payload is Payload.BYTEA
     for part, wanted, effect in (
-        ("key", record.key, ", so it has another partition as well"),
+        ("key", record.key, ", which also changes its partition"),
         ("value", record.value, ""),
     ):
         if wanted is Encoding.OTHER:
@@ -181,7 +185,7 @@ _OTHER_COLUMN: Final = {
     "id": "header id is another column",
     "aggregate_id": "the key is another column",
     "payload": "the value is another column",
-    "aggregate_type": "the topic follows another column",
+    "aggregate_type": "the topic is chosen by a different column",
 }
 
 
@@ -196,7 +200,7 @@ def _router(view: View, definition: Definition) -> _Found:
 
 
 def _expected_options(definition: Definition) -> Iterator[tuple[str, str, str, str]]:
-    """Yield the router's options: name, default, expected value, and the effect of another value."""
+    """Yield (name, default, expected value, effect of a mismatch) for each EventRouter option to check."""
     record = definition.record
     for name, (option, default) in COLUMN_OPTIONS.items():
         yield option, default, definition.outbox.column(name), _OTHER_COLUMN[name]
@@ -389,7 +393,7 @@ def _harmless(key: str) -> bool:
 
 
 def _decides(view: View, key: str) -> bool:
-    """Tell whether a property can change an event's record."""
+    """Return whether a property can change an event's record."""
     if key.startswith("transforms."):
         return key.split(".")[1] in view.names("transforms")
     if key.startswith("predicates."):

@@ -54,5 +54,5 @@ def interpolate(text: str, environ: Mapping[str, str]) -> str:
 
 
 def refers_to_provider(text: str) -> bool:
-    """Tell whether the whole value is one `${provider:...}` reference, so that it contains no secret."""
+    """Return whether the whole value is one `${provider:...}` reference, so that it contains no secret."""
     return _PROVIDER.fullmatch(text) is not None

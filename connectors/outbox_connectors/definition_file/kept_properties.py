@@ -1,8 +1,8 @@
-"""Translate between the configuration that Kafka Connect stores and the one that is in effect. Pure.
+"""Convert between an adopted connector's stored and effective configuration. Performs no I/O.
 
-An adopted connector may leave a property to a default of Debezium or of its worker, take it from a
-`${provider:...}` reference, or hold a secret as a literal. `connect.keep` lists these properties. Commands
-work with the values that they stand for, and write them back to Connect as they were.
+An adopted connector may rely on a Debezium or worker default, use a `${provider:...}` reference, or store a
+literal secret. `connect.keep` lists these properties. Commands work with the effective values, and restore
+the original form when they write the configuration back to Connect.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
-"""Generate the reference of the definition's keys: `outbox.schema.json` and the site's table.
+"""Generate `outbox.schema.json` and the documentation site's table of definition file keys.
 
-Run it after a change of `keys`: `python -m outbox_connectors.definition_file.key_reference connectors`.
+After changing `keys`, run `python -m outbox_connectors.definition_file.key_reference connectors`.
 """
 
 from __future__ import annotations
@@ -51,7 +51,7 @@ def _described(key: Key) -> dict[str, Any]:
 
 
 def markdown_table() -> str:
-    """Build the site's table: a row for each key that holds a value; a star marks the required ones."""
+    """Build the Markdown table of keys for the documentation site, marking required keys with an asterisk."""
     rows = [
         f"| `{key.path}`{'' if key.default is not None else ' *'} |{_shown(key)}| {key.meaning} |\n"
         for key in KEYS

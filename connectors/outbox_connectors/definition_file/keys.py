@@ -17,10 +17,11 @@ from outbox_connectors.definition_file.value_types import ValueType
 
 @dataclass(frozen=True, slots=True)
 class Key:
-    """A key of the file. `*` in its path stands for a name chosen by the user.
+    """The specification of one key in the definition file.
 
-    `default` is written as in a file; None if the key is required. A `<name>` in it stands for the value of
-    that key. `unless` names another key; if that one is set, this one is not required.
+    `*` in `path` is a placeholder for a name chosen by the user. `default` uses the file's syntax, and is
+    None if the key is required. `<name>` in a default refers to the value of the key `name`. A required key
+    becomes optional when the key given in `unless` is set.
     """
 
     path: str
@@ -135,7 +136,7 @@ KEYS: Final = (
     Key("record.key", types.ENCODING, "plain", f"Encoding of the key: {_ENCODINGS}"),
     Key("record.value", types.ENCODING, "plain", f"Encoding of the value: {_ENCODINGS}"),
     Key("record.expand_json", types.FLAG, "false",
-        "Parse the payload, so that a JSON value is an object instead of a string that contains one."),
+        "Parse the payload, so that the record's value is a JSON object instead of a JSON-encoded string."),
     Key("record.envelope", types.PLACEMENTS, "",
         "Columns that are put into the value beside the member payload, each as column or column:name."),
     Key("record.headers", types.PLACEMENTS, "",
@@ -159,7 +160,7 @@ KEYS: Final = (
         "Aggregate types whose topics `outboxctl apply` creates before their first event."),
     *_topic("kafka.aggregates.*", "<kafka.defaults.partitions>", "<kafka.defaults.replication_factor>"),
     Key("kafka.only_aggregates", types.FLAG, "false",
-        "kafka.aggregates names every aggregate type; other topics that kafka.topic matches are not shown."),
+        "Treat kafka.aggregates as the complete list of types, and hide other topics matching kafka.topic."),
 
     Key("connect", types.SECTION, "", "Kafka Connect and the connector."),
     Key("connect.url", types.URL, "http://connect:8083", "REST address, including a path prefix."),
@@ -168,7 +169,7 @@ KEYS: Final = (
         "Debezium's topic.prefix; stored offsets are keyed by it."),
     Key("connect.auth", types.SECTION, "", "Authentication at the REST API. Empty: none."),
     Key("connect.auth.user", types.TEXT, "", "User of Basic authentication."),
-    Key("connect.auth.password", types.TEXT, "", "Its password."),
+    Key("connect.auth.password", types.TEXT, "", "Password for Basic authentication."),
     Key("connect.auth.bearer", types.TEXT, "", "Bearer token, instead of user and password."),
     Key("connect.auth.ca_file", types.TEXT, "", "CA certificate to verify the server with."),
     Key("connect.auth.cert_file", types.TEXT, "", "Client certificate."),
@@ -176,12 +177,12 @@ KEYS: Final = (
     Key("connect.config", types.PROPERTIES, "",
         "Connector properties. They override those that apply sets."),
     Key("connect.adopted", types.FLAG, "false",
-        "The connector existed before: it gets only the properties that follow from this file, and none of "
+        "Marks a pre-existing connector. It gets only the properties derived from this file, and none of "
         "our defaults. `outboxctl adopt` sets this."),
     Key("connect.keep", types.PROPERTIES, "",
         "Properties of an adopted connector that stay as Connect stores them: absent (a default applies), "
         "secret (a literal that is not in this file) or a ${provider:...} reference. The other keys of this "
-        "file say what they stand for."),
+        "file give their effective values."),
     Key("connect.managed_by", types.MANAGED_BY, "outboxctl",
         "Who registers the connector: outboxctl, or operator (such as Strimzi). With operator, plan compares "
         "the connector and apply does not change it."),
@@ -194,13 +195,13 @@ KEYS: Final = (
         "The user's password: ${VARIABLE}, or a reference that is resolved for each new connection: "
         "${env:VARIABLE}, ${file:/path} or ${file:/path.properties:key}."),
     Key("relay.ca_file", types.TEXT, "", "CA certificate to verify the broker with. Empty: the system's."),
-    Key("relay.cert_file", types.TEXT, "", "Client certificate. It is the login if url names no user."),
+    Key("relay.cert_file", types.TEXT, "", "Client certificate. Used to log in if url contains no user."),
     Key("relay.key_file", types.TEXT, "", "Key of the client certificate."),
     Key("relay.exchange", types.EXCHANGE, "outbox.event", "Exchange to which every event is published."),
     Key("relay.exchange_type", types.EXCHANGE_TYPE, "topic", "Type with which the exchange is declared."),
     Key("relay.routing_key", types.ROUTING_KEY, '"{aggregate_type}"',
         "Routing key of an event; may contain {aggregate_type}, {aggregate_id} and {event_type}."),
-    Key("relay.declare", types.FLAG, "true", "Let apply and relay --init declare the exchange, durable."),
+    Key("relay.declare", types.FLAG, "true", "Let apply and relay --init declare a durable exchange."),
     Key("relay.management_url", types.TEXT, "",
         "Management API, such as http://host:15672. With it, status and watch show the bound queues."),
 
@@ -209,8 +210,8 @@ KEYS: Final = (
         "Interval of the heartbeats that `outboxctl watch` sends, 1s to 1h. With off, the connector sends "
         "its own heartbeats."),
     Key("watch.roles", types.IDENTIFIERS, "",
-        "Roles besides the administrator's that `outboxctl watch` runs as. They may write logical messages. "
-        "If it is empty, these are the roles of outbox.writers."),
+        "Non-administrator roles that run `outboxctl watch` and are allowed to write logical messages. "
+        "If empty, the roles in outbox.writers are used."),
     Key("watch.warn", types.SECTION, "", "Warning threshold."),
     Key("watch.warn.seconds_left", types.DURATION, "4h", _LEFT),
     Key("watch.critical", types.SECTION, "", "Critical threshold."),

@@ -35,7 +35,7 @@ class Kind(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class Scalar:
-    """A single value. `written` is the text in the file, `text` the same after interpolation."""
+    """A YAML scalar. `written` is the text in the file, and `text` is its interpolated value."""
 
     where: str
     kind: Kind
@@ -54,7 +54,7 @@ class Items:
 
 @dataclass(frozen=True, slots=True)
 class Members:
-    """A mapping; `key_where` has file and line of each key."""
+    """A YAML mapping. `key_where` maps each key to its `file:line` location."""
 
     where: str
     members: Mapping[str, Node]
@@ -75,7 +75,10 @@ def _kind_of(node: Node) -> str:
 
 
 class Section:
-    """A mapping in the file. `keys` is its path in `keys.SECTIONS` if that differs from `path`."""
+    """Typed, validated access to one mapping in the definition file.
+
+    The allowed keys are looked up in `SECTIONS` under `keys`, which defaults to `path`.
+    """
 
     def __init__(self, node: Members, path: str, keys: str | None = None) -> None:
         self.where = node.where
@@ -98,7 +101,7 @@ class Section:
         return None if isinstance(node, Scalar) and node.kind is Kind.NOTHING else node
 
     def has(self, key: str) -> bool:
-        """Tell whether the file gives a value for a key."""
+        """Return whether the file gives a value for a key."""
         return self._get(key) is not None
 
     def fault(self, key: str, problem: str, remedy: str = "") -> DefinitionError:
@@ -116,7 +119,7 @@ class Section:
         return DefinitionError(f"{self._name(key)} is missing", where=self.where, remedy="add it")
 
     def text(self, key: str, *, pipeline: str = "", required: bool = True) -> str:
-        """Read a text and check it against the key's type.
+        """Read a string value and validate it against the key's type.
 
         `pipeline` replaces `<pipeline>` in the default. A key without a default must be present and not
         empty, unless `required` is false.
@@ -137,11 +140,11 @@ class Section:
         return value
 
     def secret(self, key: str) -> Secret:
-        """Read a text as a Secret; an empty one if the key is absent."""
+        """Read a string value as a Secret, which is empty if the key is absent."""
         return Secret(self.text(key))
 
     def shown(self, key: str, value: str) -> str:
-        """Quote a value for a message as written in the file, without the content of variables."""
+        """Quote a key's value for an error message, leaving variables unexpanded so that no secret leaks."""
         node = self._get(key)
         return repr(node.written if isinstance(node, Scalar) else value)
 
@@ -171,7 +174,7 @@ class Section:
         return self.parsed(key, _flag)
 
     def texts(self, key: str) -> tuple[str, ...]:
-        """Read a list of non-empty texts and check each against the key's type. An absent list is empty."""
+        """Read and validate a list of non-empty strings. Return an empty tuple if the key is absent."""
         found = []
         for value, scalar in self._items(key):
             remedy = self._keys[key].type.check(value)
@@ -196,9 +199,9 @@ class Section:
             yield value, item
 
     def section(self, key: str) -> Section:
-        """Return the mapping at `key`; an empty one if it is absent.
+        """Return the subsection at `key`, or an empty section if the key is absent and optional.
 
-        Raises DefinitionError if it is absent and required.
+        Raises DefinitionError if a required section is absent.
         """
         node = self._get(key)
         if node is None:
@@ -208,7 +211,7 @@ class Section:
         return self._opened(key, node)
 
     def sections(self, key: str) -> Mapping[str, Section]:
-        """Return the mappings at `key`, each under the name that the user chose. All have the same keys."""
+        """Return the user-named subsections at `key`, such as the entries of `kafka.aggregates`, by name."""
         outer = self._members(key)
         found = {}
         for name, node in outer.members.items():
@@ -233,12 +236,12 @@ class Section:
         return node
 
     def key_fault(self, key: str, member: str, problem: str, remedy: str = "") -> DefinitionError:
-        """Build an error about a member of a mapping of this section, with the member's line."""
+        """Build an error about the nested entry `key.member`, pointing to that entry's line."""
         where = self._members(key).key_where.get(member, self.where)
         return DefinitionError(f"{self._name(key)}.{member} {problem}", where=where, remedy=remedy)
 
     def properties(self, key: str) -> dict[str, str]:
-        """Read a mapping of property names of another system (Kafka, Connect) to single values."""
+        """Read a mapping of arbitrary Kafka or Connect properties, converting each value to a string."""
         found = {}
         for name, node in self._members(key).members.items():
             if not isinstance(node, Scalar) or node.kind is Kind.NOTHING:
@@ -250,7 +253,7 @@ class Section:
 
 def _text(scalar: Scalar, fault: Callable[[str, str, str], DefinitionError], key: str) -> str:
     if scalar.kind in (Kind.NUMBER, Kind.FLAG) and not scalar.interpolated:
-        raise fault(key, f"must be text, YAML takes it for {scalar.kind}", "put it in quotes")
+        raise fault(key, f"must be text, but YAML parses it as {scalar.kind}", "put it in quotes")
     return scalar.text
 
 

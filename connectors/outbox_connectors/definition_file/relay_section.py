@@ -16,7 +16,10 @@ _PORTS = {"amqp": 5672, "amqps": 5671}
 
 
 def rabbitmq_of(section: Section) -> RabbitMQ | None:
-    """Return the broker and the exchange; None if the destination is Kafka. Raises DefinitionError."""
+    """Return the RabbitMQ settings from the `relay` section, or None if the destination is Kafka.
+
+    Raises DefinitionError for invalid settings.
+    """
     if not section.has("destination") and any(map(section.has, SECTIONS[section.path])):
         raise section.fault("destination", "is missing", "add destination: rabbitmq")
     if section.text("destination") == "kafka":
@@ -44,7 +47,7 @@ def rabbitmq_of(section: Section) -> RabbitMQ | None:
 
 
 def _url(section: Section) -> SplitResult:
-    """Parse the address. The error does not show it, because it may hold a password."""
+    """Parse `relay.url`. Error messages omit the URL because it may contain a password."""
     text = section.text("url")
     try:
         url = urlsplit(text)

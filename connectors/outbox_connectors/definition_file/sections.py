@@ -73,7 +73,10 @@ def definition_of(tree: Members, source: str) -> Definition:
 
 
 def _for_rabbitmq(root: Section, found: Definition) -> Definition:
-    """Refuse what cannot be published to RabbitMQ, and drop what only applies to Kafka."""
+    """Validate a definition for RabbitMQ and return it with its Kafka-only settings cleared.
+
+    Raises DefinitionError if it uses connector shards, custom columns or a custom record format.
+    """
     if found.postgres.shards > 1:
         remedy = "remove it; the relay's shards are set by outboxctl relay --init --shards"
         raise root.section("postgres").fault("shards", "applies only to connectors", remedy)
@@ -221,7 +224,9 @@ def _kafka(section: Section, adopted: bool) -> Kafka:
         aggregates[name] = _topic(part, topic, defaults)
     only = section.flag("only_aggregates")
     if only and not aggregates:
-        raise section.fault("only_aggregates", "leaves no topic", "name the types in kafka.aggregates")
+        raise section.fault(
+            "only_aggregates", "would exclude all topics", "name the types in kafka.aggregates"
+        )
     return Kafka(
         client=client, topic=template, defaults=defaults, aggregates=aggregates, only_aggregates=only
     )

@@ -1,4 +1,4 @@
-"""Tell whether a definition can have the number of shards that it asks for. Pure."""
+"""Check that `postgres.shards` is compatible with the rest of a definition. Performs no I/O."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
-"""The types of the values in a definition file: checks for the reader, JSON Schema for editors.
+"""The value types of a definition file, each with a validator and a JSON Schema for editors.
 
-The schema may accept what the reader rejects, never the other way round. A text may refer to a variable
-whose content an editor does not know, so each pattern accepts `${`.
+The schema can be more lenient than the validator, but must never be stricter. Editors cannot expand
+environment variables, so each pattern accepts strings that contain `${`.
 """
 
 from __future__ import annotations
@@ -22,10 +22,10 @@ TOPIC_PLACEHOLDER: Final = "{aggregate_type}"
 
 @dataclass(frozen=True, slots=True)
 class ValueType:
-    """The type of a value in the file: its JSON types (except null) and the rest of its JSON Schema.
+    """The type of a definition file value: its JSON types (except null) and further JSON Schema keywords.
 
-    `check` returns an empty text for a valid value, otherwise what a valid one looks like. For values that
-    are parsed, such as durations, `remedy` says that. `low` and `high` are the bounds of an integer.
+    `check` returns an empty string for a valid value, or a hint describing the expected format. For parsed
+    values such as durations, the hint is in `remedy`. `low` and `high` are the bounds of an integer.
     """
 
     types: tuple[str, ...]
@@ -45,12 +45,12 @@ def _text(pattern: str, check: Callable[[str], str] = lambda _: "", remedy: str 
 
 
 def _matching(pattern: str, usable: str) -> ValueType:
-    """Build the type of a text that is valid if and only if it matches the pattern."""
+    """Build a string type that must match `pattern`. `usable` is the hint shown for an invalid value."""
     return _text(pattern, lambda text: "" if re.fullmatch(pattern, text) else usable)
 
 
 def _enum_or_variable(words: Iterable[str]) -> Mapping[str, object]:
-    """Build a schema from which editors offer the words."""
+    """Build a JSON Schema that accepts one of `words` or a string containing a `${...}` variable."""
     return {"anyOf": [{"enum": [str(word) for word in words]}, {"pattern": r"\$\{"}]}
 
 
@@ -76,7 +76,7 @@ def _is_publication(name: str) -> str:
 
 
 def is_aggregate_type(name: str) -> str:
-    """Return an empty text for a valid aggregate type, otherwise what a valid one looks like."""
+    """Validate an aggregate type, returning "" if it is valid or a hint describing the expected format."""
     usable = re.fullmatch(record.AGGREGATE_TYPE_PATTERN, name) and name not in (".", "..")
     if usable and len(name) <= record.MAX_AGGREGATE_TYPE:
         return ""
@@ -101,7 +101,7 @@ def _is_ssl_mode(mode: str) -> str:
 
 
 def is_base_url(url: str) -> str:
-    """Return an empty text for a valid address of a REST API, otherwise what a valid one looks like."""
+    """Validate a REST API base URL, returning "" if it is valid or a hint describing the expected format."""
     try:
         parts = urlsplit(url)
         port_ok = parts.port is None or parts.port > 0

@@ -1,1 +1,1 @@
-"""What long-running processes share: supervision, signals, pauses between attempts, HTTP ports."""
+"""Helpers for long-running processes: supervision, signal handling, retry backoff and HTTP endpoints."""

@@ -14,8 +14,8 @@ def delay(
 ) -> float:
     """Return the seconds to wait after failed attempt number `attempt`, counted from 1.
 
-    That is `first` after the first failure and `factor` times as long after each further one, at most
-    `longest`, spread by `jitter` (see `spread`). `attempt` may be any number: a large one does not overflow.
+    The delay starts at `first`, is multiplied by `factor` after each further failure, and is capped at
+    `longest`. Jitter is then applied (see `spread`). A very large `attempt` does not cause an overflow.
     """
     try:
         seconds = first * float(factor) ** (attempt - 1)
@@ -25,7 +25,7 @@ def delay(
 
 
 def spread(seconds: float, jitter: float, random: float) -> float:
-    """Spread a delay evenly over `seconds` ± `jitter` (a share: 0.25 is 25 %).
+    """Return `seconds` with uniform jitter applied. A `jitter` of 0.25 varies the delay by up to ±25%.
 
     `random` is a random number in [0, 1); 0.5 returns the delay unchanged.
     """

@@ -1,6 +1,6 @@
-"""Read from a socket within limits for the whole message.
+"""Read from a socket with a total time limit and a total size limit.
 
-A socket's time-out applies to each read, so a peer that sends a byte now and then never reaches it.
+A socket timeout applies to each read separately, so a peer that trickles data never triggers it.
 """
 
 from __future__ import annotations
@@ -15,7 +15,10 @@ if TYPE_CHECKING:
 
 
 class DeadlineReader(io.RawIOBase):
-    """Raises TimeoutError after `seconds`, and ConnectionAbortedError after more than `max_bytes`."""
+    """A socket reader that limits the total time spent and the total number of bytes read.
+
+    Reads raise TimeoutError after `seconds`, and ConnectionAbortedError once `max_bytes` is exceeded.
+    """
 
     def __init__(self, connection: socket.socket, seconds: float, max_bytes: int) -> None:
         self._connection = connection

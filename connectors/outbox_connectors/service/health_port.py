@@ -39,9 +39,9 @@ class _Metrics(Collector):
 
 @contextmanager
 def serving(shown: Monitored, host: str, port: int) -> Iterator[int]:
-    """Serve /health and /metrics while the block runs. Yields the port, which the system chooses for port 0.
+    """Serve /health and /metrics for the duration of a `with` block, and yield the bound port.
 
-    Raises Unreachable when the port is in use.
+    If `port` is 0, the operating system picks a free port. Raises Unreachable if the port is in use.
     """
     registry = CollectorRegistry()
     registry.register(_Metrics(shown))

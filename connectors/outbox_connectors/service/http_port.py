@@ -1,4 +1,4 @@
-"""The HTTP server behind `--serve` and `--listen`. No client can use it to stop or block the process."""
+"""The HTTP server for `--serve` and `--listen`, with limits so that clients cannot stall the process."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ _ADDRESS = re.compile(r"(\[[\w:.%]{2,60}\]|[\w.:-]{0,253}):(\d{1,5})", re.ASCII)
 
 @dataclass(frozen=True, slots=True)
 class Reply:
-    """The response to a request. `allows` are directives added to its Content-Security-Policy."""
+    """An HTTP response. `kind` is the content type, and `allows` adds Content-Security-Policy directives."""
 
     status: HTTPStatus
     kind: str
@@ -45,7 +45,10 @@ class Reply:
 
 
 def listen_address(text: str, option: str = "--listen") -> tuple[str, int]:
-    """Parse HOST:PORT. An IPv6 address has brackets; no host means loopback. Raises UsageError."""
+    """Parse HOST:PORT into a (host, port) pair, or raise UsageError.
+
+    IPv6 addresses are written in brackets. An empty host means 127.0.0.1.
+    """
     found = _ADDRESS.fullmatch(text)
     if found is None or int(found[2]) > 65535:
         raise UsageError(f"{text!r} is not HOST:PORT", where=option, remedy="for example 127.0.0.1:9187")
@@ -53,12 +56,12 @@ def listen_address(text: str, option: str = "--listen") -> tuple[str, int]:
 
 
 def base_url(host: str, port: int) -> str:
-    """Return the URL of a port, with a slash at its end."""
+    """Return `http://host:port/`, with brackets around an IPv6 address."""
     return f"http://[{host}]:{port}/" if ":" in host else f"http://{host}:{port}/"
 
 
 def is_allowed_host(header: str, names: Collection[str]) -> bool:
-    """Tell whether a Host header is empty, an IP address or in `names`; `*` in `names` allows any host.
+    """Return whether a Host header is empty, an IP address or in `names`; `*` in `names` allows any host.
 
     This prevents DNS rebinding: a web page can read from a port on its visitor's machine by resolving its own
     domain name to that machine. The browser then sends that domain name as the Host header.
@@ -72,9 +75,10 @@ def is_allowed_host(header: str, names: Collection[str]) -> bool:
 
 
 class HttpPort(ThreadingTCPServer):
-    """Answers GET and HEAD with `reply(path)` inside a `with` block. Raises OSError if it cannot listen.
+    """An HTTP server that answers GET and HEAD with `reply(path)` while used as a context manager.
 
-    A connection carries one request and has its own thread. Those beyond MAX_CONNECTIONS are closed at once.
+    Each connection serves one request in its own thread. Connections beyond MAX_CONNECTIONS are closed
+    immediately. The constructor raises OSError if it cannot listen on the port.
     """
 
     daemon_threads = True
@@ -100,7 +104,7 @@ class HttpPort(ThreadingTCPServer):
         self.server_close()
 
     def verify_request(self, request: Any, client_address: Any) -> bool:
-        """Count a new connection, and tell whether there is room for it."""
+        """Register a new connection, and return False to reject it if MAX_CONNECTIONS is exceeded."""
         self._connections.add(request)
         return len(self._connections) <= MAX_CONNECTIONS
 
@@ -110,7 +114,7 @@ class HttpPort(ThreadingTCPServer):
         super().shutdown_request(request)
 
     def handle_error(self, request: Any, client_address: Any) -> None:
-        """Log in one line why a request failed; nothing if the client disconnected or sent nothing."""
+        """Log a failed request in one line, ignoring client disconnects and timeouts."""
         error = sys.exc_info()[1]
         if not isinstance(error, ConnectionError | TimeoutError):
             log.error("an HTTP request failed: %s: %s", type(error).__name__, excerpt(str(error)))
@@ -151,4 +155,4 @@ class _Request(BaseHTTPRequestHandler):
         return self.server.reply(self.path.partition("?")[0])
 
     def log_message(self, format: str, *arguments: Any) -> None:
-        """Log nothing: probes and scrapes come every few seconds."""
+        """Suppress the access log, which frequent health probes and metric scrapes would flood."""

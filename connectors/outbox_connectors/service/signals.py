@@ -13,14 +13,14 @@ STOP_SIGNALS: Final = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP)
 
 
 class Stopping:
-    """A context in which SIGTERM, SIGINT and SIGHUP call a function and have no other effect.
+    """A context manager that makes SIGTERM, SIGINT and SIGHUP call `stop` instead of their usual handlers.
 
-    `received` is the name of the last signal that arrived. SIGHUP is sent when the terminal closes, and would
-    by default end the process silently; if it is ignored, as under nohup, it stays ignored.
+    `received` is the name of the most recent signal. SIGHUP is included because closing the terminal would
+    otherwise terminate the process silently. If SIGHUP is already ignored, as under nohup, it stays ignored.
 
-    A signal handler that raises inside the Kafka client makes it drop records (confluent-kafka-python #729),
-    so Python's default SIGINT handler must be replaced. Has an effect in the main thread only: elsewhere the
-    application handles signals itself.
+    Python's default SIGINT handler must be replaced because an exception raised inside the Kafka client makes
+    the client drop records (confluent-kafka-python #729). Outside the main thread, no handlers are installed
+    and the application must handle signals itself.
     """
 
     def __init__(self, stop: Callable[[], None]) -> None:

@@ -1,7 +1,7 @@
 """Run child processes: start them, restart them after a crash, and stop them together at the end.
 
-The workers of the relay and the processes of a consumer differ in what they run, how they are asked to stop
-and what their messages mean; `Work` describes that. The rest is the same for both, and is in this module.
+Both the relay and the consumers use this module. Each provides a `Work` implementation that defines the
+function to run, how to request a stop, and how to handle messages from the child processes.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ LONG_RUN_SECONDS: Final = 60.0
 
 @dataclass(frozen=True, slots=True)
 class ProcessExit:
-    """How a process ended. If it is to be started again, that happens after `pause` seconds."""
+    """The exit status of the child process named `place`. `pause` is the restart delay in seconds."""
 
     place: str
     code: int  # negative: the signal that ended it
@@ -34,13 +34,16 @@ class ProcessExit:
 
 
 class Work(Protocol):
-    """What the supervised processes run, and how their messages and exits are handled."""
+    """The callbacks that a Supervisor uses to start and stop children and handle their messages and exits."""
 
     def target(self, place: str, channel: Connection) -> tuple[Callable[..., object], tuple[object, ...]]:
         """Return the function that a new process runs, and its arguments. Called before each start."""
 
     def ask_to_stop(self, process: BaseProcess, channel: Connection | None) -> None:
-        """Ask a process to finish its current work and exit. `channel` is None if the process closed it."""
+        """Ask a process to finish its current work and exit.
+
+        `channel` is None if the process has already closed its end of the pipe.
+        """
 
     def receive(self, place: str, message: object) -> None:
         """Handle a message from a process. Raise an OutboxError to stop all processes."""
@@ -49,18 +52,18 @@ class Work(Protocol):
         """Return whether to start the process again. Raise an OutboxError to stop all processes."""
 
     def report(self, place: str, text: str) -> None:
-        """Print or log what the supervisor does with a process."""
+        """Print or log a supervisor message about the process named `place`."""
 
 
 class Wakeup(Protocol):
-    """A file descriptor that ends a wait of the supervisor early."""
+    """A file descriptor that wakes the supervisor while it is waiting for its child processes."""
 
     @property
     def readable(self) -> int:
         """The file descriptor, which becomes readable when the supervisor should wake up."""
 
     def wait(self, seconds: float) -> bool:
-        """Make the descriptor unreadable again. The supervisor passes 0 seconds, so this does not wait."""
+        """Clear the pending wake-up. The supervisor always passes `seconds=0`, so the call does not block."""
 
 
 @dataclass(slots=True)
@@ -72,18 +75,19 @@ class _Member:
     channel: Connection | None = None  # the parent's end; None: the process has closed its own
     done: bool = False  # ended, and not to be started again
     started: float = 0.0
-    short_runs: int = 0  # in a row, since a process here ran for LONG_RUN_SECONDS
+    short_runs: int = 0  # consecutive runs shorter than LONG_RUN_SECONDS
     restart_at: float = 0.0
 
 
 class Supervisor:
-    """Run one process for each place, until all are done or the parent is asked to stop.
+    """A supervisor that runs one child process per name in `places` and restarts it when needed.
 
-    A place is a name that stays the same when its process is restarted. Signals in `blocked` are blocked
-    while a process starts, and remain blocked in it until it has set its handlers and unblocks them: an
-    earlier signal would be lost or kill it. The processes have `grace` seconds to stop; those that take
-    longer are killed. The pause before a restart grows from `first_pause` to `longest_pause` with each run of
-    less than LONG_RUN_SECONDS. `clock` returns seconds, monotonic.
+    A process keeps its name across restarts. It starts with the signals in `blocked` masked, and must unblock
+    them after installing its handlers. Otherwise an early signal would be lost or would kill the process.
+
+    On shutdown, processes that do not exit within `grace` seconds are killed. The restart delay grows from
+    `first_pause` to `longest_pause` with each consecutive run shorter than LONG_RUN_SECONDS. `clock` returns
+    monotonic time in seconds.
     """
 
     def __init__(
@@ -107,7 +111,7 @@ class Supervisor:
         self._clock = clock
 
     def run(self, stopping: Callable[[], bool], wakeup: Wakeup | None = None) -> None:
-        """Run until every process is done or `stopping` returns true, then stop those that are left.
+        """Supervise the processes until all are done or `stopping()` is true, then stop any still running.
 
         `stopping` is called every CHECK_SECONDS, and whenever `wakeup` becomes readable. Raises the first
         OutboxError that `work` raises, after all processes have ended.
@@ -178,7 +182,7 @@ class Supervisor:
         member.done = not again
 
     def _stop_all(self) -> None:
-        """Ask all processes to end and handle their last messages. Kill those that exceed the grace time."""
+        """Ask all processes to stop, handle their final messages, and kill them after the grace period."""
         for member in self._members:
             if member.process is not None:
                 with suppress(OSError):  # it has ended

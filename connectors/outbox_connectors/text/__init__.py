@@ -1,1 +1,1 @@
-"""Text that people read and write: escaping, masking of secrets, durations and sizes, suggestions."""
+"""Text helpers: escaping, secret masking, duration and size parsing, and spelling suggestions."""

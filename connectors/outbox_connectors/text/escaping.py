@@ -1,4 +1,4 @@
-"""Make text that others have written safe for terminals and logs. Every output goes through this module."""
+"""Make untrusted text safe for terminals and logs. All output goes through this module."""
 
 from __future__ import annotations
 
@@ -11,10 +11,10 @@ _BEYOND_ASCII = re.compile(r"[^\x00-\x7e]")
 
 
 def escaped(text: str) -> str:
-    """Return a text as one line, with escapes for what a terminal would interpret or hide.
+    """Return `text` as a single line with all non-printable characters escaped.
 
-    That is control characters, line separators, bidirectional marks and lone surrogates. Letters of every
-    script stay, and so do backslashes, so escaping twice changes nothing.
+    This covers control characters, line separators, bidirectional marks and lone surrogates. Letters of any
+    script are preserved. Backslashes are preserved too, so the function is idempotent.
     """
     if text.isprintable():
         return text
@@ -22,7 +22,10 @@ def escaped(text: str) -> str:
 
 
 def excerpt(text: str, limit: int = MAX_LOGGED_BYTES) -> str:
-    """Escape a text and cut it to `limit` bytes. The middle is left out, since a remedy comes last."""
+    """Escape `text` and shorten it to at most `limit` bytes by removing the middle.
+
+    The end is kept because error messages end with the remedy.
+    """
     start = escaped(text[: limit + 1]).encode()
     if len(start) <= limit:
         return start.decode()
@@ -32,7 +35,7 @@ def excerpt(text: str, limit: int = MAX_LOGGED_BYTES) -> str:
 
 
 def json_text(document: object, *, indent: int | None = None) -> str:
-    """Write JSON with escapes for the same characters as `escaped`. A parser reads the original values."""
+    """Serialize `document` to JSON, using lossless JSON escapes for all non-printable characters."""
     text = json.dumps(document, indent=indent, ensure_ascii=False, default=str)
     return _BEYOND_ASCII.sub(_json_character, text)
 

@@ -14,7 +14,7 @@ _SECRET = re.compile(
 # Kafka gives these the type PASSWORD (SslConfigs) although they are public: masked, but no finding.
 _CERTIFICATES: Final = ("ssl.keystore.certificate.chain", "ssl.truststore.certificates")
 _REFERENCE = re.compile(r"\$\{[A-Za-z0-9_.-]+:(?!-)[^}]{0,1000}+\}")
-# In each the first group precedes the password: `://user:password@`, and a parameter such as `?password=`.
+# These match `://user:password@` and parameters such as `?password=`. Group 2 is the password.
 _PASSWORDS_IN_TEXT: Final = (
     re.compile(rf"(://(?:{_REFERENCE.pattern}|[^\s:/])*+:)([^\s/]+)(?=@)"),
     re.compile(r"""((?:password|secret|token)=)("[^"]*"|'[^']*'|[^&;,\s]+)""", re.IGNORECASE),
@@ -22,17 +22,17 @@ _PASSWORDS_IN_TEXT: Final = (
 
 
 def is_secret(key: str) -> bool:
-    """Tell whether a property holds a secret, or a reference to one."""
+    """Return whether a property holds a secret, or a reference to one."""
     return _SECRET.search(key) is not None
 
 
 def holds_reference(value: str) -> bool:
-    """Tell whether a value contains a `${provider:...}` reference, which only Connect's workers resolve."""
+    """Return whether a value contains a `${provider:...}` reference, which only Connect's workers resolve."""
     return _REFERENCE.search(value) is not None
 
 
 def is_literal_secret(key: str, value: str) -> bool:
-    """Tell whether a property contains a secret itself and not a `${provider:...}` reference to one."""
+    """Return whether a property contains a plaintext secret rather than a `${provider:...}` reference."""
     return _is_literal(value) if is_secret(key) else without_passwords(value) != value
 
 
@@ -44,14 +44,14 @@ def shown(key: str, value: str) -> str:
 
 
 def without_passwords(text: str) -> str:
-    """Mask the passwords of URLs and connection strings in a text. References stay."""
+    """Mask passwords in any URLs and connection strings in `text`, keeping `${provider:...}` references."""
     for pattern in _PASSWORDS_IN_TEXT:
         text = pattern.sub(lambda found: found[1] + HIDDEN if _is_literal(found[2]) else found[0], text)
     return text
 
 
 def _is_literal(value: str) -> bool:
-    """Tell whether a value contains literal text besides `${provider:...}` references.
+    """Return whether a value contains literal text besides `${provider:...}` references.
 
     Quotes around references, and a colon between them as in `user:password`, do not count.
     """

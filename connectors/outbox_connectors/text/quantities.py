@@ -30,7 +30,10 @@ _PART = re.compile(r"\s*(\d+(?:\.\d+)?)\s*([a-z]+)\s*", re.IGNORECASE)
 
 
 def duration(text: str) -> timedelta:
-    """Read `30s`, `7 days`, `1h 30m`, `250ms`. Raises ValueError, also for a number without unit."""
+    """Parse a duration such as `30s`, `7 days`, `1h 30m` or `250ms`.
+
+    Raises ValueError for invalid input, including a number without a unit.
+    """
     rest, total = text, 0.0
     while rest:
         part = _PART.match(rest)
@@ -49,7 +52,7 @@ def duration(text: str) -> timedelta:
 
 
 def size(text: str) -> int:
-    """Read `64MB` (64,000,000), `1GiB` (1,073,741,824), `512 kB`. Raises ValueError."""
+    """Parse a size such as `64MB` (decimal units) or `1GiB` (binary units) into bytes. Raises ValueError."""
     part = _PART.fullmatch(text)
     unit = _BYTES.get(part[2].lower()) if part else None
     if part is None or unit is None:

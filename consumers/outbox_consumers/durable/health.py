@@ -22,7 +22,10 @@ class WorkerHealth:
 
 
 class MonitoredWorker:
-    """The health and metrics of one worker. `renewal` returns its LeaseRenewal; None before it starts."""
+    """The health and metrics of one worker.
+
+    `renewal` is a callable that returns the worker's LeaseRenewal, or None before the worker has started.
+    """
 
     def __init__(self, name: str, counters: WorkCounters, renewal: Callable[[], LeaseRenewal | None]) -> None:
         self.name = name
@@ -30,7 +33,7 @@ class MonitoredWorker:
         self._renewal = renewal
 
     def health(self) -> WorkerHealth:
-        """Return the health, judged by the lease: a worker without one cannot commit anything."""
+        """Report the worker as healthy while it holds a lease, which it needs in order to commit."""
         renewal = self._renewal()
         left, busy = (renewal.seconds_left(), renewal.job_seconds()) if renewal is not None else (0.0, 0.0)
         return WorkerHealth(self.name, left > 0, round(left, 3), round(busy, 3))

@@ -1,4 +1,4 @@
-"""The jobs that a worker has leased: waiting, running, or handled but not yet ended in the database.
+"""Track a worker's leased jobs: waiting, running, or handled but not yet marked as done in the database.
 
 Shared by the worker's two threads: one calls the handlers, the other renews the lease.
 """
@@ -15,7 +15,7 @@ from outbox_consumers.durable.jobs import LeasedJob
 
 @dataclass(frozen=True, slots=True)
 class RunningJob:
-    """The job whose handler is running, since when, and its time limit in seconds (None: unlimited)."""
+    """A job whose handler is running, with its start time and time limit in seconds (None for no limit)."""
 
     job: LeasedJob
     since: float  # monotonic clock
@@ -24,7 +24,10 @@ class RunningJob:
 
 
 class JobsInProgress:
-    """The leased jobs of one worker. Each method is atomic, so no job is both run and given back."""
+    """The jobs leased by one worker.
+
+    Each method is atomic, so a job cannot be run by one thread and released by the other.
+    """
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
@@ -33,12 +36,12 @@ class JobsInProgress:
         self._handled: list[LeasedJob] = []
 
     def add(self, jobs: Sequence[LeasedJob]) -> None:
-        """Add leased jobs behind those already waiting."""
+        """Append leased jobs to the waiting list."""
         with self._lock:
             self._waiting.extend(jobs)
 
     def take_next(self) -> LeasedJob | None:
-        """Remove and return the next waiting job; only the caller may handle it now."""
+        """Remove and return the next waiting job, or None if there is none. The caller then owns the job."""
         with self._lock:
             return self._waiting.popleft() if self._waiting else None
 
@@ -53,7 +56,7 @@ class JobsInProgress:
             self._running = None
 
     def add_handled(self, job: LeasedJob) -> None:
-        """Add a job whose handler wrote nothing, so that it can be marked as done together with others."""
+        """Record a handled job that made no database writes, to be marked as done later in a batch."""
         with self._lock:
             self._handled.append(job)
 

@@ -60,18 +60,18 @@ class DurableInbox(JobApplication):
 
         durable.run(workers=4)
 
-    Events are claimed and written into the table in one transaction. Their offsets are stored once its commit
-    is proven, so handlers never delay the consumer group. What a handler writes through `conn` is committed
-    together with the end of its job, and only while the worker still holds the job: effects happen once.
-    Effects elsewhere (HTTP, mail) may be repeated after a crash: send `event.id` along, so that the receiver
-    can recognise them.
+    Events are claimed and written into the table in one transaction. Their offsets are stored once the commit
+    is confirmed, so handlers never delay the consumer group. A handler's writes through `conn` are committed
+    in the transaction that marks the job as done, and only if the worker still holds the job, so they take
+    effect exactly once. External effects (HTTP, mail) may be repeated after a crash. Include `event.id` in
+    them so that the recipient can detect duplicates.
 
     Jobs with the same key are handled one at a time and in order; a failed job delays only its own key. A
     worker that has not renewed its lease for `lease` seconds is considered dead: its session is terminated
-    and its jobs become ready for others. Finished jobs stay in the table for `keep` seconds.
+    and its jobs become available to other workers. Finished jobs stay in the table for `keep` seconds.
 
-    `put` notifies the workers with NOTIFY. PostgreSQL serializes commits that contain one, so on a busy
-    database `notify=False` may be better: then a job waits up to a second.
+    `put` notifies the workers with NOTIFY. PostgreSQL serializes commits that contain a NOTIFY, so on a busy
+    database `notify=False` may be better. A job then waits up to a second before a worker finds it.
 
     `record`, `untyped`, `type_header`, `id_header`, `id_scope` and `unscoped_ids` apply to events from Kafka,
     as for `Consumer`. Without `kafka` and `topics` the inbox is a job queue: see `put`.
@@ -139,18 +139,18 @@ class DurableInbox(JobApplication):
     ) -> Callable[[H], H]:
         """Register a function `(conn, event)` for an event type.
 
-        If the function returns or raises `Skip`, the job is done. `Reject` makes it dead; after any other
-        exception it is tried again after the delay of the RetryStrategy. After `max_attempts` (default: that
-        of the RetryStrategy, else 10) the job is kept as dead and the next job of its key follows. `timeout`
-        is the time limit of a call in seconds. When it is exceeded, the call no longer holds the job: its
-        running statement is cancelled, and what it writes is never committed.
+        If the function returns or raises `Skip`, the job is done. `Reject` marks the job as dead. After any
+        other exception, the job is retried after the delay of the RetryStrategy. After `max_attempts`
+        failures (by default the RetryStrategy's limit, or 10), the job is marked as dead and the next job
+        with the same key can run. `timeout` is the time limit of a call in seconds. A call that exceeds it
+        loses the job: its running statement is cancelled, and its writes are never committed.
 
-        `together=True` is for handlers that are always quick: as long as their calls take less than
-        10 ms they share transactions of about 20 ms, which is about four times as fast. If one fails,
-        the transaction is rolled back and each handler is called again alone.
+        `together=True` is for handlers that are always quick: as long as their calls take less than 10 ms
+        they share transactions of about 20 ms, which is about four times as fast. If one fails, the
+        transaction is rolled back and each handler is called again in its own transaction.
 
-        `version` is the version of `event.data` that the handler takes: older payloads are upcast to it,
-        newer ones rejected. Without it the handler gets the result of all upcasts.
+        `version` is the version of `event.data` that the handler takes: older payloads are upcast to it, and
+        newer ones are rejected. If `version` is omitted, all upcasts are applied.
         """
 
         def register(function: H) -> H:
@@ -186,7 +186,10 @@ class DurableInbox(JobApplication):
         return register
 
     def _receive_type(self, receiver: Consumer, event_type: str) -> None:
-        """Make the receiver store events of this type, too. One statement stores the events of all types."""
+        """Register an event type with the Kafka consumer that stores incoming events as jobs.
+
+        All types share one route, so a single statement can store events of different types.
+        """
         known = receiver._routes.by_type
         if known:
             known[event_type.encode()] = next(iter(known.values()))
@@ -210,11 +213,13 @@ class DurableInbox(JobApplication):
         run_at: datetime | None = None,
         headers: Mapping[str, Any] | None = None,
     ) -> bool:
-        """Add a job to the queue in the caller's transaction; workers see it when that commits.
+        """Add a job to the queue in the caller's transaction.
 
-        Takes any connection to the inbox's database. Never commits the caller's transaction; on a connection
-        in autocommit mode outside a transaction, the job is added in a transaction of its own. Returns False
-        if a job with this `id` was added before. The other arguments are those of `Job`.
+        Returns True if the job was added, or False if a job with this `id` was added before. Workers see the
+        job once the caller commits. See `Job` for the arguments.
+
+        `conn` can be any connection to the inbox's database. This method never commits the caller's
+        transaction. In autocommit mode with no transaction open, it uses a transaction of its own.
         """
         return bool(self.put_many(conn, [Job(type, data, key, id, priority, run_at, headers)]))
 
@@ -284,13 +289,17 @@ class DurableInbox(JobApplication):
         return count
 
     def discard(self, conn: psycopg.Connection[Any], jobs: Sequence[DeadJob]) -> int:
-        """Delete dead jobs in the caller's transaction. Their ids stay claimed."""
+        """Delete dead jobs in the caller's transaction and return the number deleted.
+
+        Their ids stay in the inbox, so a redelivery is still treated as a duplicate.
+        """
         return dead_jobs.discard(conn, [job.position for job in jobs], self._table)
 
     def mend(self, conn: psycopg.Connection[Any]) -> int:
-        """Repair keys whose jobs wait although no earlier job of the key is left; return their number.
+        """Unblock jobs that are waiting for a predecessor that no longer exists.
 
-        This is necessary only after rows were deleted or changed by hand. Reads all waiting rows.
+        Returns the number of keys repaired. This is necessary only after rows were deleted or changed by
+        hand. Reads all waiting rows.
         """
         count = cursor_of(conn).execute(
             job_tables.compose("durable_repair_queues", self._table), {"consumer": self.name}, prepare=False
@@ -300,7 +309,10 @@ class DurableInbox(JobApplication):
 
 
 def _claim_first(id: UUID, fresh: set[UUID]) -> bool:
-    """Return whether an id is in `fresh`, and remove it, so that a second job with this id is not new."""
+    """Remove `id` from `fresh` and return whether it was present.
+
+    If several jobs share an id, only the first is therefore treated as new.
+    """
     if id not in fresh:
         return False
     fresh.discard(id)

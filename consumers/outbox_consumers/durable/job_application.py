@@ -1,4 +1,4 @@
-"""The processes of an application on the job queue: workers, and a receiver that stores events as jobs."""
+"""Run the processes of a job queue application: its workers, and a receiver that stores events as jobs."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ from outbox_consumers.records.subscription import Subscription
 
 
 class JobApplication(ABC):
-    """Runs and stops the workers of the jobs of `database.consumer`, and the receiver if there is one."""
+    """Base class that runs job workers and, optionally, a receiver that stores Kafka events as jobs."""
 
     def __init__(self, name: str, database: Database, grace: float) -> None:
         self.name = name
@@ -47,11 +47,11 @@ class JobApplication(ABC):
     def run(self, workers: int = 4, listen: Address | None = None) -> None:
         """Run a receiver (when there are topics) and `workers` workers, each in a process of its own.
 
-        Runs until SIGTERM, SIGINT or `stop`; then each worker finishes its current job within `grace`
-        seconds and gives back the others. A process that dies is restarted, and its jobs become ready
-        for others at once. With `listen` (host and port) each process serves its health and metrics: the
-        first worker on that port, the others on the following ports, the receiver on the last one. Raises
-        Unreachable, ReadOnlyDatabase, InboxUnusable or Failed when it cannot begin.
+        Runs until SIGTERM, SIGINT or `stop`. Each worker then has `grace` seconds to finish its current job,
+        and returns its other jobs to the queue. A process that dies is restarted, and its jobs become
+        available to other workers immediately. With `listen` (host and port) each process serves its health
+        and metrics: the first worker on that port, the others on the following ports, the receiver on the
+        last one. Raises Unreachable, ReadOnlyDatabase, InboxUnusable or Failed if startup fails.
         """
         if workers < 1:
             raise UsageError(f"workers={workers}: must be at least one")
@@ -71,23 +71,29 @@ class JobApplication(ABC):
             self._new_worker(f"{socket.gethostname()}/{os.getpid()}", kill=False).run(self._stop.is_set)
 
     def receive(self) -> None:
-        """Run the receiver in this thread until SIGTERM, SIGINT or `stop`. Raises what Consumer.run does."""
+        """Store Kafka events as jobs, in this thread, until SIGTERM, SIGINT or `stop`.
+
+        Raises the same errors as `Consumer.run`.
+        """
         if self._receiver is None:
             raise UsageError(f"{self!r} has no topics", remedy="pass kafka={...} and topics=[...]")
         self._receiver.run()
 
     def stop(self) -> None:
-        """Ask `run`, `work` and `receive` to end. May be called from any thread."""
+        """Ask `run`, `work` and `receive` to stop. Safe to call from any thread."""
         self._stop.set()
         if self._receiver is not None:
             self._receiver.stop()
 
     def window(self, keep: timedelta | None = None) -> timedelta | None:
-        """Return how long the inbox must remember events, as Consumer.window does; without topics, `keep`."""
+        """Return how long the inbox must keep event ids (see `Consumer.window`).
+
+        An application without topics returns `keep` unchanged.
+        """
         return keep if self._receiver is None else self._receiver.window(keep)
 
     def subscription(self) -> Subscription:
-        """Return which records the inbox receives. Raises UsageError if it has no topics."""
+        """Return the Kafka subscription of the application. Raises UsageError if it has no topics."""
         if self._receiver is None:
             raise UsageError(f"{self!r} has no topics", remedy="name an application that reads from Kafka")
         return self._receiver.subscription()
@@ -104,7 +110,10 @@ class JobApplication(ABC):
 
     @abstractmethod
     def _new_worker(self, name: str, kill: bool) -> RegisteredWorker:
-        """Create a worker. `kill` means that it runs in its own process and may terminate that process."""
+        """Create a worker.
+
+        If `kill` is true, the worker has its own process and is allowed to terminate it when a handler hangs.
+        """
 
     @abstractmethod
     def _check_tables(self, conn: psycopg.Connection[Any]) -> None:
@@ -114,7 +123,7 @@ class JobApplication(ABC):
         return MonitoredWorker(self.name, self.counters, lambda: self._renewal)
 
     def _check(self) -> None:
-        """Raise what `run` raises when it cannot begin, before any process is started."""
+        """Check the database connection and the tables before any process starts. See `run` for errors."""
         session = WorkerSession(self._database)
         session.open()
         try:
@@ -128,7 +137,7 @@ class JobApplication(ABC):
         worker.run(self._stop.is_set)
 
     def _expire(self, name: str) -> None:
-        """End the lease of a dead process, so that its jobs become ready at once."""
+        """Expire the lease of a dead process, so that other workers can take its jobs immediately."""
         session = WorkerSession(self._database)
         try:
             values = {"consumer": self._database.consumer, "name": name}

@@ -25,15 +25,15 @@ from outbox_consumers.handlers.session import (
 
 
 class LazyConnection(HandlerConnection):
-    """The connection that a job's handler gets. What it writes is committed with the end of the job."""
+    """The connection passed to a job handler, whose writes commit when the job is marked as done."""
 
     def begin(self) -> None:
-        """Begin the transaction unless it has begun."""
+        """Begin a transaction if none is open."""
         if self.pgconn.transaction_status == Status.IDLE:
             psycopg.Cursor(self).execute("SELECT")
 
     def wait_for(self, function: Callable[..., Coroutine[Any, Any, object]], argument: object) -> object:
-        """Call an asynchronous handler with an AsyncConnection in the job's transaction, until it ends.
+        """Run an asynchronous handler to completion, on an AsyncConnection in the job's transaction.
 
         The transaction begins before the call; otherwise `async with conn.transaction()` would commit it.
         """
@@ -46,8 +46,8 @@ class LazyConnection(HandlerConnection):
     ) -> Iterator[psycopg.Transaction]:
         """Open a savepoint, even if no statement has been executed yet.
 
-        Otherwise psycopg would begin a transaction for this block and commit it at the end, before the job is
-        ended with its fencing token.
+        Otherwise psycopg would begin a transaction for this block and commit it at the end, before the worker
+        has checked its fencing token and marked the job as done.
         """
         self.begin()
         with super().transaction(savepoint_name, force_rollback) as part:

@@ -22,7 +22,7 @@ from outbox_consumers.inbox.claims import PackedIds, cursor_of
 from outbox_consumers.records.record_layout import RecordLayout
 
 PRIORITIES: Final = range(-32768, 32768)  # smallint
-_LONGEST_QUEUE: Final = 256  # bytes; an index entry may have 2,700, a key may be longer
+_LONGEST_QUEUE: Final = 256  # bytes; longer names are hashed to fit an index entry (at most 2,700)
 _NO_FAILURES: Final = FailureHistory()
 
 
@@ -78,7 +78,7 @@ class Job:
 
 @dataclass(frozen=True, slots=True)
 class LeasedJob:
-    """A job that a worker has leased. `token` is its fencing token, a new one for each lease."""
+    """A job leased by a worker. `token` is a fencing token that changes each time the job is leased."""
 
     position: int
     token: int
@@ -98,7 +98,7 @@ def leased_job(found: dict[str, Any], layout: RecordLayout | None) -> LeasedJob:
 
 
 def queue_of(event: Event) -> bytes | None:
-    """Return the name of an event's queue, made of its topic and key; None without a key."""
+    """Return an event's queue name, built from its topic and key, or None if it has no key."""
     key = event.raw_key
     if not key:
         return None
@@ -107,7 +107,7 @@ def queue_of(event: Event) -> bytes | None:
 
 
 class JobWriter:
-    """Adds jobs to the queue of one consumer, on any connection and in its transaction."""
+    """Adds jobs to one consumer's queue, in the caller's transaction."""
 
     def __init__(self, consumer: str, table: str, notify: bool) -> None:
         self._notifies = notify
@@ -120,7 +120,10 @@ class JobWriter:
     def enqueue(
         self, conn: psycopg.Connection[Any], events: Sequence[Event], jobs: Sequence[Job] | None = None
     ) -> None:
-        """Add events in order and notify the workers on commit. Raises InboxUnusable without a table."""
+        """Insert events as jobs, in order, and notify the workers on commit.
+
+        Raises InboxUnusable if the job table is missing.
+        """
         cursor = cursor_of(conn)
         try:
             cursor.execute(self._enqueue, columns(self._consumer, events, jobs), prepare=False)
@@ -135,7 +138,7 @@ class JobWriter:
 
 
 def missing(table: str) -> InboxUnusable:
-    """Return the error for a missing table of jobs."""
+    """Build the error for a missing job table."""
     return InboxUnusable(f"there is no table {table}_job", remedy="run outboxctl inbox init --durable")
 
 

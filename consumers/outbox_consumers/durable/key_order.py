@@ -1,10 +1,11 @@
-"""The order of jobs with the same key: each queue has one head, which workers may take; the others wait.
+"""Keep jobs with the same key in order: each key has a queue, and workers can take only its head.
 
-A job with a key is inserted as `new`. Sorting makes it the head of its queue or sets it to `waiting`. The
-worker that ends a head makes the next job the head in the same transaction. Both may run concurrently:
+A job with a key is inserted as `new`. A sorting pass then makes it the head of its queue or sets it to
+`waiting`. The worker that finishes a head promotes the next job in the same transaction. Sorting and
+promotion can safely run concurrently:
 
-- A job is set to `waiting` only while its head is locked, so the worker that ends the head afterwards sees
-  the waiting job. If the head is being ended and cannot be locked, the job stays new until the next sorting.
+- A job is set to `waiting` only while its head is locked, so the worker that later finishes the head sees
+  the waiting job. If the head is being finished and cannot be locked, the job stays new until the next pass.
 - Only one worker sorts at a time, so a queue without a head gets exactly one.
 - A unique index guarantees that no queue has two heads.
 
@@ -28,17 +29,21 @@ SORT_AT_ONCE: Final = 2000
 
 @dataclass(frozen=True, slots=True)
 class JobPlacement:
-    """The positions of the new jobs that become heads, and of those that wait. All others stay new."""
+    """The positions of new jobs that become the head of their key's queue, and of those that must wait.
+
+    Jobs in neither list stay in the state `new`.
+    """
 
     heads: list[int]
     behind: list[int]
 
 
 def place_jobs(new: Sequence[tuple[int, bytes]], heads: dict[bytes, int], locked: set[int]) -> JobPlacement:
-    """Decide which new jobs become heads and which wait. `new` is in the order of positions.
+    """Decide which new jobs become the head of their key's queue and which must wait.
 
-    `heads` maps queues to the positions of their heads; `locked` are the heads that this transaction has
-    locked, so that they cannot end before it commits.
+    `new` holds (position, queue) pairs sorted by position. `heads` maps each queue to the position of its
+    current head. `locked` holds the heads that this transaction has locked, which no worker can finish before
+    it commits.
     """
     made: dict[bytes, int] = {}
     behind: list[int] = []
@@ -52,7 +57,7 @@ def place_jobs(new: Sequence[tuple[int, bytes]], heads: dict[bytes, int], locked
 
 
 class KeyQueues:
-    """The queues of one consumer. No method commits."""
+    """The per-key job queues of one consumer. No method commits."""
 
     def __init__(self, consumer: str, table: str) -> None:
         self._consumer = consumer
@@ -64,7 +69,10 @@ class KeyQueues:
         self._advance = job_tables.compose("durable_advance", table)
 
     def sort_new(self, conn: psycopg.Connection[Any]) -> int:
-        """Sort new jobs into their queues; return their number. The caller must hold the sorting lock."""
+        """Place new jobs in their per-key queues and return the number of jobs examined.
+
+        The caller must hold the sorting lock (see `JobQueue.sort_new`).
+        """
         cursor = cursor_of(conn)
         values = {"consumer": self._consumer, "limit": SORT_AT_ONCE}
         new = cursor.execute(self._read_new, values, prepare=False).fetchall()
@@ -85,7 +93,7 @@ class KeyQueues:
         return len(new)
 
     def advance(self, conn: psycopg.Connection[Any], queues: Sequence[bytes | None]) -> None:
-        """Make the next job of each queue its head, after this transaction has ended the previous head."""
+        """Promote the next job in each queue to head, after this transaction finished the previous head."""
         named = [queue for queue in queues if queue is not None]
         if named:
             values = {"consumer": self._consumer, "queues": named}

@@ -26,7 +26,7 @@ from outbox_consumers.inbox import job_tables
 
 log = logging.getLogger("outbox_consumers")
 
-SLOW_JOB_SECONDS: Final = 1.0  # after which the jobs waiting behind a running one are given back
+SLOW_JOB_SECONDS: Final = 1.0  # once a job has run this long, the worker's unstarted jobs are released
 RETRY_SECONDS: Final = 1.0
 CHECK_SECONDS: Final = 1.0  # between checks for workers whose lease has expired
 LONGEST_DELAY: Final = 60.0  # before a job that exceeded its time limit is tried again
@@ -37,7 +37,7 @@ EXIT_OVERDUE: Final = 70
 class Lease:
     """The duration of a lease in seconds, and what to do about a handler that does not return.
 
-    With `kill` the process ends itself if a handler has not returned `grace` seconds after its time limit.
+    If `kill` is true, the process exits if a handler has not returned `grace` seconds after its time limit.
     """
 
     seconds: float = 30.0
@@ -91,15 +91,15 @@ class LeaseRenewal:
         self._thread.join(2 * RETRY_SECONDS + 10)
 
     def set_worker(self, worker: int | None, session: psycopg.Connection[Any] | None = None) -> None:
-        """Set the worker whose lease is renewed from now on; None: renew no lease.
+        """Start renewing the lease of `worker`, or stop renewing if `worker` is None.
 
-        The worker has just been registered on `session`.
+        `session` is the connection on which the worker has just registered.
         """
         self._expires_at = self._clock() + self._lease.seconds
         self._worker, self._worker_conn = worker, session
 
     def is_held(self) -> bool:
-        """Return whether the lease is held, as far as this process knows; the database decides."""
+        """Return whether the lease is still valid by the local clock. Only the database is authoritative."""
         return self._worker is not None and self._clock() < self._expires_at
 
     def seconds_left(self) -> float:
@@ -116,7 +116,7 @@ class LeaseRenewal:
         self._woken.clear()
 
     def wake(self) -> None:
-        """End a `wait`. May be called from a signal handler."""
+        """Interrupt `wait`. Safe to call from a signal handler."""
         self._woken.set()
 
     def _run(self) -> None:
@@ -160,11 +160,11 @@ class LeaseRenewal:
                 if alive:
                     self._expires_at = begun + self._lease.seconds
                 else:
-                    log.warning("the lease of worker %d has expired and others have its jobs now", worker)
+                    log.warning("the lease of worker %d has expired; its jobs go to other workers", worker)
                     self.set_worker(None)
 
     def _clean_up(self, conn: psycopg.Connection[Any]) -> None:
-        """Release the jobs of dead workers, and remove done jobs that were kept long enough."""
+        """Release the jobs of dead workers and delete finished jobs that are past their retention period."""
         dead = conn.execute(self._remove_expired, {"consumer": self._consumer}).fetchall()
         rescued = conn.execute(self._requeue, {"consumer": self._consumer}, prepare=False).rowcount
         while self._queue.purge(conn) == PURGE_AT_ONCE and not self._stopped.is_set():
@@ -190,13 +190,12 @@ class LeaseRenewal:
             if running is not None:
                 self._end_overdue(conn, worker, running)
         except psycopg.Error:
-            self.set_worker(
-                None
-            )  # jobs taken out here but not given back become ready when the lease expires
+            # Let the lease expire, which frees any jobs that could not be released above.
+            self.set_worker(None)
             raise
 
     def _release_others(self, conn: psycopg.Connection[Any], worker: int) -> None:
-        """Give back the waiting jobs and mark the handled ones as done."""
+        """Return the worker's unstarted jobs to the queue and mark its handled jobs as done."""
         waiting, handled = self._jobs.take_waiting(), self._jobs.take_handled()
         with conn.transaction():
             if waiting:

@@ -1,10 +1,12 @@
-"""The queue of jobs as a worker uses it. Nothing here commits; every change is fenced by lease and token.
+"""A worker's operations on the job queue.
+
+No method commits. Changes to a leased job require the worker's lease and the job's fencing token.
 
 States of a job:
 
 ready      may be taken                      waiting    behind the head of its queue
 leased     taken by a worker                 new        has a key, not yet sorted into its queue
-later      not due yet                       done/dead  ended, but kept
+later      not due yet                       done/dead  finished, but kept
 """
 
 from __future__ import annotations
@@ -48,17 +50,20 @@ class JobQueue:
         self._lock_name = f"{table}/{consumer}"
 
     def sort_new(self, conn: psycopg.Connection[Any]) -> int:
-        """Sort new jobs into their queues unless another worker is doing so; return how many were new."""
+        """Place new jobs in their per-key queues and return the number of jobs examined.
+
+        Returns 0 if another worker is already doing this.
+        """
         mine = cursor_of(conn).execute(self._lock_sorting, {"queue": self._lock_name}).fetchone()
         return self._key_queues.sort_new(conn) if mine and mine[0] else 0
 
     def activate_due(self, conn: psycopg.Connection[Any]) -> int:
-        """Make jobs ready that are due; return how many."""
+        """Mark delayed jobs that are now due as ready, and return the number of jobs changed."""
         values = {"consumer": self._consumer, "limit": ACTIVATE_AT_ONCE}
         return cursor_of(conn).execute(self._activate, values, prepare=False).rowcount
 
     def take(self, conn: psycopg.Connection[Any], worker: int, limit: int) -> list[LeasedJob]:
-        """Lease up to `limit` jobs, highest priority first. Empty if the worker is not registered."""
+        """Lease and return up to `limit` jobs, highest priority first. An unregistered worker gets none."""
         cursor = psycopg.Cursor(conn, row_factory=dict_row)
         values = {"consumer": self._consumer, "worker": worker, "limit": limit}
         cursor.execute(self._take, values, prepare=False)
@@ -66,7 +71,7 @@ class JobQueue:
         return sorted(jobs, key=lambda job: (-job.priority, job.position))
 
     def finish(self, conn: psycopg.Connection[Any], worker: int, jobs: Sequence[LeasedJob]) -> int:
-        """End handled jobs; return how many of them this worker still held."""
+        """Mark jobs as done and return the number marked. Jobs this worker no longer holds are skipped."""
         ended = cursor_of(conn).execute(self._finish, _fences(worker, jobs), prepare=False).fetchall()
         self._key_queues.advance(conn, [queue for (queue,) in ended])
         return len(ended)
@@ -80,14 +85,17 @@ class JobQueue:
         error: str,
         delay: float,
     ) -> bool:
-        """Schedule another attempt in `delay` seconds. False if this worker no longer holds the job."""
+        """Schedule a retry in `delay` seconds. Return False if this worker no longer holds the job."""
         values = _fence(worker, job) | {"attempts": attempts, "error": error, "delay": delay}
         return cursor_of(conn).execute(self._fail, values).rowcount == 1
 
     def mark_dead(
         self, conn: psycopg.Connection[Any], worker: int, job: LeasedJob, attempts: int, error: str
     ) -> bool:
-        """Make a job dead: it is kept, but not tried again. False if this worker no longer holds it."""
+        """Mark a job as dead, so that it is kept but not retried.
+
+        Returns False if this worker no longer holds the job.
+        """
         values = _fence(worker, job) | {"attempts": attempts, "error": error}
         ended = cursor_of(conn).execute(self._mark_dead, values).fetchall()
         self._key_queues.advance(conn, [queue for (queue,) in ended])
@@ -96,12 +104,15 @@ class JobQueue:
     def give_back(
         self, conn: psycopg.Connection[Any], worker: int, jobs: Sequence[LeasedJob], delay: float = 0
     ) -> int:
-        """Make unhandled jobs ready for others in `delay` seconds; return how many this worker still held."""
+        """Release unhandled jobs so that any worker can take them after `delay` seconds.
+
+        Returns the number released. Jobs that this worker no longer holds are skipped.
+        """
         values = _fences(worker, jobs) | {"delay": delay}
         return cursor_of(conn).execute(self._give_back, values, prepare=False).rowcount
 
     def purge(self, conn: psycopg.Connection[Any]) -> int:
-        """Remove up to PURGE_AT_ONCE done jobs that were kept long enough; return how many."""
+        """Delete up to PURGE_AT_ONCE finished jobs past their retention period and return the count."""
         if not self._keep:
             return 0
         values = {"consumer": self._consumer, "keep": self._keep, "limit": PURGE_AT_ONCE}

@@ -1,4 +1,4 @@
-"""What every worker of the job queue does: register, hold a lease, wait for the database, unregister."""
+"""The base class of job queue workers: registration, lease renewal and recovery from database outages."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ class WorkerSettings:
 
 
 class RegisteredWorker(ABC):
-    """One run of a worker, in the calling thread; a second thread renews its lease."""
+    """Base class for a worker that runs in the calling thread while a second thread renews its lease."""
 
     def __init__(self, name: str, settings: WorkerSettings, counters: WorkCounters, time: Clock) -> None:
         database = settings.database
@@ -57,14 +57,14 @@ class RegisteredWorker(ABC):
         self.renewal = LeaseRenewal(database, settings.lease, self._jobs, self._queue, counters, time.now)
         self._register_statement = job_tables.compose("durable_register", database.table)
         self._unregister_statement = job_tables.compose("durable_unregister", database.table)
-        self._worker_id = self._former_id = 0  # the former one until it is removed
+        self._worker_id = self._former_id = 0  # the former id is kept until it has been unregistered
         self._registered_conn: LazyConnection | None = None
         self._outages = 0
 
     def run(self, stopping: Callable[[], bool]) -> None:
-        """Work until `stopping` returns True; then finish the current job and give back the others.
+        """Process jobs until `stopping` returns True, then finish the current job and release the rest.
 
-        Raises Unreachable, ReadOnlyDatabase or InboxUnusable when it cannot begin. If the database becomes
+        Raises Unreachable, ReadOnlyDatabase or InboxUnusable if startup fails. If the database becomes
         unreachable later, the worker waits for it.
         """
         self._session.open()
@@ -86,7 +86,7 @@ class RegisteredWorker(ABC):
 
     @abstractmethod
     def _finish(self) -> None:
-        """End or give back the jobs that this worker still holds."""
+        """Complete or release the jobs that this worker still holds."""
 
     def _ensure_registered(self) -> None:
         """Register this worker, unless it is registered on this connection and still holds its lease."""
@@ -113,7 +113,7 @@ class RegisteredWorker(ABC):
         self.renewal.set_worker(self._worker_id, conn)
 
     def _unregister(self) -> None:
-        """Commit what was handled, give back the other jobs and unregister."""
+        """Commit the handled jobs, release the remaining jobs and unregister the worker."""
         try:
             self._finish()
             if self._worker_id:
@@ -123,7 +123,9 @@ class RegisteredWorker(ABC):
                 )
                 self._session.commit()
         except DATABASE_ERRORS as error:
-            log.warning("could not give back its jobs; others get them when the lease has expired: %s", error)
+            log.warning(
+                "could not release this worker's jobs; they are freed when its lease expires: %s", error
+            )
             self._session.rollback()
 
     def _wait_for_database(self, error: Exception) -> None:

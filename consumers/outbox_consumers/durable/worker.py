@@ -1,15 +1,16 @@
-"""One worker: lease jobs, call their handlers, commit the effects of a job together with its end.
+"""A worker that leases jobs, calls their handlers, and commits each job's writes and completion atomically.
 
-    register --> take (lease) --> handler --wrote----------> end the job, COMMIT
-                                     |     --wrote nothing--> end the job together with others
+    register --> take (lease) --> handler --wrote----------> mark as done, COMMIT
+                                     |     --wrote nothing--> mark as done in a batch
                                      |raised
                                      v
                               ROLLBACK, then state later or dead
 
-Quick handlers registered with `together=True` share a transaction; if it fails, each is called again alone.
+Quick handlers registered with `together=True` share a transaction. If it fails, each handler is called again
+in its own transaction.
 
-The statement that ends a job runs in the transaction of its effects and matches the job only with this
-worker's id and fencing token: a worker that has lost its lease commits nothing, however late it resumes.
+The statement that marks a job as done runs in the handler's transaction and checks the worker's id and the
+fencing token. A worker that has lost its lease therefore commits nothing, however late it resumes.
 """
 
 from __future__ import annotations
@@ -56,7 +57,7 @@ class JobWorker(RegisteredWorker):
         self._routes = routes
         self._group: list[LeasedJob] = []  # handled in the open, shared transaction
         self._handled_count = 0  # jobs without effects, handled since the last flush
-        self._group_began = 0.0  # when the first job of the group, or without effects, was handled
+        self._group_began = 0.0  # when the first job since the last flush was handled
         self._take_size = 1
 
     def _work_once(self, stopping: Callable[[], bool]) -> None:
@@ -107,7 +108,7 @@ class JobWorker(RegisteredWorker):
         if not quick:
             self._flush_handled()
         if job.suspect:
-            # A worker that held it died. If it dies again with this job alone, the job is the cause.
+            # A worker died holding this job. Run it alone, so that another crash can be attributed to it.
             self._give_back(self._jobs.take_waiting())
             self._take_size = 1
         if job.attempts >= route.max_attempts:
@@ -122,7 +123,7 @@ class JobWorker(RegisteredWorker):
 
     @contextmanager
     def _in_progress(self, job: LeasedJob, route: Route) -> Iterator[LazyConnection]:
-        """Tell the other thread which job is running, and measure how long its handler takes."""
+        """Record the running job for the lease renewal thread, and time its handler."""
         conn, begun = self._session.connection(), self._time.now()
         self._jobs.begin(RunningJob(job, begun, route.timeout, route.max_attempts))
         try:
@@ -136,7 +137,10 @@ class JobWorker(RegisteredWorker):
         route.call(conn, job.event)
 
     def _handle_together(self, job: LeasedJob, route: Route) -> None:
-        """Call a quick handler in the shared transaction. If it fails, each handler is called again alone."""
+        """Call a fast handler in a transaction shared with other jobs.
+
+        If the handler fails, the transaction is rolled back and each job is handled again separately.
+        """
         self._flush_handled()
         if not self._group:
             self._group_began = self._time.now()
@@ -164,7 +168,10 @@ class JobWorker(RegisteredWorker):
         self._flush_handled()
 
     def _flush_group(self) -> None:
-        """Mark the jobs of the shared transaction as done and commit; if that fails, handle each alone."""
+        """Mark the jobs in the shared transaction as done and commit.
+
+        If this fails, each job is handled again in its own transaction.
+        """
         if not self._group:
             return
         written = self._session.status() != Status.IDLE
@@ -177,7 +184,9 @@ class JobWorker(RegisteredWorker):
                 self._count_fenced(len(jobs) - done)
                 return
         except Exception as error:
-            log.info("ending %d jobs together failed: %s", len(self._group), describe(error))
+            log.info(
+                "could not mark %d jobs as done in one transaction: %s", len(self._group), describe(error)
+            )
         self._redo_alone()
 
     def _flush_handled(self) -> None:
@@ -190,7 +199,7 @@ class JobWorker(RegisteredWorker):
             self._session.commit()
         except DATABASE_ERRORS as error:
             self._session.rollback()
-            log.warning("could not end %d jobs, they will be handled again: %s", len(jobs), error)
+            log.warning("could not mark %d jobs as done; they will be handled again: %s", len(jobs), error)
             self._give_back(jobs)
             return
         self._counters.done += done
@@ -208,7 +217,8 @@ class JobWorker(RegisteredWorker):
     def _redo_alone(self) -> None:
         """Roll back the shared transaction and handle its jobs again, one by one.
 
-        If it was committed after all, the repeated effects are rolled back, because the jobs are done.
+        This is safe even if the shared transaction did commit: the jobs are then already marked as done, so
+        the repeated writes are rolled back.
         """
         self._session.rollback()
         self._group, jobs = [], self._group
@@ -248,10 +258,10 @@ class JobWorker(RegisteredWorker):
             raise
 
     def _record_failure(self, job: LeasedJob, route: Route, error: Exception) -> None:
-        """Schedule another attempt, or make the job dead.
+        """Schedule a retry of a failed job, or mark it as dead.
 
-        This resolves an unknown outcome of COMMIT as well: if the transaction was committed, the job has
-        ended, and these statements match no row.
+        This is also safe when the outcome of a COMMIT is unknown. If the transaction did commit, the job is
+        already done and the update matches no row.
         """
         if is_transient(error):
             self._counters.transient += 1
@@ -266,7 +276,7 @@ class JobWorker(RegisteredWorker):
             return
         delay = self._settings.retry.delay(attempts, self._time.random())
         log.error(
-            "%r failed, attempt %d, again in %.1f s: %s", job.event, attempts, delay, text,
+            "%r failed, attempt %d, trying again in %.1f s: %s", job.event, attempts, delay, text,
             exc_info=error if attempts == 1 else None, extra=about(job.event, attempts),
         )  # fmt: skip
         self._record_outcome(
@@ -296,7 +306,7 @@ class JobWorker(RegisteredWorker):
             self._count_fenced(1)
 
     def _defer_unknown(self, job: LeasedJob) -> None:
-        """Give back a job whose type has no handler here: during a rollout other workers may have one."""
+        """Release a job that this worker has no handler for. During a rollout, another worker may run it."""
         if not self._counters.unknown:
             log.warning("no handler for %r here; giving back such jobs for other workers", job.event)
         self._counters.unknown += 1

@@ -1,4 +1,4 @@
-"""Administration of dead letters of consumers and dead jobs of durable inboxes in one list."""
+"""List, redrive and discard dead letters (Consumer) and dead jobs (DurableInbox) through one interface."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ JOB: Final = "job"
 def find(conn: psycopg.Connection[Any], wanted: DeadLetterFilter, table: str) -> list[dict[str, Any]]:
     """List dead letters and dead jobs without payloads and headers, the oldest first.
 
-    `kind` tells them apart, and `cursor` continues the list after an entry.
+    Each entry has a `kind` ("event" or "job") and a pagination `cursor` for fetching the entries after it.
     """
     letters = [{"kind": EVENT} | one for one in dead_letter.find(conn, wanted, table, whole=False)]
     jobs = []
@@ -44,7 +44,7 @@ def _after(entry: dict[str, Any], before: ListCursor) -> ListCursor:
 def read_whole(
     conn: psycopg.Connection[Any], found: Sequence[dict[str, Any]], table: str
 ) -> Iterator[dict[str, Any]]:
-    """Read listed entries completely, one at a time. Leaves out those that are gone meanwhile."""
+    """Yield each entry from `find` with its payload and headers, skipping entries deleted since then."""
     for entry in found:
         read = dead_letter.find if entry["kind"] == EVENT else dead_jobs.find
         for whole in read(conn, DeadLetterFilter(position=entry["position"]), table):
@@ -54,9 +54,10 @@ def read_whole(
 def redrive(
     conn: psycopg.Connection[Any], found: Sequence[dict[str, Any]], table: str, rate: float = 0
 ) -> None:
-    """Return dead letters and dead jobs to their consumers, which take them about a second after the commit.
+    """Requeue dead letters and dead jobs. Consumers pick them up about a second after the commit.
 
-    `rate` is how many become due per second; 0 means all at once. The order per key is kept. Does not commit.
+    `rate` is the number of entries released per second, or 0 for no limit. The order per key is kept. Does
+    not commit.
     """
     letters, jobs = _positions(found)
     if letters:

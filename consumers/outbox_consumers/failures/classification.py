@@ -1,4 +1,4 @@
-"""Classify an error once, where it is caught: a fault of the event, of the database, or a reason to stop."""
+"""Classify errors as event-specific, transient, caused by a database outage, or fatal to the consumer."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from outbox_consumers.handlers.retry import is_transient
 
 
 class FailureKind(Enum):
-    """What an error says about an event."""
+    """The category of an error raised while handling an event."""
 
     FATAL = auto()  # the consumer has to stop: no usable inbox, or a handler or a limit asks for it
     OUTAGE = auto()  # there is no database connection, so no event can succeed
@@ -32,7 +32,7 @@ class Failure:
 def classify(error: Exception, *, connected: bool) -> Failure:
     """Classify an error that was raised while events were handled.
 
-    `connected` says whether the database connection is usable after the rollback.
+    `connected` indicates whether the database connection is usable after the rollback.
     """
     return Failure(_kind(error, connected), error)
 

@@ -54,15 +54,15 @@ def find(
 
 
 def redrive(conn: psycopg.Connection[Any], positions: Sequence[int], table: str, rate: float = 0) -> int:
-    """Make dead jobs ready again, in their old order; return how many there were.
+    """Requeue dead jobs in their original order and return the number requeued.
 
-    `rate` is how many become due per second; 0 means all at once. Does not commit.
+    `rate` is the number of jobs released per second, or 0 for no limit. Does not commit.
     """
     values = {"positions": list(positions), "interval": 1 / rate if rate else 0}
     return cursor_of(conn).execute(job_tables.compose("durable_redrive", table), values).rowcount
 
 
 def discard(conn: psycopg.Connection[Any], positions: Sequence[int], table: str) -> int:
-    """Delete dead jobs; return how many there were. Their ids stay claimed. Does not commit."""
+    """Delete dead jobs and return the number deleted. Their ids stay in the inbox. Does not commit."""
     values = {"positions": list(positions)}
     return cursor_of(conn).execute(job_tables.compose("durable_discard", table), values).rowcount

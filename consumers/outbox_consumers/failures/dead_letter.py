@@ -1,7 +1,7 @@
 """Dead letters: events that are not retried any more, stored byte for byte in the consumer's database.
 
-A dead letter is written in the transaction that claims the event, so neither can exist without the other. A
-redrive moves a dead letter to the queue of its aggregate (see `parked`).
+A dead letter is written in the transaction that claims the event, so the dead letter and the claim are
+committed atomically. A redrive moves a dead letter to the queue of its aggregate (see `parked`).
 """
 
 from __future__ import annotations
@@ -51,10 +51,10 @@ NO_FAILURES: Final = FailureHistory()
 
 @dataclass(frozen=True, slots=True)
 class DeadLetterLimit:
-    """How many dead letters stop the consumer, because their cause is then probably not in the events.
+    """Dead letter thresholds at which the consumer assumes a systemic failure and stops.
 
-    `in_a_row` is the number of dead letters with no event handled in between, `ratio` their share of about
-    the last thousand events.
+    `in_a_row` is the maximum number of consecutive dead letters. `ratio` is the maximum fraction of dead
+    letters among roughly the last thousand events.
     """
 
     in_a_row: int = 100
@@ -132,9 +132,9 @@ class DeadLetters:
     def add(
         self, cursor: psycopg.Cursor[Any], event: Event, history: FailureHistory, error: BaseException
     ) -> None:
-        """Write an event to the table, in the caller's transaction, and its copy to the topic if one is set.
+        """Insert a dead letter in the caller's transaction, and copy it to the dead letter topic, if any.
 
-        The brokers have acknowledged the copy when this returns. The caller calls `note_added` after its
+        The brokers have acknowledged the copy when this returns. The caller must call `note_added` after its
         commit. Raises TooManyDeadLetters when the limit is exceeded, and NotDelivered when the brokers do not
         accept the copy.
         """
@@ -151,7 +151,7 @@ class DeadLetters:
         log.error("dead letter %r after %d attempts: %s", event, history.attempts, error, extra=extra)
 
     def note_handled(self, events: int) -> None:
-        """Count events that were handled, which the limit compares with the dead letters."""
+        """Count successfully handled events for the dead letter limit's calculation."""
         self._limiter.note_handled(events)
 
 
@@ -188,10 +188,10 @@ def storable(error: str) -> str:
 
 
 def event_of(found: dict[str, Any], layout: RecordLayout | None = None) -> Event:
-    """Restore the event that is stored in a row, with the id and the type of the row."""
+    """Rebuild an event from a table row, using the stored id and type."""
     identifier = found["event_id"]
     packed = identifier.bytes if isinstance(identifier, UUID) else bytes(identifier)
-    if layout is None or not found["topic"]:  # a job that `put` added has no topic, and our own layout
+    if layout is None or not found["topic"]:  # jobs added by `put` have no topic and use the native layout
         return Event.kept(message_of(found), packed, found["event_type"])
     event = MappedEvent(message_of(found), layout)
     event.restore(packed, found["event_type"], found["key"])
@@ -244,7 +244,10 @@ class ListCursor:
 
 @dataclass(frozen=True, slots=True)
 class DeadLetterFilter:
-    """The conditions that select dead letters. None: no condition. `error` is a part of the error text."""
+    """Criteria for selecting dead letters.
+
+    Fields set to None are ignored. `error` matches a substring of the error text.
+    """
 
     consumer: str | None = None
     event_type: str | None = None
@@ -260,7 +263,7 @@ class DeadLetterFilter:
 def find(
     conn: psycopg.Connection[Any], wanted: DeadLetterFilter, table: str, *, whole: bool = True
 ) -> list[dict[str, Any]]:
-    """Read the selected dead letters, oldest first; payloads and headers only if `whole`."""
+    """Return the matching dead letters, oldest first, with payloads and headers if `whole` is true."""
     cursor = psycopg.Cursor(conn, row_factory=dict_row)
     statement = sql.compose("list_dead_letters", dead_letter=sql.dead_letter(table))
     values = values_of(wanted) | {"whole": whole, "after": wanted.after.letter}
@@ -282,10 +285,11 @@ def values_of(wanted: DeadLetterFilter) -> dict[str, object]:
 
 
 def redrive(conn: psycopg.Connection[Any], positions: Sequence[int], table: str, rate: float) -> int:
-    """Return dead letters to their consumer, which handles them in order per aggregate.
+    """Requeue dead letters as parked events and return the number requeued.
 
-    `rate` is how many become due per second; 0 means all at once. Does not commit. Their ids stay claimed:
-    if Kafka delivers such an event again, it is still a duplicate. Returns how many there were.
+    The consumer handles them in order per aggregate. `rate` is the number of events released per second, or 0
+    for no limit. Their ids stay in the inbox, so a redelivery from Kafka is still a duplicate. Does not
+    commit.
     """
     statement = sql.compose(
         "redrive_dead_letters", dead_letter=sql.dead_letter(table), parked=sql.parked(table)
@@ -295,6 +299,6 @@ def redrive(conn: psycopg.Connection[Any], positions: Sequence[int], table: str,
 
 
 def discard(conn: psycopg.Connection[Any], positions: Sequence[int], table: str) -> int:
-    """Delete dead letters permanently; their events count as handled. Does not commit."""
+    """Delete dead letters and return the number deleted. Their ids stay in the inbox. Does not commit."""
     statement = sql.compose("discard_dead_letters", dead_letter=sql.dead_letter(table))
     return conn.execute(statement, {"positions": list(positions)}).rowcount

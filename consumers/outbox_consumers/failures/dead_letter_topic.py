@@ -1,8 +1,8 @@
 """The dead letter topic: a copy of each dead letter, for tools that read such topics.
 
-Key and value are those of the original record. Headers say where the event came from and why it failed. Their
-names and encoding are those of Spring Kafka (numbers are big-endian), which other tools understand. Another
-header contains the event's id, so that the event keeps it when the copy is sent to a topic again.
+The copy has the key and value of the original record. Its headers record where the event came from and why it
+failed. Their names and encoding follow Spring Kafka (numbers are big-endian), which other tools understand.
+Another header contains the event's id, so that the event keeps its id if the copy is republished.
 """
 
 from __future__ import annotations
@@ -42,8 +42,8 @@ class DeadLetterTopic:
     def send(self, event: Event, history: FailureHistory, error: BaseException) -> None:
         """Send a copy and wait until the brokers acknowledge it. Raises NotDelivered if they do not.
 
-        A copy that is too large would never be accepted, and its partition would wait forever. It is sent
-        again without the content of the original record, and marked by the header OMITTED_HEADER.
+        A copy that is too large would block the event's partition forever, so it is sent again without the
+        content of the original record, and marked by the header OMITTED_HEADER.
         """
         headers = dead_letter_headers(event, history, error, self._group)
         problem = self._deliver(event.message.value(), event.message.key(), headers)
@@ -56,7 +56,7 @@ class DeadLetterTopic:
             raise self._not_delivered(problem)
 
     def _deliver(self, value: bytes | None, key: bytes | None, headers: Headers) -> KafkaError | None:
-        """Send a record; return why it was refused, or None once it is acknowledged."""
+        """Send a record and return the delivery error, or None if the brokers acknowledged it."""
         results: list[KafkaError | None] = []
 
         def delivered(problem: KafkaError | None, _: Message) -> None:
@@ -71,7 +71,7 @@ class DeadLetterTopic:
         except (KafkaException, BufferError, SystemError) as problem:
             if isinstance(problem, KafkaException) and problem.args[0].code() in _TOO_LARGE:
                 return KafkaError(KafkaError.MSG_SIZE_TOO_LARGE)
-            # The client raises SystemError when a fatal error meets a delivery callback.
+            # The client raises SystemError when a fatal error occurs during a delivery callback.
             self._producer = None
             raise self._not_delivered(
                 problem.args[0] if isinstance(problem, KafkaException) else problem
@@ -83,17 +83,17 @@ class DeadLetterTopic:
     def _not_delivered(self, reason: object) -> NotDelivered:
         remedy = ""
         if isinstance(reason, KafkaError):
-            # An idempotent producer that may write no topic at all is denied its producer id.
+            # An idempotent producer without WRITE permission on any topic is denied a producer id.
             remedy = "grant this user WRITE on it" if "authorization failed" in reason.str() else ""
             reason = reason.str()
-        return NotDelivered(f"topic {self._topic} did not take a dead letter: {reason}", remedy=remedy)
+        return NotDelivered(f"topic {self._topic} did not accept a dead letter: {reason}", remedy=remedy)
 
 
 def dead_letter_headers(event: Event, history: FailureHistory, error: BaseException, group: str) -> Headers:
-    """Return the original headers followed by those of the dead letter.
+    """Return the record's original headers followed by headers that describe the failure.
 
-    Headers that an earlier dead letter of the same event left behind are removed; they would add up until
-    the record is too large.
+    Failure headers from an earlier dead letter of the same event are removed. Otherwise they would accumulate
+    until the record is too large.
     """
     topic, partition, offset = event.position
     kind, timestamp = event.message.timestamp()

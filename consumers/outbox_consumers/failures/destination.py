@@ -1,4 +1,4 @@
-"""Decide where an event goes after a failed attempt. Pure: the loop carries the decision out."""
+"""Decide where an event goes after a failed attempt. The consumer loop acts on the decision."""
 
 from __future__ import annotations
 
@@ -14,13 +14,14 @@ class Destination(Enum):
     RETRY = auto()  # stays at the head of its partition or parked queue until the delay is over
     PARKED = auto()  # moves from its partition to the queue of its aggregate
     DEAD_LETTER = auto()  # becomes a dead letter, with a copy on the dead letter topic if one is set
-    STOP = auto()  # ends the consumer, which starts with this event next time
+    STOP = auto()  # stops the consumer, which resumes at this event after a restart
 
 
 def destination(kind: FailureKind, on_failure: OnFailure, *, exhausted: bool) -> Destination:
-    """Decide by the kind of the failure, the handler's `on_failure`, and whether its attempts are used up.
+    """Decide whether to retry, park or dead-letter a failed event, or to stop the consumer.
 
-    Failures that are not the event's fault (FailureKind.OUTAGE, TRANSIENT) never use up its attempts.
+    `exhausted` means that the event has no attempts left. Failures that are not the event's fault
+    (FailureKind.OUTAGE, TRANSIENT) never use up its attempts.
     """
     if kind in (FailureKind.OUTAGE, FailureKind.TRANSIENT):
         return Destination.RETRY

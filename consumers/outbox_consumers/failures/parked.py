@@ -1,7 +1,7 @@
 """Parked events: a failed event and the later events of its key wait in a table, in order.
 
 A parked event no longer holds up its partition, so other aggregates continue at once. It is claimed in the
-same transaction: from then on the row in the table, not Kafka, guarantees that it will be handled.
+transaction that parks it. From then on the row in the table, not Kafka, guarantees that it will be handled.
 """
 
 from __future__ import annotations
@@ -29,12 +29,12 @@ from outbox_consumers.inbox.claims import claim
 from outbox_consumers.records.mapped_event import MappedEvent, read_event
 from outbox_consumers.records.record_layout import RecordLayout
 
-_LONGEST_QUEUE: Final = 2000  # bytes; an index entry holds 2,700 at most, a key may be longer
+_LONGEST_QUEUE: Final = 2000  # bytes; longer names are hashed to fit an index entry (at most 2,700)
 
 
 @dataclass(frozen=True, slots=True)
 class ParkedEvent:
-    """The first event of a queue, locked by the transaction that took it."""
+    """The oldest parked event of an aggregate, locked by the transaction that read it."""
 
     position: int
     event: Event
@@ -43,9 +43,9 @@ class ParkedEvent:
 
 
 def queue_of(event: Event) -> bytes:
-    """Return the name of the queue of an event: its topic and key. An event without a key has its own queue.
+    """Return an event's queue name, built from its topic and key.
 
-    `redrive_dead_letters.sql` forms the same names.
+    An event without a key has a queue to itself. `redrive_dead_letters.sql` builds the same names.
     """
     key = event.raw_key
     if key is None:
@@ -57,8 +57,9 @@ def queue_of(event: Event) -> bytes:
 class Parked:
     """Reads and writes the parked events of one consumer.
 
-    `queues` holds the queues found by the last `read_queues`. If another process has emptied one since,
-    the only consequence is that this process parks an event which it could have handled.
+    `queues` caches the names of the non-empty per-aggregate queues as of the last `read_queues`. If another
+    process has since emptied a queue, the only consequence is that this process parks an event which it could
+    have handled.
     """
 
     def __init__(self, consumer: str, table: str, naming: IdentityRules, layout: RecordLayout | None) -> None:
@@ -75,14 +76,15 @@ class Parked:
         self._postpone = sql.compose("postpone_parked", parked=parked)
 
     def read_queues(self, cursor: psycopg.Cursor[Any]) -> None:
-        """Read which queues exist. To be called after the claims that follow a rebalance or a failure.
+        """Reload `queues`, the names of the per-aggregate queues that contain parked events.
 
-        The previous owner of the partition may have parked earlier events while the claim waited for it.
+        After a rebalance or a failure, claim the events first and then call this method. The partition's
+        previous owner may have parked earlier events while the claim was waiting for its transaction.
         """
         self.queues = {queue for (queue,) in cursor.execute(self._queues, {"consumer": self._consumer})}
 
     def split(self, events: Sequence[Event]) -> tuple[Sequence[Event], Sequence[Event]]:
-        """Separate the events that may be handled from those whose aggregate has parked events."""
+        """Return (events that can be handled now, events whose aggregate already has parked events)."""
         if not self.queues:
             return events, ()
         free: list[Event] = []
@@ -105,7 +107,7 @@ class Parked:
         cursor.execute(self._park, values)
 
     def take(self, conn: psycopg.Connection[Any]) -> ParkedEvent | None:
-        """Lock and return the first event of a queue that is due; None if no such event can be locked."""
+        """Lock and return a parked event that is due and first in its queue, or None if none is free."""
         cursor = psycopg.Cursor(conn, row_factory=dict_row)
         found = cursor.execute(self._take, {"consumer": self._consumer}).fetchone()
         if found is None:
@@ -116,7 +118,7 @@ class Parked:
         return ParkedEvent(found["position"], event, found["queue"], history)
 
     def identified(self, conn: psycopg.Connection[Any], stored: Event) -> Event | None:
-        """Resolve a stored event to the event to handle; None if it turns out to be a duplicate.
+        """Return the event to pass to the handler, or None if `stored` turns out to be a duplicate.
 
         A record that was stored without a type is decoded again, because the layout or decoder may have been
         fixed since. If this yields a different id, the new id is claimed in the caller's transaction. If the
@@ -143,6 +145,6 @@ class Parked:
         error: str,
         delay: float,
     ) -> None:
-        """Make an event due again in `delay` seconds; it stays the first one of its queue."""
+        """Schedule a parked event for retry in `delay` seconds, keeping it at the head of its queue."""
         values = {"position": parked.position, "attempts": attempts, "error": storable(error), "delay": delay}
         cursor.execute(self._postpone, values)

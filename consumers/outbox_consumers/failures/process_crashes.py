@@ -1,10 +1,10 @@
-"""Process crashes: find an event that crashes the process which handles it, and make it a dead letter.
+"""Identify events that crash the consumer process and turn them into dead letters.
 
 Attempts counted in memory are lost in a crash, and counting each one in the database would cost a commit per
 event. So each process keeps a row while it runs and holds an advisory lock for it in its session. A process
-that starts and finds a row without a lock knows that its owner crashed. It handles the next events, which
-include the cause, one by one, and counts each attempt in the database before it begins. An event whose
-attempts ended in MAX_CRASHES crashes becomes a dead letter.
+that starts and finds a row without a lock knows that its owner crashed. The new process then handles the next
+batch of events one by one, recording each attempt in the database beforehand. An event that has caused
+MAX_CRASHES crashes becomes a dead letter.
 """
 
 from __future__ import annotations
@@ -30,10 +30,10 @@ class CrashedTooOften(Exception):
 
 
 class ProcessCrashes:
-    """Crashed processes of one consumer. `suspects` is how many of the next events may be the cause.
+    """Detects crashed processes of a consumer and counts attempts on events that may have crashed them.
 
-    `disabled` is true behind a pooler, where a process has no session of its own and cannot hold the lock.
-    Then no crash is found.
+    `suspects` is the number of upcoming events that may have caused a crash. Set `disabled` when using a
+    transaction pooler, because detection needs a session-level advisory lock.
     """
 
     def __init__(
@@ -57,7 +57,7 @@ class ProcessCrashes:
             self._run(conn, "join_members", member=self._member)
 
     def find_crashed(self, conn: psycopg.Connection[Any]) -> None:
-        """Find crashed processes and remove their rows. If there are any, suspect the events that follow."""
+        """Delete the rows of crashed processes and, if any exist, mark the next batch as suspect."""
         if self._disabled:
             return
         crashed = self._run(conn, "remove_crashed_members", member=self._member).fetchall()
@@ -66,7 +66,7 @@ class ProcessCrashes:
             log.warning("crashed processes of this consumer: %d; handling events one by one", len(crashed))
 
     def leave(self, conn: psycopg.Connection[Any]) -> None:
-        """Remove the row of this process, because it ends without a crash."""
+        """Unregister this process on a clean shutdown, so that its exit is not mistaken for a crash."""
         if not self._disabled:
             self._run(conn, "leave_members", member=self._member)
 
@@ -80,13 +80,13 @@ class ProcessCrashes:
         return [event for event in events if event.packed_id not in seen]
 
     def count_attempt(self, conn: psycopg.Connection[Any], event: Event) -> int:
-        """Count and commit an attempt before it is made. Returns how many there are, this one included."""
+        """Durably record an attempt before it starts, and return the event's new attempt count."""
         row = self._run(conn, "count_attempt", event_id=event.id).fetchone()
         assert row is not None
         return int(row[0])
 
     def clear_attempts(self, conn: psycopg.Connection[Any], events: Sequence[Event]) -> None:
-        """Delete the counts of events whose attempt did not crash the process."""
+        """Delete the attempt counts of events that were tried without crashing the process."""
         self._run(conn, "clear_attempts", ids=[event.id for event in events])
         self.suspects = max(0, self.suspects - len(events))
 

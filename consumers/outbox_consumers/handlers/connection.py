@@ -1,4 +1,4 @@
-"""The connection that a handler gets as `conn`: it refuses to end the transaction."""
+"""The connection passed to handlers as `conn`, which prevents them from committing or rolling back."""
 
 from __future__ import annotations
 
@@ -34,14 +34,14 @@ class HandlerCursor(psycopg.Cursor[Any]):
 
 
 class HandlerConnection(psycopg.Connection[Any]):
-    """The connection that a handler gets: a psycopg connection whose transaction it cannot end."""
+    """A psycopg connection that prevents a handler from committing or rolling back the transaction."""
 
     _async_view: AsyncView | None = None
     _reused_cursor: psycopg.Cursor[Any] | None = None
 
     @property
     def reused_cursor(self) -> psycopg.Cursor[Any]:
-        """The cursor of handlers registered with `cursor=True`, the same for every event."""
+        """The cursor shared by all calls to handlers registered with `cursor=True`."""
         if self._reused_cursor is None or self._reused_cursor.closed:
             self._reused_cursor = self.cursor()
         return self._reused_cursor
@@ -99,11 +99,11 @@ class AsyncHandlerConnection(psycopg.AsyncConnection[Any]):
 
 
 class AsyncView:
-    """An AsyncConnection on the same libpq connection, for asynchronous handlers, with its own event loop.
+    """An AsyncConnection and event loop that let async handlers use the consumer's libpq connection.
 
-    Claim and effects must be in one transaction, so both share the connection; the thread uses one of them at
-    a time. The event loop runs only during the call of a handler: a task that is unfinished when the handler
-    returns is suspended.
+    The libpq connection is shared because the claim and the handler's writes must be in one transaction. The
+    synchronous and asynchronous wrappers are never used at the same time. The event loop runs only during a
+    handler call, so a task that is unfinished when the handler returns is suspended.
     """
 
     def __init__(self, conn: HandlerConnection) -> None:
@@ -127,15 +127,16 @@ def transaction_ended() -> TransactionEndedByHandler:
     """Return the error for a handler that tried to end the transaction."""
     return TransactionEndedByHandler(
         "a handler tried to end the transaction, which holds the claims of other events too",
-        remedy="return to commit, raise to roll back, or use `with conn.transaction():` to undo a part",
+        remedy="return from the handler to commit, raise an exception to roll back, "
+        "or use `with conn.transaction():` for a savepoint",
     )
 
 
 def ends_transaction(query: object) -> bool:
     """Return whether the statement would commit, roll back or restart the transaction.
 
-    Looks at the first two words only: a COMMIT after a comment or a semicolon is detected afterwards
-    by the state of the transaction.
+    Only the first two words are checked. A COMMIT after a comment or a semicolon is detected afterwards by
+    the state of the transaction.
     """
     if isinstance(query, psycopg.sql.SQL):
         query = query.as_string(None)

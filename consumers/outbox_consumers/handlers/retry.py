@@ -33,11 +33,11 @@ TRANSIENT_CLASSES = frozenset({"08", "53", "58"})  # connection, insufficient re
 
 @dataclass(frozen=True, slots=True)
 class RetryStrategy:
-    """How long a failed event waits, in seconds, and how often it is tried.
+    """The retry delays, in seconds, and the maximum number of attempts for a failed event.
 
     Before attempt n + 1 the event waits `wait + linear_wait * n + exponential_wait ** n` seconds, at most
-    `max_wait`, spread by `jitter` (0.25: between 75 % and 125 %). An `exponential_wait` of 0 adds nothing.
-    With `max_attempts` None there is no limit.
+    `max_wait`, randomised by `jitter` (0.25: between 75 % and 125 %). An `exponential_wait` of 0 adds
+    nothing. If `max_attempts` is None, the strategy does not limit the number of attempts.
     """
 
     max_attempts: int | None = None
@@ -83,9 +83,9 @@ def is_transient(error: BaseException) -> bool:
 
 
 def _is_stale_plan(error: psycopg.Error) -> bool:
-    """Return whether a table was altered after a statement on it was prepared; psycopg prepares it again.
+    """Return whether the error is "cached plan must not change result type".
 
-    The error is "cached plan must not change result type". It is recognised by the server's function that
-    raised it, because the server may translate the text.
+    It occurs when a table is altered after a statement was prepared, and psycopg prepares the statement again
+    on retry. The check uses the server's source function because the message text may be localised.
     """
     return error.sqlstate == "0A000" and error.diag.source_function == "RevalidateCachedQuery"

@@ -35,7 +35,7 @@ _NOT_CALLED: Final = float("inf")
 
 @dataclass(slots=True)
 class Route:
-    """The handler of an event type, and how it is called, by a Consumer or by a worker of a DurableInbox."""
+    """The handler for an event type and its options, as used by a Consumer or a DurableInbox worker."""
 
     event_type: str
     function: Callable[[Any, Any], object]
@@ -65,7 +65,7 @@ class Route:
         self.seconds = seconds if self.seconds == _NOT_CALLED else max(seconds, 0.9 * self.seconds)
 
     def gives_up(self, attempts: int, retry: RetryStrategy) -> bool:
-        """Return whether a Consumer makes no further attempt after `attempts` failed ones."""
+        """Return whether a Consumer should stop retrying after `attempts` failures."""
         if self.on_failure in ("dead_letter", "stop") and retry.max_attempts is None:
             return attempts >= DEFAULT_ATTEMPTS
         return self.on_failure != "block" and retry.exhausted(attempts)
@@ -78,23 +78,24 @@ class Upcasts:
         self._by_type: dict[str, dict[int, Upcast]] = {}
 
     def add(self, event_type: str, from_version: int, function: Upcast) -> None:
-        """Register an upcast. Raises UsageError for a second one from the same version."""
+        """Register an upcast. Raises UsageError if this event type and version already have one."""
         registered = self._by_type.setdefault(event_type, {})
         if from_version in registered:
             raise UsageError(f"two upcasts of {event_type} from version {from_version}")
         registered[from_version] = function
 
     def of(self, event_type: str) -> Mapping[int, Upcast]:
-        """Return the upcasts of an event type, in a mapping that also shows those added later."""
+        """Return a live mapping from source version to upcast function for an event type."""
         return self._by_type.setdefault(event_type, {})
 
 
 class Routes:
     """The handlers of one Consumer or DurableInbox by event type, and the upcasts of their payloads.
 
-    `fallback` handles the event types without a handler, `untyped` the records without a type, `stale` the
-    events from before the inbox's window; where one is None, such events are skipped. If `stops_untyped` is
-    true, a record without a type stops the consumer, unless a record with a type has been read.
+    `fallback` handles event types without a handler. `untyped` handles records without a type. `stale`
+    handles events older than the inbox's retention window. If one of these routes is None, its events are
+    skipped. If `stops_untyped` is true, a record without a type stops the consumer, unless a record with a
+    type has been read.
     """
 
     def __init__(
@@ -154,7 +155,7 @@ class Routes:
         return copied
 
     def find(self, event_type: bytes | None) -> Route | None:
-        """Return the handler of an event type, given as the bytes of its header."""
+        """Return the route for an event type (as raw bytes), or the fallback route if it has no handler."""
         return self.by_type.get(event_type, self.fallback)
 
 
@@ -178,11 +179,11 @@ def _reject_unknown(conn: Connection[Any], event: Event) -> None:
 
 
 def _reject_untyped(conn: Connection[Any], event: Event) -> None:
-    raise Reject("the record names no event type")
+    raise Reject("the record has no event type")
 
 
 def _reject_unreadable(conn: Connection[Any], event: Event) -> None:
-    raise Reject("the headers of the record cannot be read: the name of one is not UTF-8")
+    raise Reject("the headers of the record cannot be read: a header name is not UTF-8")
 
 
 def _fail_unknown(conn: Connection[Any], event: Event) -> None:
@@ -190,7 +191,7 @@ def _fail_unknown(conn: Connection[Any], event: Event) -> None:
 
 
 def _reject_stale(conn: Connection[Any], event: Event) -> None:
-    raise Reject("older than what the inbox remembers: it may have been handled before")
+    raise Reject("the event is older than the inbox's retention window: it may have been handled before")
 
 
 _REJECT_UNKNOWN: Final = Route("", _reject_unknown)

@@ -1,4 +1,4 @@
-"""A database session: connected, checked, with its own time-outs, and with proven commits."""
+"""The consumer's database session: connection setup, startup checks, time-outs and verified commits."""
 
 from __future__ import annotations
 
@@ -37,10 +37,10 @@ Status: Final = pq.TransactionStatus
 
 @dataclass(frozen=True, slots=True)
 class Database:
-    """The database of a consumer's effects, and the time-outs of its session in seconds.
+    """Connection settings for the database that a consumer writes to. Time-outs are in seconds.
 
-    With a `pooler` that assigns a server connection per transaction, nothing may be left in the session: the
-    time-outs are set in each transaction, and no statement is prepared.
+    If `pooler` is true, the connection goes through a transaction pooler and must not leave session state
+    behind. Time-outs are then set in each transaction, and statements are not prepared.
     """
 
     dsn: Secret
@@ -52,7 +52,7 @@ class Database:
     pooler: bool = False
 
     def begin(self, cursor: psycopg.Cursor[Any]) -> None:
-        """Begin a transaction with our time-outs, whose commit waits until it is on disk."""
+        """Begin a transaction with the configured time-outs and synchronous commit."""
         if not self.pooler:
             cursor.execute("BEGIN")
             return
@@ -79,7 +79,7 @@ class ConsumerSession:
         self._conn: HandlerConnection | None = None
 
     def open(self) -> None:
-        """Connect, and check that effects can be written to this database.
+        """Connect, and check that the database is writable and has a usable inbox.
 
         Raises Unreachable, ReadOnlyDatabase or InboxUnusable.
         """
@@ -114,12 +114,12 @@ class ConsumerSession:
         return Status.UNKNOWN if self._conn is None else Status(self._conn.pgconn.transaction_status)
 
     def commit(self) -> None:
-        """Commit and verify it; when this returns, the effects are on disk.
+        """Commit the transaction and verify that it was durably committed.
 
-        The state before COMMIT must be INTRANS: INERROR means that a handler caught a database error, and
-        PostgreSQL would answer COMMIT with a ROLLBACK that psycopg does not report; IDLE means that the
-        transaction has ended already. Afterwards the command tag must be COMMIT.
-        Raises SwallowedDatabaseError, TransactionEndedByHandler or UnprovenTransaction.
+        The state before COMMIT must be INTRANS. INERROR means that a handler caught a database error, and
+        PostgreSQL would answer COMMIT with a ROLLBACK that psycopg does not report. IDLE means that the
+        transaction has ended already. Afterwards the command tag must be COMMIT. Raises
+        SwallowedDatabaseError, TransactionEndedByHandler or UnprovenTransaction.
         """
         status = self.status()
         if status == Status.INERROR:
@@ -137,7 +137,7 @@ class ConsumerSession:
             raise UnprovenTransaction(f"PostgreSQL answered COMMIT with {cursor.statusmessage}")
 
     def rollback(self) -> None:
-        """Roll back the open transaction; a connection on which that fails is closed. Never raises.
+        """Roll back the open transaction, or close the connection if the rollback fails. Never raises.
 
         After an error, psycopg's own rollback is used, because it also discards psycopg's list of prepared
         statements. When a pipeline is aborted, psycopg (3.3) may have listed a statement that was never
@@ -158,17 +158,17 @@ class ConsumerSession:
             self.close()
 
     def close(self) -> None:
-        """Close the connection; the server rolls back what was not committed."""
+        """Close the connection, which rolls back any open transaction."""
         if self._conn is not None:
             self._conn.close()
             self._conn = None
 
 
 def located(database: Database) -> Database:
-    """Return the database with the inbox table qualified by the schema in which a new session finds it.
+    """Return `database` with its inbox table name schema-qualified, using a new session's search_path.
 
     This is needed because a handler may change search_path, for example to the schema of a tenant. Connects
-    only if the name has no schema yet. Raises what `ConsumerSession.open` raises.
+    only if the name has no schema yet. Raises the same errors as `ConsumerSession.open`.
     """
     if "." in database.table:
         return database
@@ -183,7 +183,7 @@ def located(database: Database) -> Database:
 
 
 def qualified(conn: psycopg.Connection[Any], table: str) -> str:
-    """Add the schema in which a session finds a table; the name stays as it is if there is no such table."""
+    """Return the schema-qualified name of a table, or the name unchanged if the table is not found."""
     if "." in table:
         return table
     wanted = {"table": sql.table(table).as_string(None)}
@@ -219,14 +219,14 @@ def _connect(database: Database) -> HandlerConnection:
 
 
 def refuse_pooler(conn: psycopg.Connection[Any], settings: dict[str, Any]) -> None:
-    """Raise SharedSession if the connection leads to a transaction pooler. Changes nothing in the session.
+    """Raise SharedSession if `conn` goes through a transaction pooler. Does not change session state.
 
     Raises psycopg.Error if the connection fails.
     """
     if shares_sessions(conn, lambda: psycopg.connect("", autocommit=True, **settings)):
         raise SharedSession(
-            "the dsn leads to a pooler that gives its server sessions to other clients between transactions",
-            remedy="use Consumer(..., pooler=True), or a dsn that leads directly to the server; "
+            "the dsn points to a pooler that gives its server sessions to other clients between transactions",
+            remedy="use Consumer(..., pooler=True), or a dsn that points directly to the server; "
             "DurableInbox always needs the latter",
         )
 
@@ -234,7 +234,8 @@ def refuse_pooler(conn: psycopg.Connection[Any], settings: dict[str, Any]) -> No
 def conninfo_of(dsn: Secret) -> dict[str, Any]:
     """Parse a libpq connection string, and add the keepalive settings that detect a dead host.
 
-    Raises UsageError, whose text does not repeat the string: it may hold a password.
+    Raises UsageError if the string is invalid. The message omits the string because it may contain a
+    password.
     """
     try:
         return kept_alive(conninfo.conninfo_to_dict(dsn.value))
@@ -255,13 +256,15 @@ def _check(conn: psycopg.Connection[Any], database: Database) -> None:
         raise ReadOnlyDatabase(
             "the database is a standby" if found["standby"] else "the session is read only",
             where=f"Consumer({database.consumer!r})",
-            remedy="add target_session_attrs=read-write to the dsn, or name the primary",
+            remedy="add target_session_attrs=read-write to the dsn, or point it at the primary",
         )
     _check_inbox(found, database.table)
     if found["row_security"]:
         row_security.check_consumer(conn, database.table, database.consumer)
     if found["synchronous_commit"] in ("off", "local"):
-        log.warning("synchronous_commit is %s here; this session uses on", found["synchronous_commit"])
+        log.warning(
+            "synchronous_commit is %s; setting it to on for this session", found["synchronous_commit"]
+        )
         found["synchronous_commit"] = "on"
     if not database.pooler:
         commit = {"synchronous_commit": found["synchronous_commit"]}
@@ -275,7 +278,7 @@ def _check_inbox(found: dict[str, Any], table: str) -> None:
         key = ", ".join(found["key"]) or "none"
         raise InboxUnusable(
             f"table {table} has the primary key ({key}), an inbox has (event_id, consumer)",
-            remedy="name another table, or create this one again with outboxctl inbox init",
+            remedy="use a different table, or recreate this one with outboxctl inbox init",
         )
     if found["refused"]:
         raise InboxDenied(

@@ -33,7 +33,7 @@ _propagator = TraceContextTextMapPropagator()
 
 
 def around(consumer: str, group: str | None = None) -> Wrap | None:
-    """Return a function that adds a span to a route's handler; None when no tracer provider is set.
+    """Return a function that wraps a route's handler in a span, or None if no tracer provider is set.
 
     `group` is the consumer group; None for the workers of a durable inbox.
     """
@@ -103,7 +103,7 @@ def _span(
 
 
 def _context(event: Event) -> Context:
-    """Read the trace context that the event's writer stored in its headers; empty without one."""
+    """Return the trace context from the event's headers, or an empty context if there is none."""
     found = event.record_headers
     values = {name: header_value(found, name, place) for name, place in _CONTEXT_HEADERS.items()}
     carrier = {name: value.decode(errors="replace") for name, value in values.items() if value}

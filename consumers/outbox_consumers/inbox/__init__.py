@@ -1,1 +1,1 @@
-"""The inbox: claims of event ids, the tables and their creation, and how long ids are remembered."""
+"""The inbox: claiming event ids, creating the tables, and expiring old ids."""

@@ -1,4 +1,4 @@
-"""Claim events: one statement that marks event ids as handled and returns those that were not.
+"""Claim events with one statement that inserts their ids into the inbox and returns the new ids.
 
 The primary key (event_id, consumer) is the lock. If two transactions claim the same event, the second one
 waits for the first. If the first commits, the second gets nothing; if it rolls back, the second gets the
@@ -49,7 +49,7 @@ class PackedIdsDumper(Dumper):
     oid = _UUID_ARRAY_OID
 
     def dump(self, obj: PackedIds) -> bytes:
-        """Return the bytes, which are the parameter already."""
+        """Return the bytes unchanged, since they are already in PostgreSQL's binary format."""
         return obj
 
 
@@ -85,20 +85,21 @@ def claim(
 ) -> set[Any] | list[Event]:
     """Mark events as handled by `consumer` and return those that were not handled before.
 
-    Works on the caller's connection inside the caller's transaction and never commits: do the work of the
-    returned events in the same transaction. An event whose transaction rolls back can be claimed again. Waits
-    up to `lock_timeout` for another transaction that holds one of the ids. An id that is given twice is
-    returned once.
+    Works on the caller's connection inside the caller's transaction and never commits. Process the returned
+    events in the same transaction. An event whose transaction rolls back can be claimed again. Waits up to
+    `lock_timeout` for another transaction that holds one of the ids. An id that is given twice is returned
+    once.
 
-    An id that is not a UUID is unique only within its source. `scope` names that source; `Consumer` uses the
-    name of the topic. Without a scope it is stored as a UUIDv5 of its text alone.
+    An id that is not a UUID is unique only within its source. `scope` identifies that source (`Consumer` uses
+    the topic name). Without a scope, the id is stored as a UUIDv5 of its text alone.
 
-    With `record`, a RecordLayout or its name, `ids` are records of confluent-kafka or aiokafka. They are
-    identified as `Consumer` does it, and the result is the list of their new events, in order. A malformed
-    record is among them, and its `data` raises Reject; other errors of a decoder are raised before any claim.
+    If `record` is given (a RecordLayout or its name), pass confluent-kafka or aiokafka records as `ids`.
+    Their ids are derived in the same way as in `Consumer`, and the result is a list of the new events, in
+    order. A malformed record is returned as an event whose `data` raises Reject. Any other decoder error is
+    raised before anything is claimed.
 
-    Raises UsageError outside a transaction, for another driver's connection, and for an id that identifies
-    nothing (empty, blank, `null`, the nil UUID). Raises InboxUnusable without an inbox table.
+    Raises UsageError outside a transaction, for another driver's connection, and for a placeholder id (empty,
+    blank, `null`, the nil UUID). Raises InboxUnusable if the inbox table is missing.
     """
     _check_transaction(conn, psycopg.Connection)
     if record is not None:
@@ -143,7 +144,7 @@ async def claim_async(
     scope: str = "",
     table: str = DEFAULT_TABLE,
 ) -> set[Any] | list[Event]:
-    """Do what `claim` does, on an asynchronous connection."""
+    """Mark events as handled and return the new ones. This is the asynchronous version of `claim`."""
     _check_transaction(conn, psycopg.AsyncConnection)
     if record is not None:
         events = _events(ids, record, scope)
@@ -210,7 +211,7 @@ def _check_transaction(
 
 
 def _connection_inside(conn: object, kind: type[object]) -> str:
-    """Return advice on how to get the psycopg 3 connection out of an object that is often passed instead."""
+    """Return a hint on how to get a psycopg 3 connection when `conn` is a wrapper or another driver's."""
     module = type(conn).__module__.partition(".")[0]
     if module == "psycopg2":
         return "open the connection with psycopg 3"
@@ -223,12 +224,12 @@ def _connection_inside(conn: object, kind: type[object]) -> str:
 
 
 class Claims(Protocol):
-    """Claims events for the loop."""
+    """The interface through which the consumer loop claims events in the inbox."""
 
     careful: bool  # whether the next claim expects duplicates
 
     def claim(self, cursor: psycopg.Cursor[Any], events: Sequence[Event]) -> Sequence[Event]:
-        """Claim events and return those to handle, in their order."""
+        """Claim events and return the ones that are not duplicates, in order."""
         ...
 
     def give_back(self, cursor: psycopg.Cursor[Any], events: Sequence[Event]) -> None:
@@ -241,12 +242,12 @@ def _begin(cursor: psycopg.Cursor[Any]) -> None:
 
 
 class Inbox:
-    """Claims events for the loop of one consumer.
+    """Claims events in the inbox table for one consumer.
 
-    Claims are made with one of two statements. The fast one costs PostgreSQL half as much, because it needs
-    no speculative insertion, but it fails on a duplicate. The other one, which is used while `careful` is
-    true, returns which ids are new. A duplicate sets `careful`, and so does the caller after a rebalance,
-    when Kafka delivers records again. A batch without duplicates clears it.
+    There are two claim statements. The fast statement avoids speculative insertion and costs PostgreSQL half
+    as much, but fails on a duplicate. The careful statement tolerates duplicates and returns the new ids. It
+    is used while `careful` is true. The flag is set when a duplicate is found, and by the caller after a
+    rebalance, when Kafka redelivers records. A batch without duplicates clears the flag.
     """
 
     def __init__(
@@ -261,9 +262,10 @@ class Inbox:
         self._give_back = sql.compose("give_back", inbox=inbox)
 
     def claim(self, cursor: psycopg.Cursor[Any], events: Sequence[Event]) -> Sequence[Event]:
-        """Claim the events of a batch.
+        """Claim a batch of events and return the ones that are not duplicates.
 
-        Call it first in the transaction: on a duplicate it rolls back and begins anew.
+        This must be the first operation in the transaction, because an unexpected duplicate causes a rollback
+        and a new transaction.
         """
         values = self._values(events)
         if not self.careful:
@@ -290,7 +292,7 @@ class Inbox:
 
 
 def first_occurrences(events: Sequence[Event], fresh: set[bytes]) -> list[Event]:
-    """Return the events with a fresh id; if a batch holds an id twice, the first of the two."""
+    """Return the events whose id is in `fresh`, keeping only the first event for each id."""
     left = set(fresh)
     kept = []
     for event in events:

@@ -13,7 +13,7 @@ from outbox_consumers import sql
 from outbox_consumers.inbox.claims import DEFAULT_TABLE
 from outbox_consumers.inbox.schema import Step, missing_tables
 
-# The jobs in each index, and the statement that creates it.
+# Maps the kind of job that an index covers to the statement that creates the index.
 INDEXES: Final = {
     "ready": "durable_create_ready_index",
     "head": "durable_create_head_index",
@@ -43,16 +43,16 @@ def compose(name: str, inbox: str) -> bytes:
 
 
 def channel(inbox: str, consumer: str) -> str:
-    """Return the name of the NOTIFY channel for new jobs. It is short, however long the names are.
+    """Return the fixed-length name of the NOTIFY channel that announces new jobs.
 
-    It does not depend on the inbox's schema, since an application may name its inbox with or without it.
+    The name ignores the inbox's schema, so qualified and unqualified table names give the same channel.
     """
     name = inbox.split(".", 1)[-1]
     return "durable_" + hashlib.sha256(f"{name}\0{consumer}".encode()).hexdigest()[:24]
 
 
 def steps(table: str = DEFAULT_TABLE, roles: Sequence[str] = ()) -> tuple[Step, ...]:
-    """List the steps that create the tables of a durable inbox beside its inbox. All may be repeated."""
+    """Return the idempotent steps that create the job and worker tables, their indexes and grants."""
     indexes = (
         Step("index", name, _index(statement, table, name))
         for statement, name in zip(INDEXES.values(), index_names(table), strict=True)

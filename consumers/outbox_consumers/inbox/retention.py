@@ -1,8 +1,8 @@
-"""How long the inbox remembers ids: one partition per day, created in advance, dropped after the window.
+"""Inbox retention: create daily partitions in advance and drop them after the retention window.
 
-A UUIDv7 begins with its time, so an id always falls into the partition of the same day: ids are unique over
-all partitions, and a day is forgotten by DROP instead of DELETE. Ids without a time are in the default
-partition and are deleted by the time at which they were received.
+A UUIDv7 starts with a timestamp, so a given id always maps to the same daily partition. Ids are therefore
+unique across partitions, and an expired day can be removed with DROP instead of DELETE. Ids without a
+timestamp go to the default partition and are deleted according to when they were received.
 """
 
 from __future__ import annotations
@@ -47,7 +47,10 @@ class RetentionPlan:
 
 
 def first_id(moment: datetime) -> UUID:
-    """Return the lowest UUIDv7 of a moment (RFC 9562: 48 bits of milliseconds, none before 1970)."""
+    """Return the lower bound of the UUIDv7 values generated at `moment`.
+
+    The first 48 bits are Unix milliseconds (RFC 9562). Times before 1970 are clamped to zero.
+    """
     return UUID(int=max(0, int(moment.timestamp() * 1000)) << 80)
 
 
@@ -57,15 +60,19 @@ def day_of(identifier: UUID) -> date:
 
 
 def is_stale(packed_id: bytes, window: bytes) -> bool:
-    """Return whether an id is a UUIDv7 from before the window: whether it was handled is unknown."""
+    """Return whether an id is a UUIDv7 older than `window`, the lowest id that the inbox retains.
+
+    The inbox cannot determine whether such an event was already handled.
+    """
     return packed_id < window and packed_id[6] >> 4 == 7
 
 
 def window_of(retentions: Mapping[str, timedelta | None], keep: timedelta | None) -> timedelta | None:
-    """Return how long the inbox has to remember ids, from the retention of the topics; None: forever.
+    """Return how long the inbox must keep event ids, or None if it must keep them forever.
 
-    A topic whose records never expire may deliver any event again, so no id can be forgotten. `keep` makes
-    the window longer; raises RefusedWindow if it would make it shorter.
+    The minimum is the longest topic retention plus MARGIN. If a topic's records never expire, any event can
+    be redelivered, so ids must be kept forever. `keep` can extend the period. Raises RefusedWindow if `keep`
+    is below the minimum.
     """
     endless = sorted(topic for topic, retention in retentions.items() if retention is None)
     if endless:
@@ -92,7 +99,7 @@ def plan(partitions: Sequence[Partition], now: datetime, window: timedelta | Non
     days = (AHEAD // timedelta(days=1)) + 1
     wanted = [now.date() + timedelta(days=n) for n in range(days)]
     before = now - window if window is not None else datetime.min.replace(tzinfo=UTC)
-    # A day is over when its last id is older than the window.
+    # A daily partition expires when its last id is older than the window.
     drop = tuple(p for p in partitions if p.day is not None and p.day + timedelta(days=1) <= before.date())
     return RetentionPlan(tuple(day for day in wanted if day not in there), drop, before)
 
@@ -105,7 +112,7 @@ def partitions(conn: psycopg.Connection[Any], table: str) -> tuple[Partition, ..
 
 
 def window_start(conn: psycopg.Connection[Any], table: str) -> bytes:
-    """Read the id below which the inbox remembers nothing; empty if it has never forgotten any."""
+    """Return the id below which inbox partitions have been dropped, or empty bytes if none were dropped."""
     cursor = psycopg.Cursor(conn, row_factory=tuple_row)
     row = cursor.execute(sql.compose("read_window", journal=sql.journal(table)), binary=True).fetchone()
     return bytes(row[0]) if row and row[0] else b""
@@ -134,9 +141,9 @@ def maintain(
 ) -> int:
     """Carry out the plan, each step in its own transaction, and return how many rows were deleted.
 
-    Creating and dropping a partition take a short lock on the inbox, for which consumers have to wait. Waits
-    for the lock at most `lock_seconds`, then raises psycopg.errors.LockNotAvailable: run it again. The role
-    has to own the inbox. `conn` is in autocommit mode.
+    Creating and dropping a partition take a short lock on the inbox, for which consumers have to wait. Raises
+    psycopg.errors.LockNotAvailable if the lock is not granted within `lock_seconds`. It is then safe to run
+    the maintenance again. The role must own the inbox, and `conn` must be in autocommit mode.
     """
     for day in todo.create:
         with _bounded(conn, lock_seconds):
@@ -150,7 +157,7 @@ def maintain(
 
 @contextmanager
 def _bounded(conn: psycopg.Connection[Any], lock_seconds: float) -> Iterator[None]:
-    """Open a transaction that waits at most `lock_seconds` for a lock; the limit ends with it."""
+    """Open a transaction with a transaction-local lock_timeout of `lock_seconds`."""
     with conn.transaction():
         conn.execute(sql.get("set_lock_timeout"), {"lock_timeout": f"{round(lock_seconds * 1000)}ms"})
         yield
@@ -189,8 +196,8 @@ def forget(
 ) -> int:
     """Delete claims so that their events are handled again, and record the reason in the journal.
 
-    Deletes the claims of `ids`, or those of all events whose UUIDv7 is from `since` to before `until`. Runs
-    in the caller's transaction. Returns the number of deleted claims.
+    Deletes the claims of `ids`, or, if `ids` is empty, all claims whose UUIDv7 timestamp is in the range
+    [`since`, `until`). Runs in the caller's transaction. Returns the number of deleted claims.
     """
     if ids:
         values: dict[str, object] = {"consumer": consumer, "ids": list(ids)}
@@ -209,7 +216,7 @@ def forget(
 
 
 def last_forgotten(conn: psycopg.Connection[Any], table: str) -> list[dict[str, Any]]:
-    """Return when, by whom and why `forget` was last used, newest first."""
+    """Return the latest journal entries written by `forget` (time, role and reason), newest first."""
     query = sql.compose("read_forgotten", journal=sql.journal(table))
     return psycopg.Cursor(conn, row_factory=dict_row).execute(query).fetchall()
 

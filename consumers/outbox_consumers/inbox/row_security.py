@@ -44,7 +44,7 @@ def steps(table: str, roles: Sequence[str], consumers: Sequence[str], *, jobs: b
 
 
 def check_roles(conn: psycopg.Connection[Any], table: str, roles: Sequence[str]) -> None:
-    """Raise UsageError for a role that policies on the inbox do not restrict."""
+    """Raise UsageError if any of the roles would bypass the inbox's row-level security policies."""
     values = {"roles": list(roles), "table": sql.table(table).as_string(None)}
     found = cursor_of(conn).execute(sql.get("find_unrestrictable_roles"), values).fetchone()
     if found:
@@ -55,7 +55,10 @@ def check_roles(conn: psycopg.Connection[Any], table: str, roles: Sequence[str])
 
 
 def check_consumer(conn: psycopg.Connection[Any], table: str, consumer: str) -> None:
-    """Raise InboxUnusable if the session may not claim events for this consumer. Leaves nothing behind."""
+    """Raise InboxUnusable if the session's role is not allowed to claim events for this consumer.
+
+    The check makes a test claim and rolls it back.
+    """
     cursor = cursor_of(conn)
     cursor.execute("BEGIN")
     try:
@@ -76,5 +79,5 @@ def _replace_policy(create: str, table: str, policy: str, **parts: Composable) -
 
 
 def _policy_of(role: str) -> str:
-    """Name a role's policy. The hash keeps names distinct when PostgreSQL cuts them to 63 bytes."""
+    """Return a role's policy name, with a hash that keeps it unique if truncated to 63 bytes."""
     return f"outbox_{hashlib.sha256(role.encode()).hexdigest()[:8]}_{role}"

@@ -32,7 +32,7 @@ class Step:
 def steps(
     table: str = DEFAULT_TABLE, roles: Sequence[str] = (), today: date | None = None
 ) -> tuple[Step, ...]:
-    """List the steps that create the inbox, in order. Every statement may be run again."""
+    """Return the idempotent steps that create the inbox, in order."""
     today = today or datetime.now(UTC).date()
     days = [today + timedelta(days=n) for n in range(-1, AHEAD.days + 1)]
     parts = sql.tables(table)
@@ -75,7 +75,7 @@ def missing(conn: psycopg.Connection[Any], table: str = DEFAULT_TABLE) -> tuple[
 
 
 def missing_tables(conn: psycopg.Connection[Any], tables: Iterable[str]) -> tuple[str, ...]:
-    """Return those of these tables that do not exist."""
+    """Return the names in `tables` that do not exist in the database."""
     cursor = psycopg.Cursor(conn, row_factory=tuple_row)
     names = {sql.table(name).as_string(None): name for name in tables}
     found = cursor.execute(sql.get("find_tables"), {"tables": list(names)})
@@ -100,7 +100,7 @@ def existing(conn: psycopg.Connection[Any], table: str, todo: Sequence[Step]) ->
 def apply(conn: psycopg.Connection[Any], todo: Sequence[Step]) -> None:
     """Run the steps in one transaction and commit it.
 
-    Raises InboxUnusable if there is an inbox of the earlier layout, without partitions.
+    Raises InboxUnusable if an unpartitioned inbox table from an earlier version exists.
     """
     try:
         with conn.transaction():

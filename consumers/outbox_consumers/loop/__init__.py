@@ -1,1 +1,1 @@
-"""The loop of a consumer: fetch from Kafka, apply in one transaction, store offsets, hold failed records."""
+"""The consumer loop: fetch records, handle them in a transaction, store offsets and retry failures."""

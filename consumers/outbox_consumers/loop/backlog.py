@@ -1,4 +1,4 @@
-"""The backlog: records of partitions that wait for a retry of their first record, in order.
+"""The backlog: an ordered in-memory buffer for partitions that are blocked until a record is retried.
 
 A failing event holds up only its own partition. Further records that Kafka delivers from that partition are
 added here; the other partitions continue.
@@ -17,7 +17,7 @@ from outbox_consumers.loop.group_member import Partition, partition_of
 
 @dataclass(slots=True)
 class HeldRecords:
-    """The held records of one partition. The first one is the one that failed."""
+    """The buffered records of one blocked partition, starting with the record that failed."""
 
     messages: list[Message]
     due: float  # monotonic clock
@@ -25,7 +25,7 @@ class HeldRecords:
 
 
 class Backlog:
-    """Held records by partition."""
+    """Records held in memory for a later attempt, grouped by partition."""
 
     def __init__(self) -> None:
         self._held: dict[Partition, HeldRecords] = {}
@@ -37,7 +37,10 @@ class Backlog:
         return partition in self._held
 
     def hold(self, messages: list[Message], due: float, history: FailureHistory = NO_FAILURES) -> None:
-        """Hold records of one partition, in order, after those of that partition that are already held."""
+        """Append records from a single partition to its backlog.
+
+        `due` and `history` are ignored if the partition already has a backlog.
+        """
         partition = partition_of(messages[0])
         held = self._held.get(partition)
         if held is not None:
@@ -46,12 +49,12 @@ class Backlog:
             self._held[partition] = HeldRecords(list(messages), due, history)
 
     def hold_each(self, messages: Iterable[Message], due: float) -> None:
-        """Hold records of any partitions until `due`."""
+        """Append each record to its partition's backlog. A new backlog is retried at `due`."""
         for message in messages:
             self.hold([message], due)
 
     def hold_or_return(self, messages: list[Message]) -> list[Message]:
-        """Hold the records whose partition is held already and return the others."""
+        """Buffer the records whose partition already has a backlog, and return the remaining records."""
         if not self._held:
             return messages
         free = []
@@ -73,7 +76,7 @@ class Backlog:
         return self._held.pop(partition)
 
     def due(self, now: float) -> list[Partition]:
-        """Return the partitions whose first record is due, the longest waiting first."""
+        """Return the partitions that are due for a retry, most overdue first."""
         ready = [(held.due, partition) for partition, held in self._held.items() if held.due <= now]
         return [partition for _, partition in sorted(ready)]
 

@@ -18,7 +18,7 @@ from outbox_consumers.loop.event_reader import EventReader
 from outbox_consumers.loop.group_member import POLL_SECONDS, GroupMember, partition_of
 from outbox_consumers.processes.counters import ConsumerCounters
 
-MAX_YIELDS: Final = 3  # in a row, of the same batch
+MAX_YIELDS: Final = 3  # maximum number of times that the same batch is yielded
 
 
 class Batch:
@@ -41,8 +41,8 @@ class Batch:
         """Claim the events and commit at the end of the block; an exception rolls back.
 
         Yields the connection and the events to handle, in order. Raises SwallowedDatabaseError,
-        TransactionEndedByHandler or UnprovenTransaction when the commit cannot be proven; then the batch
-        is yielded again.
+        TransactionEndedByHandler or UnprovenTransaction when the commit cannot be confirmed. The batch is
+        then yielded again.
         """
         try:
             fresh = self._claims.claim(self._session.begin(), self.events)
@@ -68,7 +68,8 @@ class Batches:
     """Iterates over batches.
 
     A batch that was neither committed nor skipped is yielded again, so that a loop which continues after an
-    error does not lose it. Raises BatchNotCommitted after MAX_YIELDS times in a row.
+    error does not lose it. Raises BatchNotCommitted if the same batch is still unfinished after MAX_YIELDS
+    attempts.
     """
 
     def __init__(
@@ -117,12 +118,12 @@ class Batches:
     def _events(self, messages: Sequence[Message]) -> list[Event]:
         try:
             return [self._reader.event(message) for message in messages]
-        except BaseException:  # of a decoder; the next fetch would continue behind these records
+        except BaseException:  # a decoder failed, and another fetch would skip these records
             self._broken = True
             raise
 
     def _gather(self) -> list[Message]:
-        """Fetch a batch; with `wait`, wait for more records to fill it."""
+        """Fetch a batch of records, waiting up to the configured `wait` seconds for it to fill."""
         if self._broken:
             raise Failed("an exception interrupted the Kafka client, which may have lost records")
         try:

@@ -1,7 +1,8 @@
 """Turn Kafka records of any origin into events: find their type, id and handler, and report suspicious ids.
 
-No content of a record raises an error here, with one exception: a consumer that has seen only records without
-a type stops. The type is then probably in another header, and skipping the records would lose every event.
+Malformed records do not raise errors here, with one exception: the consumer stops if none of the records it
+has seen has a type. The type is then probably in another header, and skipping the records would lose every
+event.
 """
 
 from __future__ import annotations
@@ -36,9 +37,9 @@ _LONGEST_NUMBER: Final = 20  # digits; a sequence has no longer numbers
 
 @dataclass(frozen=True, slots=True)
 class RecordBatch:
-    """Records in the order in which Kafka delivered them, and the events of those that have a handler.
+    """A batch of Kafka records in delivery order, with an event for each record that has a handler.
 
-    `Event._place` is the index of an event's record, so a batch can be cut without searching for it.
+    `Event._place` is the index of an event's record, so a batch can be split at an event without a search.
     """
 
     records: Sequence[Message]
@@ -51,7 +52,7 @@ class RecordBatch:
 
 @dataclass(slots=True)
 class RecordsSeen:
-    """What a consumer has seen in its records since it started.
+    """Observations about record types and ids since the consumer started, used for checks and warnings.
 
     `derived` becomes true at the first id that is not a UUID.
     """
@@ -64,7 +65,7 @@ class RecordsSeen:
 
 
 class EventReader:
-    """Reads the records of one run of a consumer."""
+    """Converts Kafka records to events and selects their handlers, for one run of a consumer."""
 
     def __init__(self, routes: Routes, naming: IdentityRules, counters: ConsumerCounters) -> None:
         self.seen = RecordsSeen()
@@ -76,11 +77,11 @@ class EventReader:
         self._type_location = f"header {naming.type_header}"
 
     def forget_below(self, window: bytes) -> None:
-        """Set the id below which the inbox remembers nothing."""
+        """Set the lowest id that the inbox retains. Events with an older UUIDv7 are treated as stale."""
         self._window = max(window, _ABOVE_NIL)
 
     def read(self, messages: Sequence[Message]) -> RecordBatch:
-        """Create the events of the records that have a handler.
+        """Return a batch of the records, with an event for each record that has a handler.
 
         Raises UntypedRecords when none of the records so far has had a type.
         """
@@ -95,7 +96,7 @@ class EventReader:
             except HEADER_ERRORS:
                 give_up_headers(message)
                 headers = None
-            # Records of our own outbox, without function calls: this runs for every event of a bulk consumer.
+            # Fast path for native outbox records. It is inlined because it runs for every event.
             if headers.__class__ is list and len(headers) > 1:
                 (first, text), (second, kind) = headers[0], headers[1]
                 route = handlers.get(kind) if second == usual_type and first == ID_HEADER else None
@@ -120,7 +121,7 @@ class EventReader:
         return RecordBatch(messages, events)
 
     def event(self, message: Message) -> Event:
-        """Create the event of a record of any type, and report a missing or decreasing id."""
+        """Create an event from a record of any type, and report a missing or decreasing id."""
         event = Event.of(message, self._naming)
         self._note_id(event)
         return event
@@ -134,7 +135,7 @@ class EventReader:
             self._note_missing_id(event)
 
     def count_skipped(self, batch: RecordBatch) -> None:
-        """Count the records of a finished batch that have no handler, and separately those without a type."""
+        """Update the `skipped` (no handler) and `untyped` (no event type) counters for a finished batch."""
         skipped, untyped = len(batch.records) - len(batch.events), 0
         if skipped and self.seen.untyped_topics and self._routes.untyped is None:
             untyped = sum(self._is_untyped(message) for message in batch.records)
@@ -146,9 +147,10 @@ class EventReader:
         return headers is not None and type_of(headers, self._naming) is None
 
     def _keep_stale(self, event: Event) -> bool:
-        """Return False if an event has to be skipped, because the inbox no longer remembers ids of its age.
+        """Apply the `stale` policy to an event and return False if the event must be skipped.
 
-        If the consumer has a handler for such events, the event gets that handler instead.
+        An event is stale if it is older than the inbox's retention window. With stale="dead_letter", it is
+        kept but routed to a handler that rejects it.
         """
         if self._routes.trusts_stale or not is_stale(event.packed_id, self._window):
             return True
@@ -159,9 +161,10 @@ class EventReader:
         return True
 
     def _read_foreign(self, message: Message, place: int, events: list[Event]) -> Message | None:
-        """Read a record that does not have the layout of our outbox's records, or whose type has no handler.
+        """Read a record that the fast path in `read` cannot handle, and append any event to `events`.
 
-        Returns the record if it has no type and this consumer must not skip such records, otherwise None.
+        This covers records with a non-native layout and event types without a handler. Returns the record if
+        it has no type and must not be skipped silently, otherwise None.
         """
         headers = read_headers(message)
         kind = None if headers is None else type_of(headers, self._naming)
@@ -183,7 +186,7 @@ class EventReader:
         return message if self._routes.stops_untyped else None
 
     def _require_types(self, events: Sequence[Event], untyped: Message | None) -> None:
-        """Raise UntypedRecords if there were records without a type and none with one."""
+        """Raise UntypedRecords if an untyped record was read and no record so far has had a type."""
         self.seen.typed = any(event.raw_type is not None for event in events)
         if untyped is None or self.seen.typed:
             return
@@ -193,13 +196,13 @@ class EventReader:
             f"no record so far has an event type: {_place(untyped)} has no "
             f"{self._type_location}, {_listed(names)}",
             remedy=f"{self._type_remedy(likely[0] if len(likely) == 1 else None)}, "
-            'or set untyped="skip" or "dead_letter" if these records are not events for it',
+            'or set untyped="skip" or "dead_letter" if these records are not meant for this consumer',
         )
 
     def _type_remedy(self, header: str | None) -> str:
         if header:
-            return f"name the header that carries it, Consumer(..., type_header={header!r})"
-        return "say where it is, Consumer(..., type_header=...) or Consumer(..., record=...)"
+            return f"set the type header with Consumer(..., type_header={header!r})"
+        return "set the location of the type with Consumer(..., type_header=...) or Consumer(..., record=...)"
 
     def _note_untyped(self, message: Message, headers: Headers) -> None:
         topic = message.topic() or ""
@@ -212,8 +215,8 @@ class EventReader:
     def _note_missing_id(self, event: Event) -> None:
         if not self._counters.without_id:
             log.warning(
-                "%r has no id (%s): a second delivery by Kafka is recognised, "
-                "but not a second record of its producer",
+                "%r has no id (%s): a redelivery by Kafka is recognised as a duplicate, "
+                "but an event that the producer sends twice is not",
                 event,
                 self._id_location,
                 extra=about(event),
@@ -236,9 +239,9 @@ class EventReader:
         if place not in self.seen.falling:
             self.seen.falling.add(place)
             log.warning(
-                "%s has the id %d after %d: either two transactions committed in the other order, or the ids "
-                "started again (RESTART IDENTITY, a restore). After a restart of the ids new events are "
-                "taken for handled ones until id_scope gives the topic a new scope",
+                "%s has the id %d after %d: either two transactions committed out of id order, or the ids "
+                "started again (RESTART IDENTITY, a restore). If the ids started again, new events are "
+                "mistaken for duplicates until id_scope gives the topic a new scope",
                 _place(event.message), number, highest, extra=about(event),
             )  # fmt: skip
 
@@ -246,9 +249,9 @@ class EventReader:
 def is_internal(message: Message, headers: Headers) -> bool:
     """Return whether a record without a type is certainly not an event.
 
-    That is so for records of internal topics (`__...`), such as Debezium's heartbeats; for Debezium's logical
-    messages (`<prefix>.message`, no headers); and for tombstones that only delete a key from a compacted
-    topic.
+    This is true for records of internal topics (`__...`), such as Debezium's heartbeats; for Debezium's
+    logical messages (`<prefix>.message`, no headers); and for tombstones that only delete a key from a
+    compacted topic.
     """
     topic = message.topic() or ""
     return topic.startswith("__") or (not headers and (message.value() is None or topic.endswith(".message")))

@@ -46,7 +46,7 @@ def partition_of(message: Message) -> Partition:
 
 
 class CommitWatch:
-    """Detects that Kafka accepts no offset commits any more.
+    """Detects when Kafka has stopped accepting offset commits.
 
     With group.protocol=consumer the client has no session timer of its own. A member whose heartbeats do not
     reach the group coordinator is replaced without noticing it, and continues to handle the same records as
@@ -60,16 +60,16 @@ class CommitWatch:
         self._waiting_since: float | None = None
 
     def stored(self) -> None:
-        """Note that an offset is stored and waits for its commit."""
+        """Record that an offset has been stored and is waiting to be committed."""
         if self._waiting_since is None:
             self._waiting_since = self._clock()
 
     def committed(self) -> None:
-        """Note that no offset waits for a commit."""
+        """Record that no offset commit is pending."""
         self._waiting_since = None
 
     def stalled(self) -> bool:
-        """Return whether offsets have waited for longer than the limit."""
+        """Return whether stored offsets have remained uncommitted for longer than the limit."""
         return self._waiting_since is not None and self._clock() - self._waiting_since > self._limit
 
 
@@ -116,7 +116,7 @@ class GroupMember:
         self._client = client
 
     def fetch(self, limit: int, timeout: float) -> list[Message]:
-        """Wait up to `timeout` seconds for a record; return it and those already fetched, up to `limit`.
+        """Return up to `limit` records, waiting at most `timeout` seconds for the first.
 
         `consume` is called with a time-out of 0, since it would wait the whole time-out to fill the list.
         Raises FencedConsumer or Unreachable for permanent errors.
@@ -144,10 +144,10 @@ class GroupMember:
         return changed
 
     def store(self, messages: Iterable[Message]) -> None:
-        """Store the offsets after these records, one per partition; the client commits them.
+        """Store the offset following each record, for the Kafka client to commit later.
 
-        If a partition is no longer assigned, its offset is not stored but counted (`fenced`): the next owner
-        finds the events in the inbox.
+        Pass one record per partition. If a partition is no longer assigned, its offset is dropped and the
+        `fenced` counter is incremented. The next owner detects the redelivered events as duplicates.
         """
         client = self._required()
         for message in messages:
@@ -189,9 +189,10 @@ class GroupMember:
 
         The client waits for a broker that does not answer: 45 seconds with group.protocol=consumer
         (librdkafka 2.16), forever with the classic protocol while an offset commit is in flight
-        (librdkafka#3740; seen at one member of 150 whose broker was killed). Process managers wait less, so
-        after LEAVE_SECONDS a background thread is left waiting: the group detects the missing member by its
-        session time-out, and events whose offsets were not committed are found in the inbox.
+        (librdkafka#3740; seen in 1 of 150 members whose broker was killed). Process managers do not wait that
+        long, so the client is closed in a background thread that is abandoned after LEAVE_SECONDS. The group
+        then detects the missing member by its session time-out, and events whose offsets were not committed
+        are detected as duplicates by the inbox.
         """
         if self._client is None:
             return
@@ -224,7 +225,7 @@ class GroupMember:
         code = error.code()
         if code == KafkaError._FATAL or error.fatal():
             raise FencedConsumer(
-                f"Kafka ended this member: {error.str()}",
+                f"Kafka removed this member from the group: {error.str()}",
                 remedy="check whether another process uses the same group.instance.id",
             )
         if code in _DENIED:
@@ -253,7 +254,7 @@ class GroupMember:
         log.info("assigned %s", names)
 
     def _revoked(self, _: object, partitions: list[TopicPartition]) -> None:
-        # Also called for lost partitions: which of the two callbacks runs does not say who owns them.
+        # Also called for lost partitions, because neither callback reliably indicates the current owner.
         names = [(p.topic, p.partition) for p in partitions]
         self._changed.extend(names)
         self._counters.revoked += len(names)
@@ -261,7 +262,7 @@ class GroupMember:
         log.info("revoked %s", names)
 
     def _pause_while_commits_stall(self, client: Consumer) -> None:
-        """Fetch no records while Kafka accepts no commits: the partitions may have another owner by now."""
+        """Pause fetching while offset commits are stalled, since the partitions may have been reassigned."""
         stalled = self._watch.stalled()
         if stalled and self._paused_by_stall:
             self._request_commit(client)
@@ -277,7 +278,10 @@ class GroupMember:
             client.resume(names)
 
     def _request_commit(self, client: Consumer) -> None:
-        """Commit the stored offsets, which the broker refuses if it has replaced this member."""
+        """Request an offset commit, at most once every COMMIT_REQUEST_SECONDS.
+
+        The broker rejects the commit if it has replaced this member.
+        """
         if self._clock() < self._request_at:
             return
         self._request_at = self._clock() + COMMIT_REQUEST_SECONDS

@@ -1,4 +1,4 @@
-"""The Kafka properties of a consumer: defaults, fixed values, refused values and the reasons."""
+"""Default, fixed and forbidden values of a consumer's Kafka properties."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ Start: TypeAlias = Literal["earliest", "latest"]
 
 MAX_POLL_INTERVAL_MS: Final = 300_000  # librdkafka's default
 
-# How often a client that subscribes a pattern asks for topics. Its default is five minutes, and a new topic
+# How often a client with a pattern subscription lists topics. With the default of five minutes, a new topic
 # was read 291 s after its first event (measured with librdkafka 2.16).
 PATTERN_REFRESH_MS: Final = 2000
 
@@ -24,11 +24,11 @@ _FIXED: Final = {
     "enable.auto.commit": (
         "true",
         "the consumer only stores offsets; the client has to commit them, because it also flushes them when "
-        "partitions are revoked, and the broker then refuses those of partitions that are no longer ours",
+        "partitions are revoked, and the broker then refuses offsets of reassigned partitions",
     ),
     "enable.auto.offset.store": (
         "false",
-        "the client would store offsets before their effects are committed, and a crash would lose those",
+        "the client would store offsets before their effects are committed, and a crash would lose events",
     ),
     "isolation.level": (
         "read_committed",
@@ -42,7 +42,7 @@ _CLASSIC_ONLY: Final = (
     "partition.assignment.strategy",
     "group.protocol.type",
 )
-# How to reach the brokers, to trust them and to log in.
+# Prefixes of the connection, TLS and authentication properties.
 _CONNECT: Final = (
     "bootstrap.servers",
     "client.",
@@ -63,7 +63,7 @@ _CALLBACKS: Final = ("error_cb", "stats_cb", "throttle_cb", "log_cb", "on_commit
 
 
 def defaults(batch_size: int) -> dict[str, Any]:
-    """Return the values of properties that the caller does not set.
+    """Return the default Kafka properties of a consumer.
 
     A small prefetch queue needs a short fetch backoff: with the default of one second the client stalls for
     a second whenever the queue was full (measured: 18,000 instead of 86,000 events/s).
@@ -81,7 +81,7 @@ def defaults(batch_size: int) -> dict[str, Any]:
 def checked(
     kafka: Mapping[str, Any], *, name: str, batch_size: int, start: Start, patterns: bool = False
 ) -> dict[str, Any]:
-    """Complete the caller's properties with defaults and fixed values.
+    """Validate the caller's Kafka properties and return them merged with the default and fixed values.
 
     `patterns` is true if topics are given as regular expressions: new topics are then found within seconds.
 
@@ -114,7 +114,7 @@ def checked(
 
 
 def connection_settings(kafka: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the properties with which another client, not a consumer, connects to the same brokers."""
+    """Return only the connection and authentication properties, for use by a producer or admin client."""
     return {key: value for key, value in kafka.items() if key.startswith(_CONNECT)}
 
 
@@ -143,10 +143,10 @@ def _refusal(name: str, key: str, value: object, reason: str, remedy: str) -> Re
 
 
 def quiet(name: str, callback: Callable[..., object]) -> Callable[..., None]:
-    """Wrap a callback so that it never raises into the client.
+    """Wrap a callback so that its exceptions are logged instead of propagating into the Kafka client.
 
     When a callback raises, the client discards the records that it has just taken from its queue, and the
-    next stored offset covers them (measured: 2,150 of 2,150 events skipped).
+    next stored offset skips past them (measured: 2,150 of 2,150 events skipped).
     """
 
     def call(*arguments: object) -> None:
@@ -159,5 +159,5 @@ def quiet(name: str, callback: Callable[..., object]) -> Callable[..., None]:
 
 
 def poll_budget(settings: Mapping[str, Any]) -> float:
-    """Return for how many seconds the loop may work between two polls: a third of max.poll.interval.ms."""
+    """Return the maximum processing time between polls, in seconds: a third of max.poll.interval.ms."""
     return float(settings.get("max.poll.interval.ms", MAX_POLL_INTERVAL_MS)) / 3000

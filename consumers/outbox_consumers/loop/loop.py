@@ -9,7 +9,8 @@
                                  v
     retry later (the partition is held), park, dead letter or stop: see `failures`
 
-The loop never sleeps instead of polling Kafka: records that wait are in the backlog.
+The loop keeps polling Kafka during retry delays. Records that are waiting for a retry are held in an
+in-memory backlog.
 """
 
 from __future__ import annotations
@@ -41,19 +42,19 @@ from outbox_consumers.processes.health import ProcessState
 
 log = logging.getLogger("outbox_consumers")
 
-BATCH_RETRIES: Final = 2  # at once, after a deadlock or another temporary error
+BATCH_RETRIES: Final = 2  # immediate retries after a deadlock or another temporary error
 ONE_BY_ONE_SIZE: Final = 32  # a failing batch of this size or less is not halved any more
 MAX_PIPELINE_FAILURES: Final = 3
 UNPARK_SECONDS: Final = 1.0
 WINDOW_SECONDS: Final = 60.0
 _NO_EVENTS_FAULT: Final = (FailureKind.OUTAGE, FailureKind.TRANSIENT)
 
-Late: TypeAlias = Callable[[], bool]  # returns true when this iteration must begin nothing more
+Late: TypeAlias = Callable[[], bool]  # returns true when this iteration must not start any more work
 
 
 @dataclass(frozen=True, slots=True)
 class LoopSettings:
-    """How many records the loop takes at once and how many seconds it may work between two polls."""
+    """The batch size, the maximum seconds of work between polls (`budget`), and the retry strategy."""
 
     batch_size: int
     budget: float
@@ -109,7 +110,8 @@ class Loop:
     def run(self, stopping: Callable[[], bool]) -> None:
         """Handle records until `stopping` returns true.
 
-        The transaction in progress is finished; held records are left to Kafka, which delivers them again.
+        The transaction in progress is finished first. Records in the backlog are dropped, and Kafka
+        redelivers them.
         """
         self._stopping = stopping
         try:
@@ -124,7 +126,7 @@ class Loop:
             self._session.close()
 
     def _prepare(self, stopping: Callable[[], bool]) -> None:
-        """Read the inbox's window and which processes crashed. Retry while the database cannot be reached."""
+        """Read the inbox's retention window and detect crashed processes, retrying during an outage."""
         while not stopping():
             try:
                 self._transaction.read_window()
@@ -141,7 +143,7 @@ class Loop:
                 self._crashes.leave(self._session.connection())
 
     def run_once(self, longest_wait: float = POLL_SECONDS) -> None:
-        """Fetch once, apply the records, and retry what is due."""
+        """Fetch and process one batch, then retry any backlogged or parked events that are due."""
         now = self._clock.now()
         busy = self._more_parked and not self._outage.waiting()
         wait = 0.0 if busy else self._backlog.seconds_until_due(now, longest_wait)
@@ -162,7 +164,7 @@ class Loop:
         self._state.database = not self._outage
 
     def _late_after(self, seconds: float) -> Late:
-        """Return a function that returns true once the time is up or the consumer is to stop."""
+        """Return a predicate that becomes true after `seconds`, or when the consumer is asked to stop."""
         now, end, stopping = self._clock.now, self._clock.now() + seconds, self._stopping
         return lambda: now() > end or stopping()
 
@@ -186,9 +188,10 @@ class Loop:
             self._isolate(messages, late, failure)
 
     def _apply_batch(self, messages: Sequence[Message], late: Late) -> Failure | None:
-        """Apply records in one transaction and store their offsets, or return why that failed.
+        """Process records in one transaction and store their offsets.
 
-        While a crashed process is being investigated, no event that may be the cause is applied in a batch.
+        Returns None on success, otherwise the Failure. After a process crash, a batch with events that may
+        have caused the crash fails immediately, so that the caller tries them individually.
         """
         batch = self._reader.read(messages)
         if batch.events:
@@ -208,7 +211,7 @@ class Loop:
         return None
 
     def _classified(self, error: Exception) -> Failure:
-        """Classify an error; raise it if it ends the consumer."""
+        """Classify an error and return the Failure, or re-raise the error if it is fatal to the consumer."""
         return unless_fatal(classify(error, connected=self._session.usable()))
 
     def _finish_batch(self, batch: RecordBatch, cut: int | None) -> None:
@@ -218,7 +221,7 @@ class Loop:
             self._store(batch.records)
             self._size = min(self._settings.batch_size, self._size * 2)
             return
-        # Time was up, or the consumer is to stop. The records behind the cut are held, due at once.
+        # Time ran out or the consumer is stopping. Move the remaining records to the backlog, with no delay.
         done = batch.before(cut)
         self._reader.count_skipped(done)
         self._store(done.records)
@@ -234,7 +237,10 @@ class Loop:
         )
 
     def _isolate(self, messages: list[Message], late: Late, cause: Failure) -> None:
-        """Find the events that make a batch fail: hold, park or dead-letter them, and apply all others."""
+        """Split a failed batch to isolate the failing events, and process all other events.
+
+        Each failing event is held for a retry, parked or dead-lettered.
+        """
         error = cause.error
         log.info("a batch failed (%s: %s); looking for the event that causes it", type(error).__name__, error)
         before = self._failure_count()
@@ -247,7 +253,10 @@ class Loop:
             self._note_pipeline_failure(cause)
 
     def _apply_halves(self, messages: list[Message], late: Late) -> None:
-        """Apply the halves of a failed batch in separate transactions; a small batch record by record."""
+        """Bisect a failed batch and process each half in its own transaction.
+
+        A batch of at most ONE_BY_ONE_SIZE records is processed record by record.
+        """
         if len(messages) <= ONE_BY_ONE_SIZE:
             self._apply_one_by_one(messages, late)
             return
@@ -278,8 +287,8 @@ class Loop:
     def _handle_parked(self) -> None:
         """Handle parked events that are due, for up to UNPARK_SECONDS.
 
-        Once a minute, also read how far back the inbox remembers events.
-        The limit keeps the loop fetching records however many parked events are due.
+        The time limit keeps the loop fetching records even if many parked events are due. Once a minute, this
+        method also reloads the inbox's retention window.
         """
         now = self._clock.now
         if now() < self._unpark_at or self._outage.waiting():
@@ -294,7 +303,7 @@ class Loop:
             self._outage.end()
         except NotDelivered as error:
             more = False
-            log.warning("parked events wait: %s", error)
+            log.warning("parked events are delayed: %s", error)
         except Exception as error:
             if self._classified(error).kind not in _NO_EVENTS_FAULT:
                 raise
@@ -305,7 +314,11 @@ class Loop:
         self._state.lag = self._source.lag()
 
     def _retry(self, late: Late) -> None:
-        """Retry held partitions that are due: the first event alone, then the others in one transaction."""
+        """Retry the blocked partitions whose delay has elapsed.
+
+        The failed event is retried on its own. If it succeeds, the following records are processed in
+        batches.
+        """
         for partition in self._backlog.due(self._clock.now()):
             if late():
                 return
@@ -326,7 +339,7 @@ class Loop:
                 self._apply_held(rest, late)
 
     def _apply_held(self, messages: list[Message], late: Late) -> None:
-        """Apply the first batch of a partition's held records; the others stay held and are due at once."""
+        """Process one batch from a partition's backlog, and leave the rest for the next iteration."""
         batch, later = messages[: self._size], messages[self._size :]
         self._apply(batch, late)
         if later:
@@ -347,7 +360,10 @@ class Loop:
         return counters.failures + counters.transient + counters.dead_letters
 
     def _note_pipeline_failure(self, cause: Failure) -> None:
-        """Turn pipeline mode off after several batches failed in it although each event succeeded alone."""
+        """Count a batch that failed in psycopg's pipeline mode although its events succeeded separately.
+
+        Pipeline mode is turned off after MAX_PIPELINE_FAILURES such batches.
+        """
         if cause.kind in _NO_EVENTS_FAULT or not self._transaction.pipelines:
             return
         self._pipeline_failures += 1

@@ -1,4 +1,4 @@
-"""Turn records into events as a RecordLayout describes them."""
+"""Convert Kafka records to events according to a RecordLayout."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ _RAISE_ERROR: Final = Route("", lambda conn, event: event.data)
 
 
 class MappedReader(EventReader):
-    """Reads the records of one run of a consumer that has a RecordLayout."""
+    """An EventReader for consumers with a custom RecordLayout."""
 
     def __init__(
         self, routes: Routes, naming: IdentityRules, counters: ConsumerCounters, layout: RecordLayout
@@ -35,7 +35,7 @@ class MappedReader(EventReader):
         self._untyped: set[int] = set()  # id() of the records without a type in the last batch
 
     def read(self, messages: Sequence[Message]) -> RecordBatch:
-        """Create the events of the records that have a handler or cannot be read.
+        """Return a batch of the records, with an event for each one that has a handler or is unreadable.
 
         Raises UntypedRecords when none of the records so far has had a type.
         """
@@ -56,13 +56,17 @@ class MappedReader(EventReader):
         return RecordBatch(messages, events)
 
     def event(self, message: Message) -> Event:
-        """Create the event of a record of any type. Raises what `read_event` raises."""
+        """Create an event from a record of any type. Raises the same errors as `read_event`."""
         event = read_event(message, self._naming, self._layout)
         self._note_id(event)
         return event
 
     def _identified(self, messages: Sequence[Message]) -> list[MappedEvent]:
-        """Read records until a decoder fails; each further call might wait for the same time-out."""
+        """Create an event for each record and decode its id, type and key.
+
+        After a decoder error other than Reject, the remaining events are marked with the same error without
+        being decoded, because each call might wait for the same time-out.
+        """
         events = [MappedEvent(message, self._layout) for message in messages]
         error: Exception | None = None
         for event in events:
@@ -102,4 +106,4 @@ class MappedReader(EventReader):
 
     def _type_remedy(self, header: str | None) -> str:
         location = repr(f"header:{header}") if header else "..."
-        return f"say where it is, with type={location} in the RecordLayout"
+        return f"set the location of the type with type={location} in the RecordLayout"

@@ -1,4 +1,4 @@
-"""Apply events one at a time. Hold, park or dead-letter those that fail, or stop (see `failures`)."""
+"""Process events one at a time and apply the failure policy to each event that fails (see `failures`)."""
 
 from __future__ import annotations
 
@@ -51,9 +51,10 @@ class OneByOne:
         self._clock = clock
 
     def apply(self, message: Message, history: FailureHistory) -> bool:
-        """Apply one record. Return whether its offset may be stored; otherwise it is held in the backlog.
+        """Process one record and return whether its offset can be stored.
 
-        Raises InboxUnusable, and Stopped when the handler or a limit asks to stop.
+        False means that the record is in the backlog for a retry. Raises InboxUnusable if the inbox cannot be
+        used, and Stopped if the failure policy or the dead letter limit stops the consumer.
         """
         batch = self._reader.read([message])
         for event in batch.events:
@@ -76,7 +77,10 @@ class OneByOne:
         return None
 
     def _try_counted(self, event: Event, history: FailureHistory) -> None:
-        """Apply an event that may crash the process; the attempt is committed before it is made."""
+        """Process an event suspected of crashing the process, recording the attempt beforehand.
+
+        After MAX_CRASHES crashes, the event becomes a dead letter instead.
+        """
         crashes = self._crashes.count_attempt(self._session.connection(), event) - 1
         try:
             if crashes >= MAX_CRASHES:
@@ -93,7 +97,11 @@ class OneByOne:
         return unless_fatal(classify(error, connected=self._session.usable()))
 
     def _resolve(self, event: Event, failure: Failure, history: FailureHistory) -> bool:
-        """Hold, park or dead-letter a failed event, or stop. Return False if it is held."""
+        """Count an event's failure and apply the failure policy.
+
+        Returns True if the event was parked or dead-lettered, and False if it was put in the backlog for a
+        retry. Raises Stopped if the consumer must stop.
+        """
         since = history.since or datetime.now(UTC)
         if failure.kind is FailureKind.OUTAGE:
             self._transaction.expect_duplicates()
@@ -118,7 +126,10 @@ class OneByOne:
         return False
 
     def _move(self, event: Event, failure: Failure, history: FailureHistory, delay: float) -> bool:
-        """Park the event, dead-letter it or stop, as `destination` decides. Return False to hold it."""
+        """Park or dead-letter the event, or raise Stopped, according to `destination`.
+
+        Returns False if the event should be retried from the backlog instead.
+        """
         route: Route = event._route
         exhausted = route.gives_up(history.attempts, self._strategy)
         match destination(failure.kind, route.on_failure, exhausted=exhausted):
@@ -139,7 +150,7 @@ class OneByOne:
         first = history.attempts == 1 and not history.setbacks
         attempt = history.attempts + history.setbacks
         log.error(
-            "%r failed, attempt %d, again in %.1f s; its partition waits: %s",
+            "%r failed, attempt %d, trying again in %.1f s; its partition is blocked: %s",
             event, attempt, delay, _describe(error, event), extra=about(event, attempt),
             exc_info=_without_own_frames(error) if first else None,
         )  # fmt: skip

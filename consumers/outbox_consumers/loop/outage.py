@@ -1,4 +1,4 @@
-"""An outage of the database: when to try the next connection. All events wait meanwhile."""
+"""Track a database outage and schedule reconnection attempts. No events are handled during an outage."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ log = logging.getLogger("outbox_consumers")
 
 @dataclass(frozen=True, slots=True)
 class Clock:
-    """Time and random numbers, as arguments so that tests can replace them."""
+    """Time and random number functions, injected so that tests can replace them."""
 
     now: Callable[[], float]  # monotonic, in seconds
     sleep: Callable[[float], None]
@@ -24,7 +24,7 @@ class Clock:
 class Outage:
     """The current outage of the database, from the first failed attempt to the first success.
 
-    It is false while there is no outage.
+    The object is falsy while there is no outage.
     """
 
     def __init__(self, counters: ConsumerCounters, clock: Clock) -> None:
@@ -47,9 +47,9 @@ class Outage:
         self._attempts += 1
         delay = TRANSIENT.delay(self._attempts, self._clock.random())
         self.retry_at = self._clock.now() + delay
-        log.warning("no database connection, again in %.1f s: %s", delay, " ".join(str(error).split()))
+        log.warning("no database connection, trying again in %.1f s: %s", delay, " ".join(str(error).split()))
         return self.retry_at
 
     def end(self) -> None:
-        """End the outage, because an attempt has succeeded."""
+        """Mark the outage as over after a successful database operation."""
         self._attempts = 0

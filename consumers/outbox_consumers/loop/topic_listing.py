@@ -1,4 +1,4 @@
-"""List the topics of a cluster, and say why that fails: TLS, the login, or a missing ACL."""
+"""List the topics of a Kafka cluster and diagnose TLS, authentication and ACL failures."""
 
 from __future__ import annotations
 
@@ -13,16 +13,19 @@ from outbox_connectors.errors import OutboxError
 from outbox_consumers.errors import Failed, Unreachable
 from outbox_consumers.loop.kafka_settings import connection_settings
 
-FIRST_SECONDS: Final = 1.5  # after this time the reasons are read, so that a rejection is reported early
+FIRST_SECONDS: Final = 1.5  # a short first time-out, so that TLS and login errors are reported early
 _REJECTED: Final = (KafkaError._AUTHENTICATION, KafkaError._SSL)
 _SETTING: Final = "kafka={...}"
 
 
 class TopicListing:
-    """An admin client with a consumer's login. Its connections end with the last reference to it."""
+    """Lists topics through an admin client that uses the consumer's credentials.
+
+    The client's connections close when it is garbage-collected.
+    """
 
     def __init__(self, kafka: Mapping[str, Any], seconds: float) -> None:
-        """Create the client; `seconds` limits each request. Raises Failed and LoginFailed."""
+        """Create the admin client with a request time-out of `seconds`. Raises Failed or LoginFailed."""
         self.where = f"Kafka at {kafka.get('bootstrap.servers')}"
         self._seconds = seconds
         self._reasons: list[KafkaError] = []
@@ -36,8 +39,9 @@ class TopicListing:
     def names(self, wanted: Iterable[str]) -> set[str]:
         """Return the topics that this user can see.
 
-        Kafka does not list topics that the user may not access. Raises AccessDenied if a topic in `wanted` is
-        hidden for this reason; patterns cannot be checked. Also raises Unreachable and LoginFailed.
+        Kafka does not list topics that the user is not allowed to access. Raises AccessDenied if a topic in
+        `wanted` is hidden for this reason; patterns cannot be checked. Also raises Unreachable and
+        LoginFailed.
         """
         known = self._listed()
         for name in wanted:
@@ -46,9 +50,10 @@ class TopicListing:
         return known
 
     def require_dead_letter_topic(self, name: str) -> None:
-        """Raise Failed if the topic does not exist: the first dead letter would block its partition.
+        """Raise Failed if the dead letter topic does not exist.
 
-        A forbidden topic may exist; its missing ACL is logged when a dead letter is sent.
+        Without the topic, the first dead letter would block its partition. If access to the topic is denied,
+        its existence is unknown and the check passes. The missing ACL is logged when a dead letter is sent.
         """
         if name not in self._listed() and not self._is_forbidden(name):
             remedy = 'create it, or correct dead_letter="..."'

@@ -1,4 +1,4 @@
-"""The retention of topics: an inbox has to remember events for at least that long."""
+"""Read the retention of Kafka topics, which determines how long the inbox must keep event ids."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ SECONDS: Final = 10.0
 
 
 def retentions(kafka: Mapping[str, Any], topics: Sequence[str]) -> dict[str, timedelta | None]:
-    """Read the retention of each topic; None: it keeps records forever (retention.ms=-1 or compaction).
+    """Return each topic's retention, or None if it is unlimited (retention.ms=-1 or compaction only).
 
     A name that begins with `^` is a pattern, as in a subscription. Raises Unreachable or Failed.
     """

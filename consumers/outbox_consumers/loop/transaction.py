@@ -26,7 +26,7 @@ log = logging.getLogger("outbox_consumers")
 
 
 class Outcome(Enum):
-    """What happened to one event."""
+    """The result of processing one event."""
 
     PROCESSED = auto()
     DUPLICATE = auto()
@@ -36,7 +36,7 @@ class Outcome(Enum):
 
 @dataclass(frozen=True, slots=True)
 class Stores:
-    """The tables of the consumer's database: claims, dead letters, parked events, and the inbox's window."""
+    """Accessors for a consumer's claims, dead letters, parked events and inbox retention window."""
 
     claims: Claims
     dead_letters: DeadLetters
@@ -47,7 +47,7 @@ class Stores:
 class EventTransaction:
     """Applies events through their handlers. Every method ends its transaction before it returns.
 
-    Claims and effects are stored together or not at all, and a commit counts only when it is proven.
+    Claims and handler writes are committed atomically, and every commit is verified.
     """
 
     def __init__(
@@ -63,19 +63,19 @@ class EventTransaction:
         self.pipelines = True  # False: handlers of a batch wait for each statement's result
 
     def expect_duplicates(self) -> None:
-        """Make the next claim expect duplicates: after a rebalance or a failure Kafka delivers again."""
+        """Use the duplicate-tolerant claim next, since Kafka redelivers after a rebalance or a failure."""
         self._claims.careful = True
 
     def read_window(self) -> None:
-        """Read the id below which the inbox remembers nothing."""
+        """Load the lowest id that the inbox retains and pass it to the event reader."""
         self._reader.forget_below(self._stores.window(self._session.connection()))
 
     def apply_batch(self, events: Sequence[Event], late: Callable[[], bool]) -> int | None:
-        """Apply the events of a RecordBatch in one transaction. Return None when all of them are done.
+        """Claim and handle the events of a RecordBatch in one transaction.
 
-        When `late` becomes true between two handlers, commit what is done, release the claims of the rest
-        and return the index of the first record that is not done. If a handler or PostgreSQL raises an
-        error, rolls back and raises it.
+        Returns None if all events were processed. If `late()` becomes true between handler calls, this method
+        releases the claims of the remaining events, commits, and returns the index of the first unprocessed
+        record. An error from a handler or PostgreSQL rolls the transaction back and is re-raised.
         """
         counters = self._counters
         with _rollback_on_error(self._session):
@@ -97,10 +97,10 @@ class EventTransaction:
         return cut
 
     def apply_one(self, event: Event, history: FailureHistory) -> Outcome:
-        """Apply one event in its own transaction, without pipeline mode, so that any error is this event's.
+        """Claim and handle one event in its own transaction.
 
-        On Reject the event becomes a dead letter. After any other error of the handler or PostgreSQL, rolls
-        the transaction back and raises that error.
+        Pipeline mode is not used, so any error can be attributed to this event. On Reject, the event becomes
+        a dead letter. Any other error rolls the transaction back and is re-raised.
         """
         self._counters.singles += 1
         try:
@@ -132,7 +132,7 @@ class EventTransaction:
         return Outcome.DEAD
 
     def park(self, event: Event, history: FailureHistory, error: BaseException, delay: float) -> Outcome:
-        """Claim an event and make it the first one of its aggregate's queue instead of handling it."""
+        """Claim a failed event and park it at the head of its aggregate's queue for a later retry."""
         with self._claiming(event) as cursor:
             if cursor is not None:
                 self._parked.park(cursor, event, history, error, delay)
@@ -142,13 +142,17 @@ class EventTransaction:
         self._counters.parked += 1
         extra = about(event, history.attempts)
         log.error(
-            "parked %r, again in %.1f s; later events of its key wait: %s", event, delay, error, extra=extra
+            "parked %r, trying again in %.1f s; later events with its key wait: %s",
+            event,
+            delay,
+            error,
+            extra=extra,
         )
         return Outcome.PARKED
 
     @contextmanager
     def _claiming(self, event: Event) -> Iterator[psycopg.Cursor[Any] | None]:
-        """Run a block in a transaction that claims an event. Yields None if the event is claimed already."""
+        """Claim an event in a new transaction and yield its cursor, or None if the event is a duplicate."""
         with _rollback_on_error(self._session):
             cursor = self._session.begin()
             fresh = self._claims.claim(cursor, [event])
@@ -176,7 +180,7 @@ class EventTransaction:
             try:
                 event._route.call(self._session.connection(), event)
             except Skip:
-                # A handler may raise Skip because of a database error; then nothing that it wrote is left.
+                # A handler may raise Skip because of a database error. Its writes are then rolled back.
                 if self._session.status() == Status.INERROR:
                     self._session.rollback()
                     with self._claiming(event):
@@ -185,7 +189,10 @@ class EventTransaction:
         return Outcome.PROCESSED
 
     def _handle(self, cursor: psycopg.Cursor[Any], events: Sequence[Event], late: Callable[[], bool]) -> int:
-        """Call the handlers until all are done or `late` is true, and release the claims of the rest."""
+        """Call the handlers and return the number of events handled.
+
+        If `late()` becomes true, the remaining events are left unhandled and their claims are released.
+        """
         progress = _Progress()
         try:
             self._call_handlers(self._session.connection(), events, late, progress)
@@ -201,7 +208,10 @@ class EventTransaction:
     def _park_behind(
         self, cursor: psycopg.Cursor[Any], waiting: Sequence[Event], cut: int | None
     ) -> Sequence[Event]:
-        """Park the `waiting` events up to the record at index `cut`; release the claims of the others."""
+        """Park and return the `waiting` events that precede record index `cut` (all if `cut` is None).
+
+        The claims of the remaining events are released.
+        """
         done = [event for event in waiting if cut is None or event._place < cut]
         left = waiting[len(done) :]
         for event in done:
@@ -258,7 +268,7 @@ class EventTransaction:
         if self._session.status() == Status.IDLE:
             raise TransactionEndedByHandler(
                 "a handler ended the transaction, which holds the claims of other events too",
-                remedy="return to commit, raise to roll back",
+                remedy="return from the handler to commit, or raise an exception to roll back",
             )
 
     def _unclaim_after_handler_commit(self, cursor: psycopg.Cursor[Any], left: Sequence[Event]) -> None:
@@ -279,7 +289,7 @@ class _Progress:
 
 @contextmanager
 def _rollback_on_error(session: ConsumerSession) -> Iterator[None]:
-    """Roll back when the block raises; the session closes a connection that cannot be rolled back."""
+    """Roll back if the block raises an exception. If the rollback fails, the connection is closed."""
     try:
         yield
     except BaseException:
@@ -288,7 +298,10 @@ def _rollback_on_error(session: ConsumerSession) -> Iterator[None]:
 
 
 def _end_of_run(events: Sequence[Event], start: int, limit: int) -> int:
-    """Return the end of the run of events from `start` whose handlers are called in the same way."""
+    """Return the exclusive end index of the consecutive events from `start` that can run as a group.
+
+    A group shares one batch handler, or has single-event handlers with the same `pipeline` setting.
+    """
     first: Route = events[start]._route
     end, limit = start + 1, min(limit, len(events))
     while end < limit and (events[end]._route is first or _same_call(first, events[end]._route)):

@@ -18,7 +18,7 @@ from outbox_consumers.inbox.claims import claim
 
 @dataclass(slots=True)
 class Result:
-    """What `Consumer.test` returns. Each event is counted once:
+    """The outcome counts returned by `Consumer.test`. Each event is counted once:
 
     - `processed`: its handler returned or raised `Skip`.
     - `duplicates`: its id was in the inbox already, so no handler was called.

@@ -1,4 +1,4 @@
-"""Handle parked events that are due, always the first one of an aggregate, so that order is kept."""
+"""Retry parked events that are due, taking each aggregate's oldest event first to preserve order."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ log = logging.getLogger("outbox_consumers")
 
 
 class Unparker:
-    """Handles parked events. Every process of a consumer does this, and locks the event that it handles."""
+    """Retries parked events. Every consumer process runs an Unparker, which locks each event it handles."""
 
     def __init__(
         self,
@@ -45,12 +45,11 @@ class Unparker:
         self._random = random
 
     def handle_next(self) -> bool:
-        """Handle the first event of a queue that is due, in a transaction. Return False if there is none.
+        """Handle the next parked event that is due, in its own transaction. Return False if none is due.
 
-        An event that fails is postponed or becomes a dead letter. Errors that do not concern only this event
-        are raised, and nothing is changed: a lost connection, any database error before an event is taken,
-        and errors that stop the consumer (FailureKind.FATAL), for example UnknownEventType with
-        unknown="fail".
+        An event that fails is postponed or becomes a dead letter. Errors that are not specific to the event
+        are re-raised after a rollback: a lost connection, any database error before an event is taken, and
+        errors that stop the consumer (FailureKind.FATAL), for example UnknownEventType with unknown="fail".
         """
         parked: ParkedEvent | None = None
         try:
@@ -95,7 +94,7 @@ class Unparker:
     def _route(self, event: Event) -> Route:
         kind = event.raw_type
         if kind is None:
-            raise Reject("the record names no event type that can be read")
+            raise Reject("the record has no readable event type")
         route = self._routes.find(kind)
         if route is None:
             raise Reject("no handler for this event type any more")
@@ -136,6 +135,6 @@ class Unparker:
         self._counters.failures += not transient
         self._counters.transient += transient
         log.error(
-            "parked %r failed, attempt %d, again in %.1f s: %s",
+            "parked %r failed, attempt %d, trying again in %.1f s: %s",
             parked.event, attempts, delay, failure.error, extra=about(parked.event, attempts),
         )  # fmt: skip

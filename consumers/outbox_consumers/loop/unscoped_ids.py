@@ -1,8 +1,8 @@
-"""Recognise events handled by an earlier version, which stored ids that are not UUIDs without their topic.
+"""Recognise events handled by earlier versions of this package, which stored non-UUID ids without a topic.
 
 Such an id in the inbox is ambiguous: it may belong to this event, or to an event of another topic with the
-same id. The application therefore names the topics that it has consumed with that version; until it does, the
-consumer stops at such an id.
+same id. The application must therefore list the topics that it consumed with such a version in
+`unscoped_ids`. Until it does, the consumer stops at such an id.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from outbox_consumers.records.subscription import includes_topic
 
 
 def checked_topics(topics: Sequence[str] | None) -> tuple[str, ...] | None:
-    """Return the topics that the application names. Raises UsageError if they are not a list of names."""
+    """Return the `unscoped_ids` setting as a tuple. Raises UsageError if it is not a list of topic names."""
     if topics is None:
         return None
     if isinstance(topics, str) or not all(isinstance(topic, str) and topic for topic in topics):
@@ -31,10 +31,10 @@ def checked_topics(topics: Sequence[str] | None) -> tuple[str, ...] | None:
 
 
 class ScopedClaims:
-    """Claims events, except those that an earlier version has handled and stored under another id.
+    """Claims events and filters out duplicates that an earlier package version stored under unscoped ids.
 
-    `topics` are the topics consumed with that version, as names or as patterns that begin with `^`; None if
-    they are not known. Sends one more statement for each batch with ids that are not UUIDs.
+    `topics` lists the topics consumed with that version, as names or as patterns that begin with `^`. It is
+    None if they are unknown. The check costs one extra statement for each batch with non-UUID ids.
     """
 
     def __init__(
@@ -56,7 +56,7 @@ class ScopedClaims:
         self._claims.careful = value
 
     def claim(self, cursor: psycopg.Cursor[Any], events: Sequence[Event]) -> Sequence[Event]:
-        """Claim the events of a batch and return those to handle.
+        """Claim a batch of events and return the ones that are not duplicates.
 
         Raises UndeclaredIds if an event may have been handled already and `topics` is None.
         """
@@ -81,7 +81,7 @@ class ScopedClaims:
         self._claims.give_back(cursor, events)
 
     def _may_be_old(self, event: Event) -> bool:
-        """Return whether an earlier version may have stored the id of this event."""
+        """Return whether an earlier version of this package may have stored this event's id unscoped."""
         if not getattr(event, "id_text", b""):
             return False
         return self._topics is None or includes_topic(self._topics, event.position[0])
@@ -91,8 +91,8 @@ def _undeclared(event: Event) -> UndeclaredIds:
     topic, partition, offset = event.position
     text = ascii(event.id_text.decode("utf-8", "backslashreplace"))
     return UndeclaredIds(
-        f"the inbox contains the id {text} of record {topic}/{partition}/{offset} as an earlier version "
-        "stored it, without its topic: either this event was handled, or one of another topic with that id",
-        remedy="name the topics that this consumer has handled with such a version, "
+        f"the inbox contains the id {text} of record {topic}/{partition}/{offset}, but an earlier version "
+        "stored it without its topic: it may belong to this event or to an event from another topic",
+        remedy="list the topics that this consumer read with the earlier version: "
         f'Consumer(..., unscoped_ids=["{topic}"]), or () for none',
     )

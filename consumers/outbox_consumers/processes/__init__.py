@@ -1,1 +1,1 @@
-"""The processes of an application: start and supervise them, their health, metrics and log format."""
+"""Process supervision, health checks, metrics and log formatting for consumer applications."""

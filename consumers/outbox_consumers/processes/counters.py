@@ -9,13 +9,13 @@ from outbox_consumers.processes.latency import EventLatencies
 
 @dataclass(slots=True)
 class ConsumerCounters:
-    """Counts since the consumer started. Only its own thread writes them; reading needs no lock."""
+    """Counts since the consumer started. Only the consumer thread updates them, so reads need no lock."""
 
     processed: int = 0  # events whose effects are committed
     duplicates: int = 0  # handled before, nothing done
     skipped: int = 0  # no handler for the type
-    untyped: int = 0  # skipped, since the record names no type
-    stale: int = 0  # from before the window that the inbox remembers
+    untyped: int = 0  # skipped, since the record has no type
+    stale: int = 0  # older than the inbox's retention window
     rejected: int = 0  # the handler raised Reject
     dead_letters: int = 0  # rejected, or failed too often
     parked: int = 0  # put into the queue of their aggregate
@@ -24,7 +24,7 @@ class ConsumerCounters:
     transient: int = 0  # temporary errors of the database
     batches: int = 0  # transactions that held a whole batch
     singles: int = 0  # transactions for one event, after a batch failed
-    without_id: int = 0  # records without an id, or with one that identifies nothing
+    without_id: int = 0  # records without an id, or with a placeholder such as "null"
     falling_ids: int = 0  # numeric ids that are lower than an earlier one of their partition
     revoked: int = 0  # partitions revoked or lost
     fenced: int = 0  # offsets not stored, since the partition was not assigned any more

@@ -1,6 +1,6 @@
-"""Run child processes: start them, restart those that end, and stop them all together.
+"""Start child processes, restart them when they exit, and stop them together.
 
-A consumer and a durable inbox define what their processes do (`Role`); the rest is the same for both.
+Consumers and durable inboxes share this code. Each defines the work of its processes as a `Role`.
 """
 
 from __future__ import annotations
@@ -51,23 +51,23 @@ class Role:
 
 @dataclass(slots=True)
 class _Place:
-    """A role in the fleet, and the state of the process that has it now."""
+    """A role in the fleet and the state of the child process that currently runs it."""
 
     role: Role
     listen: Address | None
     name: str = ""
     crashes: int = 0
-    reason: str = ""  # why the process says it cannot work
-    temporary: bool = False  # whether that may pass
+    reason: str = ""  # the error that the process reported
+    temporary: bool = False  # whether that error may be temporary
 
 
 class Fleet:
-    """Runs one process for each role until the parent is asked to stop.
+    """Runs one child process for each role until the parent is asked to stop.
 
-    Processes are forked, so that roles may hold any functions; the parent must hold no connection and no
-    Kafka client. A child whose parent ends stops by itself. With `listen`, health and metrics of the first
-    role are served on that port, those of each further one on the next port. `grace` is how many seconds the
-    processes have to stop.
+    Children are forked, so a role's functions need not be picklable. The parent must not have an open
+    connection or Kafka client. A child stops by itself if the parent exits. With `listen`, the first role
+    serves health and metrics on that port, and the other roles use the following ports. `grace` is the
+    shutdown time-out in seconds.
     """
 
     def __init__(
@@ -89,8 +89,9 @@ class Fleet:
     def run(self, stop: threading.Event) -> None:
         """Run until `stop` is set or SIGTERM or SIGINT arrives, then stop all processes.
 
-        Raises Failed with the reason when a process reports that it cannot work. If a restarted
-        process cannot reach a server, it is restarted again later, since the others wait for that server too.
+        Raises Failed if a child reports a fatal error. An unreachable server is not fatal for a child that
+        has already been restarted. That child is restarted again later, since the other children are also
+        waiting for the server.
         """
         supervisor = Supervisor(
             list(self._places),
@@ -105,7 +106,7 @@ class Fleet:
             supervisor.run(stop.is_set)
 
     def target(self, place: str, channel: Connection) -> tuple[Callable[..., object], tuple[object, ...]]:
-        """Return the function and arguments for the next process at `place`, and give it a new name."""
+        """Name the next child process for the role `place` and return its entry function and arguments."""
         self._count += 1
         member = self._places[place]
         member.name = f"{self._run}/{place}.{self._count}"
@@ -113,7 +114,7 @@ class Fleet:
         return _child, (member.role, member.name, member.listen, os.getpid(), channel)
 
     def ask_to_stop(self, process: BaseProcess, channel: Connection | None) -> None:
-        """Send SIGTERM, at which a process finishes its current work."""
+        """Send SIGTERM, which makes the process finish its current work and exit."""
         process.terminate()
 
     def receive(self, place: str, message: object) -> None:
@@ -123,7 +124,7 @@ class Fleet:
         self._places[place].reason, self._places[place].temporary = str(reason), bool(temporary)
 
     def handle_exit(self, ended: ProcessExit) -> bool:
-        """Return whether to start the process again. Raise Failed if it cannot work."""
+        """Return whether to restart a child that has exited. Raises Failed if it reported a fatal error."""
         member = self._places[ended.place]
         if ended.stopping:
             if ended.code != 0:
@@ -138,7 +139,7 @@ class Fleet:
         return True
 
     def report(self, place: str, text: str) -> None:
-        """Log what the supervisor does with a process."""
+        """Log a message from the supervisor about a child process."""
         log.error("%s %s", self._places[place].name, text)
 
     def _report_exit(self, name: str) -> None:
@@ -151,13 +152,16 @@ class Fleet:
 
 
 def fill(role: Role, name: str, listen: Address | None) -> None:
-    """Run a role in this process, with its HTTP port. Raises Unreachable when the port is in use."""
+    """Run a role in this process, serving health and metrics on `listen` if it is set.
+
+    Raises Unreachable if the port is in use.
+    """
     with serving(role.shown, *listen) if listen else nullcontext():
         role.run(name)
 
 
 def _child(role: Role, name: str, listen: Address | None, parent: int, channel: Connection) -> None:
-    """Run a role in a child process; report to the parent why it cannot work."""
+    """Run a role in a child process, and report any OutboxError to the parent before exiting."""
     trace_crashes()
     random.seed()  # otherwise all children of one parent would draw the same delays
     stop_requested = threading.Event()
@@ -177,7 +181,10 @@ def _child(role: Role, name: str, listen: Address | None, parent: int, channel: 
 
 
 def _stop_when_requested(stopping: Callable[[], bool], stop: Callable[[], None]) -> None:
-    """Call `stop` repeatedly once `stopping` returns true: a call before the role runs has no effect."""
+    """Call `stop` repeatedly once `stopping` returns true.
+
+    A single call is not enough, because it has no effect if the role has not started yet.
+    """
     while True:
         time.sleep(STOP_CHECK_SECONDS)
         if stopping():

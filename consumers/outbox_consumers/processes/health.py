@@ -10,7 +10,7 @@ from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Histo
 
 from outbox_consumers.processes.counters import ConsumerCounters
 
-# Counters of outcomes of events; each of the others is a metric of its own.
+# These counters share one metric with an `outcome` label. Every other counter has its own metric.
 _OUTCOMES: Final = (
     "processed",
     "duplicates",
@@ -28,7 +28,7 @@ _HELP = {
     "batches": "Transactions that held a whole batch",
     "singles": "Transactions for one event, after a batch failed",
     "without_id": "Records without a usable id",
-    "falling_ids": "Numeric ids that are lower than an earlier one of their partition",
+    "falling_ids": "Numeric ids that are lower than an earlier id in the same partition",
     "revoked": "Partitions revoked or lost",
     "fenced": "Offsets not stored because the partition was no longer assigned",
     "commit_errors": "Offset commits that Kafka refused",
@@ -49,7 +49,7 @@ class ProcessState:
 
 @dataclass(frozen=True, slots=True)
 class Health:
-    """Whether a consumer is healthy, and the values from which that follows."""
+    """A consumer's health status and the measurements behind it."""
 
     consumer: str
     healthy: bool
@@ -77,10 +77,10 @@ class MonitoredConsumer:
         self._clock = clock
 
     def health(self) -> Health:
-        """Return the health. It is bad without the database, or if the loop has not polled for too long.
+        """Report the consumer as healthy if it has polled recently and can reach the database.
 
-        A loop that has not polled for longer than max.poll.interval.ms has lost its partitions. A member that
-        Kafka has fenced gets no callback; its loop ends, and with it this port.
+        A loop that has not polled within max.poll.interval.ms has lost its partitions. A fenced member gets
+        no callback from Kafka. Its loop exits, which also closes the health port.
         """
         state = self.state
         silent = self._clock() - state.polled_at if state.polled_at else 0.0
@@ -116,14 +116,14 @@ class MonitoredConsumer:
             (
                 "event_to_kafka_seconds",
                 self.counters.latencies.to_kafka,
-                "From occurred_at (the writer's clock) to the record's timestamp (the publisher's clock), of "
-                "up to 16 handled events of each batch",
+                "From occurred_at (the writer's clock) to the record's timestamp (the publisher's clock), "
+                "sampled from up to 16 handled events per batch",
             ),
             (
                 "event_to_effect_seconds",
                 self.counters.latencies.to_effect,
-                "From occurred_at (the writer's clock) to the committed effect (the consumer's clock), of up "
-                "to 16 handled events of each batch",
+                "From occurred_at (the writer's clock) to the committed effect (the consumer's clock), "
+                "sampled from up to 16 handled events per batch",
             ),
         ):
             latency = HistogramMetricFamily(f"outbox_consumer_{name}", text, labels=label)

@@ -1,4 +1,4 @@
-"""Log lines as JSON, one object per line: the text, and the fields that a program searches for."""
+"""Format logs as JSON, one object per line, with the message and searchable fields."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ class JsonLines(logging.Formatter):
     """
 
     def format(self, record: logging.LogRecord) -> str:
-        """Return the line without a line break."""
+        """Return the log record as JSON, without a trailing newline."""
         document: dict[str, object] = {
             "time": datetime.fromtimestamp(record.created, UTC).isoformat(timespec="milliseconds"),
             "level": record.levelname.lower(),

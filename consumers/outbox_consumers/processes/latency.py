@@ -54,7 +54,7 @@ class LatencyHistogram:
 
 
 class EventLatencies:
-    """The latencies of the events that one consumer has handled. Only its own thread writes."""
+    """Latency histograms for a consumer's handled events. Only the consumer thread updates them."""
 
     __slots__ = ("to_effect", "to_kafka")
 
@@ -63,7 +63,7 @@ class EventLatencies:
         self.to_effect = LatencyHistogram()
 
     def note(self, events: Sequence[TimedEvent], now: float) -> None:
-        """Measure events whose effects were committed at `now` (epoch seconds): at most SAMPLED of them."""
+        """Record the latencies of up to SAMPLED events that were committed at `now` (epoch seconds)."""
         for event in events[:: -(-len(events) // SAMPLED) or 1]:
             occurred = _occurred_at(event)
             if occurred is None:
@@ -75,9 +75,9 @@ class EventLatencies:
 
 
 def _occurred_at(event: TimedEvent) -> float | None:
-    """Return the writer's time in epoch seconds; None if the record has no time with a time zone."""
+    """Return `occurred_at` in epoch seconds, or None if it is missing, unreadable or has no time zone."""
     try:
         found = event.occurred_at
-    except Exception:  # also of an application's decoder: the event is committed and must not fail now
+    except Exception:  # includes errors from custom decoders: the event is committed and must not fail now
         return None
     return None if found is None or found.tzinfo is None else found.timestamp()

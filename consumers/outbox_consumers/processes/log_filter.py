@@ -9,7 +9,10 @@ from outbox_connectors.text.escaping import excerpt
 
 
 def escape_log_record(record: logging.LogRecord) -> bool:
-    """Escape and cut the message and the traceback of a record. A filter that lets every record pass."""
+    """Escape and truncate a log record's message and traceback.
+
+    This logging filter always returns True, so no record is dropped.
+    """
     try:
         message = record.getMessage()
     except Exception:  # a filter must not raise; the handler reports this when it formats the record

@@ -1,1 +1,1 @@
-"""Records of other outboxes: where their id, type, key and payload are, and how these are encoded."""
+"""Support for third-party outbox formats: locating and decoding a record's id, type, key and payload."""

@@ -1,4 +1,4 @@
-"""The event of a record that has another layout than our outbox's."""
+"""Events read from Kafka records that have a custom RecordLayout."""
 
 from __future__ import annotations
 
@@ -16,10 +16,10 @@ from outbox_consumers.records.record_layout import RecordLayout
 
 
 class MappedEvent(Event):
-    """An event whose fields are read as a RecordLayout describes them.
+    """An event whose fields are read according to a RecordLayout.
 
-    `error` says why its id, type or key could not be read. Such an event has no type and an id derived from
-    its position, and `data` raises the error.
+    `error` holds the exception if the id, type or key could not be read. Such an event has no type and an id
+    derived from its position, and `data` raises the error.
     """
 
     __slots__ = ("_fields", "_raw_key", "error")
@@ -32,7 +32,7 @@ class MappedEvent(Event):
         self._raw_key = message.key()
 
     def identify(self, naming: IdentityRules) -> None:
-        """Read id, type and key from the record. Never raises: see `error`."""
+        """Read the id, type and key from the record, storing any exception in `error` instead of raising."""
         fields, position = self._fields, self.position
         try:
             with suppress(Reject):  # raised again if the handler reads `key`
@@ -48,17 +48,17 @@ class MappedEvent(Event):
             self.id_text = identity.text
 
     def fail(self, error: Exception) -> None:
-        """Mark the record as one that could not be read."""
+        """Mark the record as unreadable because of `error`."""
         self.error, self._raw_type = error, None
         self.packed_id = identity_of(None, "", self.record_headers, self.position).packed
 
     def restore(self, packed_id: bytes, event_type: str, key: bytes | None) -> None:
-        """Take id, type and key from the row in which the event is stored."""
+        """Set the id, type and key to the values stored in the event's table row."""
         self.packed_id, self._raw_type, self._raw_key = packed_id, event_type.encode() or None, key
 
     @property
     def raw_key(self) -> bytes | None:
-        """The key that the layout locates; the record's own key if there is none."""
+        """The key at the location set in the layout, falling back to the Kafka record's key."""
         return self._raw_key
 
     @property
@@ -77,7 +77,7 @@ class MappedEvent(Event):
 
     @property
     def occurred_at(self) -> datetime | None:
-        """When it happened, by the writer's clock (UTC). None for a record without a time."""
+        """The time of the event by the writer's clock (UTC), or None if the record has no valid time."""
         return parse_time(self._fields.text("occurred_at") or b"")
 
     @property
@@ -106,7 +106,7 @@ def read_event(message: Message, naming: IdentityRules, layout: RecordLayout | N
 
 
 def as_message(record: Any) -> Message:
-    """Accept a record of confluent-kafka or aiokafka. Raises UsageError for anything else."""
+    """Convert a confluent-kafka or aiokafka record to a Message. Raises UsageError for anything else."""
     if isinstance(record, Message):
         return record
     with suppress(AttributeError, TypeError):

@@ -1,4 +1,4 @@
-"""Read the fields of one record as its layout describes them."""
+"""Read the fields of a Kafka record according to its RecordLayout."""
 
 from __future__ import annotations
 
@@ -20,14 +20,15 @@ from outbox_consumers.records.record_layout import Decoder, FieldLocation, Recor
 
 _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 _MOST_SECONDS: Final = 10**11  # the year 5138; as milliseconds it is 1973
-# What decoders raise for malformed bytes. fastavro raises IndexError for an unknown branch of a union.
+# Decoder errors that indicate malformed bytes. fastavro raises IndexError for an unknown branch of a union.
 _MALFORMED: Final = (ValueError, EOFError, IndexError, OverflowError, RecursionError, SerializationError)
 
 
 class RecordFields:
     """The fields of a record. Key and value are decoded on demand.
 
-    Methods raise UnreadablePayload for malformed content, and any other error of the layout's decoders.
+    Methods raise UnreadablePayload for malformed content. Other errors from the layout's decoders propagate
+    unchanged.
     """
 
     __slots__ = ("_decoded", "_layout", "_message")
@@ -41,7 +42,7 @@ class RecordFields:
         """Return the headers of the record."""
         headers = read_headers(self._message)
         if headers is None:
-            raise UnreadablePayload("the headers of the record cannot be read: the name of one is not UTF-8")
+            raise UnreadablePayload("the headers of the record cannot be read: a header name is not UTF-8")
         return headers
 
     def text(self, name: str) -> bytes | None:
@@ -60,7 +61,7 @@ class RecordFields:
             if isinstance(found, str) and layout.value_encoding == "connect_json":
                 return _parsed(found, f"the string in {location}")
             if found is not None:
-                del self._decoded["value"]  # the caller may change it, which must not change other fields
+                del self._decoded["value"]  # uncache it, because the caller may mutate the payload
                 return found
         return None
 
@@ -120,9 +121,10 @@ class RecordFields:
 
 
 def parse_time(text: bytes) -> datetime | None:
-    """Parse ISO 8601 (UTC unless it says otherwise) or a number since 1970; None for anything else.
+    """Parse an ISO 8601 time or a Unix timestamp, or return None if the text is neither.
 
-    The unit of a number, from seconds to nanoseconds, is derived from its size.
+    A time without an offset is taken as UTC. The unit of a Unix timestamp, from seconds to nanoseconds, is
+    inferred from its magnitude.
     """
     with suppress(ValueError, ArithmeticError):
         if not text.replace(b".", b"", 1).isdigit():
@@ -143,7 +145,7 @@ def _parsed(text: str | bytes, what: str) -> Any:
 
 
 def _has_schema(parsed: object) -> bool:
-    """Return whether JsonConverter has written this with schemas.enable=true."""
+    """Return whether `parsed` is the envelope that JsonConverter writes with schemas.enable=true."""
     if not isinstance(parsed, dict) or parsed.keys() != {"schema", "payload"}:
         return False
     return parsed["schema"] is None or (isinstance(parsed["schema"], dict) and "type" in parsed["schema"])

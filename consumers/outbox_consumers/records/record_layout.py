@@ -1,4 +1,4 @@
-"""Describe where the fields of an event are in a Kafka record. Pure."""
+"""Describe where the fields of an event are located in a Kafka record."""
 
 from __future__ import annotations
 
@@ -36,7 +36,10 @@ _SYNTAX: Final[Mapping[str, str]] = {
 
 @dataclass(frozen=True, slots=True)
 class FieldLocation:
-    """A location such as `value:meta.id`: a part of the record, the text after the colon, its members."""
+    """A parsed field location.
+
+    For `value:meta.id`, `part` is "value", `argument` is "meta.id" and `members` is ("meta", "id").
+    """
 
     part: str
     argument: str
@@ -48,21 +51,26 @@ class FieldLocation:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RecordLayout:
-    """Where the fields of an event are in a record, and how they are encoded. The defaults are our outbox's.
+    """The locations and encodings of an event's fields in a Kafka record.
+
+    The defaults match the records that this project's outbox publishes.
 
         RecordLayout(id="value:meta.id", type="header:eventType", data="value:payload")
 
     A location is `header:NAME`, `value`, `value:MEMBER`, `key`, `key:MEMBER`, `topic`, `topic:PREFIX*SUFFIX`
-    (what the star matches) or `constant:TEXT`. Nested members are written `a.b`, or `/a/b` if a name contains
-    a dot. Of several locations the first one that the record has is used; None means nowhere. `data` may also
-    be `base64:MEMBER`, for bytes in a member of the value. `source` is the scope of ids that are not UUIDs.
+    (the text matched by `*`) or `constant:TEXT`. Nested members are written `a.b`, or `/a/b` if a name
+    contains a dot. If a field has several locations, the first one present in the record is used. None means
+    that records do not have the field. `data` may also be `base64:MEMBER`, for bytes in a member of the
+    value. `source` is the scope of ids that are not UUIDs.
 
-    The encoding "connect_json" reads what Kafka Connect's StringConverter and JsonConverter write: text with
-    or without quotes, JSON also inside a JSON string, with or without a `schema` around it.
+    The encoding "connect_json" reads the output of Kafka Connect's StringConverter and JsonConverter. It
+    accepts quoted or unquoted text and JSON that may be nested in a JSON string, with or without a `schema`
+    envelope.
 
-    `decode` and `decode_key` replace the encoding: a function of bytes, or a deserializer of confluent-kafka.
-    If it raises Reject or an error of malformed input (such as ValueError, EOFError, SerializationError), the
-    record becomes a dead letter. After any other error, such as an unreachable registry, it is tried again.
+    `decode` and `decode_key` override the value and key encodings. Each is a function that takes bytes, or a
+    confluent-kafka deserializer. If it raises Reject or an error that indicates malformed input (such as
+    ValueError, EOFError, SerializationError), the record becomes a dead letter. After any other error, such
+    as an unreachable registry, the record is retried.
 
     Raises UsageError for an unknown location or encoding.
     """
@@ -101,12 +109,12 @@ class RecordLayout:
         return replace(_NAMED[name], **changes) if changes else _NAMED[name]
 
     def where(self, name: str) -> str:
-        """Format the locations of a field for a message."""
+        """Format a field's locations for use in an error or log message."""
         return " or ".join(map(str, self.locations[name])) or "no location"
 
 
 def foreign_layout(record: RecordLayout | str) -> RecordLayout | None:
-    """Return the layout that `record=` names; None for our outbox's, which is read by faster code."""
+    """Resolve the `record=` argument to a layout, or to None for the native layout, which has a fast path."""
     layout = record if isinstance(record, RecordLayout) else RecordLayout.named(record)
     return None if layout == _NAMED["outbox"] else layout
 

@@ -15,9 +15,10 @@ from outbox_consumers.records.record_layout import RecordLayout
 
 @dataclass(frozen=True, slots=True)
 class Subscription:
-    """The topics and event types of a consumer, and how it reads records. Empty `topics` or `types`: all.
+    """The topics and event types that a consumer handles, and its rules for reading records.
 
-    `unscoped` are the topics whose ids may be stored without a scope.
+    An empty `topics` or `types` matches everything. `unscoped` lists the topics whose non-UUID ids an earlier
+    version of this package may have stored without a scope.
     """
 
     topics: tuple[str, ...] = ()

@@ -15,7 +15,7 @@ def get(name: str, server_major: int = 0) -> LiteralString:
 
 
 def compose(name: str, **parts: sql.Composable) -> bytes:
-    """Fill the `{placeholders}` of a statement. Done once, so that executing it costs nothing more."""
+    """Return the statement `name` with its `{placeholders}` filled in, as bytes that can be reused."""
     return sql.SQL(get(name)).format(**parts).as_bytes(None)
 
 
@@ -55,7 +55,7 @@ def attempt(inbox: str) -> sql.Identifier:
 
 
 def tables(inbox: str) -> dict[str, sql.Identifier]:
-    """Quote the names of an inbox's tables, by their placeholders in statements."""
+    """Return the quoted names of an inbox's tables, keyed by their SQL placeholder names."""
     return {
         "inbox": table(inbox),
         "dead_letter": dead_letter(inbox),

@@ -1,6 +1,6 @@
-"""Signed webhooks in the format of Standard Webhooks: `Webhooks` sends them, `verify` checks one.
+"""Send (`Webhooks`) and verify (`verify`) signed webhooks in the Standard Webhooks format.
 
-Only sending needs the extra: `pip install outbox-pipeline[webhooks]`.
+Only sending requires an optional dependency: `pip install outbox-pipeline[webhooks]`.
 """
 
 from outbox_consumers.webhooks.delivery_policy import DeliveryPolicy

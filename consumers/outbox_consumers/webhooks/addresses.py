@@ -1,4 +1,4 @@
-"""Decide to which URLs and IP addresses webhooks may be sent."""
+"""Check which URLs and IP addresses are allowed as webhook destinations."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ _CREDENTIAL: Final = re.compile(r"(token|key|secret|password|auth|sig|signature|
 
 
 def is_allowed(address: str, networks: Sequence[str] = ()) -> bool:
-    """Return whether an IP address is public or in one of `networks`. False for any other text."""
+    """Return whether `address` is a valid IP address that is either public or in one of `networks`."""
     try:
         parsed = _unwrapped(ip_address(address))
     except ValueError:
@@ -48,7 +48,7 @@ def _is_public(address: IPv4Address | IPv6Address) -> bool:
 
 
 def resolve_host(host: str) -> list[str]:
-    """Ask the system for the addresses of a host. Raises OSError."""
+    """Resolve a host name to its IP addresses with the system resolver. Raises OSError on failure."""
     return [str(address[0]) for *_, address in socket.getaddrinfo(host, None, type=socket.SOCK_STREAM)]
 
 

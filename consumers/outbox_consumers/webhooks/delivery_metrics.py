@@ -29,7 +29,10 @@ _BACKLOG: Final = {
 
 
 class DeliveryCounts:
-    """The attempts of one process. One thread writes; reading needs no lock."""
+    """Counts and durations of this process's delivery attempts.
+
+    Only one thread updates them, and readers need no lock.
+    """
 
     def __init__(self, jobs: WorkCounters) -> None:
         self.jobs = jobs
@@ -75,7 +78,7 @@ class MonitoredDeliveries(MonitoredWorker):
         self._status = status
 
     def collect(self) -> Iterator[Metric]:
-        """Yield the metrics; those of the backlog only if the database answers."""
+        """Yield the worker's metrics, omitting the backlog gauges if the database cannot be queried."""
         yield from super().collect()
         yield from self._counts.collect()
         try:

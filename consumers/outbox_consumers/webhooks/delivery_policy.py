@@ -17,8 +17,8 @@ from outbox_consumers.handlers.retry import RetryStrategy
 
 # After 4 s, 16 s, 1 min, 4 min, 17 min and 68 min, then every 2 hours: 23.5 hours in all.
 ABOUT_A_DAY: Final = RetryStrategy(max_attempts=18, exponential_wait=4, max_wait=7200)
-MANY_FAILURES: Final = 10  # in a row: the fault is probably the endpoint's, not that of single events
-THROTTLE_SECONDS: Final = 1.0  # without new requests after each further failure
+MANY_FAILURES: Final = 10  # this many consecutive failures suggest a broken endpoint, not bad events
+THROTTLE_SECONDS: Final = 1.0  # the pause after each failure once MANY_FAILURES is reached
 _TEMPORARY: Final = (HTTPStatus.REQUEST_TIMEOUT, HTTPStatus.TOO_MANY_REQUESTS)
 _LIMITS: Final = (
     "timeout",
@@ -32,15 +32,15 @@ _LIMITS: Final = (
 
 @dataclass(frozen=True, slots=True)
 class DeliveryPolicy:
-    """The limits of webhook deliveries. Times are in seconds.
+    """Time-outs, retries and other limits for webhook deliveries. All times are in seconds.
 
-    `timeout` limits a whole request, `connect_timeout` its name resolution, connection and TLS handshake.
-    `Retry-After` is honoured up to `max_retry_after`. An endpoint that has only failed for `suspend_after` is
-    suspended. A body of more than `max_bytes` becomes a dead letter without being sent. Each worker has at
-    most `max_requests` requests to one endpoint in progress.
+    `timeout` covers the whole request. `connect_timeout` covers name resolution, connecting and the TLS
+    handshake. `Retry-After` is honoured up to `max_retry_after`. An endpoint is suspended after failing
+    continuously for `suspend_after`. A body larger than `max_bytes` becomes a dead letter without being sent.
+    Each worker sends at most `max_requests` concurrent requests to an endpoint.
 
-    Only public addresses are connected to, and those in `allow_networks`, such as `["10.1.0.0/16"]`.
-    `ca_file` names certificate authorities to trust besides those of the system.
+    Requests go only to public addresses and to the networks in `allow_networks`, such as `["10.1.0.0/16"]`.
+    `ca_file` is a PEM file of certificate authorities to trust in addition to the system's.
     """
 
     timeout: float = 15.0
@@ -66,7 +66,10 @@ class DeliveryPolicy:
 
 @dataclass(frozen=True, slots=True)
 class AttemptResult:
-    """What one attempt yielded. Without a response `status` is None, and `detail` says why."""
+    """The result of one delivery attempt.
+
+    `status` is the HTTP status code. If there was no response, it is None and `detail` gives the reason.
+    """
 
     status: int | None
     detail: str = ""  # with a status other than 2xx: the first kilobyte of the body
@@ -84,7 +87,7 @@ class AttemptResult:
 
 
 class AttemptOutcome(StrEnum):
-    """What becomes of a job after an attempt. The delivery log and the metrics show these words."""
+    """The outcome of a delivery attempt for its job, as shown in the delivery log and the metrics."""
 
     DELIVERED = "delivered"
     RETRY = "retry"
@@ -93,7 +96,10 @@ class AttemptOutcome(StrEnum):
 
 
 def outcome_of(result: AttemptResult, attempts: int, policy: DeliveryPolicy) -> AttemptOutcome:
-    """Decide what becomes of a job whose attempt number `attempts` had this result."""
+    """Classify an attempt's result as delivered, retry, dead or gone (HTTP 410).
+
+    `attempts` is the number of attempts so far, including this one.
+    """
     if result.delivered:
         return AttemptOutcome.DELIVERED
     if result.status == HTTPStatus.GONE:
@@ -105,7 +111,10 @@ def outcome_of(result: AttemptResult, attempts: int, policy: DeliveryPolicy) -> 
 
 
 def retry_after_seconds(header: str, now: float, longest: float) -> float:
-    """Read `Retry-After`, seconds or a date, as seconds from 0 to `longest`; 0 if it is malformed."""
+    """Parse a `Retry-After` header into a delay of between 0 and `longest` seconds.
+
+    The header can be a number of seconds or a date. Returns 0 if it is malformed.
+    """
     if header.isdecimal():
         return min(float(header), longest)
     try:
@@ -128,7 +137,10 @@ class EndpointHealth:
     not_before: datetime | None = None
 
     def after(self, result: AttemptResult, now: datetime, policy: DeliveryPolicy) -> EndpointHealth:
-        """Return the health after one more attempt. A success does not resume an endpoint."""
+        """Return the endpoint's health, updated with the result of an attempt.
+
+        A success resets the failure count but does not reactivate an inactive endpoint.
+        """
         if result.too_large:
             return self
         if result.delivered:

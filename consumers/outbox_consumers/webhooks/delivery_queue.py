@@ -1,4 +1,4 @@
-"""The statements of a delivery worker: lease jobs by endpoint, record attempts, prune the log."""
+"""Database operations for a delivery worker: lease jobs, record attempts and prune the delivery log."""
 
 from __future__ import annotations
 
@@ -37,11 +37,11 @@ class DeliveryAttempt:
 
     @property
     def number(self) -> int:
-        """The number of this attempt, from 1."""
+        """The number of this attempt, starting at 1."""
         return self.job.attempts + 1
 
     def log_row(self) -> dict[str, object]:
-        """Return its row in the delivery log."""
+        """Return this attempt as a row for the delivery log."""
         return {
             "endpoint": self.endpoint,
             "event_id": self.job.event.packed_id.hex(),
@@ -55,7 +55,7 @@ class DeliveryAttempt:
 
 
 class DeliveryQueue:
-    """The job queue as a delivery worker uses it. No method commits."""
+    """Webhook-specific operations on the job queue. The caller is responsible for committing."""
 
     def __init__(self, jobs: JobQueue, table: str, policy: DeliveryPolicy) -> None:
         self._jobs = jobs
@@ -65,7 +65,7 @@ class DeliveryQueue:
     def take(
         self, conn: psycopg.Connection[Any], worker: int, limits: RequestLimits, now: datetime
     ) -> list[tuple[Endpoint, LeasedJob]]:
-        """Lease jobs for active endpoints, up to the number of requests that `limits` allows to start."""
+        """Lease as many jobs for active endpoints as `limits` allows, and return (endpoint, job) pairs."""
         free = limits.free()
         values = {
             "names": list(free),
@@ -80,7 +80,7 @@ class DeliveryQueue:
     def update_health(
         self, conn: psycopg.Connection[Any], attempts: Sequence[DeliveryAttempt], now: datetime
     ) -> list[EndpointHealth]:
-        """Apply attempts to the health of their endpoints; return those whose state has changed."""
+        """Update each endpoint's health from the attempts, and return the endpoints that changed state."""
         names = list({attempt.endpoint for attempt in attempts})
         failed = list({attempt.endpoint for attempt in attempts if not attempt.result.delivered})
         changed = []
@@ -95,7 +95,10 @@ class DeliveryQueue:
         return changed
 
     def record(self, conn: psycopg.Connection[Any], worker: int, attempts: Sequence[DeliveryAttempt]) -> int:
-        """Log attempts, and end or reschedule their jobs; return how many jobs the worker still held."""
+        """Log the attempts, and mark each job as done, dead or due for a retry.
+
+        Returns the number of jobs updated, which excludes any job whose lease the worker has lost.
+        """
         rows = json.dumps([attempt.log_row() for attempt in attempts])
         execute(conn, self._table, "webhook_log_attempts", attempts=rows)
         held = self._jobs.finish(conn, worker, [one.job for one in attempts if one.result.delivered])

@@ -1,8 +1,8 @@
-"""A worker of the job queue that has many requests in progress and waits for none of them.
+"""A job queue worker that sends many webhook requests concurrently without blocking on them.
 
-Each round is one transaction: it records the attempts that have ended and leases the next jobs, whose
-requests start after the commit. The next job of a key becomes ready only when its predecessor is recorded as
-delivered or dead, so a crash repeats requests but never lets a new event overtake an earlier one.
+In each round, one transaction records the finished attempts and leases new jobs. Their requests start after
+the commit. A job becomes ready only once the previous job with the same key is recorded as delivered or dead.
+A crash can therefore repeat requests, but never lets a new event overtake an earlier one.
 """
 
 from __future__ import annotations
@@ -44,7 +44,7 @@ log = logging.getLogger("outbox_consumers")
 
 PRUNE_SECONDS: Final = 10.0
 _OBJECTS_PER_REQUEST: Final = 100
-_LOGGED_BYTES: Final = 300  # of a response; the delivery log has more
+_LOGGED_BYTES: Final = 300  # length of the response excerpt in log messages; the delivery log has more
 
 
 class DeliveryWorker(RegisteredWorker):
@@ -72,7 +72,7 @@ class DeliveryWorker(RegisteredWorker):
         self._prune_at = 0.0
 
     def run(self, stopping: Callable[[], bool]) -> None:
-        """Deliver until `stopping` returns True; then wait for the requests in progress and record them."""
+        """Deliver webhooks until `stopping` returns True, then finish and record the in-flight requests."""
         with self._client, rare_collections(_OBJECTS_PER_REQUEST * TOTAL_LIMIT):
             super().run(stopping)
 
@@ -124,12 +124,12 @@ class DeliveryWorker(RegisteredWorker):
         return new == SORT_AT_ONCE or len(taken) == START_AT_ONCE
 
     def _on_end(self, endpoint: str, job: LeasedJob, result: AttemptResult) -> None:
-        """Pass an ended request from the client's thread to the worker's."""
+        """Hand a finished request's result from the HTTP client thread to the worker thread."""
         self._ended.put((endpoint, job, result))
         self.renewal.wake()
 
     def _collect(self, requests: int) -> None:
-        """Wait until this many requests have ended, and decide what becomes of their jobs."""
+        """Wait for the given number of requests to finish, and buffer their outcomes for recording."""
         for _ in range(requests):
             endpoint, job, result = self._ended.get()
             number = job.attempts + 1

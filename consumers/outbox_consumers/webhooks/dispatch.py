@@ -41,18 +41,18 @@ RECORD_SECONDS: Final = 10.0  # for a stopping worker to record its last attempt
 
 
 class Webhooks(JobApplication):
-    """Delivers events from Kafka, from your own transactions, or both, to the endpoints that subscribe.
+    """An application that sends events from Kafka or your own transactions to subscribed endpoints.
 
         app = Webhooks("shop-webhooks", kafka={"bootstrap.servers": "..."}, dsn="...", topics=["orders"])
         app.run(workers=2)
 
     Each event becomes one job for each endpoint, in the queue of a durable inbox. Delivery is at least once,
     with the event's id as `webhook-id`, and in order for each endpoint and key. A slow or failing endpoint
-    delays no other. Endpoints belong to the inbox `table`; see `Endpoints`.
+    does not delay the others. Endpoints are registered per inbox `table` (see `Endpoints`).
 
     The delivery log and the delivered jobs, which can be redelivered, are kept for `keep` seconds. `resolve`
-    returns the IP addresses of a host name, and `clock` the time in epoch seconds. The other arguments are
-    those of `DurableInbox`.
+    returns the IP addresses of a host name, and `clock` returns the time in epoch seconds. The other
+    arguments are the same as for `DurableInbox`.
     """
 
     def __init__(
@@ -103,10 +103,11 @@ class Webhooks(JobApplication):
         key: str = "",
         id: UUID | None = None,
     ) -> int:
-        """Queue an event for its subscribers in the caller's transaction; return how many there are.
+        """Queue an event for all subscribed endpoints and return the number of deliveries queued.
 
-        Never commits the caller's transaction; in autocommit mode outside one, it uses one of its own. An
-        `id` that was published or received before is ignored. Raises UsageError for data that is not JSON.
+        This runs in the caller's transaction and never commits it. On an autocommit connection with no open
+        transaction, it uses a transaction of its own. An event whose `id` was already published or received
+        is ignored. Raises UsageError if `data` cannot be serialized as JSON.
         """
         event = Job(type, data, key, id).event()
         alone = conn.autocommit and conn.info.transaction_status == Status.IDLE
@@ -119,7 +120,10 @@ class Webhooks(JobApplication):
                 raise UsageError(str(error)) from None
 
     def send_test(self, name: str) -> AttemptResult:
-        """Send one event of type `webhook.test` to an endpoint in any state. Stores and retries nothing."""
+        """Send a `webhook.test` event to an endpoint, even an inactive one, and return the result.
+
+        The attempt is neither stored nor retried.
+        """
         with self._endpoints() as endpoints:
             endpoint = endpoints.get(name)
         event = Job(TEST_TYPE, {"endpoint": name}).event()

@@ -27,7 +27,7 @@ _NAME: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,99}")
 
 @dataclass(frozen=True, slots=True)
 class Endpoint:
-    """Where an endpoint's requests go, and the references of the secrets that sign them."""
+    """A webhook endpoint's URL and the references to its signing secrets."""
 
     name: str
     url: str
@@ -36,17 +36,17 @@ class Endpoint:
     previous_until: datetime | None = None
 
     def secrets(self, now: float) -> tuple[str, ...]:
-        """Return the references of the secrets that sign at this time: two during a rotation."""
+        """Return the reference to the current signing secret, plus the previous one during a rotation."""
         if self.previous_secret and self.previous_until and now < self.previous_until.timestamp():
             return self.secret, self.previous_secret
         return (self.secret,)
 
 
 class Endpoints:
-    """The webhook endpoints of an inbox. Works in the caller's transaction and never commits it.
+    """Manages an inbox's webhook endpoints within the caller's transaction, which it never commits.
 
-    Workers see a change within a second of its commit. Methods raise UsageError for an unknown endpoint or
-    an invalid value, and InboxUnusable without the tables.
+    Workers see a change within a second of its commit. Methods raise UsageError for an unknown endpoint or an
+    invalid value, and InboxUnusable if the webhook tables do not exist.
     """
 
     def __init__(self, conn: psycopg.Connection[Any], table: str = DEFAULT_TABLE) -> None:
@@ -63,10 +63,11 @@ class Endpoints:
         allow_http: bool = False,
         replace: bool = False,
     ) -> None:
-        """Subscribe a URL to future events of these types; `["*"]` means all. May be repeated.
+        """Add an endpoint that receives future events of the given types, or of all types with `["*"]`.
 
-        `secret` is `${env:NAME}` or `${file:/path}`, which the workers resolve. With `replace`, an existing
-        endpoint gets this URL and these types, and keeps its state and waiting deliveries.
+        `secret` is a reference, `${env:NAME}` or `${file:/path}`, which the workers resolve. The call is
+        idempotent. If `replace` is set, an existing endpoint's URL and event types are updated, while its
+        state and pending deliveries are kept.
         """
         if not _NAME.fullmatch(name):
             raise UsageError(
@@ -84,12 +85,12 @@ class Endpoints:
             )
 
     def find(self, names: Collection[str]) -> dict[str, Endpoint]:
-        """Return those of these endpoints that exist."""
+        """Return the endpoints with the given names, keyed by name, omitting any that do not exist."""
         rows = self._execute("webhook_read_endpoints", names=list(names))
         return {row["name"]: Endpoint(**row) for row in rows}
 
     def get(self, name: str) -> Endpoint:
-        """Return one endpoint."""
+        """Return the endpoint with this name, or raise UsageError if it does not exist."""
         endpoint = self.find([name]).get(name)
         if endpoint is None:
             raise UsageError(f"there is no endpoint {name}", remedy="see outboxctl webhooks list")
@@ -100,12 +101,12 @@ class Endpoints:
         return self._execute("webhook_read_status").fetchall()
 
     def pause(self, name: str) -> None:
-        """Start no more requests to an endpoint. Its events are collected until `resume`."""
+        """Stop sending new requests to an endpoint. Its events are queued until `resume` is called."""
         self.get(name)
         self._execute("webhook_pause", name=name)
 
     def resume(self, name: str) -> None:
-        """Make an endpoint active, whatever its state, and try its failed deliveries at once."""
+        """Reactivate an endpoint, regardless of its state, and retry its failed deliveries immediately."""
         self.get(name)
         self._execute("webhook_set_health", **asdict(EndpointHealth(name)))
         self._execute("webhook_retry_now", name=name)
@@ -141,7 +142,10 @@ class Endpoints:
         before: int | None = None,
         limit: int = 100,
     ) -> list[dict[str, Any]]:
-        """Read an endpoint's delivery log, the newest attempt first; `before` is the position of a row."""
+        """Return an endpoint's logged delivery attempts, newest first.
+
+        To fetch the next page, pass the `position` of the last returned row as `before`.
+        """
         wanted = {"event_id": event_id, "failed": failed, "before": before, "limit": limit}
         found = self._execute("webhook_read_attempts", name=name, **wanted).fetchall()
         if not found:
@@ -151,8 +155,9 @@ class Endpoints:
     def redeliver(self, name: str, ids: Sequence[UUID] = ()) -> int:
         """Requeue events for an endpoint and return how many were requeued.
 
-        `ids` may name dead or delivered events; by default all dead letters are requeued. The events keep
-        their ids, and arrive after any newer events with the same key that have already been delivered.
+        `ids` can include both dead letters and delivered events. By default, all dead letters are requeued.
+        The events keep their ids, and arrive after any newer events with the same key that have already been
+        delivered.
         """
         self.get(name)
         found = self._execute("webhook_find_ended", name=name, ids=list(ids)).fetchall()

@@ -1,4 +1,4 @@
-"""Turn events into jobs, one for each event and endpoint that subscribes to its type."""
+"""Fan events out into delivery jobs, one for each endpoint that subscribes to the event's type."""
 
 from __future__ import annotations
 
@@ -22,14 +22,17 @@ JOBS_AT_ONCE: Final = 500
 
 
 class FanOut:
-    """Adds the jobs of events, on any connection and in its transaction."""
+    """Queues delivery jobs for events, using the caller's connection and transaction."""
 
     def __init__(self, table: str, notify: bool) -> None:
         self._table = table
         self._writer = JobWriter(webhook_tables.CONSUMER, table, notify)
 
     def enqueue(self, conn: psycopg.Connection[Any], events: Sequence[Event]) -> int:
-        """Add the jobs in order and return their number. Raises UnreadablePayload, see `body_of`."""
+        """Queue one job per event and subscribed endpoint, in order, and return the number of jobs.
+
+        Raises UnreadablePayload if a payload is not valid JSON.
+        """
         # PostgreSQL refuses NUL in text, so nobody subscribes to such a type by name.
         types = [ALL_EVENTS, *{event.type for event in events if "\0" not in event.type}]
         rows = webhook_tables.execute(conn, self._table, "webhook_lock_subscribers", types=types)
@@ -50,9 +53,10 @@ def _jobs(events: Sequence[Event], subscribers: Mapping[str, Sequence[str]]) -> 
 
 
 def body_of(event: Event) -> bytes:
-    """Return the body of an event's requests. Raises UnreadablePayload if its payload is not JSON.
+    """Build the JSON request body for an event.
 
-    The type is in the body because the signature covers no other header than id and timestamp.
+    The event type goes in the body because the id and timestamp are the only signed headers. Raises
+    UnreadablePayload if the payload is not valid JSON.
     """
     try:
         at = event.occurred_at

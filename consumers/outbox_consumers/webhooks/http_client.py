@@ -1,7 +1,9 @@
-"""Send signed requests from one background thread. The only module that needs the extra `webhooks`.
+"""Send signed webhook requests from a single background thread.
 
-An address is checked when its socket is created. That is after name resolution and applies to IP literals
-too, and the socket connects to exactly this address, so DNS rebinding cannot bypass the check.
+This is the only module that requires the `webhooks` extra.
+
+Each destination IP address is checked when its socket is created, whether it came from DNS or directly from
+the URL. The socket then connects to that same address, so DNS rebinding cannot bypass the check.
 """
 
 from __future__ import annotations
@@ -33,9 +35,9 @@ from outbox_consumers.webhooks.signing_keys import SigningKeys
 
 OnEnd: TypeAlias = Callable[[str, LeasedJob, AttemptResult], None]
 
-BODY_BYTES: Final = 1024  # read of a response
+BODY_BYTES: Final = 1024  # the maximum to read from a response body
 BODY_SECONDS: Final = 1.0
-IDLE_SECONDS: Final = 1.5  # for which a connection is reused; Gunicorn closes its side after 2 s
+IDLE_SECONDS: Final = 1.5  # how long an idle connection is kept; Gunicorn closes its side after 2 s
 _HEADERS: Final = {
     "Content-Type": "application/json",
     "User-Agent": "outbox-pipeline",
@@ -44,7 +46,10 @@ _HEADERS: Final = {
 
 
 class WebhookClient:
-    """Sends requests concurrently inside its `with` block. Uses no proxy, cookie or redirect."""
+    """An HTTP client that sends webhooks concurrently and must be used as a context manager.
+
+    It does not use proxies, store cookies or follow redirects.
+    """
 
     def __init__(self, policy: DeliveryPolicy, resolve: Resolve, clock: Callable[[], float]) -> None:
         self._policy = policy
@@ -121,7 +126,7 @@ class WebhookClient:
         begun = time.monotonic()
         try:
             result = await self._post(endpoint, event_id, body)
-        except Exception as error:  # no URL and no response may stop the deliveries to other endpoints
+        except Exception as error:  # a bad URL or response must not stop deliveries to other endpoints
             result = AttemptResult(None, _detail(self._explain(error)))
         return replace(result, seconds=time.monotonic() - begun)
 

@@ -1,4 +1,4 @@
-"""How many requests one worker may have in progress, for each endpoint and in all."""
+"""Limit a worker's concurrent requests, both per endpoint and in total."""
 
 from __future__ import annotations
 
@@ -30,14 +30,17 @@ class RequestLimits:
         return self._running.total()
 
     def free(self) -> dict[str, int]:
-        """Return how many more requests each endpoint may get; one that is not listed may get FIRST_LIMIT."""
+        """Return the number of additional requests that can be started for each endpoint.
+
+        An endpoint that is missing from the result is allowed FIRST_LIMIT requests.
+        """
         share = max(FIRST_LIMIT, TOTAL_LIMIT // 2 // max(1, len(+self._running)))
         if self.running + START_AT_ONCE > TOTAL_LIMIT - RESERVED:
             share = FIRST_LIMIT
         return {name: max(0, min(limit, share) - self._running[name]) for name, limit in self._limits.items()}
 
     def free_in_all(self) -> int:
-        """Return how many requests may start in the next batch, across all endpoints."""
+        """Return how many requests can start in the next batch, across all endpoints."""
         return min(START_AT_ONCE, TOTAL_LIMIT - self.running)
 
     def begin(self, endpoint: str) -> None:
@@ -46,7 +49,7 @@ class RequestLimits:
         self._running[endpoint] += 1
 
     def end(self, endpoint: str, delivered: bool) -> None:
-        """Count a request as ended, and adapt the endpoint's limit."""
+        """Record that a request has finished, and adjust the endpoint's limit."""
         limit = self._limits[endpoint]
         self._limits[endpoint] = min(limit + 1, self._highest) if delivered else max(limit // 2, FIRST_LIMIT)
         self._running[endpoint] -= 1

@@ -19,11 +19,11 @@ _SENSITIVE: Final = re.compile(r"(whsec_|v1,)[A-Za-z0-9+/=]+")
 
 
 class InvalidSignature(ValueError):
-    """A request is not signed, not signed with one of the secrets, or not signed recently."""
+    """A request's signature is missing, matches none of the secrets, or has an out-of-range timestamp."""
 
 
 class RequestHeaders(Protocol):
-    """The headers of a request: a dict, or the object of a web framework."""
+    """HTTP request headers, as a dict or a web framework's headers object."""
 
     def items(self) -> Iterable[tuple[str, str]]: ...
 
@@ -36,11 +36,13 @@ def verify(
     tolerance: float = 300.0,
     clock: Callable[[], float] = time.time,
 ) -> str:
-    """Check the signature of a webhook and return its id, which is the same at every attempt.
+    """Verify a webhook's signature and return its event id.
 
-    `body` is the request's body before any parsing. One matching secret is enough. Pass the id to `claim` to
-    apply the effects once. Raises InvalidSignature, also if the timestamp is more than `tolerance` seconds
-    off, and UsageError for a malformed secret.
+    `body` must be the raw, unparsed request body. The signature has to match at least one of `secrets`. The
+    id stays the same across retries, so you can pass it to `claim` to process each event only once.
+
+    Raises InvalidSignature if no signature matches or the timestamp is more than `tolerance` seconds from the
+    current time. Raises UsageError if a secret is malformed.
     """
     keys = [signing_key(secret) for secret in ([secrets] if isinstance(secrets, str) else secrets)]
     given = {name.lower(): value for name, value in headers.items()}
@@ -57,14 +59,17 @@ def verify(
 
 
 def signed_headers(keys: Sequence[bytes], event_id: str, now: float, body: bytes) -> dict[str, str]:
-    """Return the three headers of a webhook, with one signature for each key."""
+    """Return the webhook-id, webhook-timestamp and webhook-signature headers, signed with every key."""
     timestamp = str(int(now))
     signatures = " ".join(_signature(key, event_id, timestamp, body) for key in keys)
     return dict(zip(_HEADERS, (event_id, timestamp, signatures), strict=True))
 
 
 def signing_key(secret: str, where: str = "") -> bytes:
-    """Decode a secret. Raises UsageError, whose text does not contain it."""
+    """Decode a `whsec_...` secret into its key bytes.
+
+    Raises UsageError if the secret is malformed. The error message never contains the secret.
+    """
     before, _, encoded = secret.strip().partition(SECRET_PREFIX)
     with suppress(ValueError):
         key = b64decode(encoded + "=" * (-len(encoded) % 4), validate=True)
@@ -78,7 +83,7 @@ def signing_key(secret: str, where: str = "") -> bytes:
 
 
 def without_secrets(text: str) -> str:
-    """Mask secrets and signatures, which the error page of a receiver may show."""
+    """Mask any secrets and signatures in `text`, since a receiver's error page might echo them."""
     return _SENSITIVE.sub(r"\1***", text)
 
 

@@ -1,4 +1,7 @@
-"""Read signing keys by reference. Only the process that sends a request resolves its references."""
+"""Load signing keys from secret references such as `${env:NAME}` or `${file:/path}`.
+
+References are resolved only in the process that sends the request.
+"""
 
 from __future__ import annotations
 
@@ -14,20 +17,26 @@ REREAD_SECONDS: Final = 5.0
 
 
 def check_reference(reference: str) -> None:
-    """Raise UsageError unless this is a reference. The error does not repeat it, since it may be a secret."""
+    """Raise UsageError unless the value is a secret reference such as `${env:NAME}`.
+
+    The error message omits the value, in case it is the secret itself.
+    """
     if not REFERENCE.fullmatch(reference) or not reference.isprintable() or f":{SECRET_PREFIX}" in reference:
         raise UsageError("the secret must be given by reference", remedy=f"write {FORMS}, in single quotes")
 
 
 class SigningKeys:
-    """Resolves references, and remembers each key for REREAD_SECONDS."""
+    """A cache that resolves secret references to signing keys and keeps them for up to REREAD_SECONDS."""
 
     def __init__(self) -> None:
         self._keys: dict[str, bytes] = {}
         self._since = 0.0
 
     def get(self, reference: str, now: float) -> bytes:
-        """Return the key of a reference. Raises an OutboxError if it cannot be read or is malformed."""
+        """Return the signing key that a secret reference points to.
+
+        Raises an OutboxError if the secret is unreadable or malformed.
+        """
         if abs(now - self._since) > REREAD_SECONDS:
             self._keys, self._since = {}, now
         if reference not in self._keys:

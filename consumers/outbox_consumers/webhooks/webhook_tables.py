@@ -1,7 +1,7 @@
-"""The tables of webhooks beside those of a durable inbox.
+"""Define and query the tables that webhooks add to a durable inbox.
 
-A delivery is a job of the consumer CONSUMER. Its topic is the name of its endpoint, so jobs are ordered by
-endpoint and key; its payload is the body of the request.
+Each delivery is stored as a job under the consumer name CONSUMER. The job's topic is the endpoint name, so
+jobs are ordered per endpoint and key. The job's payload is the request body.
 """
 
 from __future__ import annotations
@@ -26,12 +26,12 @@ _INIT: Final = "run outboxctl inbox init --webhooks"
 
 
 def names(table: str) -> dict[str, str]:
-    """Return the names of the tables and the view, by their placeholders in statements."""
+    """Return the names of the webhook tables and the status view, keyed by SQL placeholder name."""
     return {kind: f"{table}_webhook_{kind}" for kind in ("endpoint", "attempt", "status")}
 
 
 def placeholders(table: str) -> dict[str, Composable]:
-    """Return what the placeholders in statements stand for."""
+    """Return the identifiers and literals to substitute into the webhook SQL templates."""
     own = {kind: sql.table(name) for kind, name in names(table).items()}
     return {
         **own,
@@ -48,7 +48,7 @@ def compose(name: str, table: str) -> bytes:
 
 
 def steps(table: str = DEFAULT_TABLE, roles: Sequence[str] = ()) -> tuple[Step, ...]:
-    """List the steps that add webhooks to a durable inbox. All may be repeated."""
+    """Return the idempotent DDL steps that add webhook support to a durable inbox."""
 
     def step(kind: str, name: str, statement: str, **parts: Composable) -> Step:
         return Step(kind, name, sql.compose(statement, **placeholders(table), **parts).decode())
@@ -68,7 +68,10 @@ def steps(table: str = DEFAULT_TABLE, roles: Sequence[str] = ()) -> tuple[Step, 
 def execute(
     conn: psycopg.Connection[Any], table: str, statement: str, **values: object
 ) -> psycopg.Cursor[dict[str, Any]]:
-    """Execute a statement without preparing it (see JobQueue). Raises InboxUnusable or InboxDenied."""
+    """Execute the named webhook SQL statement, unprepared (see JobQueue), and return the cursor.
+
+    Raises InboxUnusable if the webhook tables are missing, and InboxDenied if a privilege is missing.
+    """
     cursor = psycopg.Cursor(conn, row_factory=dict_row)
     try:
         return cursor.execute(compose(statement, table), values, prepare=False)

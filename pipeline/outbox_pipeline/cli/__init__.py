@@ -1,6 +1,6 @@
 """`outboxctl`, the command line. Only this package uses click.
 
-The function of a command parses its arguments, calls one library function and prints the result. Commands are
+Each command function parses its arguments, calls one library function and prints the result. Commands are
 imported only when they are called, so that `outboxctl --help` is fast.
 """
 
@@ -28,7 +28,7 @@ if TYPE_CHECKING:
 # name -> (module:attribute, line in --help), in the order in which a pipeline needs them.
 COMMANDS: dict[str, tuple[str, str]] = {
     "init": ("init:init", "Write a commented definition file to start with."),
-    "adopt": ("adopt:adopt", "Write a definition file for an outbox and connector that exist already."),
+    "adopt": ("adopt:adopt", "Write a definition file for an outbox and connector that already exist."),
     "plan": ("provision:plan", "Show what differs between the definition and the live system."),
     "apply": ("provision:apply", "Create or change the pipeline's objects, and check that it delivers."),
     "destroy": ("provision:destroy", "Remove the objects that apply created."),
@@ -54,7 +54,7 @@ COMMANDS: dict[str, tuple[str, str]] = {
     "inbox": ("inbox:inbox", "Create, inspect and maintain a consumer's inbox table."),
     "webhooks": ("webhooks:webhooks", "Manage webhook endpoints and their deliveries."),
     "dead-letters": ("dead_letters:dead_letters", "List, redrive and discard dead letters."),
-    "support-bundle": ("support_bundle:support_bundle", "Collect what a bug report needs, secrets masked."),
+    "support-bundle": ("support_bundle:support_bundle", "Collect bug report data with secrets masked."),
     "schema": ("json_schema:schema", "Print the JSON Schema of the definition file."),
     "completion": ("completion:completion", "Print the completion script for bash, zsh or fish."),
 }
@@ -62,15 +62,15 @@ COMMANDS: dict[str, tuple[str, str]] = {
 # The commands that work with --connector instead of a definition file. Some of them read rows of the outbox.
 _READ_ROWS = ("status", "slots", "audit")
 _WITHOUT_FILE = (*_READ_ROWS, "doctor", "tail", "alerts", "runbook", "connectors", "adopt")
-_OWN_FILE_OPTION = frozenset({"connectors", "adopt"})  # after these, --file names a connector's file
+_OWN_FILE_OPTION = frozenset({"connectors", "adopt"})  # these commands have their own --file option
 
-# The commands that need Kafka or Kafka Connect, with what a pipeline to RabbitMQ does instead.
+# The commands that need Kafka or Kafka Connect, each with the hint shown for a RabbitMQ pipeline.
 _NO_CONNECTOR = "there is no connector or slot: outboxctl relay publishes, outboxctl status shows its state"
 KAFKA_ONLY = {
     **dict.fromkeys(("render", "connectors", "recover", "reshard"), _NO_CONNECTOR),
-    "switch": "if a connector still reads this outbox, run it with the connector's definition file",
+    "switch": "if a connector still reads this outbox, run switch with the connector's definition file",
     "doctor": "run outboxctl plan and outboxctl status",
-    "destroy": "stop the relay, then remove the objects that outboxctl plan lists yourself",
+    "destroy": "stop the relay, then manually remove the objects that outboxctl plan lists",
     "tail": "look at a queue in RabbitMQ's management UI",
     "replay": "to publish dead letters again, see outboxctl dead-letters outbox requeue --help",
 }
@@ -78,7 +78,7 @@ KAFKA_ONLY = {
 
 @dataclass(slots=True)
 class Invocation:
-    """The values of the global options, which every command gets."""
+    """The global command-line options, passed to every command."""
 
     files: tuple[Path, ...]
     json: bool
@@ -90,25 +90,35 @@ class Invocation:
 
     @property
     def several(self) -> bool:
-        """Whether -f names a folder or more than one file."""
+        """Whether -f was given a folder or more than one file."""
         return not self.connector and (len(self.files) > 1 or os.path.isdir(self.files[0]))
 
     @property
     def file(self) -> Path:
-        """The definition file. Raises UsageError if -f names several."""
+        """The path of the definition file.
+
+        Raises UsageError if -f was given a folder or more than one file.
+        """
         if self.several:
             remedy = "name one file with -f; only plan, status and watch take a folder or several files"
             raise UsageError(f"{self.command} works on one pipeline", remedy=remedy)
         return self.files[0]
 
     def refuse_for_several(self, options: dict[str, bool]) -> None:
-        """Raise UsageError if -f names several pipelines and one of these options is set."""
+        """Raise UsageError if a single-pipeline option is used with several pipelines.
+
+        `options` maps the name of each such option to whether it was given.
+        """
         for option, given in options.items():
             if given and self.several:
                 raise UsageError(f"{option} works on one pipeline", remedy="name one file with -f")
 
     def definition(self) -> Definition:
-        """Load the definition file, or describe the connector of --connector; only at the first call."""
+        """Return the pipeline definition, loading and caching it on first use.
+
+        With --connector, the definition is derived from the live connector instead of a file. Raises
+        UsageError if the command requires Kafka and the pipeline publishes to RabbitMQ.
+        """
         if self._definition is None and self.connector:
             from outbox_pipeline.cli.adopt import observed_definition
 
@@ -158,8 +168,8 @@ class LazyGroup(click.Group):
         try:
             return super().invoke(ctx)
         except BrokenPipeError as error:
-            # This is a network connection, since `standard_output` handles stdout. Without this, click would
-            # take it for stdout and exit without a message.
+            # `standard_output` handles a closed stdout, so this error comes from a network connection. Click
+            # would assume that stdout was closed and exit without a message.
             raise Failed("a connection was closed by its peer", remedy=_DEBUG) from error
 
     def shell_complete(self, ctx: click.Context, incomplete: str) -> list[CompletionItem]:
@@ -187,9 +197,9 @@ class LazyGroup(click.Group):
     default=[Path("outbox.yaml")],
     show_default=True,
     show_envvar=True,
-    help="Definition file. For plan, status and watch also a folder, and repeatable.",
+    help="Definition file. The plan, status and watch commands also accept a folder or several -f options.",
 )
-@click.option("--connector", metavar="NAME", help="Look at this connector instead of a definition file.")
+@click.option("--connector", metavar="NAME", help="Inspect this connector without a definition file.")
 @click.option("--url", metavar="URL", help="With --connector: address of Kafka Connect.")
 @click.option("--json", "as_json", is_flag=True, help="Print the result as a JSON document.")
 @click.option("--debug", is_flag=True, help="Show the traceback of an error.")
@@ -210,7 +220,7 @@ def cli(
         if command not in _WITHOUT_FILE:
             raise UsageError(f"{command} needs a definition file", remedy="write one with outboxctl adopt")
     if bool(connector) != bool(url) and (connector or command not in ("connectors", "adopt")):
-        raise UsageError("--connector and --url belong together", remedy="give both")
+        raise UsageError("--connector and --url must be used together", remedy="give both")
     ctx.obj = Invocation(files, as_json, debug, connector, url, command)
 
 
@@ -241,7 +251,7 @@ def _hoisted(arguments: list[str]) -> list[str]:
 
 
 def report(error: OutboxError, as_json: bool, code: ExitCode) -> None:
-    """Print an error in one line and, with --json, also as a document."""
+    """Print a one-line error on stderr and, if `as_json` is set, a JSON error document on stdout."""
     if as_json:
         document = {"problem": error.problem, "where": error.where, "remedy": error.remedy}
         output.json_document({"error": document, "exit_code": int(code)})
@@ -249,24 +259,25 @@ def report(error: OutboxError, as_json: bool, code: ExitCode) -> None:
 
 
 def _usage(error: click.ClickException) -> UsageError:
-    """Turn click's error about a wrong command line into a one-line error."""
+    """Convert a click exception to a one-line UsageError that points to --help."""
     path = error.ctx.command_path if isinstance(error, click.UsageError) and error.ctx else "outboxctl"
     return UsageError(error.format_message().rstrip("."), remedy=f"see {path} --help")
 
 
 def main(argv: list[str] | None = None) -> None:
-    """Run `outboxctl` in a process that continues afterwards.
+    """Run `outboxctl` in the calling process and raise SystemExit with its exit code.
 
-    Raises SystemExit with the exit code.
+    Use this entry point if the process keeps running after the command.
     """
     sys.exit(run(sys.argv[1:] if argv is None else argv, Interruption()))
 
 
 def run(argv: list[str], interruption: Interruption) -> int:
-    """Run `outboxctl` and return its exit code: every error becomes one line and a documented code.
+    """Run `outboxctl` and return its exit code.
 
-    After Ctrl-C the command is reported as interrupted, whatever error Ctrl-C has caused. A command that
-    handles Ctrl-C itself, as `tail` and `watch` do, keeps its own exit code.
+    Every error is printed as one line and mapped to a documented exit code. After Ctrl-C, the command is
+    reported as interrupted, regardless of the error it raised. Commands that handle Ctrl-C themselves, such
+    as `tail` and `watch`, keep their own exit code.
     """
     arguments = _hoisted(argv)
     # The flags are needed even if click fails before it has parsed them.
@@ -282,7 +293,7 @@ def run(argv: list[str], interruption: Interruption) -> int:
         if debug and not isinstance(error, click.ClickException):
             raise
         return _explain(error, as_json)
-    if interruption.received and code:  # the command took the interruption for a failure and continued
+    if interruption.received and code:  # the command handled the interruption as an ordinary failure
         return interrupted(as_json=False)  # the JSON document of that failure is already printed
     return code if isinstance(code, int) else ExitCode.OK
 
@@ -294,7 +305,10 @@ def interrupted(*, as_json: bool) -> int:
 
 
 def as_own_error(error: Exception) -> Exception:
-    """Convert an error of psycopg or confluent-kafka to one of ours, without importing these libraries."""
+    """Convert a psycopg or confluent-kafka exception to an OutboxError.
+
+    Other exceptions are returned unchanged. Neither library is imported unless it is already loaded.
+    """
     if isinstance(error, ImportError) and "no pq wrapper" in str(error):
         return Failed(
             "libpq, the client library of PostgreSQL, cannot be loaded",
@@ -323,7 +337,7 @@ def _explain(error: Exception, as_json: bool) -> int:
     if isinstance(error, click.ClickException):
         error = _usage(error)
     if isinstance(error, UnicodeEncodeError) and error.encoding == "utf-8":
-        # Python keeps such bytes as lone surrogates, which fail wherever the text is sent.
+        # Python decodes invalid UTF-8 input to lone surrogates, which cannot be encoded again later.
         error = UsageError("an argument, a variable or a name is not UTF-8 text", remedy="write it in UTF-8")
     error = as_own_error(error)
     if isinstance(error, OutboxError):

@@ -1,4 +1,7 @@
-"""`outboxctl adopt`, and the definition that `outboxctl --connector` derives without a file."""
+"""`outboxctl adopt`: derive a definition from an existing connector.
+
+`outboxctl --connector` uses the same code to work without a definition file.
+"""
 
 from __future__ import annotations
 
@@ -50,9 +53,15 @@ _FILE = click.Path(path_type=Path, dir_okay=False)
     "--pipeline", metavar="NAME", default="", help="Name of the pipeline.  [default: the connector's]"
 )
 @click.option(
-    "--add-position", is_flag=True, help="Let apply add the column that relay and recover order by."
+    "--add-position",
+    is_flag=True,
+    help="Allow outboxctl apply to add the position column, which relay and recover use to order events.",
 )
-@click.option("--add-constraints", is_flag=True, help="Let apply add checks against undeliverable rows.")
+@click.option(
+    "--add-constraints",
+    is_flag=True,
+    help="Allow outboxctl apply to add constraints that reject undeliverable rows.",
+)
 @click.option("--dry-run", is_flag=True, help="Print the file instead of writing it.")
 @pass_invocation
 def adopt(
@@ -68,12 +77,13 @@ def adopt(
     dry_run: bool,
     **chosen: Any,
 ) -> int:
-    """Write a definition file (-f FILE) for an outbox and a Debezium connector that exist already.
+    """Write a definition file (-f FILE) for an existing outbox and Debezium connector.
 
-    Changes nothing on any server, and never overwrites a file. Reports what stays the same for consumers,
-    what loses events today and how apply would correct it, and what merely differs from our defaults.
+    Changes nothing on any server, and never overwrites a file. The report has three parts: behaviour that
+    stays the same for consumers, settings that can lose events (with the fixes that outboxctl apply would
+    make), and harmless differences from this project's defaults.
 
-    PostgreSQL is reached through $OUTBOX_PG_ADMIN, or libpq's PG* variables.
+    Connects to PostgreSQL using $OUTBOX_PG_ADMIN or libpq's PG* variables.
     """
     access = _access(checked_url(url) or invocation.url, kafka, kafka_config)
     operator = file is not None and configuration.is_resource(file)
@@ -100,10 +110,10 @@ def adopt(
 
 
 def observed_definition(invocation: Invocation, *, reads_rows: bool) -> Definition:
-    """Build a definition that describes the connector named by --connector, without corrections.
+    """Derive a definition from the connector given with --connector, keeping any unsafe settings.
 
-    Set `reads_rows` for a command that reads the table. Reading could run code of the table's owner, so the
-    owner is then not added to the trusted roles.
+    Set `reads_rows` if the command reads the outbox table. The table's owner is then not trusted
+    automatically, because reading rows could execute code that the owner controls.
     """
     access = _access(invocation.url, None, None)
     with ConnectClient(access.connect) as client:
@@ -166,12 +176,12 @@ def _print(invocation: Invocation, result: AdoptionReport, text: str, *, written
         unsafe += [f"  do: {risk.next_step}"] if risk.next_step else []
     _print_part("same: nothing changes for consumers", result.same)
     _print_part("unsafe: can lose events today", unsafe)
-    _print_part("different by taste: kept as it is, and plan does not mention it", result.different)
+    _print_part("different but harmless: kept unchanged, and not reported by plan", result.different)
     if result.limits:
         _print_part("not available for this outbox", result.limits)
     output.lines(f"written: {invocation.file}" if written else text.rstrip())
     if written:
-        output.progress("next: read it, then outboxctl plan and outboxctl apply")
+        output.progress("next: review the file, then run outboxctl plan and outboxctl apply")
 
 
 def _print_part(title: str, lines: Sequence[str]) -> None:

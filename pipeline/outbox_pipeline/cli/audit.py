@@ -67,17 +67,17 @@ SHOWN = 20
 def audit_(
     invocation: Invocation, /, since: str | None, reference: str | None, settle: float, **of_inbox: Any
 ) -> int:
-    """Compare the ids of outbox, topics and inbox. Writes only to the table OUTBOX_gap.
+    """Compare the event ids in the outbox, the topics and an inbox.
 
-    That table lists the periods in which events may have been skipped. If no event is missing, periods that
-    ended before the audit are marked as checked and no longer reported; with --since only those that began
-    after that time.
+    Exits 5 if an event is missing from the topics or, with --inbox, was delivered but not applied. Memory use
+    does not grow with the number of events, so the command is suitable for a cron job.
 
-    Exits 5 when an event is missing in the topics or, with --inbox, was delivered but not applied. Suitable
-    for a cron job: its memory use does not grow with the number of events.
+    Writes only to the table OUTBOX_gap, which lists gaps: periods in which events may have been skipped. If
+    no event is missing, gaps that ended before the audit are marked as checked and no longer reported. With
+    --since, only gaps that began after that time are marked.
 
-    RabbitMQ's queues cannot be read. There an event is missing if the broker has not confirmed or has
-    returned it, and --inbox checks the rows that the relay has archived.
+    With RabbitMQ, the audit cannot read the queues. An event counts as missing if the broker returned it or
+    did not confirm it, and --inbox checks the rows that the relay has archived.
     """
     if reference is None and any(of_inbox.values()):
         raise UsageError("the options that describe a consumer need --inbox", remedy="add --inbox DSN")
@@ -106,7 +106,11 @@ def audit_(
 
 
 def _open_inbox(consumer: AuditedConsumer, opened: ExitStack) -> audit.InboxTable:
-    """Open a session that uses only PostgreSQL's own functions. Raises Refused for an untrusted inbox."""
+    """Connect to the consumer's database and return its inbox table.
+
+    The session resolves only built-in functions and is closed with `opened`. Raises Refused if reading the
+    inbox could execute code from an untrusted role.
+    """
     conn = opened.enter_context(postgres.connect(consumer.dsn, application_name="outboxctl audit"))
     schema, _, name = qualified(conn, consumer.table).rpartition(".")
     table = TableName(schema or "public", name)
@@ -150,20 +154,21 @@ def _show(report: audit.AuditReport) -> None:
 
 
 def meanwhile(report: audit.AuditReport) -> str:
-    """Return how many events were written during the audit, as text; empty if there were none."""
+    """Format the number of events written during the audit, or return "" if there were none."""
     return f"  written meanwhile {report.meanwhile:,}" if report.meanwhile else ""
 
 
 def still_open(report: audit.AuditReport) -> None:
-    """Print a warning for each stored gap that the audit could not close."""
+    """Warn about each gap (a period of possibly skipped events) that is still open after the audit."""
     for gap in report.gaps:
         if not report.missing and gap.ended_at is not None:
             output.warning(
-                f"{gap}; not marked as checked: --since is later, or a transaction of that time is still open"
+                f"{gap}; not marked as checked: --since is later than the start of this period, "
+                "or a transaction from this period is still open"
             )
         elif not report.missing:
             output.warning(
-                f"{gap}; not marked as checked: its cause is not known to be repaired (outboxctl status)"
+                f"{gap}; not marked as checked: the cause may not be fixed yet (see outboxctl status)"
             )
         else:
             output.warning(str(gap))

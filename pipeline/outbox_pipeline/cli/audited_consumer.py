@@ -20,7 +20,7 @@ from outbox_consumers.records.subscription import Subscription
 from outbox_pipeline.cli.secret_options import connection_string
 
 _REFERENCE: Final = re.compile(r"[\w.]+:[\w.]+")  # a connection string has "=" or "://"
-# Without the application, id and type are looked for in the headers that are commonly used for them.
+# If --inbox is a DSN, the record layout is unknown, so the id and type are read from commonly used headers.
 _COMMON_HEADERS: Final = RecordLayout(
     type=("header:event_type", "header:eventType", "header:type", "header:ce_type"),
     header_encoding="connect_json",
@@ -40,15 +40,16 @@ class AuditedConsumer:
     subscription: Subscription
 
     def inbox_ids(self, message: Message, outbox_id: bytes) -> Sequence[bytes]:
-        """Return the possible inbox ids of a record; the inbox must contain one of them.
+        """Return the ids under which the consumer may have stored this record in its inbox.
 
-        Raises Failed if the decoder fails.
+        The record counts as applied if the inbox contains any of them. Raises Failed if the application
+        cannot decode the record.
         """
         try:
             ids = self.subscription.inbox_ids(message)
         except Exception as error:
             raise Failed(
-                f"the application cannot decode it: {describe(error)}",
+                f"the application cannot decode the record: {describe(error)}",
                 where=f"record {message.topic()}/{message.partition()}/{message.offset()}",
                 remedy="run the audit where the application's decoder works",
             ) from error
@@ -64,7 +65,11 @@ def audited_consumer(
     types: tuple[str, ...],
     id_scope: str | None,
 ) -> AuditedConsumer:
-    """Resolve `--inbox`; the other options override what an application says. Raises UsageError."""
+    """Build an AuditedConsumer from `--inbox` and the related options.
+
+    `inbox` is MODULE:APP, a connection string or @FILE. The other options override the application's
+    settings. Raises UsageError if a value is invalid.
+    """
     found = _named(inbox)
     reads = found.subscription
     kinds = frozenset(kind.encode(errors="surrogateescape") for kind in types)

@@ -1,4 +1,4 @@
-"""`outboxctl completion`: print the script with which a shell completes commands and options."""
+"""`outboxctl completion`: print a shell completion script."""
 
 from __future__ import annotations
 

@@ -12,11 +12,10 @@ from outbox_pipeline.cli import Invocation
 
 
 def confirm(invocation: Invocation, question: str, what: str) -> bool:
-    """Ask a question on a terminal, and tell whether the answer was yes.
+    """Ask a yes/no question on the terminal and return True if the user answers yes.
 
-    If stdin is not a terminal or --json is given, nobody can answer: raises UsageError, which names the
-    command (`what`) and the option --yes. Nothing is read from such a stdin, so a script can neither hang nor
-    answer by accident.
+    Raises UsageError, suggesting --yes, if stdin is not a terminal or --json is given. `what` is the command
+    name shown in the error. In that case stdin is not read, so a script cannot hang or confirm by accident.
     """
     if invocation.json or not sys.stdin.isatty():
         raise UsageError(

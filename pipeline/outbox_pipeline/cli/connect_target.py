@@ -1,4 +1,4 @@
-"""Select the connector of a command: the definition's, or any other by name and address."""
+"""Determine which connector a command acts on, from the definition or from NAME and --url."""
 
 from __future__ import annotations
 
@@ -47,9 +47,10 @@ class Target:
         return status
 
     def positions(self, config: Mapping[str, str]) -> Positions:
-        """Read slot, stored offset and end of the log.
+        """Read the slot's state, the connector's stored offset and the current end of the WAL.
 
-        The gap table of the definition's outbox tells which offsets are from before a restore or failover.
+        If the connector uses the definition's slot, the outbox's gap table is also read to identify offsets
+        that predate a restore or failover.
         """
         with self.database(config.get("database.dbname", "")) as conn:
             known: frozenset[int] = frozenset()
@@ -67,19 +68,28 @@ class Target:
 
 @dataclass(frozen=True, slots=True)
 class ConnectTarget:
-    """Which Kafka Connect a command uses: the one at `url` or, if that is None, the definition's."""
+    """The Kafka Connect cluster that a command acts on.
+
+    If `url` is None, the address comes from the definition.
+    """
 
     invocation: Invocation
     url: str | None
 
     def definition(self) -> Definition | None:
-        """Load the definition; None with --connector, or if an address was given and there is no file."""
+        """Return the pipeline definition, or None if the command runs without a definition file.
+
+        No file is used with --connector, or if `url` is set and the file does not exist.
+        """
         if self.invocation.connector or (self.url is not None and not self.invocation.file.exists()):
             return None
         return self.invocation.definition()
 
     def connect(self) -> Connect:
-        """Return how to reach Kafka Connect: the given address, with the definition's credentials."""
+        """Return the connection settings for Kafka Connect.
+
+        `url`, if set, overrides the definition's address. Credentials come from the definition, if any.
+        """
         definition = self.definition()
         if self.url is None:
             assert definition is not None  # without an address, loading has succeeded or raised
@@ -93,13 +103,13 @@ class ConnectTarget:
         return ConnectClient(self.connect())
 
     def shard_connectors(self) -> list[str]:
-        """Name the connectors of the definition's shards; none unless it has several."""
+        """Return the connector name of each shard, or an empty list if the pipeline is not sharded."""
         definition = self.definition()
         return [one.connect.connector for one in definition.shards if one.shard] if definition else []
 
     @contextmanager
     def target(self, name: str | None) -> Iterator[Target]:
-        """Open a client for a connector, by default the definition's."""
+        """Yield a Target with an open client for connector `name`, which defaults to the pipeline's."""
         definition = self.definition()
         if name is None and (names := self.shard_connectors()):
             raise UsageError(
@@ -155,5 +165,5 @@ wait_option = click.option(
     default=15,
     show_default=True,
     metavar="SECONDS",
-    help="Seconds to watch the task; most mistakes make it fail only after a few seconds.",
+    help="Seconds to watch the task for failures. Most configuration errors take a few seconds to appear.",
 )

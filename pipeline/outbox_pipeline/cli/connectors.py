@@ -1,4 +1,4 @@
-"""`outboxctl connectors ...`: register and inspect the definition's connector or any other."""
+"""`outboxctl connectors ...`: register and inspect connectors on Kafka Connect."""
 
 from __future__ import annotations
 
@@ -53,7 +53,7 @@ file_option = click.option(
     "--file",
     "json_file",
     type=click.Path(path_type=Path, dir_okay=False),
-    help="File of a connector (Connect's JSON, or a KafkaConnector in YAML), instead of the definition's.",
+    help="Read the connector from this file (Connect JSON or KafkaConnector YAML) instead of the definition.",
 )
 
 
@@ -74,9 +74,9 @@ all_option = click.option(
 def connectors(ctx: click.Context, url: str | None) -> None:
     """Register, inspect and control connectors on Kafka Connect.
 
-    NAME defaults to the definition's connector, or to that of each of its shards. With --url, or
-    $OUTBOX_CONNECT_URL, no definition file is needed; PostgreSQL is then reached through libpq's PG*
-    variables.
+    NAME defaults to the definition's connector. For a sharded pipeline, it defaults to all shard connectors.
+    With --url or $OUTBOX_CONNECT_URL, no definition file is needed. PostgreSQL is then reached through
+    libpq's PG* variables.
     """
     invocation = ctx.find_object(Invocation)
     assert invocation is not None  # created by the root group
@@ -114,7 +114,7 @@ def list_(invocation: Invocation, connect: ConnectTarget) -> None:
 def status(invocation: Invocation, connect: ConnectTarget, name: str | None) -> int:
     """Show a connector and its tasks.
 
-    For a failure, shows the line of the trace that names the cause.
+    For a failure, shows the stack trace line that contains the cause.
 
     Exit code 5 if the connector or a task FAILED, 4 if it does not deliver for another reason.
     """
@@ -140,22 +140,23 @@ def status(invocation: Invocation, connect: ConnectTarget, name: str | None) -> 
 def validate(
     invocation: Invocation, connect: ConnectTarget, name: str | None, json_file: Path | None, everything: bool
 ) -> int:
-    """Validate a configuration.
+    """Validate a connector configuration.
 
-    Connect validates it, and so do our own checks, because Connect does not find all mistakes
-    (outboxctl doctor runs all checks). A harmless difference from this project's settings is not an error.
-    With --file, and neither a definition nor --url, only our own checks run.
-    Exits 1 if Connect refuses the configuration, 5 on a critical finding and 4 on a warning.
+    Runs Kafka Connect's validation, plus outboxctl's checks for mistakes that Connect misses. Use outboxctl
+    doctor for the full set of checks. Harmless differences from this project's settings are not errors. If
+    --file is given without a definition or --url, Connect's validation is skipped.
+
+    Exits 1 if Connect rejects the configuration, 5 on a critical finding and 4 on a warning.
     """
     if json_file is not None and connect.url is None and not invocation.file.exists():
-        why = "for that give --url, or a definition with -f"
+        why = "to include its validation, give --url, or a definition with -f"
         return _validate_alone(invocation, *configuration.read_file(json_file, name), everything, why)
     with _wanted(connect, name, json_file) as (target, config, major):
         table = _captured(connect, target, config)
         try:
             plan = registration.prepare(target.client, target.name, config, postgres_major=major, table=table)
         except ReadOnlyConnect:  # validation is a PUT request
-            return _validate_alone(invocation, target.name, config, everything, "its API may only be read")
+            return _validate_alone(invocation, target.name, config, everything, "its REST API is read-only")
     if invocation.json:
         document = {"errors": _error_documents(plan.errors), "findings": _finding_documents(plan.findings)}
         output.json_document({"connector": plan.name, **document})
@@ -215,9 +216,9 @@ def register(
 
     Exit code 1 if Connect refuses the configuration or the task fails while it is watched.
 
-    Refused (exit code 7), unless --force is given, while a restart of the task could lose rows. Also refused
-    if the connector works now and the new configuration has critical findings, changes the source or the
-    record format, or needs a table or publication that outboxctl plan shows as blocked.
+    Without --force, an update is refused (exit code 7) if restarting the task could lose rows. Updating a
+    working connector is also refused if the new configuration has critical findings, changes the source or
+    the record format, or needs a table or publication that outboxctl plan shows as blocked.
     """
     with _wanted(connect, name, json_file) as (target, config, major):
         table = _captured(connect, target, config)
@@ -293,12 +294,11 @@ _SOURCE_KINDS = (tables.KIND, publications.KIND)  # the objects that a connector
 def _wanted(
     connect: ConnectTarget, name: str | None, json_file: Path | None
 ) -> Iterator[tuple[Target, dict[str, str], int | None]]:
-    """Yield the connector and its wanted configuration.
+    """Yield (target connector, desired configuration, PostgreSQL major version).
 
-    That is the content of the JSON file or, for the definition's connector, what the definition renders. For
-    any other connector it is the registered configuration.
-
-    The third value is PostgreSQL's major version; None if it was not needed.
+    The configuration is read from `json_file` if given. Otherwise it is rendered from the definition for the
+    pipeline's own connector, and fetched from Kafka Connect for any other connector. The version is None
+    unless the configuration was rendered.
     """
     if json_file is not None:
         given, config = configuration.read_file(json_file, name)
@@ -321,9 +321,10 @@ def _wanted(
 
 
 def _captured(connect: ConnectTarget, target: Target, config: dict[str, str]) -> CapturedTable | None:
-    """Read the table that a configuration captures; None if that is not possible.
+    """Inspect the table that `config` captures, or return None if it cannot be inspected.
 
-    The configuration must have the definition's host, port and database: only that database is read.
+    Only the definition's database is queried, so the result is None if `config` has a different host, port or
+    database.
     """
     definition = connect.definition()
     if definition is None:
@@ -336,7 +337,7 @@ def _captured(connect: ConnectTarget, target: Target, config: dict[str, str]) ->
         with target.database(login.database) as conn:
             return captured_table.read(conn, config)
     except (OutboxError, psycopg.Error):
-        return None  # the findings then name what to check
+        return None  # the findings will ask the user to check the table
 
 
 def _show_plan(plan: Registration, dry_run: bool) -> None:

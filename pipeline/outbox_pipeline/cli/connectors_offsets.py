@@ -1,4 +1,4 @@
-"""`outboxctl connectors offsets show | set | reset`: the stored offset, where a connector resumes."""
+"""`outboxctl connectors offsets show | set | reset`: manage a connector's stored offset."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ yes_option = click.option("--yes", is_flag=True, help="Do not ask for confirmati
 
 @click.group()
 def offsets() -> None:
-    """Show and change the stored offset, where a connector resumes."""
+    """Show and change the stored offset from which a connector resumes."""
 
 
 @offsets.command()
@@ -47,7 +47,8 @@ def offsets() -> None:
 def show(invocation: Invocation, connect: ConnectTarget, name: str | None) -> int:
     """Show the stored offset and the slot.
 
-    Positions are printed as X/Y, as in PostgreSQL. The verdict says whether the connector could start there.
+    Positions are printed as X/Y, as in PostgreSQL. The verdict shows whether the connector can resume from
+    the stored offset.
 
     Exit code 5 if the connector would fail or skip events when it starts, 4 for a warning.
     """
@@ -114,8 +115,8 @@ def reset(
 
     The connector then starts at the position of its slot.
 
-    Refused (exit code 7) if the slot is missing or lost, because the connector would then skip the rows
-    written meanwhile, unless --accept-loss is given.
+    If the slot is missing or lost, the connector would skip the rows written in the meantime. In that case
+    the reset is refused (exit code 7) unless --accept-loss is given.
     """
     with connect.target(name) as target:
         positions = _positions(target)
@@ -134,9 +135,10 @@ def _positions(target: Target) -> Positions:
 def _confirmed(
     invocation: Invocation, target: Target, change: OffsetChange, dry_run: bool, yes: bool
 ) -> bool:
-    """Show the plan and ask for confirmation; return False for a dry run.
+    """Print the planned offset change and return whether to apply it.
 
-    If the answer is no, the command ends.
+    Returns False for a dry run. Otherwise asks for confirmation unless `yes` is set, and raises click.Abort
+    if the user declines.
     """
     output.progress(f"{target.name}: {change.text}")
     if dry_run:
@@ -147,7 +149,11 @@ def _confirmed(
 
 
 def _remember(target: Target, positions: Positions, change: str, skipped: int | None) -> None:
-    """Store a gap for the rows that a change of the offset skips; if it skips none, the gap is closed."""
+    """Record an offset change in the gap table, which tracks possibly skipped events.
+
+    `skipped` is the number of rows skipped, or None if unknown. If it is 0, the gap is stored as already
+    closed. Does nothing unless the connector uses the definition's slot.
+    """
     definition = target.definition
     if definition is None or positions.slot_name != definition.postgres.slot:
         return
@@ -161,7 +167,7 @@ def _remember(target: Target, positions: Positions, change: str, skipped: int | 
                 gap_table.add(conn, definition, gap, closed_by=harmless)
     except (OutboxError, psycopg.Error) as error:
         if skipped != 0:
-            output.warning(f"it cannot be recorded that rows were skipped: {error}")
+            output.warning(f"could not record that rows were skipped: {error}")
 
 
 def _report(invocation: Invocation, target: Target, change: OffsetChange, dry_run: bool) -> None:

@@ -1,4 +1,4 @@
-"""`outboxctl connectors pause | resume | stop | restart | delete`: the state of a connector."""
+"""`outboxctl connectors pause | resume | stop | restart | delete`: change a connector's state."""
 
 from __future__ import annotations
 
@@ -86,7 +86,7 @@ def stop(
 ) -> None:
     """Stop a connector and free its slot.
 
-    The slot keeps WAL; the offsets can then be changed.
+    The slot continues to keep WAL. Offsets can be changed while the connector is stopped.
 
     Refused (exit code 7) while a restart could lose rows, unless --force is given.
     """
@@ -146,8 +146,8 @@ def delete(
 ) -> None:
     """Delete a connector. Its slot, offsets and topics remain.
 
-    Drop the slot too, or it keeps WAL until the disk is full. A new connector with the same name
-    resumes where this one ended.
+    Drop the slot too, or it keeps WAL until the disk is full. A new connector with the same name resumes
+    where the deleted connector left off.
     """
     with connect.target(name) as target:
         before = target.status()
@@ -174,7 +174,10 @@ def _nothing_failed(invocation: Invocation, status: ConnectorStatus) -> int:
 
 
 def _preflight(target: Target, action: str) -> None:
-    """Raise Refused if a start would lose rows or fail, or if PostgreSQL is not reachable for this check."""
+    """Raise Refused if starting the connector would fail or lose rows.
+
+    Also raises Refused if the check cannot run because PostgreSQL is unreachable.
+    """
     config = target.config()
     try:
         restart_guard.protect(target.client, target.name, action, target.database)
@@ -188,7 +191,7 @@ def _preflight(target: Target, action: str) -> None:
 
 
 def _restarted(target: Target, *, only_failed: bool) -> None:
-    """Restart, and wait until the old failure disappears from Connect's status, which lags briefly."""
+    """Restart the connector and wait until Connect stops reporting the previous failure."""
     target.client.restart(target.name, only_failed=only_failed)
     registration.await_restart(target.client, target.name)
 
@@ -210,7 +213,7 @@ def _act(
     dry_run: bool,
     act: Callable[[], None],
 ) -> int:
-    """Run the action, unless it is a dry run, and show the resulting state."""
+    """Call `act` unless this is a dry run, print the connector's state, and return the exit code."""
     if not dry_run:
         act()
     after = before if dry_run else target.client.status(target.name)
@@ -249,7 +252,7 @@ def show_status(invocation: Invocation, status: ConnectorStatus) -> None:
 
 
 def status_document(status: ConnectorStatus) -> dict[str, Any]:
-    """Return a connector's state as JSON data; `why` explains it."""
+    """Return a connector's status as a JSON object, with an explanation in the `why` field."""
     return {
         "name": status.name,
         "state": status.state,
@@ -263,7 +266,11 @@ def status_document(status: ConnectorStatus) -> dict[str, Any]:
 
 
 def status_code(status: ConnectorStatus) -> ExitCode:
-    """Return the exit code of a state: 5 if FAILED, 4 if it does not deliver for another reason, else 0."""
+    """Return the exit code for a connector's status.
+
+    The code is 5 if the connector or a task has FAILED, 4 if the connector is not delivering for another
+    reason, and 0 otherwise.
+    """
     if status.failed:
         return ExitCode.CRITICAL
     return ExitCode.WARNING if registration.explain(status) else ExitCode.OK

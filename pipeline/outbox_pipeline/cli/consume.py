@@ -48,11 +48,13 @@ def consume(
     log_level: str,
     log_format: str,
 ) -> None:
-    """Run the application APP of MODULE, a Consumer, DurableInbox or Webhooks, until SIGTERM or Ctrl-C.
+    """Run the consumer application MODULE:APP until SIGTERM or Ctrl-C.
 
-    MODULE is searched for in the current folder first. The open transaction is finished before the command
-    ends. A worker process that dies is restarted. A Consumer uses at most one worker per partition; a
-    DurableInbox runs a receiver in addition to its workers.
+    APP must be a Consumer, DurableInbox or Webhooks object. MODULE is looked up in the current folder first.
+    On shutdown, the current transaction is completed before the command exits.
+
+    A worker process that dies is restarted. A Consumer uses at most one worker per partition. A DurableInbox
+    runs a receiver in addition to its workers.
     """
     _log(log_level, log_format)
     address = listen_address(listen) if listen else None
@@ -61,13 +63,13 @@ def consume(
     app.run(workers, address)
     if invocation.json:
         alone = workers == 1 and isinstance(app, Consumer)
-        counters = app.counters.document() if alone else None  # several processes each have their own
+        counters = app.counters.document() if alone else None  # counters are per process
         output.json_document({"consumer": app.name, "workers": workers, "counters": counters})
 
 
 def _log(level: str, form: str) -> None:
     handler = logging.StreamHandler(sys.stderr)
-    handler.addFilter(escape_log_record)  # also for what the application logs
+    handler.addFilter(escape_log_record)  # also escapes the application's own log records
     text = logging.Formatter("%(asctime)s %(process)d %(levelname)-7s %(message)s")
     handler.setFormatter(JsonLines() if form == "json" else text)
     logging.basicConfig(level=level.upper(), handlers=[handler])

@@ -13,15 +13,16 @@ from outbox_pipeline.servers import postgres, trust
 
 
 def location(conn: psycopg.Connection[TupleRow]) -> str:
-    """Name the database of a session, which may come from the environment."""
+    """Describe a connection's database name, host and port for use in messages."""
     return f"database {conn.info.dbname} at {conn.info.host}:{conn.info.port}"
 
 
 def connect(dsn: str, command: str, table: str) -> psycopg.Connection[TupleRow]:
-    """Open a session, also through a pooler, after checking that the inbox tables are trusted.
+    """Connect to a consumer's database and verify that its inbox tables are trusted.
 
-    Names without a schema are resolved by the session's search_path, as in consumers. Raises Refused if a
-    table belongs to an untrusted role or would run its code, and the errors of `postgres.connect`.
+    The connection can go through a pooler. Unqualified table names are resolved with the session's
+    search_path, as they are in consumers. Raises Refused if a table is owned by an untrusted role or would
+    execute such a role's code. Errors from `postgres.connect` propagate.
     """
     conn = postgres.connect(Secret(dsn), application_name=f"outboxctl {command}", pooler=True)
     try:

@@ -47,7 +47,10 @@ _OPTIONS = (
 
 
 def _filters(command: Callable[..., None]) -> Callable[..., None]:
-    """Give a command the options that select dead letters; it gets their values as one argument `wanted`."""
+    """Decorate a command with the options that filter dead letters.
+
+    The command receives the filter values as a DeadLetterFilter in its `wanted` argument.
+    """
 
     @functools.wraps(command)
     def wrapper(
@@ -117,7 +120,7 @@ def _print_list(invocation: Invocation, found: list[dict[str, Any]], inbox: str)
 @_filters
 @pass_invocation
 def show(invocation: Invocation, dsn: str, table: str, wanted: dead_letter.DeadLetterFilter) -> None:
-    """Show dead letters completely: record, error, headers and payload."""
+    """Show dead letters in full: record, error, headers and payload."""
     with _session(dsn, "show", table) as conn:
         paging.print_page(
             lambda limit: _find(conn, replace(wanted, limit=limit), table),
@@ -152,7 +155,7 @@ def redrive(
     rate: float,
     dry_run: bool,
 ) -> None:
-    """Return dead letters to their consumer, with their ids, in order per key.
+    """Retry dead letters, keeping their event ids and their order per key.
 
     A running consumer or worker handles them within about a second. An event that fails again becomes a dead
     letter again.

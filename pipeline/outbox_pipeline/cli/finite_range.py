@@ -1,4 +1,4 @@
-"""The type of an option whose value is a number of seconds or a rate."""
+"""A click parameter type for finite numbers, such as durations and rates."""
 
 from __future__ import annotations
 

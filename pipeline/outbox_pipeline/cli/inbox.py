@@ -1,4 +1,4 @@
-"""`outboxctl inbox`: the table in which a consumer records the events it has handled."""
+"""`outboxctl inbox`: manage the table in which a consumer records the events it has handled."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ def inbox() -> None:
     "consumers",
     multiple=True,
     metavar="NAME",
-    help="Restrict the roles of --grant to the rows of this consumer. Repeatable.",
+    help="Restrict the roles given with --grant to this consumer's rows. Repeatable.",
 )
 @click.option("--durable", "with_jobs", is_flag=True, help="Also create the tables of a DurableInbox.")
 @click.option("--webhooks", is_flag=True, help="Also create the tables of webhooks. Implies --durable.")
@@ -102,7 +102,10 @@ def init(
 )
 @pass_invocation
 def status(invocation: Invocation, dsn: str, table: str) -> None:
-    """Show an inbox's consumers, partitions and jobs, and since when it keeps ids. Reads the whole table."""
+    """Show an inbox's consumers, partitions and jobs, and how far back it keeps event ids.
+
+    Reads the whole table.
+    """
     with _session(dsn, "status", table) as conn, _explained(conn, table):
         parts = retention.partitions(conn, table)
         who = retention.consumers(conn, table)
@@ -151,7 +154,7 @@ def status(invocation: Invocation, dsn: str, table: str) -> None:
 
 
 def _queues(conn: psycopg.Connection, table: str) -> list[dict[str, Any]]:
-    """Count the jobs of durable inboxes, if their tables exist."""
+    """Return job and worker counts per durable inbox, or an empty list if the job tables are missing."""
     if durable.missing(conn, table):
         return []
     states, workers = durable.states(conn, table), durable.workers(conn, table)
@@ -173,15 +176,15 @@ def _queues(conn: psycopg.Connection, table: str) -> list[dict[str, Any]]:
 @click.option(
     "--keep",
     metavar="DURATION",
-    help="How long to keep ids, for example '14 days'; not shorter than the retention of the topics.",
+    help="How long to keep ids, for example '14 days'. Must be at least the topics' retention time.",
 )
 @click.option("--dry-run", is_flag=True, help="Show what would be done and change nothing.")
 @pass_invocation
 def maintain(invocation: Invocation, reference: str, keep: str | None, dry_run: bool) -> None:
-    """Create the partitions of the next days and drop those that are no longer needed.
+    """Create inbox partitions for the coming days and drop expired partitions.
 
     A partition is dropped when no topic can deliver its events any more. By default ids are kept for the
-    retention of APP's topics plus one day. Run it once a day as the owner of the inbox.
+    retention of APP's topics plus one day. Run this command once a day as the owner of the inbox.
     """
     sys.path.insert(0, str(Path.cwd()))
     app = application.load(reference)
@@ -218,7 +221,7 @@ def _show_maintenance(
     output.line(f"days {would}created: {', '.join(made) or 'none'}")
     output.line(f"partitions {would}dropped: {', '.join(dropped) or 'none'}")
     if not dry_run:
-        output.line(f"old rows deleted whose ids contain no time: {pruned}")
+        output.line(f"old rows deleted (ids without a timestamp): {pruned}")
 
 
 @inbox.command()
@@ -233,7 +236,9 @@ def _show_maintenance(
 @click.option("--reason", required=True, metavar="TEXT", help="Reason, recorded in the table INBOX_journal.")
 @click.option("--id", "ids", type=click.UUID, multiple=True, help="Id of an event to forget. Repeatable.")
 @click.option(
-    "--since", metavar="TIME", help="Forget events from this time on, by the time in their ids (ISO 8601)."
+    "--since",
+    metavar="TIME",
+    help="Forget events whose id contains a timestamp at or after this time (ISO 8601).",
 )
 @click.option("--until", metavar="TIME", help="Forget events before this time (ISO 8601).")
 @click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
@@ -253,7 +258,8 @@ def forget(
 ) -> None:
     """Forget that events were handled.
 
-    When Kafka delivers these events again, as after outboxctl replay, the consumer handles them again.
+    When Kafka delivers these events again, for example after outboxctl replay, the consumer handles them
+    again.
     """
     if bool(ids) == bool(since or until):
         raise UsageError("no events are selected", remedy="give --id, or --since and --until")
@@ -294,7 +300,7 @@ def _duration(text: str) -> timedelta:
 
 @contextmanager
 def _explained(conn: psycopg.Connection, table: str) -> Iterator[None]:
-    """Turn errors of PostgreSQL into one line with a remedy."""
+    """Convert missing-table, permission and lock errors to OutboxErrors that suggest a fix."""
     try:
         yield
     except psycopg.errors.UndefinedTable:

@@ -24,8 +24,8 @@ from outbox_pipeline.cli import Invocation, output, pass_invocation
 def init(invocation: Invocation, pipeline: str, database: str | None, destination: str, dry_run: bool) -> int:
     """Write a commented definition file for PIPELINE to -f FILE. Never overwrites a file.
 
-    The names of slot, publication, connector, topics and the connector's role are derived from PIPELINE.
-    Also writes outbox.schema.json beside it, from which editors complete keys and values.
+    The names of slot, publication, connector, topics and the connector's role are derived from PIPELINE. Also
+    writes outbox.schema.json to the same folder, for autocompletion in editors.
     """
     schema = None
     content = starting_file.text(pipeline, database=database or pipeline, destination=destination)
@@ -41,5 +41,5 @@ def init(invocation: Invocation, pipeline: str, database: str | None, destinatio
         output.line(f"written: {invocation.file}")
         if schema:
             output.line(f"written: {schema}, for your editor")
-        output.progress("next: read it, then outboxctl plan and outboxctl apply")
+        output.progress("next: review the definition, then run outboxctl plan and outboxctl apply")
     return ExitCode.OK

@@ -1,4 +1,4 @@
-"""Show a running watch: redrawn on a terminal, otherwise as log lines, or as JSON documents with --json."""
+"""Run `outboxctl watch` and display its status as a live terminal view, log lines or JSON."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ from outbox_pipeline.watch.long_running import VerdictChange
 from outbox_pipeline.watch.output import document, notify, view
 from outbox_pipeline.watch.past import history
 
-STATUS_LINE_SECONDS = 60.0  # without a change a log line with the status is written this often
+STATUS_LINE_SECONDS = 60.0  # interval between status log lines while the verdict is unchanged
 
 
 def run(
@@ -114,14 +114,15 @@ def _watch_one(invocation: Invocation, definition: Definition, options: WatchOpt
         watch.run(show)
     if watch.failure:
         raise Failed(
-            f"the watch ended: {watch.failure}", remedy="run it again, as a service that is restarted"
+            f"the watch ended: {watch.failure}",
+            remedy="run it again, as a service that restarts automatically",
         )
     output.progress(f"the watch ended: {stopping.received or 'it was stopped'}")
     return ExitCode.OK
 
 
 def _discard(line: str) -> None:
-    """Drop the messages about single steps of the maintenance; only its result is logged."""
+    """Discard a maintenance progress message, so that only the final result is logged."""
 
 
 def _seconds(text: str, option: str) -> float:
@@ -133,7 +134,7 @@ def _seconds(text: str, option: str) -> float:
 
 
 class _Lines:
-    """Writes each change of verdict or severity, and the status at intervals in between."""
+    """Logs a line whenever the verdict or severity changes, and a periodic status line in between."""
 
     def __init__(self, watch: RunningWatch, as_json: bool, prefix: str = "") -> None:
         self._watch, self._json, self._prefix = watch, as_json, prefix

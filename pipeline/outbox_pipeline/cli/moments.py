@@ -8,7 +8,10 @@ from outbox_connectors.errors import UsageError
 
 
 def moment(text: str, option: str = "--since") -> datetime:
-    """Parse the ISO 8601 time given as `option`; without an offset it is UTC. Raises UsageError."""
+    """Parse an ISO 8601 time, assuming UTC if it has no offset.
+
+    Raises UsageError if `text` is invalid. `option` is the option name shown in the error.
+    """
     try:
         found = datetime.fromisoformat(text)
     except ValueError:

@@ -1,4 +1,4 @@
-"""`outboxctl dead-letters outbox`: rows that the relay can never publish."""
+"""`outboxctl dead-letters outbox`: manage rows that the relay can never publish."""
 
 from __future__ import annotations
 
@@ -86,7 +86,10 @@ def _row(letter: dict[str, Any]) -> list[str]:
 def requeue(
     invocation: Invocation, event_id: str | None, key: str | None, every: bool, dry_run: bool
 ) -> None:
-    """Move dead letters back to the outbox, to their old positions, after the cause is fixed."""
+    """Move dead letters back to their original positions in the outbox.
+
+    Fix the cause of the failure first.
+    """
     _change(invocation, event_id, key, every, dry_run, verb="requeued")
 
 
@@ -100,7 +103,7 @@ def requeue(
 def discard(
     invocation: Invocation, event_id: str | None, key: str | None, every: bool, dry_run: bool, yes: bool
 ) -> None:
-    """Delete dead letters permanently; their aggregates continue without them."""
+    """Delete dead letters permanently, unblocking later events of the same aggregates."""
     if not (yes or dry_run) and not confirm(invocation, "Delete them permanently?", "discard"):
         raise click.Abort
     _change(invocation, event_id, key, every, dry_run, verb="discarded")

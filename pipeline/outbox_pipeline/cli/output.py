@@ -1,6 +1,6 @@
 """Print the output of `outboxctl`: results on stdout, progress and hints on stderr.
 
-All text is escaped here, so a caller may pass on what others have written. Messages are also cut at 8 kB.
+All text is escaped here, so callers can safely pass untrusted input. Messages are also truncated at 8 kB.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ def line(text: str = "") -> None:
 
 
 def lines(text: str) -> None:
-    """Print a result of several lines that this program has composed, such as SQL or YAML."""
+    """Print trusted multi-line text, such as generated SQL or YAML, on stdout."""
     for one in text.split("\n"):
         line(one)
 
@@ -64,7 +64,7 @@ def error(text: str) -> None:
 
 
 def width() -> int | None:
-    """Return the width of the terminal, or $COLUMNS; None if stdout is not a terminal."""
+    """Return the output width in columns, or None if stdout is not a terminal and $COLUMNS is unset."""
     if sys.stdout.isatty() or "COLUMNS" in os.environ:
         return shutil.get_terminal_size().columns
     return None

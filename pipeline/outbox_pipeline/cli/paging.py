@@ -1,4 +1,4 @@
-"""Print a long list in pages: `--max` is the size of a page, `--after` says where it begins."""
+"""Paginate long lists with `--max` (the page size) and `--after` (the cursor to continue from)."""
 
 from __future__ import annotations
 
@@ -28,7 +28,10 @@ def print_page(
     show: Callable[[list[dict[str, Any]]], None],
     size: int | None,
 ) -> None:
-    """Show one page of what `read(limit)` returns, and say on stderr how to get the next one."""
+    """Fetch one page of entries with `read(limit)` and print it with `show`.
+
+    If there are more entries, prints the --after cursor for the next page on stderr.
+    """
     size = size or PAGE_SIZE
     found = read(size + 1)
     show(found[:size])

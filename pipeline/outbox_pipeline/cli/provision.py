@@ -35,7 +35,7 @@ _COLOURS = {State.PRESENT: "green", State.MISSING: "yellow", State.DIFFERENT: "y
 _add_partitions = click.option(
     "--add-partitions",
     is_flag=True,
-    help="Add the partitions that topics lack; keys may move to other partitions.",
+    help="Add missing partitions to existing topics. Keys may move to other partitions.",
 )
 
 
@@ -43,7 +43,11 @@ _add_partitions = click.option(
 def systems(
     definition: Definition, *, only_look: bool = False
 ) -> Iterator[tuple[psycopg.Connection[TupleRow], ConnectClient]]:
-    """Open a session as the administrator, and a client of Connect that connects at its first request."""
+    """Yield an admin connection to PostgreSQL and a lazily connecting Kafka Connect client.
+
+    `only_look` skips the check for untrusted roles (see `postgres.as_admin`). Errors from psycopg are
+    converted to Unreachable or Failed.
+    """
     database = definition.postgres.connector.database
     try:
         with (
@@ -73,7 +77,8 @@ def plan(invocation: Invocation, as_sql: bool, verifier: bool, add_partitions: b
 
     Exits 0 when nothing differs, 3 when something does, 6 when an object could not be read.
 
-    With a folder or several -f it shows the differences of each pipeline, and exits 3 if any has some.
+    Given a folder or several -f options, shows the differences for each pipeline and exits 3 if any pipeline
+    differs.
     """
     if verifier and not as_sql:
         raise UsageError("--verifier requires --sql")
@@ -124,10 +129,13 @@ def _plan_of_several(invocation: Invocation, add_partitions: bool) -> int:
 def apply(invocation: Invocation, dry_run: bool, no_wait: bool, add_partitions: bool) -> int:
     """Create missing objects and make safe changes, then check that the pipeline delivers.
 
-    Creates and changes one object at a time and stops at the first that fails; run it again to continue.
-    Never drops anything; the only right it revokes is PUBLIC's right to write logical messages. Afterwards
-    waits until the connector's task has run for 15 s without interruption and a canary (a logical message)
-    has arrived in Kafka. For RabbitMQ it creates the outbox, the relay's tables and the exchange.
+    Creates and changes one object at a time and stops at the first failure. Run the command again to
+    continue. Never drops anything. The only privilege it revokes is PUBLIC's permission to write logical
+    messages.
+
+    The command then waits until the connector's task has run for 15 s without interruption and a canary (a
+    logical message) has arrived in Kafka. For RabbitMQ it creates the outbox, the relay's tables and the
+    exchange.
     """
     definition = invocation.definition()
     with systems(definition) as (conn, client):
@@ -274,7 +282,8 @@ def _print_removals(invocation: Invocation, removals: tuple[destruction.Removal,
     type=click.Choice(["json", "kafkaconnector", "strimzi"]),
     default="json",
     show_default=True,
-    help="JSON for Connect's REST API; Strimzi's KafkaConnector; or that and the KafkaTopic resources.",
+    help="json: for Connect's REST API. kafkaconnector: a Strimzi KafkaConnector resource. "
+    "strimzi: the KafkaConnector and KafkaTopic resources.",
 )
 @click.option(
     "--cluster", default="connect", show_default=True, help="Name of Strimzi's KafkaConnect resource."
@@ -304,7 +313,7 @@ def render(
     shards, prints a JSON array or several YAML documents.
     """
     if explain and show_secrets:
-        raise UsageError("--explain and --show-secrets exclude each other")
+        raise UsageError("--explain and --show-secrets cannot be used together")
     definition = invocation.definition()
     if file_format == "strimzi":
         _check_resource_names(definition, {"--cluster": cluster, "--kafka-cluster": kafka_cluster})
@@ -334,7 +343,7 @@ def render(
 
 
 def _check_resource_names(definition: Definition, clusters: dict[str, str]) -> None:
-    """Raise UsageError for a name that no Kubernetes resource can have."""
+    """Raise UsageError if a cluster or connector name is not a valid Kubernetes resource name."""
     for where, name in {**clusters, "connect.connector": definition.connect.connector}.items():
         if not strimzi.is_resource_name(name):
             remedy = "use lower case letters, digits, '-' and '.'"
@@ -349,7 +358,7 @@ def _printable(shard: Definition, version: Version, major: int, show_secrets: bo
     config, keep = render_connector(shard, debezium=version, postgres_major=major), shard.connect.keep
     config = kept_properties.to_store(config, keep, dict.fromkeys(keep, HIDDEN))
     for key in (key for key in keep if config.get(key) == HIDDEN):
-        output.warning(f"only Kafka Connect has {key}: replace {HIDDEN} before you use the output")
+        output.warning(f"{key} is stored only in Kafka Connect: replace {HIDDEN} before you use the output")
     return config if show_secrets else _masked(config)
 
 

@@ -17,9 +17,9 @@ from outbox_pipeline.servers import postgres
 def prune_(invocation: Invocation, dry_run: bool) -> int:
     """Remove rows older than outbox.keep that are proven delivered.
 
-    Delivery is proven by the slot's position and the ids in the topics. In a table partitioned by day whole
-    partitions are dropped; otherwise rows are deleted in small batches. Refused (exit code 7) while an old
-    snapshot would keep the deleted rows, and if no old row is proven delivered.
+    Delivery is proven by the slot's position and the ids in the topics. In a table partitioned by day, whole
+    partitions are dropped. Otherwise rows are deleted in small batches. Refused (exit code 7) if an old
+    snapshot would prevent VACUUM from removing the deleted rows, or if no old row is proven delivered.
     """
     definition = invocation.definition()
     with postgres.as_admin(definition, "outboxctl prune") as conn:
@@ -37,6 +37,6 @@ def prune_(invocation: Invocation, dry_run: bool) -> int:
         output.warning(f"stopped early: {done.stopped}")
     if done.unproven:
         output.warning(
-            f"{done.unproven:,} old rows are kept because they are in no topic; run outboxctl audit"
+            f"{done.unproven:,} old rows are kept because they are not in any topic; run outboxctl audit"
         )
     return ExitCode.OK

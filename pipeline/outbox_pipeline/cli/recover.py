@@ -44,9 +44,9 @@ def recover_(
 ) -> int:
     """Repair a pipeline after a lost slot, a failover or a restore.
 
-    Stops the connector, creates the slot again, publishes the rows that are in no topic, in their order,
-    starts the connector, and compares the ids of outbox and topics. Run it again after an interruption.
-    Exits 5 if an event is still missing.
+    Stops the connector, recreates the slot, and publishes the rows missing from Kafka in their original
+    order. Then starts the connector and compares the event ids in the outbox and the topics. If the command
+    is interrupted, run it again. Exits 5 if an event is still missing.
     """
     definition = invocation.definition()
     begin = None if since is None else moment(since)

@@ -44,7 +44,7 @@ from outbox_pipeline.servers.plan import State
     type=click.Choice(["on", "off"]),
     default="on",
     show_default=True,
-    help="Use Kafka's transactions. off: for brokers that do not allow them; events may be repeated.",
+    help="Use Kafka transactions. Turn off if the broker does not allow them; events may then be duplicated.",
 )
 @click.option(
     "--batch",
@@ -66,7 +66,7 @@ from outbox_pipeline.servers.plan import State
     type=click.IntRange(1, MAX_SHARDS),
     help=f"With --init: number of shards, which limits the number of workers.  [default: {DEFAULT_SHARDS}]",
 )
-@click.option("--no-notify", is_flag=True, help="With --init: create no trigger that notifies the workers.")
+@click.option("--no-notify", is_flag=True, help="With --init: omit the trigger that notifies the workers.")
 @click.option("--archive", is_flag=True, help="With --init: create the history table for --mode archive.")
 @click.option("--dry-run", is_flag=True, help="With --init: show the plan and change nothing.")
 @pass_invocation
@@ -87,9 +87,9 @@ def relay_(
 ) -> int:
     """Publish rows of the outbox to Kafka or RabbitMQ, without Kafka Connect.
 
-    Kafka gets the bytes Debezium would write, and read_committed readers see each event exactly once.
-    RabbitMQ (relay.destination) gets each event at least once. Both get them in order per aggregate.
-    Several relays may run, also on different machines: the shards are divided among their workers. After
+    Kafka records are identical to Debezium's, and read_committed readers see each event exactly once.
+    RabbitMQ (relay.destination) gets each event at least once. Events of an aggregate arrive in order.
+    You can run several relays, on one or more machines. The shards are divided among their workers. After
     SIGTERM or Ctrl-C the relay finishes the batches in flight and exits.
     """
     if set_up:

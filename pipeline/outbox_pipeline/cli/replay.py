@@ -44,8 +44,8 @@ def replay_(
 ) -> int:
     """Publish retained events again, with the same ids; consumers skip events that they have applied.
 
-    An event must match every given option; at least one is required. Who replayed what, when and why is
-    recorded in a table, named like the outbox with _replay added.
+    An event must match every given option; at least one is required. The user, selection, time and reason are
+    recorded in the table OUTBOX_replay, where OUTBOX is the name of the outbox table.
     """
     definition = invocation.definition()
     kind, key = aggregate or (None, None)

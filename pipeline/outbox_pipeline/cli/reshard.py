@@ -15,15 +15,19 @@ from outbox_pipeline.servers import postgres
 
 @click.command("reshard")
 @click.argument("shards", type=click.IntRange(1, MAX_SHARDS))
-@click.option("--since", metavar="TIME", help="If an old slot is lost meanwhile: as for outboxctl recover.")
+@click.option(
+    "--since",
+    metavar="TIME",
+    help="If an old slot is lost during resharding, recover only events from this time on (ISO 8601).",
+)
 @click.option("--dry-run", is_flag=True, help="Show the steps and how long writers wait; change nothing.")
 @pass_invocation
 def reshard_(invocation: Invocation, shards: int, since: str | None, dry_run: bool) -> int:
-    """Divide the capture of a live outbox among SHARDS slots and connectors.
+    """Distribute the events of a live outbox across SHARDS slots and connectors.
 
     No event is lost, and each aggregate keeps its order. Delivery pauses while the connectors are replaced.
-    Run it again after an interruption. Set postgres.shards to the same number, before or afterwards, and
-    restart outboxctl watch.
+    If the command is interrupted, run it again. Set postgres.shards to the same number, before or afterwards,
+    and restart outboxctl watch.
     """
     definition, waited = invocation.definition(), None
     begin = None if since is None else moment(since)

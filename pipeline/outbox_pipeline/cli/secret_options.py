@@ -1,4 +1,7 @@
-"""Options whose value may hold a secret. Every user of a machine can read the arguments of its processes."""
+"""Command-line options that may contain secrets.
+
+Process arguments are visible to every user of a machine, so these options can be read from a file instead.
+"""
 
 from __future__ import annotations
 
@@ -21,12 +24,12 @@ _LIBPQ_SECRETS: Final = (
     "scram_client_key",
     "scram_server_key",
 )
-# A login, a query, or a part of the path that is long enough to be a token, as in the webhooks of Slack.
+# Matches credentials, a query string, or a path segment long enough to be a token (as in Slack webhooks).
 _URL_SECRET = re.compile(r"[@?]|(?<!/)/[^/]{20}")
 
 
 def _file_content(reference: str, option: str) -> str:
-    """Read the value that `@FILE` stands for."""
+    """Return the stripped content of the file given as `@FILE`."""
     try:
         with Path(reference[1:]).open("rb") as file:
             content = file.read(_MAX_FILE_BYTES + 1)
@@ -39,7 +42,10 @@ def _file_content(reference: str, option: str) -> str:
 
 
 def connection_string(given: str, option: str) -> str:
-    """Return the value of an option that takes a DSN or `@FILE`. Raises UsageError for a literal password."""
+    """Return the connection string from an option value, which is either a DSN or `@FILE`.
+
+    Raises UsageError if the string is invalid, or if a password is given directly on the command line.
+    """
     from_file = given.startswith("@")
     dsn = _file_content(given, option) if from_file else given
     try:
@@ -71,8 +77,8 @@ dsn_option = click.option(
     default="",
     metavar="TEXT|@FILE",
     callback=lambda context, parameter, given: connection_string(given, "--dsn"),
-    help="libpq connection string of the consumer's database; with a password only as @FILE. "
-    "PG* variables and ~/.pgpass supply what is missing.",
+    help="libpq connection string of the consumer's database. Use @FILE if it contains a password. "
+    "PG* variables and ~/.pgpass supply any missing parameters.",
 )
 notify_option = click.option(
     "--notify",
@@ -81,5 +87,6 @@ notify_option = click.option(
     envvar="OUTBOX_NOTIFY_URL",
     show_envvar=True,
     callback=_webhook,
-    help="Post changes of verdict to this webhook. Pass a URL with a token as @FILE or in the variable.",
+    help="Post verdict changes to this webhook. "
+    "If the URL contains a token, use @FILE or the environment variable.",
 )

@@ -75,8 +75,8 @@ def send(
       outboxctl send order 42 OrderPlaced @order.json
       outboxctl send order 42 OrderForgotten --null
 
-    The event is committed in a transaction of its own. Services use outbox.add in the transaction
-    of their data.
+    The event is committed in a transaction of its own. Applications should instead call outbox.add
+    in the transaction that changes their data.
     """
     definition = invocation.definition()
     event = outbox.event(
@@ -107,9 +107,9 @@ def send(
 def _send_elsewhere(
     invocation: Invocation, definition: Definition, event: Event, *, dry_run: bool, own_id: bool
 ) -> int:
-    """Write an event into a table whose columns differ from the contract's, and show the row.
+    """Insert an event into an outbox table with a custom column layout, and print the row.
 
-    Raises Refused if a column has no default and gets no value.
+    Raises Refused if a NOT NULL column has no default and the event provides no value for it.
     """
     with postgres.as_admin(definition, "outboxctl send") as conn:
         shape = outbox_shape.read(conn, definition.outbox)
@@ -224,7 +224,7 @@ def _show(invocation: Invocation, definition: Definition, event: Event, dry_run:
 def _payload(argument: str | None, tombstone: bool, kind: Payload) -> JsonText | bytes | None:
     if tombstone != (argument is None):
         raise UsageError(
-            "a payload and --null exclude each other" if tombstone else "the payload is missing",
+            "a payload and --null cannot be used together" if tombstone else "the payload is missing",
             remedy="give JSON, @FILE, - for standard input, or --null for a tombstone",
         )
     if argument is None:
@@ -254,7 +254,10 @@ def _content(file: BinaryIO) -> bytes:
 
 
 def _json(name: str, raw: str | bytes) -> JsonText | None:
-    """Check that a text is JSON, and return it unchanged, so that numbers keep every digit."""
+    """Validate JSON input and return its original text, or None for JSON null.
+
+    The text is not re-serialized, so numbers keep their full precision. Raises UsageError for invalid input.
+    """
     try:
         text = raw if isinstance(raw, str) else raw.decode("utf-8-sig")
         value = json.loads(text, parse_int=str, parse_float=str)

@@ -19,10 +19,10 @@ from outbox_pipeline.provision import background_thread
 from outbox_pipeline.watch.turns import Turns
 
 MOST_SLOWDOWN: Final = 20.0
-LEAST_CPU_SECONDS: Final = 0.05  # a shorter measurement says little
+LEAST_CPU_SECONDS: Final = 0.05  # shorter measurements are unreliable
 SWITCH_SECONDS: Final = 0.1  # every thread that waits for the GIL wakes this often; the default is 5 ms
 OPEN_FILES: Final = 65_536
-# The first of these that applies to any pipeline is the exit code.
+# The command exits with the first code in this list that any pipeline produced.
 PRECEDENCE: Final = (
     ExitCode.USAGE,
     ExitCode.CRITICAL,
@@ -41,7 +41,7 @@ def load(invocation: Invocation) -> tuple[DefinitionSet, float]:
     """Load the definitions given with -f, and return them with a slowdown factor.
 
     The factor is the ratio of elapsed time to CPU time during loading. Time limits are multiplied by it, so
-    that servers are not blamed when this process is short of CPU.
+    that servers are not reported as unresponsive when this process is short of CPU.
     """
     _prepare_process()
     began, used = time.monotonic(), time.thread_time()
@@ -51,7 +51,7 @@ def load(invocation: Invocation) -> tuple[DefinitionSet, float]:
 
 
 def _prepare_process() -> None:
-    """Allow for hundreds of threads and connections."""
+    """Raise the GIL switch interval and open file limit to support hundreds of threads and connections."""
     sys.setswitchinterval(SWITCH_SECONDS)
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     allowed = OPEN_FILES if hard == resource.RLIM_INFINITY else min(hard, OPEN_FILES)
@@ -62,7 +62,11 @@ def _prepare_process() -> None:
 def run_each(
     invocation: Invocation, work: Callable[[Definition, Turns], Result]
 ) -> tuple[list[tuple[Definition, Result]], dict[str, OutboxError]]:
-    """Run `work` for every pipeline, each in a thread. Return the results, and the errors by file."""
+    """Run `work` for each pipeline in its own thread and return (results, errors).
+
+    `results` is a list of (definition, return value) pairs. `errors` maps each definition file that could not
+    be loaded or processed to its error.
+    """
     found, slowdown = load(invocation)
     turns = Turns(slowdown)
 
@@ -91,12 +95,12 @@ def _described(error: Exception) -> OutboxError:
 
 
 def print_errors(errors: Mapping[str, OutboxError]) -> None:
-    """Print one line for each file on stderr."""
+    """Print each definition file's error as one line on stderr."""
     for file, error in errors.items():
         output.error(error.in_file(file))
 
 
 def exit_code(codes: Iterable[int], errors: Mapping[str, OutboxError]) -> int:
-    """Combine the exit codes of the pipelines and of the errors. Pure."""
+    """Return the exit code among `codes` and `errors` that comes first in PRECEDENCE."""
     every = [*codes, *(error.exit_code for error in errors.values())]
     return min(every, key=PRECEDENCE.index, default=ExitCode.OK)

@@ -35,7 +35,7 @@ HEADER = ("slot", "kind", "database", "held by", "status", "keeps", "xmin age", 
 def slots(invocation: Invocation, interval: float) -> int:
     """List every slot on the server: the WAL it keeps, who uses it, and the time left until it is lost.
 
-    `left` assumes that the slot does not advance from now on. Changes nothing.
+    The estimate in the `left` column assumes that the slot does not advance from now on. Changes nothing.
     """
     definition = invocation.definition()
     with Sampler.of(definition, only_postgres=True) as sampler:

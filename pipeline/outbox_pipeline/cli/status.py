@@ -1,4 +1,4 @@
-"""`outboxctl status`: show whether the pipeline is healthy; if not, why, and when events will be lost."""
+"""`outboxctl status`: show the pipeline's health, the cause of any problem, and the time left to fix it."""
 
 from __future__ import annotations
 
@@ -49,14 +49,14 @@ NAGIOS = {Severity.OK: (0, "OK"), Severity.WARNING: (1, "WARNING"), Severity.CRI
 def status(invocation: Invocation, interval: float, evidence: bool, nagios: bool, no_history: bool) -> int:
     """Show the state of the pipeline: the verdict first, then each stage that an event passes.
 
-    Changes nothing on the servers, except that it records in the table OUTBOX_gap when events may have been
-    skipped.
-    Exits 0 when nothing is wrong, 4 for a warning, 5 when critical, 6 when no server answers.
+    Changes nothing on the servers, with one exception: periods in which events may have been skipped are
+    recorded in the table OUTBOX_gap. Exits 0 when nothing is wrong, 4 for a warning, 5 when critical, 6 when
+    no server answers.
 
-    With a folder or several -f it prints one line for each pipeline, the worst first.
+    Given a folder or several -f options, prints one line per pipeline, most severe first.
     """
     if nagios and invocation.json:
-        raise UsageError("--nagios and --json exclude each other")
+        raise UsageError("--nagios and --json cannot be used together")
     invocation.refuse_for_several({"--nagios": nagios, "--evidence": evidence})
     if invocation.several:
         return _status_of_several(invocation, interval, no_history)
@@ -77,7 +77,7 @@ def _look(
     first, *others = (
         partial(_look_at_shard, shard, interval, no_history, slowdown) for shard in definition.shards
     )
-    # Only the calling thread has a turn to give up while it sleeps.
+    # Only the calling thread counts towards the concurrency limit, so only the first shard uses turns.sleep.
     return assess_all([partial(first, sleep), *(partial(other, time.sleep) for other in others)])
 
 
@@ -123,7 +123,7 @@ def _document(answer: Assessment, evidence: bool) -> dict[str, Any]:
 
 
 def _rows(answer: Assessment) -> dict[str, Any]:
-    """Return the samples of PostgreSQL and Connect, field by field."""
+    """Return the raw PostgreSQL and Kafka Connect samples as dictionaries, for --evidence."""
     postgres, connect = answer.facts.postgres, answer.facts.connect
     return {
         "postgres": asdict(postgres) if postgres else None,

@@ -1,4 +1,4 @@
-"""`outboxctl support-bundle`: collect what a bug report needs in one JSON document."""
+"""`outboxctl support-bundle`: collect diagnostics for a bug report in one JSON document."""
 
 from __future__ import annotations
 
@@ -29,14 +29,18 @@ _REPORTS = {
 
 
 @click.command("support-bundle")
-@click.option("--offline", is_flag=True, help="Ask no server: collect only the versions and the definition.")
+@click.option(
+    "--offline",
+    is_flag=True,
+    help="Collect only the versions and the definition, without contacting any server.",
+)
 @pass_invocation
 def support_bundle(invocation: Invocation, offline: bool) -> None:
     """Print versions, the definition, and the results of status, doctor, plan and connectors as JSON.
 
     Passwords, tokens and keys are masked. Names of hosts, roles, tables and topics are not, and a server's
-    error message may quote data: read the output before you share it. Nothing is uploaded.
-    A part that cannot be collected holds its error instead, and the exit code is still 0.
+    error message may quote data: read the output before you share it. Nothing is uploaded. If a section
+    cannot be collected, it contains the error message instead. The exit code is still 0.
     """
     bundle = {
         "collected_at": datetime.now(UTC).isoformat(timespec="seconds"),
@@ -72,7 +76,10 @@ def _result_or_error(collect: Callable[[], object]) -> object:
 
 
 def _masked(key: str, value: object) -> object:
-    """Convert a value to JSON data without secrets. Every text below the key of a secret is masked."""
+    """Recursively convert a value to JSON data with secrets masked.
+
+    If a key denotes a secret, all strings nested under that key are masked.
+    """
     if isinstance(value, Secret):
         return HIDDEN if value.value else ""
     if is_dataclass(value):

@@ -14,7 +14,8 @@ delivered_until_option = click.option(
     "--delivered-until",
     type=click.IntRange(0, 2**63 - 1),
     metavar="POSITION",
-    help="Do not publish rows up to this position: they were delivered, and Kafka has removed their records.",
+    help="Treat rows up to this position as delivered and do not publish them. "
+    "Use this if Kafka has already deleted their records.",
 )
 
 
@@ -33,8 +34,8 @@ def switch_(invocation: Invocation, publisher: str, delivered_until: int | None,
     """Switch a live outbox from the connector to the relay, or back.
 
     Each event is published by either the connector or the relay; none is lost. If the command is interrupted,
-    run it again. After --to relay, start outboxctl relay; --to cdc ends the relay's workers itself and starts
-    the connector.
+    run it again. After --to relay, you must start outboxctl relay. With --to cdc, the command stops the
+    relay's workers and starts the connector for you.
     """
     if delivered_until is not None and publisher != "relay":
         raise UsageError("--delivered-until requires --to relay")
@@ -49,7 +50,7 @@ def switch_(invocation: Invocation, publisher: str, delivered_until: int | None,
             live = "the connector's" if slot is not None else "the relay's"
             plan = {
                 "relay": "move published rows to the history table, stop the connector, drop its slot",
-                "cdc": "end the relay's workers, create a slot, let the relay publish the rows before it, "
+                "cdc": "stop the relay's workers, create a slot, let the relay publish the earlier rows, "
                 "start the connector",
             }[publisher]
             found = {"road": publisher, "now": live, "plan": plan}

@@ -45,9 +45,9 @@ def tail(
 ) -> int:
     """Print the events that arrive on Kafka: time, topic, key, type, id, payload.
 
-    Joins no consumer group and commits nothing, so no consumer is affected. Control characters
-    are escaped, bytes that are not UTF-8 are shown as hex. Ends with Ctrl-C. If the program that reads
-    the output, such as `head`, closes it, tail ends at the next record. The exit code is 0 in both cases.
+    Joins no consumer group and commits nothing, so no consumer is affected. Control characters are escaped,
+    bytes that are not UTF-8 are shown as hex. Press Ctrl-C to stop. If the output pipe is closed, for example
+    by `head`, tail exits at the next record. The exit code is 0 in both cases.
 
     With --json each record is one JSON object on a line of its own.
     """
@@ -80,7 +80,7 @@ def tail(
 
 
 def _contract_names(definition: Definition) -> dict[str, str]:
-    """Map the names of headers, such as eventType, to the names that their columns have in the contract."""
+    """Map the pipeline's header names to the standard names, for example eventType to event_type."""
     by_column = {definition.outbox.column(name): name for name in HEADERS}
     return {placed.name: by_column.get(placed.column, placed.name) for placed in headers_of(definition)}
 

@@ -1,4 +1,4 @@
-"""`outboxctl upgrade-check`: what to do before and after a major upgrade of PostgreSQL."""
+"""`outboxctl upgrade-check`: show what to do before and after a major upgrade of PostgreSQL."""
 
 from __future__ import annotations
 
@@ -23,9 +23,9 @@ from outbox_pipeline.operations.upgrade_check import check
 def upgrade_check(invocation: Invocation, target: int) -> int:
     """Show what to do before and after pg_upgrade so that no event is lost. Changes nothing.
 
-    Run it and take its steps until nothing is critical: once on the old server, and again on the new one.
-    Exits 0 when ready, 4 when ready with warnings, 5 when not ready, 7 when the steps would not work for this
-    pipeline.
+    Follow the printed steps and rerun the command until no critical finding remains. Do this on the old
+    server before the upgrade, and on the new server afterwards. Exits 0 when ready, 4 when ready with
+    warnings, 5 when not ready, 7 when the steps would not work for this pipeline.
     """
     definition = invocation.definition()
     with systems(definition) as (conn, client):

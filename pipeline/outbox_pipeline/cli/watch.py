@@ -26,7 +26,7 @@ from outbox_pipeline.provision import background_thread
 from outbox_pipeline.servers import postgres
 from outbox_pipeline.watch.actions import ticker as heartbeat
 
-STOP_SECONDS = 2.0  # for the tickers to close their sessions
+STOP_SECONDS = 2.0  # how long to wait for the tickers to close their sessions
 
 
 @click.command()
@@ -57,14 +57,14 @@ STOP_SECONDS = 2.0  # for the tickers to close their sessions
 @click.option(
     "--observe/--no-observe",
     default=None,
-    help="Write nothing: no ticks, no partitions, no pruning. The default for a connector that "
-    "apply did not create.",
+    help="Write nothing: no ticks, no partitions, no pruning. This is the default if the connector "
+    "was not created by outboxctl apply.",
 )
 @click.option("--no-tick", is_flag=True, help="Send no ticks, because another process sends them.")
 @click.option(
     "--tidy/--no-tidy",
     default=None,
-    help="Run the maintenance, which creates partitions and prunes. On unless the pipeline is adopted.",
+    help="Create partitions and prune old rows (maintenance). On by default, except for adopted pipelines.",
 )
 @click.option(
     "--tidy-every",
@@ -76,7 +76,7 @@ STOP_SECONDS = 2.0  # for the tickers to close their sessions
 @click.option(
     "--restart-failed",
     is_flag=True,
-    help="Restart a task that has FAILED, with a growing pause, at most six times in a row.",
+    help="Restart a task that has FAILED, with increasing delays, at most six times in a row.",
 )
 @click.option("--dry-run", is_flag=True, help="With --restart-failed: only report what would be restarted.")
 @click.option("--no-history", is_flag=True, help="Neither read nor write the file with earlier samples.")
@@ -102,26 +102,25 @@ def watch(
 ) -> int:
     """Monitor the pipeline and keep its slot moving, until SIGTERM or Ctrl-C.
 
-    At the interval `watch.ticker` of the definition it sends a tick, a logical message that keeps an idle
-    slot moving and measures the latency from commit to Kafka. It reports each change of verdict: on a
-    terminal the status is redrawn, elsewhere a log line is written. It waits for unavailable servers.
+    Reports each change of verdict, as a live view on a terminal and as log lines otherwise. Waits for
+    unavailable servers. Given a folder or several -f options, watches all of those pipelines.
 
-    At the interval --tidy-every it runs the maintenance of the outbox: a table partitioned by day gets the
-    partitions of the coming week, and rows older than outbox.keep are removed as by outboxctl prune. A
-    failure is only logged.
+    Sends a tick at the interval set by `watch.ticker`. A tick is a logical message that advances an idle slot
+    and measures the latency from commit to Kafka. Ticks are sent only if the connector captures this
+    pipeline's logical messages and no others. Their topic must also exist, or the connector would hang.
 
-    A tick is sent only if the live connector captures this pipeline's logical messages and no others, and the
-    topic of these messages exists: without that topic the connector would wait for it forever. If apply did
-    not create the connector, the watch only observes and writes nothing, unless --no-observe is given.
+    Runs maintenance at the --tidy-every interval: creates the coming week's partitions if the outbox is
+    partitioned by day, and prunes rows older than outbox.keep. Maintenance failures are only logged.
 
-    --restart-failed restarts a failed task after 10 s, then with doubling pauses of up to 5 minutes. It stops
-    after six attempts, until the task has run for 10 minutes. Each attempt is logged and reported. It does
-    not restart while `connectors restart --failed` would be refused, but tries again later. It never restarts
-    a task that failed because a message is too large, or a connector that apply did not create. With
-    --dry-run restarts are only announced.
+    If outboxctl apply did not create the connector, the watch writes nothing unless --no-observe is given.
 
-    The role of postgres.admin needs only to connect to the database; as a member of pg_monitor it sees more.
-    Maintenance needs the privileges of the table's owner. With a folder or several -f, all are watched.
+    --restart-failed restarts a failed task after 10 s, doubling the delay each time up to 5 minutes. Each
+    attempt is logged and reported. The limit is six attempts, and resets once the task has run for 10
+    minutes. A restart is postponed while `connectors restart --failed` would be refused. A task is never
+    restarted if it failed on an oversized message, or if outboxctl apply did not create its connector.
+
+    The postgres.admin role needs only the CONNECT privilege. Membership in pg_monitor gives more detail.
+    Maintenance needs the privileges of the table's owner.
     """
     _check_options(observe, restart_failed=restart_failed, dry_run=dry_run, tick_only=tick_only, once=once)
     if not tick_only:
@@ -151,7 +150,7 @@ def _check_options(
     if once and not tick_only:
         raise UsageError("--once requires --tick-only")
     if observe and tick_only:
-        raise UsageError("--observe and --tick-only exclude each other")
+        raise UsageError("--observe and --tick-only cannot be used together")
     if dry_run and not restart_failed:
         raise UsageError("--dry-run requires --restart-failed")
     if restart_failed and (observe or tick_only):
@@ -172,7 +171,7 @@ def _tick_only(invocation: Invocation, once: bool, observe: bool | None) -> int:
     shards = [(shard, heartbeat.Ticks()) for shard in definition.shards]
     if once:
         sent = [background_thread.start(partial(_tick_once, *shard, observe)) for shard in shards]
-        for tick in wait(sent).done:  # a shard that refuses its tick does not keep it from the others
+        for tick in wait(sent).done:  # let every shard finish before raising the error of any one shard
             tick.result()
     else:
         _tick_until_stopped(shards, definition.watch.ticker.total_seconds(), observe)
@@ -210,7 +209,7 @@ def _tick_once(definition: Definition, ticks: heartbeat.Ticks, observe: bool | N
 def _tick_until_stopped(
     shards: list[tuple[Definition, heartbeat.Ticks]], interval_seconds: float, observe: bool | None
 ) -> None:
-    # A tick is one statement, so it is never sent in part when a signal ends the process.
+    # A tick is one statement, so a signal that stops the process cannot leave it half sent.
     before, stopped = signal.signal(signal.SIGTERM, _interrupt), threading.Event()
     tickers = []
     try:
@@ -218,7 +217,7 @@ def _tick_until_stopped(
             tickers.append(
                 background_thread.start(partial(_tick, *shard, interval_seconds, observe, stopped))
             )
-        wait(tickers, return_when=FIRST_COMPLETED).done.pop().result()  # a ticker ends only by an error
+        wait(tickers, return_when=FIRST_COMPLETED).done.pop().result()  # a ticker exits only on error
     except KeyboardInterrupt:
         output.progress("stopped")
     finally:

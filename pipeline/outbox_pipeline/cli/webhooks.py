@@ -38,7 +38,8 @@ _secret = click.option(
 def webhooks() -> None:
     """Manage webhook endpoints and their deliveries.
 
-    `outboxctl inbox init --webhooks` creates the tables; `outboxctl consume` runs the application that sends.
+    `outboxctl inbox init --webhooks` creates the tables. `outboxctl consume` runs the application that sends
+    the webhooks.
     """
 
 
@@ -99,9 +100,10 @@ def list_(invocation: Invocation, dsn: str, table: str) -> None:
 @_dry_run
 @pass_invocation
 def send_test(invocation: Invocation, name: str, reference: str, dry_run: bool) -> int:
-    """Send one signed event of type webhook.test, also to a paused endpoint. Exits 1 unless it answers 2xx.
+    """Send a signed webhook.test event to an endpoint, even if the endpoint is paused.
 
-    It uses the database and delivery policy of the application. Run it where the secret is available.
+    Uses the application's database and delivery policy. Run this command where the signing secret is
+    available. Exits 1 unless the endpoint responds with a 2xx status.
     """
     sys.path.insert(0, str(Path.cwd()))
     app = application.load(reference)
@@ -157,7 +159,7 @@ def resume(invocation: Invocation, name: str, dsn: str, table: str, dry_run: boo
     default="1 day",
     show_default=True,
     metavar="DURATION",
-    help="How long the old secret signs too.",
+    help="How long requests are also signed with the old secret.",
 )
 @dsn_option
 @_table
@@ -241,7 +243,11 @@ def deliveries(
 @webhooks.command()
 @_name
 @click.option(
-    "--id", "ids", type=click.UUID, multiple=True, help="Only this event, dead or delivered. Repeatable."
+    "--id",
+    "ids",
+    type=click.UUID,
+    multiple=True,
+    help="Send only this event, even if it was already delivered. Repeatable.",
 )
 @dsn_option
 @_table
@@ -258,7 +264,7 @@ def redeliver(
 
 @contextmanager
 def _endpoints(dsn: str, table: str, dry_run: bool = False) -> Iterator[Endpoints]:
-    """Open one transaction, which a dry run rolls back."""
+    """Yield an Endpoints object inside a transaction that is rolled back if `dry_run` is set."""
     with consumer_database.connect(dsn, "webhooks", table) as conn, conn.transaction(force_rollback=dry_run):
         yield Endpoints(conn, table)
 

@@ -1,4 +1,7 @@
-"""Limit the time and the size of a whole HTTP answer. requests only limits the time between two reads."""
+"""Limit the total duration and size of an HTTP response.
+
+The `requests` library limits only the time between two reads.
+"""
 
 from __future__ import annotations
 
@@ -14,7 +17,7 @@ from outbox_connectors.service.deadline_reader import DeadlineReader
 from outbox_pipeline.servers import time_limits
 
 MAX_ANSWER_BYTES: Final = 8_000_000
-# Parsed, an array or object takes about 100 bytes, even if its text has two.
+# A parsed array or object takes about 100 bytes of memory, even if its JSON text is only two bytes long.
 _MAX_CONTAINERS: Final = 500_000
 
 
@@ -36,7 +39,7 @@ class _TimedAdapter(HTTPAdapter):
 
 
 class TimedSession(requests.Session):
-    """A session whose read time-out applies to the whole answer. It follows no redirect."""
+    """A session that applies its read timeout to the whole response and does not follow redirects."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -51,7 +54,10 @@ class TimedSession(requests.Session):
 
 
 def limited_content(response: requests.Response) -> bytes | None:
-    """Read and close a streamed response; None if its content is too large to be parsed as JSON."""
+    """Read and close a streamed response, and return its body.
+
+    Returns None if the body is too large to parse safely as JSON.
+    """
     content = bytearray()
     with response:
         for part in response.iter_content(65_536):

@@ -1,4 +1,4 @@
-"""Parse the answers of Kafka Connect's REST API."""
+"""Parse the responses of Kafka Connect's REST API."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from typing import Any
 
 from outbox_connectors.text.masking import without_passwords
 
-# An exception of these packages says only that a socket failed; the exception that wraps it names the host.
+# Exceptions from these packages report only that a socket failed. The host is in the wrapping exception.
 _SOCKET_PACKAGES = ("java.net.", "java.io.", "java.nio.", "javax.net.")
 # Debezium prints its whole offset, which `connectors offsets show` shows in a readable form.
 _OFFSET = re.compile(r"PostgresOffsetContext \[.{0,2000}\], but")
@@ -17,7 +17,7 @@ _OFFSET = re.compile(r"PostgresOffsetContext \[.{0,2000}\], but")
 
 @dataclass(frozen=True, slots=True)
 class ConnectWorker:
-    """The worker that answered."""
+    """The version and Kafka cluster id of the Connect worker that handled a request."""
 
     version: str
     kafka_cluster_id: str
@@ -34,7 +34,7 @@ class Plugin:
 
 @dataclass(frozen=True, slots=True)
 class FieldError:
-    """An error that Connect's validation reports for a property, in one line."""
+    """A one-line validation error that Connect reports for a connector property."""
 
     field: str
     message: str
@@ -42,7 +42,7 @@ class FieldError:
 
 @dataclass(frozen=True, slots=True)
 class TaskStatus:
-    """A task. `trace` is the whole Java stack trace, empty unless the task failed."""
+    """The status of a connector task. `trace` is the full Java stack trace if the task has failed."""
 
     id: int
     state: str
@@ -51,7 +51,7 @@ class TaskStatus:
 
     @property
     def trace_line(self) -> str:
-        """The line of the trace that names the cause."""
+        """The root cause from the stack trace, as one line."""
         return trace_line(self.trace)
 
     @property
@@ -73,7 +73,7 @@ class ConnectorStatus:
 
     @property
     def trace_line(self) -> str:
-        """The line that names the cause, from the trace of the connector or of the first failed task."""
+        """The root cause from the stack trace of the connector or its first failed task, as one line."""
         return trace_line(self.trace) or next((t.trace_line for t in self.tasks if t.trace), "")
 
     @property
@@ -88,16 +88,16 @@ class ConnectorStatus:
 
     @property
     def stopped(self) -> bool:
-        """Whether it is STOPPED and has no task, so that its offsets can be changed."""
+        """Whether the connector is STOPPED and has no tasks, so that its offsets can be changed."""
         return self.state == "STOPPED" and not self.tasks
 
 
 @dataclass(frozen=True, slots=True)
 class SourceOffset:
-    """The position that Connect has stored for a Debezium PostgreSQL connector, as integers.
+    """The WAL positions that Connect has stored for a Debezium PostgreSQL connector, as integers.
 
-    `lsn_proc` is where Debezium resumes reading, `lsn_commit` the last commit that it read. A position is
-    None if the stored value is missing or not a number (Connect accepts any value in a PATCH).
+    `lsn_proc` is where Debezium resumes reading. `lsn_commit` is the last commit that Debezium read. A
+    position is None if the stored value is missing or not a number (Connect accepts any value in a PATCH).
     """
 
     server: str  # Debezium's topic.prefix
@@ -115,20 +115,20 @@ class SourceOffset:
 
     @property
     def committed_at(self) -> float | None:
-        """When the offset's transaction committed, in epoch seconds of the server; None if not known.
+        """The commit time of the offset's transaction in epoch seconds (server clock), or None if unknown.
 
-        With a message outside of a transaction, Debezium stores the time of an earlier transaction (measured
-        on Debezium 3.7.0.Final).
+        The time is unknown for logical messages: for a non-transactional message, Debezium stores the time of
+        an earlier transaction (measured on Debezium 3.7.0.Final).
         """
         at = _position(self.raw.get("ts_usec"))
         return at / 1e6 if at is not None and self.message_type in ("BEGIN", "INSERT", "COMMIT") else None
 
 
 def trace_line(trace: str) -> str:
-    """Return the line of a Java stack trace that names the cause; empty for an empty trace.
+    """Return the root cause of a Java stack trace as one line, or "" if the trace is empty.
 
-    That is the innermost exception. If it only reports a failed socket, the exception that wraps it is
-    returned instead, because it names the host. Passwords in connection URLs are masked.
+    The root cause is the innermost exception. Socket errors are skipped in favor of the wrapping exception,
+    which includes the host name. Passwords in connection URLs are masked.
     """
     causes = list(_causes(trace.splitlines()))
     while len(causes) > 1 and causes[-1].startswith(_SOCKET_PACKAGES):

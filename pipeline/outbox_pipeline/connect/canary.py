@@ -31,7 +31,7 @@ READ_SECONDS = 0.1
 
 @dataclass(frozen=True, slots=True)
 class CanaryArrival:
-    """A canary that arrived: the time it took and its position in the log."""
+    """The delivery time and WAL position of a canary that reached Kafka."""
 
     seconds: float
     lsn: str
@@ -46,7 +46,7 @@ class PathState:
     connector: ConnectorStatus | None
     topic_exists: bool
     log_end: int
-    config: Mapping[str, str] | None = None  # of the live connector; None: it does not exist or is not known
+    config: Mapping[str, str] | None = None  # None if the connector does not exist or could not be read
     offset: SourceOffset | None = None
     diverged: bool = False  # the offset is from before a restore or failover
 
@@ -58,15 +58,15 @@ def send_and_wait(
     timeout_seconds: float,
     clock: Callable[[], float] = time.monotonic,
 ) -> CanaryArrival:
-    """Send a canary and wait for it in `definition.message_topic`, at most `timeout_seconds`.
+    """Send a canary and wait up to `timeout_seconds` for it to arrive in `definition.message_topic`.
 
-    Reading begins at the end of the topic before the canary is written, and the canary is recognized by its
-    position in the log. So it is not confused with an older canary or with one of another process. Joins no
-    group and changes nothing permanently. On an autocommit connection it leaves no transaction open.
+    The reader starts at the end of the topic before the canary is written. The canary is identified by its
+    WAL position, so older canaries and those of other processes are ignored. No consumer group is joined and
+    nothing is changed permanently. On an autocommit connection, no transaction is left open.
 
-    Raises Failed with the place at which delivery stopped, and Unreachable if Kafka cannot be read. Raises
-    Refused, before anything is written, if the live connector also captures the messages of others, or if its
-    message topic does not exist: the canary would stop the connector.
+    Raises Failed, explaining where delivery stopped, if the canary does not arrive. Raises Unreachable if
+    Kafka cannot be read. Raises Refused before writing anything if the canary could stop the connector, that
+    is, if the connector also captures other applications' messages or its message topic is missing.
     """
     topic = definition.message_topic
     pattern = re.compile(re.escape(topic))
@@ -89,7 +89,10 @@ def send_and_wait(
 
 
 def _refuse_harmful(conn: psycopg.Connection[TupleRow], definition: Definition) -> None:
-    """Raise Refused if a canary would do harm, or Failed if slot or connector are known to be broken."""
+    """Raise an error if a canary cannot be sent safely.
+
+    The error is Failed if the slot or the connector is known to be broken, and Refused otherwise.
+    """
     reason = message_check.why_not(definition, definition.canary_prefix)
     if not reason:
         return
@@ -106,18 +109,21 @@ def _refuse_harmful(conn: psycopg.Connection[TupleRow], definition: Definition) 
 
 
 def is_message_at(position: int, value: bytes | None) -> bool:
-    """Tell whether a record's value is the logical message written at `position`, in bytes of the log.
+    """Return whether a Kafka record value represents the logical message at WAL position `position`.
 
-    The record does not contain the message's content: StringConverter prints the name of a Java buffer
-    instead. It contains the position, as `lsn=` in the text of a Struct or as `"lsn":` in JSON. That position
-    equals the result of pg_logical_emit_message (measured on PostgreSQL 14 to 18).
+    The message's content cannot be compared, because StringConverter replaces it with the name of a Java
+    buffer. The record does include the position, as `lsn=` in the text of a Struct or as `"lsn":` in JSON.
+    This position equals the result of pg_logical_emit_message (measured on PostgreSQL 14 to 18).
     """
     return value is not None and any(int(found) == position for found in _LSN.findall(value))
 
 
 def read_path(conn: psycopg.Connection[TupleRow], definition: Definition, *, topic_exists: bool) -> PathState:
-    """Read the state of slot and connector. Does not raise if Kafka Connect does not answer."""
-    # Read the slot before the offset and the end of the log after it, so that neither appears to be behind.
+    """Read the state of the slot and the connector, to diagnose a delivery failure.
+
+    An error from Kafka Connect is stored in `connect_problem` instead of being raised.
+    """
+    # Read slot, offset and end of the WAL in this order, so that normal progress cannot look like a fault.
     slot = slots.read(conn, definition.postgres.slot)
     problem, status, config, offset = "", None, None, None
     try:
@@ -143,7 +149,7 @@ def read_path(conn: psycopg.Connection[TupleRow], definition: Definition, *, top
 
 
 def explain_failure(seen: PathState, definition: Definition, position: int) -> tuple[str, str]:
-    """Return where delivery of a canary written at `position` stopped, and what to do next."""
+    """Return a (problem, remedy) pair for a canary that was written at `position` but did not arrive."""
     slot_failure = _slot_failure(seen, definition)
     if slot_failure is not None or seen.slot is None:
         return slot_failure or ("", "")
@@ -199,5 +205,5 @@ def _delivery_failure(
         )
     return (
         f"slot {name} is read, but confirmed only up to {confirmed}; the canary is at {lsn.text(position)}",
-        "wait until the backlog is delivered, or see in the worker's log what the producer waits for",
+        "wait until the backlog is delivered, or check the worker's log for a blocked producer",
     )

@@ -1,8 +1,8 @@
 """A client of Kafka Connect's REST API: workers, plug-ins, connectors and their offsets.
 
-Every call has a time-out. The client waits during rebalances (409), while workers start (503), and until a
-new connector is known to every worker (404). So a caller gets either the answer or a one-line error. No error
-text contains a credential.
+Every call has a timeout. The client waits during rebalances (409), while workers start (503), and until every
+worker knows about a new connector (404). Callers get either a result or a one-line error. Error messages
+never contain credentials.
 """
 
 from __future__ import annotations
@@ -50,7 +50,7 @@ OWNED_BY_ANOTHER = (
 
 
 class ConnectClient:
-    """One Kafka Connect cluster, through any of its workers. Use it as a context manager, or `close` it."""
+    """A REST client for one Kafka Connect cluster. Use it as a context manager or call `close`."""
 
     def __init__(
         self,
@@ -79,13 +79,13 @@ class ConnectClient:
 
     @property
     def where(self) -> str:
-        """The cluster's address for messages, without credentials."""
+        """The cluster's address without credentials, for use in error messages."""
         return self._http.where
 
     # The worker
 
     def worker(self) -> ConnectWorker:
-        """Read the version and the Kafka cluster of the worker that answers."""
+        """Return the version and Kafka cluster id of the worker that handles the request."""
         answer = self._http.send("GET", "/")
         with self._parsing("its version"):
             return answers.worker(answer.body)
@@ -125,7 +125,7 @@ class ConnectClient:
         return None if stored is None else kept_properties.effective(stored, self._keep.get(name, {}))
 
     def to_store(self, name: str, rendered: Mapping[str, str]) -> dict[str, str]:
-        """Convert a rendered configuration to the form in which it is registered.
+        """Apply `connect.keep` to a rendered configuration and return the properties to send to Connect.
 
         Raises Failed if Connect no longer stores a secret that `connect.keep` lists.
         """
@@ -133,7 +133,7 @@ class ConnectClient:
         return kept_properties.to_store(rendered, keep, (self.stored_config(name) if keep else None) or {})
 
     def used_topics(self, name: str) -> tuple[str, ...]:
-        """List the topics that a connector has written to; none if the worker does not track them."""
+        """List the topics that a connector has written to. The result is empty if topic tracking is off."""
         try:
             answer = self._http.send("GET", f"{_path(name)}/topics")
         except AccessDenied:  # the answer with topic.tracking.enable=false (KIP-558)
@@ -143,7 +143,10 @@ class ConnectClient:
         return tuple(sorted(map(str, topics))) if isinstance(topics, list) else ()
 
     def stored_config(self, name: str) -> dict[str, str] | None:
-        """Read a connector's stored configuration, references unresolved; None if it does not exist."""
+        """Return a connector's configuration as Connect stores it, or None if there is no such connector.
+
+        Config provider references (`${...}`) are not resolved.
+        """
         answer = self._http.send("GET", f"{_path(name)}/config")
         if answer.status == 404:
             return None
@@ -175,11 +178,11 @@ class ConnectClient:
         return answer.status == 201
 
     def validate(self, config: Mapping[str, str]) -> tuple[FieldError, ...]:
-        """Let Connect validate a configuration, for which Connect logs in to the database.
+        """Ask Connect to validate a configuration, and return the errors.
 
-        A configuration without an error may still not work: a missing slot, publication or table, a role
-        without rights and most mistakes in transformations are not detected (measured on Debezium 3.7.0.Final
-        with Kafka Connect 4.3.1).
+        Connect logs in to the database during validation. A configuration that passes may still fail to run:
+        Connect does not detect a missing slot, publication or table, missing privileges, or most mistakes in
+        transformations (measured on Debezium 3.7.0.Final with Kafka Connect 4.3.1).
         """
         class_name = config.get("connector.class", "")
         if not class_name:
@@ -221,9 +224,9 @@ class ConnectClient:
         self._until_state(name, lambda status: status.state == "PAUSED", "PAUSED")
 
     def resume(self, name: str) -> None:
-        """Resume a paused or stopped connector, and wait until Connect shows that.
+        """Resume a paused or stopped connector and wait until Connect reports the new state.
 
-        Does not wait for the connector's task.
+        Does not wait for the connector's task to start.
         """
         self._known(name, "PUT", "/resume")
         self._until_state(name, lambda status: status.state not in ("PAUSED", "STOPPED"), "RUNNING")
@@ -248,11 +251,11 @@ class ConnectClient:
         self._until(lambda: self.status(name) is None, f"connector {name} was deleted but is still visible")
 
     def absent(self, name: str) -> Failed:
-        """Build the error for a connector that does not exist; it lists the existing ones."""
+        """Build a "no such connector" error that lists the existing connectors."""
         there = ", ".join(self.names()) or "none"
         return Failed(f"there is no connector {name}", where=self.where, remedy=f"connectors there: {there}")
 
-    # Its offsets
+    # Offsets
 
     def offsets(self, name: str) -> SourceOffset | None:
         """Read the stored offset; None if none is stored or the connector does not exist."""
@@ -317,7 +320,11 @@ class ConnectClient:
         params: Mapping[str, str] | None = None,
         accept: tuple[int, ...] = (),
     ) -> HttpAnswer:
-        """Send a request about an existing connector. Waits until every worker knows a new connector."""
+        """Send a request for an existing connector and return the response.
+
+        Retries after a 404, because some workers may not know about a new connector yet. Raises Failed for an
+        error status that is not in `accept`.
+        """
         deadline, delays = self._clock() + time_limits.CONNECT_VISIBLE, growing_delays()
         while True:
             answer = self._http.send(
@@ -344,7 +351,7 @@ class ConnectClient:
         self._until(there, f"connector {name} should be {state} but is not", time_limits.CONNECT_REBALANCE)
 
     def _until_visible(self, name: str) -> None:
-        """Wait until a connector that Connect has accepted is known to the worker that answers."""
+        """Wait until a newly registered connector is visible through the REST API."""
         problem = f"connector {name} {DELETED_BY_ANOTHER}, or the worker that answers does not show it"
         self._until(lambda: self.config(name) is not None, problem, remedy=OWNED_BY_ANOTHER)
 
@@ -368,7 +375,7 @@ def _path(name: str) -> str:
 
 
 def _error_text(answer: HttpAnswer) -> str:
-    """Return the errors in a configuration without the text that Connect adds around them."""
+    """Extract the configuration errors from a response, without Connect's surrounding boilerplate."""
     lines = answer.lines
     first = next((i + 1 for i, line in enumerate(lines) if line.endswith("error(s):")), 0)
     return "; ".join(line for line in lines[first:] if not line.startswith("You can also find"))

@@ -19,7 +19,7 @@ _REFERENCE = re.compile(r"\$\{[^{}:]+:[^{}]+\}")
 
 @dataclass(frozen=True, slots=True)
 class Difference:
-    """A property with different values in two configurations; None if it is absent."""
+    """A property that differs between two configurations. A value of None means that it is not set."""
 
     field: str
     have: str | None
@@ -27,9 +27,10 @@ class Difference:
 
 
 def differences(have: Mapping[str, str], want: Mapping[str, str]) -> tuple[Difference, ...]:
-    """Compare two configurations, secrets masked, in alphabetical order.
+    """Return the properties that differ between two configurations, in alphabetical order.
 
-    Ignores `name`, which Connect adds to a stored configuration. A secret that changed is `***` in both.
+    Ignores `name`, which Connect adds to a stored configuration. If a secret differs, both values are masked
+    as `***`.
     """
     fields = sorted({*have, *want} - {"name"})
     return tuple(
@@ -40,7 +41,7 @@ def differences(have: Mapping[str, str], want: Mapping[str, str]) -> tuple[Diffe
 
 
 def explained(message: str, config: Mapping[str, str]) -> str:
-    """Add a possible cause to the message of a failed login: a reference that the worker cannot resolve.
+    """Add a hint to a login error if an unresolved `${...}` reference may have caused it.
 
     Kafka does not replace a reference if no provider of that name is configured, or if the variable or key
     does not exist (Kafka documentation, ConfigProvider). The text of the reference is then used as the
@@ -50,18 +51,21 @@ def explained(message: str, config: Mapping[str, str]) -> str:
     if _REFERENCE.search(user) and user in message:
         return (
             f"{message}: the worker does not resolve {user}, the value of database.user, and sends it "
-            "literally (see config.providers of the worker, and the secret it names)"
+            "literally (see config.providers of the worker, and the referenced secret)"
         )
     if "password authentication failed" not in message or not _REFERENCE.search(password):
         return message
     return (
         f"{message}: either the password is wrong, or the worker cannot resolve {password} and sends it "
-        "literally (see config.providers of the worker, and the variable or file it names)"
+        "literally (see config.providers of the worker, and the referenced variable or file)"
     )
 
 
 def literal_secrets(config: Mapping[str, str]) -> tuple[str, ...]:
-    """Return the properties with a secret in plain text, which every client of the REST API could read."""
+    """Return the names of the properties that hold a plain-text secret.
+
+    Any client of Connect's REST API can read these values.
+    """
     return tuple(field for field, value in sorted(config.items()) if masking.is_literal_secret(field, value))
 
 
@@ -70,10 +74,11 @@ def _shown(field: str, value: str | None) -> str | None:
 
 
 def read_file(path: Path, name: str | None) -> tuple[str, dict[str, str]]:
-    """Read a connector from a file: `{"name": ..., "config": {...}}`, only the config, or a KafkaConnector.
+    """Read a connector configuration file and return (connector name, properties).
 
-    `name` overrides the name in the file. Returns name and config, with every value as text, as Connect
-    stores it. Raises UsageError, with file and line if the JSON is invalid.
+    The file can contain `{"name": ..., "config": {...}}`, the properties alone, or a KafkaConnector resource.
+    `name` overrides the name in the file. All values are converted to strings, as in Connect. Raises
+    UsageError if the file is invalid. For a JSON syntax error, the message includes the file and line.
     """
     document = _document(path, name)
     nested = document.get("config")
@@ -90,7 +95,7 @@ def read_file(path: Path, name: str | None) -> tuple[str, dict[str, str]]:
 
 
 def is_resource(path: Path) -> bool:
-    """Tell whether a file is read as an operator's resource instead of as Connect's JSON."""
+    """Return whether the file extension indicates a Kubernetes resource (YAML) rather than Connect JSON."""
     return path.suffix.lower() in (".yaml", ".yml")
 
 

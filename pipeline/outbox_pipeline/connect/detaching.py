@@ -1,4 +1,4 @@
-"""Detach a connector from its slot: stop it, wait until its task has ended, and change its stored offset."""
+"""Detach a connector from its slot: stop the connector, wait for its task to exit, and change its offset."""
 
 from __future__ import annotations
 
@@ -26,13 +26,14 @@ def detach(
     sleep: Callable[[float], None] = time.sleep,
     clock: Callable[[], float] = time.monotonic,
 ) -> None:
-    """Stop the connector, wait until no process reads the slot, and call `change_offset` with its name.
+    """Stop the connector, wait until its slot is inactive, and call `change_offset(connector_name)`.
 
-    The status and the slot may show too early that the task has ended. But Connect accepts a change of the
-    offset only after the task has ended and closed its producer, so a successful change proves that the last
-    record was sent. If there is no connector, this only waits until the slot is not in use. Idempotent.
-    Raises Failed after time_limits.SLOT_DETACH; the message asks the user to repeat the command `again` once
-    the slot is free.
+    The connector status and the slot can both suggest that the task has exited before it really has. Connect
+    accepts an offset change only after the task has closed its producer, so a successful change proves that
+    the last record was sent. If there is no connector, this only waits for the slot. Idempotent.
+
+    Raises Failed after time_limits.SLOT_DETACH. `again` is the outboxctl subcommand that the error message
+    asks the user to rerun.
     """
     name = definition.connect.connector
     registered = client.config(name) is not None
@@ -44,7 +45,7 @@ def detach(
             raise Failed(
                 f"the slot is still in use by pid {slot.active_pid}",
                 where=f"slot {definition.postgres.slot}",
-                remedy="find out who runs it (pg_stat_activity) and stop it there, "
+                remedy="identify that client in pg_stat_activity and stop it, "
                 f"then run outboxctl {again} again",
             )
         sleep(_POLL_SECONDS)

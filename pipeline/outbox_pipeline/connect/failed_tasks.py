@@ -19,11 +19,13 @@ def restart_failed(
     *,
     dry_run: bool = False,
 ) -> bool:
-    """Restart the connector's failed tasks; return False if none is failed any more.
+    """Restart the connector's failed tasks and return whether there was anything to restart.
 
-    Does not wait for the tasks. Raises Refused if a start would lose rows or fail, or if PostgreSQL does not
-    answer, and Unreachable if Connect does not answer. `database` connects to the database with the given
-    name. `dry_run` makes all checks but restarts nothing.
+    Does not wait for the tasks to start. `database` is a function that opens a connection, given a database
+    name. With `dry_run`, all checks run but nothing is restarted.
+
+    Raises Refused if the restart would fail or lose rows, or if PostgreSQL is unreachable. Raises Unreachable
+    if Connect does not respond.
     """
     status = client.status(name)
     if status is None or not status.failed or status.state == "STOPPED":

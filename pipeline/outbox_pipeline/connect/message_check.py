@@ -1,8 +1,8 @@
-"""Check the live connector before a logical message is written: the message could stop the connector.
+"""Check that a logical message can be written without blocking the registered connector.
 
-Ticks, canaries and the messages of a cutover are logical messages. If a connector captures a message whose
-topic does not exist, it waits for that topic without end. It stays RUNNING, but delivers no event that
-follows the message.
+Ticks, canaries and cutover messages are all logical messages. If a connector captures a message whose topic
+does not exist, it waits for the topic indefinitely. The connector stays RUNNING but delivers no further
+events.
 """
 
 from __future__ import annotations
@@ -18,9 +18,10 @@ from outbox_pipeline.servers import time_limits, topics
 
 
 class MessageCheck:
-    """Reads the connector and its message topic at each check. Changes nothing.
+    """Checks whether it is safe to write a logical message, given the connector and its message topic.
 
-    If Connect or Kafka does not answer, the last result is used. Not thread-safe.
+    The checks are read-only. If Connect or Kafka does not respond, the last known state is used. Not
+    thread-safe.
     """
 
     def __init__(
@@ -49,25 +50,26 @@ class MessageCheck:
             self._client.close()
 
     def why_not(self, prefix: str, *, only_ours: bool = False) -> str:
-        """Return why a message with this prefix must not be written now; empty if it may be.
+        """Return the reason not to write a logical message with this prefix now, or "" if there is none.
 
-        With `only_ours`, even a harmless message is ruled out if `apply` did not create the connector.
+        With `only_ours`, even a harmless message is rejected unless `apply` created the connector.
         """
         self._look()
         if not self._seen:
-            return f"unknown what connector {self._definition.connect.connector} captures: {self._unseen}"
+            name = self._definition.connect.connector
+            return f"cannot determine which messages connector {name} captures: {self._unseen}"
         foreign = ownership.why_foreign(self._definition, self._live) if only_ours and self._live else ""
         return foreign or ownership.why_no_message(self._definition, self._live, prefix, self._topic_exists)
 
     def harmless(self, prefix: str) -> bool:
-        """Tell whether the connector is known not to exist, or not to capture such messages."""
+        """Return whether the last check found no connector, or one that ignores this message prefix."""
         return self._seen and (self._live is None or not ownership.captures(self._live, prefix))
 
     def why_foreign(self) -> str:
-        """Explain why the connector does not count as created by `apply`.
+        """Return the reason to doubt that `apply` created the connector.
 
-        The text either gives the evidence or says that the creator is unknown. It is empty if `apply` created
-        the connector, or if there is no connector.
+        The result gives the evidence, or reports that the connector could not be read. It is empty if `apply`
+        created the connector or if there is no connector.
         """
         self._look()
         if not self._seen:
@@ -96,7 +98,7 @@ class MessageCheck:
 def why_not(
     definition: Definition, prefix: str, *, client: ConnectClient | None = None, only_ours: bool = False
 ) -> str:
-    """Return why a message with this prefix must not be written now; empty if it may be."""
+    """Return the reason not to write a logical message with this prefix now, or "" if there is none."""
     check = MessageCheck(definition, client)
     try:
         return check.why_not(prefix, only_ours=only_ours)
@@ -105,9 +107,9 @@ def why_not(
 
 
 def why_harmful(definition: Definition, prefix: str) -> str:
-    """Return why a message with this prefix could stop the connector; empty if it could not.
+    """Explain how a logical message with this prefix could stop the connector, or return "" if it is safe.
 
-    Empty also if there is no connector, or if it is known not to capture the message.
+    A message is always safe if there is no connector or if the connector is known to ignore the prefix.
     """
     check = MessageCheck(definition)
     try:

@@ -1,8 +1,8 @@
-"""Recognize a connector that stopped at rows that lack some of their columns.
+"""Detect a connector that fails because a publication's column list omitted columns that it needs.
 
-PostgreSQL decodes a row with the publication as it was when the row was written. So a column list that has
-been removed still applies to rows written before, and every restart fails at the same row (measured on
-PostgreSQL 18 with Debezium 3.7.0.Final). The table still has these rows with all columns.
+PostgreSQL decodes each row using the publication as it was when the row was written. Removing the column list
+therefore does not fix earlier rows, and every restart fails at the same row (measured on PostgreSQL 18 with
+Debezium 3.7.0.Final). The table still contains the complete rows.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ _SIGN = re.compile(r"Unable to find \w+ field .* in event|is not a valid field n
 
 
 def look(status: ConnectorStatus | None) -> Finding | None:
-    """Return a finding if a row without some of its columns stopped the connector; otherwise None. Pure."""
+    """Return a finding if the connector failed on a row with missing columns, otherwise None. Pure."""
     if status is None or not status.failed or not _SIGN.search(status.trace_line):
         return None
     return Finding(

@@ -16,7 +16,10 @@ from outbox_pipeline.servers import lsn
 
 @dataclass(frozen=True, slots=True)
 class OffsetChange:
-    """An accepted change of the stored offset. Positions are `X/Y` texts; None: no offset is stored."""
+    """A planned change to the stored offset that has passed the safety checks.
+
+    `have` and `want` are the current and new LSN in `X/Y` notation. None means no stored offset.
+    """
 
     action: str
     have: str | None
@@ -33,11 +36,13 @@ def plan_set(
     wanted: int,
     accept_loss: bool,
 ) -> OffsetChange:
-    """Plan to resume at `wanted`. Reads what the idle slot still holds, without consuming it.
+    """Plan a change of the stored offset to the WAL position `wanted`.
 
-    Raises Refused if the connector is not STOPPED or could not start there, because the position lies before
-    the slot's restart_lsn or beyond the end of the log. Unless `accept_loss` is set, also raises Refused if
-    rows would be skipped, or if their number cannot be determined.
+    Peeks at the inactive slot to count the rows that would be skipped or repeated.
+
+    Raises Refused if the connector is not STOPPED, or if `wanted` is before the slot's restart_lsn or beyond
+    the end of the WAL. Unless `accept_loss` is set, also raises Refused if rows would be skipped or cannot be
+    counted.
     """
     _require_stopped(status)
     _require_startable(positions, wanted)
@@ -87,7 +92,10 @@ def plan_reset(status: ConnectorStatus | None, positions: Positions, accept_loss
 def _effect(
     conn: psycopg.Connection[Any], positions: Positions, wanted: int
 ) -> tuple[ResumeEffect | None, str]:
-    """Count the rows that would be skipped and repeated, or return why they cannot be counted."""
+    """Count the rows that resuming at `wanted` would skip or repeat.
+
+    Returns (counts, "") on success, or (None, error message) if the slot cannot be read.
+    """
     assert positions.slot is not None  # checked by _require_startable
     confirmed = positions.confirmed or 0
     publication = positions.config.get("publication.name", "dbz_publication")

@@ -1,9 +1,11 @@
-"""Read where a connector would resume and what its slot still holds, and count what a change would skip.
+"""Compare a connector's stored offset with its slot, and count the rows that a new offset would skip.
 
-Four positions in the write-ahead log are compared: `restart_lsn` (the oldest WAL that the slot keeps),
-`confirmed_flush_lsn` (everything committed before it is never sent again), the stored offset (from which
-Debezium asks to resume) and the end of the log. The server sends each transaction whose COMMIT record starts
-at or after the later of confirmed_flush_lsn and the requested position, as a whole and in commit order.
+Four WAL positions are compared: `restart_lsn` (the oldest WAL that the slot retains), `confirmed_flush_lsn`
+(earlier commits are never sent again), the stored offset (where Debezium asks to resume) and the end of the
+WAL.
+
+The server starts at confirmed_flush_lsn or the requested position, whichever is later. It sends every
+transaction whose COMMIT record starts at or after that point. Transactions are sent whole, in commit order.
 """
 
 from __future__ import annotations
@@ -39,14 +41,14 @@ CLOCK_SECONDS = 2.0  # the clocks of a server and of its replacement may differ 
 
 @dataclass(frozen=True, slots=True)
 class Positions:
-    """All positions and properties that determine what a start of the connector would do."""
+    """The slot, stored offset and configuration that determine where a connector would resume."""
 
     slot_name: str
     config: Mapping[str, str]
     offset: SourceOffset | None
     slot: LiveSlot | None
     log_end: int
-    diverged: bool = False  # it is proven that the offset is from before a restore or failover
+    diverged: bool = False  # the offset is known to predate a restore or failover
 
     @property
     def database(self) -> str:
@@ -60,7 +62,7 @@ class Positions:
 
     @property
     def confirmed(self) -> int | None:
-        """confirmed_flush_lsn: the position up to which Debezium has confirmed."""
+        """The slot's confirmed_flush_lsn: the last position that Debezium has acknowledged."""
         return lsn.parsed(self.slot.confirmed_flush_lsn) if self.slot else None
 
 
@@ -70,9 +72,9 @@ class HeldTransaction:
 
     commit_at: int  # start of its COMMIT record
     rows: int
-    rows_up_to_position: int  # those at or before the requested position
+    rows_up_to_position: int  # rows at or before the requested position
     meets_position: bool  # one of its rows, except the first, is exactly at that position
-    rows_delivered: int = 0  # of a partly delivered transaction: the rows already delivered
+    rows_delivered: int = 0  # rows already delivered, if the transaction was partly delivered
 
 
 @dataclass(frozen=True, slots=True)
@@ -90,12 +92,14 @@ def read(
     *,
     diverged: Collection[int] = (),
 ) -> Positions:
-    """Read the slot, the offset that Connect has `stored`, and the end of the log, in this order.
+    """Read the slot, the stored offset and the end of the WAL, in that order.
 
-    While the connector runs, all three advance. Debezium confirms to the slot only what is stored, and stores
-    only what has been written. So when they are read in this order, slot <= offset <= end is true for a
-    healthy pipeline, and any other result shows a fault. `diverged` holds stored offsets that are known
-    to be from before a restore or failover, even if the new log has passed them. Three queries, no lock.
+    All three advance while the connector runs. Debezium confirms a position to the slot only after Connect
+    has stored it. Reading in this order therefore gives slot <= offset <= end for a healthy pipeline, and any
+    other result indicates a fault. Runs three queries and takes no locks.
+
+    `stored` fetches the offset from Connect. `diverged` lists offsets that are known to predate a restore or
+    failover, even if the new WAL has since grown past them.
     """
     name = config.get("slot.name", "debezium")
     slot = slots.read(conn, name)
@@ -105,7 +109,11 @@ def read(
 
 
 def is_diverged(conn: psycopg.Connection[Any], offset: SourceOffset | None, known: Collection[int]) -> bool:
-    """Tell whether the offset was stored before a restore or failover, even if the log has passed it."""
+    """Return whether the stored offset is known to come from the WAL history before a restore or failover.
+
+    This is the case if the offset is listed in `known`, or if its commit time contradicts the server's last
+    checkpoint. The check works even if the new WAL has grown past the offset.
+    """
     if offset is None or offset.resume_at is None:
         return False
     if offset.resume_at in known:
@@ -118,7 +126,7 @@ def is_diverged(conn: psycopg.Connection[Any], offset: SourceOffset | None, know
 
 
 def read_log_end(conn: psycopg.Connection[Any]) -> int:
-    """Read the end of the log. One query."""
+    """Return the current end of the WAL as an integer. Runs one query."""
     with psycopg.Cursor(conn) as cursor:
         row = cursor.execute(sql.get("read_log_end")).fetchone()
     assert row is not None  # a SELECT without FROM
@@ -126,7 +134,7 @@ def read_log_end(conn: psycopg.Connection[Any]) -> int:
 
 
 def config_of(definition: Definition) -> Mapping[str, str]:
-    """Return the properties that this module uses, for a connector that is not registered yet."""
+    """Build a minimal configuration for checking the offsets of a connector that is not registered yet."""
     return {
         "slot.name": definition.postgres.slot,
         "plugin.name": PLUGIN,
@@ -144,8 +152,8 @@ def peek(
 ) -> tuple[HeldTransaction, ...]:
     """Read the transactions that an idle slot still holds, without consuming them.
 
-    Decodes all WAL that the slot keeps, for time_limits.PEEK_ALL at most. Raises the psycopg error if the
-    slot is active or lost, the publication or a right is missing, or the time is up.
+    Decodes all WAL that the slot retains, with a timeout of time_limits.PEEK_ALL. Raises psycopg.Error on
+    timeout, if the slot is active or lost, or if the publication or a privilege is missing.
     """
     with conn.transaction(), conn.cursor(row_factory=class_row(HeldTransaction)) as cursor:
         cursor.execute(sql.get("set_statement_timeout"), {"milliseconds": int(time_limits.PEEK_ALL * 1000)})
@@ -170,8 +178,9 @@ def effect(
     the stored position as delivered. The exception is the first row, whose position is also that of BEGIN
     (measured on Debezium 3.7.0.Final).
 
-    Two kinds of rows are known to be delivered: those of transactions that committed before the stored
-    offset's last commit, and those up to the stored offset in the transaction that it names.
+    A row counts as already delivered if its transaction committed before the stored offset's last commit. If
+    the stored offset points into a transaction, that transaction's rows up to the offset also count as
+    delivered.
     """
     delivered_up_to = max(confirmed, (offset.lsn_commit if offset else None) or 0)
     skipped = repeated = 0
@@ -190,12 +199,15 @@ def _gone(transaction: HeldTransaction, position: int) -> int:
 
 
 def verdicts(positions: Positions) -> tuple[Finding, ...]:
-    """Return the findings about a start of the connector, worst first; never empty. Pure."""
+    """Check whether the connector can start safely, and return the findings, most severe first. Pure.
+
+    There is always at least one finding.
+    """
     return judge(state_of(positions))
 
 
 def state_of(positions: Positions) -> SlotAndOffset:
-    """Build the input of `positions.judge`."""
+    """Convert `positions` to the SlotAndOffset that `servers.positions.judge` evaluates."""
     slot, offset, config = positions.slot, positions.offset, positions.config
     state = None
     if slot is not None:

@@ -25,12 +25,15 @@ from outbox_pipeline.connect.configuration import Difference, differences, liter
 from outbox_pipeline.errors import Failed
 
 POLL_SECONDS = 0.5
-RESTART_SECONDS = 5.0  # within this time Connect shows that it has begun a restart
+RESTART_SECONDS = 5.0  # time allowed for a restart to appear in Connect's status
 
 
 @dataclass(frozen=True, slots=True)
 class Registration:
-    """What a registration would change. If Connect reports `errors`, nothing is registered."""
+    """The planned changes and validation results for registering a connector.
+
+    If `errors` is not empty, the connector is not registered.
+    """
 
     name: str
     exists: bool
@@ -41,7 +44,7 @@ class Registration:
 
     @property
     def action(self) -> str:
-        """`create`, `update`, or `none` if Connect has the same configuration already."""
+        """The required action: `create`, `update`, or `none` if the configuration is unchanged."""
         if not self.exists:
             return "create"
         return "update" if self.changes else "none"
@@ -67,10 +70,10 @@ def prepare(
     postgres_major: int | None = None,
     table: CapturedTable | None = None,
 ) -> Registration:
-    """Let Connect validate a configuration, and compare it with the registered one. Changes nothing.
+    """Validate a configuration through Connect and compare it with the registered one. Changes nothing.
 
-    `table` is the live table that the connector captures; None if it could not be read. Raises Failed if the
-    configuration is for Debezium's PostgreSQL connector and the worker does not have it.
+    `table` describes the captured table, or is None if the table could not be read. Raises Failed if the
+    configuration needs Debezium's PostgreSQL connector and that plug-in is not installed.
     """
     findings: Sequence[Finding] = ()
     if config.get("connector.class") == DEBEZIUM_POSTGRES:
@@ -88,7 +91,7 @@ def prepare(
 
 
 def unregistered(name: str, config: Mapping[str, str]) -> Registration:
-    """Check a configuration without a worker. Pure; versions and table count as unknown."""
+    """Validate a configuration offline, treating the server versions and the table as unknown. Pure."""
     ours = config.get("connector.class") == DEBEZIUM_POSTGRES
     findings = tuple(checks.check(config)) if ours else ()
     return Registration(name, False, differences({}, config), (), literal_secrets(config), findings)
@@ -118,7 +121,7 @@ _SOURCE: Final = (
 
 
 def is_working(status: ConnectorStatus) -> bool:
-    """Tell whether a connector and all of its tasks are RUNNING."""
+    """Return whether a connector and all of its tasks are RUNNING."""
     states = {status.state, *(task.state for task in status.tasks)}
     return bool(status.tasks) and states == {"RUNNING"}
 
@@ -126,10 +129,11 @@ def is_working(status: ConnectorStatus) -> bool:
 def foreign(
     live: Mapping[str, str], wanted: Mapping[str, str], definition: Definition | None
 ) -> tuple[str, ...]:
-    """Return the properties that show that a connector was not created from this configuration. Pure.
+    """Return the identifying properties that differ between the `live` and `wanted` configurations. Pure.
 
-    These are the properties of its source and, if there is a definition, those that make its records differ
-    from the contract's. Other properties may have been changed since it was created.
+    A difference means that the connector was not created from `wanted`. The properties that select the
+    connector's source are always compared. If `definition` is given, so are those that make the records
+    deviate from the contract. All others are ignored, because they may have been edited since creation.
     """
     form = [one.key for one in deviations(live, definition)] if definition is not None else []
     source = list(_SOURCE)
@@ -146,10 +150,10 @@ def reasons_to_keep(
     definition: Definition | None,
     blocked: Sequence[str],
 ) -> tuple[str, ...]:
-    """Return the reasons not to give a working connector this configuration; empty if there are none. Pure.
+    """List the reasons not to replace a working connector's configuration with `wanted`. Pure.
 
-    `findings` are about the new configuration. `blocked` names the objects that the connector reads and that
-    the plan shows as blocked.
+    `findings` are the check results for `wanted`. `blocked` describes the objects that the connector depends
+    on and that the plan reports as blocked.
     """
     found = [f"plan: {why}" for why in blocked]
     found += [f"{finding.cause}" for finding in findings if finding.severity is Severity.CRITICAL]
@@ -160,10 +164,10 @@ def reasons_to_keep(
 
 
 def save_copy(folder: Path, name: str, config: Mapping[str, str], now: datetime) -> Path:
-    """Save a configuration to a new file that only its owner may read, and return its path.
+    """Save a configuration to a new file with mode 0600, and return the path.
 
-    The file contains the literal secrets of the configuration: without them it could not be restored.
-    Raises Failed if the file cannot be written.
+    Plain-text secrets are included so that the configuration can be restored. Raises Failed if the file
+    cannot be written.
     """
     plain = re.sub(r"[^A-Za-z0-9._-]", "_", name)
     path = folder / f"{plain}.{now:%Y%m%dT%H%M%S.%fZ}.json"
@@ -181,7 +185,7 @@ def save_copy(folder: Path, name: str, config: Mapping[str, str], now: datetime)
 
 
 def await_restart(client: ConnectClient, name: str, seconds: float = 0.0) -> None:
-    """Wait until Connect stops reporting a failure after a restart or update; its status lags behind.
+    """Wait for Connect to clear the connector's stale FAILED status after a restart or update.
 
     Gives up after the longer of `seconds` and RESTART_SECONDS, because the task may have failed again.
     """
@@ -214,7 +218,7 @@ def watch_start(
 
 
 def explain(status: ConnectorStatus) -> str:
-    """Explain in one line a state other than RUNNING, or RUNNING without a task; empty if all is well."""
+    """Return a one-line explanation of why the connector is not working, or "" if it and its tasks run."""
     if status.failed:
         return status.trace_line or "failed without a trace; see the worker's log"
     if status.state == "STOPPED":

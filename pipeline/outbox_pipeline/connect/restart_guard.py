@@ -53,9 +53,9 @@ class OpenTransaction:
 
 
 def risky_types(debezium: Version | None) -> frozenset[str]:
-    """Return the types of stored offsets from which this version may lose rows.
+    """Return the offset types (BEGIN, COMMIT) at which a restart of this Debezium version can lose rows.
 
-    If the version is None, it is not known.
+    If the version is unknown (None), both types are returned.
     """
     if debezium is not None and debezium >= FIXES_COMMIT_OFFSETS:
         return frozenset({"BEGIN"})
@@ -63,9 +63,10 @@ def risky_types(debezium: Version | None) -> frozenset[str]:
 
 
 def step_back(offset: SourceOffset) -> int | None:
-    """Return a safe position to resume from instead of a risky one: one byte earlier.
+    """Return the position one byte before the stored offset, from which Debezium can resume safely.
 
-    No row is skipped or repeated: WAL records are aligned to eight bytes, so none begins there.
+    WAL records are aligned to eight bytes, so no record starts there and no row is skipped or repeated.
+    Returns None if the offset contains no position.
     """
     return None if offset.resume_at is None else offset.resume_at - 1
 
@@ -84,7 +85,7 @@ def open_transactions(conn: psycopg.Connection[Any], publication: str) -> tuple[
 def reason_to_wait(
     offset: SourceOffset | None, debezium: Version | None, transactions: Sequence[OpenTransaction]
 ) -> str:
-    """Return why a restart could lose rows now; empty if it could not. Pure."""
+    """Explain why restarting the connector now could lose rows, or return "" if it is safe. Pure."""
     if offset is None or offset.message_type not in risky_types(debezium):
         return ""
     if offset.message_type == "BEGIN":
@@ -101,27 +102,27 @@ def reason_to_wait(
 def protect(
     client: ConnectClient, name: str, action: str, database: Callable[[str], psycopg.Connection[Any]]
 ) -> None:
-    """Raise Refused if `action`, which restarts or stops the connector's task, could lose rows now.
+    """Raise Refused if stopping or restarting the connector's task now could lose rows.
 
-    `database` connects to the database with the given name; it is called only if the result depends on open
-    transactions. Changes nothing.
+    `action` is the name of the operation, for the error message. `database` opens a connection, given a
+    database name, and is called only if open transactions need to be checked. Changes nothing.
     """
     protect_slot(client, name, action)
     protect_offset(client, name, action, database)
 
 
 def drops_slot(config: Mapping[str, str] | None) -> bool:
-    """Tell whether a connector drops its slot whenever its task stops."""
+    """Return whether a connector drops its slot whenever its task stops."""
     return (config or {}).get("slot.drop.on.stop", "").strip().lower() == "true"
 
 
 def protect_slot(client: ConnectClient, name: str, action: str) -> None:
-    """Raise Refused if the connector has a task that would drop the slot when `action` stops it."""
+    """Raise Refused if stopping the connector's task would drop its slot (`slot.drop.on.stop=true`)."""
     status = client.status(name) if drops_slot(client.config(name)) else None
     if status is not None and status.tasks:
         raise Refused(
             f"{action} of connector {name} refused, rows could be lost: {DROPS_SLOT}",
-            remedy="outboxctl recover  # corrects it, and publishes the rows written meanwhile",
+            remedy="outboxctl recover  # fixes this setting and publishes the rows written meanwhile",
         )
 
 
@@ -148,7 +149,11 @@ def protect_offset(
 
 
 def running_version(client: ConnectClient, name: str) -> Version | None:
-    """Return the Debezium version of this connector; None if Connect (before 4.1) does not report it."""
+    """Return the Debezium version that the connector runs.
+
+    Connect does not report this before 4.1. The fallback is the newest version installed on the worker, or
+    None if there is none.
+    """
     status = client.status(name)
     if status is not None and status.version:
         return Version.parse(status.version)
@@ -156,9 +161,10 @@ def running_version(client: ConnectClient, name: str) -> Version | None:
 
 
 def remedy(name: str, offset: SourceOffset, *, stopped: bool) -> str:
-    """Return what to do instead of the refused action. Pure.
+    """Return instructions for moving the connector off an offset that is unsafe to restart from. Pure.
 
-    The offset of a stopped connector changes only by a command.
+    If the connector is running, the advice is to wait for the offset to advance. If it is `stopped`, the
+    offset must be set manually.
     """
     position = step_back(offset)
     if position is None:

@@ -1,7 +1,7 @@
-"""Detect a connector whose task failed because a message or row is too large for a record or for memory.
+"""Detect a connector that failed because a message or row exceeds Kafka's size limit or available memory.
 
-Its slot and offset are valid, but every restart reads the same message again. The task's trace shows the
-failure. If the slot keeps little WAL, the message is looked up there.
+The slot and offset are valid, but every restart fails on the same message. The failure is recognized from the
+task's stack trace. If the slot retains only a small amount of WAL, that WAL is searched for the message.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ PEEK_BYTES = 256 * 1024 * 1024  # of WAL; the server keeps a whole message in me
 
 
 def is_sign(trace_line: str) -> bool:
-    """Tell whether a task failed because a message or row was too large. Pure."""
+    """Return whether a task failed because a message or row was too large. Pure."""
     return any(sign in trace_line for sign in SIGNS)
 
 
@@ -37,10 +37,10 @@ def look(
     status: ConnectorStatus | None,
     positions: Positions,
 ) -> Finding | None:
-    """Return a finding if a message or row that is too large stopped the connector, else None.
+    """Return a finding if the connector failed on an oversized message or row, otherwise None.
 
-    Decodes the WAL that an idle slot keeps, if it is at most PEEK_BYTES, for at most
-    time_limits.PEEK_LARGEST; consumes nothing.
+    To identify the message, peeks at the inactive slot without consuming it. This step is skipped if the slot
+    retains more than PEEK_BYTES of WAL, and times out after time_limits.PEEK_LARGEST.
     """
     if status is None or not status.failed or not is_sign(status.trace_line):
         return None

@@ -30,7 +30,7 @@ _NO_SUCH_PATH = "HTTP 404 Not Found"  # Jersey's own text; Connect's 404 answers
 
 
 class NotKafkaConnect(Unreachable):
-    """Another service answers at connect.url, or Kafka Connect has another path there."""
+    """The response did not come from Kafka Connect: connect.url points to the wrong service or path."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -54,11 +54,11 @@ class HttpAnswer:
 
 
 class ReadOnlyConnect(Refused):
-    """An operator manages the connector, and Connect's REST API accepts no change from us."""
+    """Connect's REST API rejected a write, and the connector is managed by a Kubernetes operator."""
 
 
 class _Bearer(AuthBase):
-    """Send a bearer token. With an auth object, requests does not read ~/.netrc."""
+    """Bearer token authentication. Using an auth object stops `requests` from reading ~/.netrc."""
 
     def __init__(self, token: str) -> None:
         self._token = token
@@ -107,12 +107,12 @@ class Transport:
         params: Mapping[str, str] | None = None,
         timeout: float | None = None,
     ) -> HttpAnswer:
-        """Send a request and return the answer if its status is 2xx, 400 or 404.
+        """Send a request and return the response if its status is 2xx, 400 or 404.
 
-        Retries with a growing delay, for `patience` seconds at most, while the workers rebalance (409), start
-        (503) or cannot reach their leader (500). Raises Unreachable if there is no answer, NotKafkaConnect if
-        another service answers, LoginFailed or AccessDenied if Connect denies access, and Failed for other
-        errors.
+        Retries with backoff for up to `patience` seconds while the workers are rebalancing (409), starting
+        (503) or unable to reach their leader (500). Raises Unreachable if there is no response,
+        NotKafkaConnect if another service responds, LoginFailed or AccessDenied if Connect denies access, and
+        Failed otherwise.
         """
         deadline, delays = self.clock() + self._patience, growing_delays()
         while True:
@@ -158,7 +158,7 @@ class Transport:
     def _read(self, method: str, path: str, response: requests.Response, content: bytes | None) -> HttpAnswer:
         if self._by_operator and method != "GET" and response.status_code in (401, 403, 405):
             raise ReadOnlyConnect(
-                f"may only be read ({response.status_code}), and a Kubernetes operator manages the connector",
+                f"is read-only ({response.status_code}), and a Kubernetes operator manages the connector",
                 where=self.where,
                 remedy="make this change through its KafkaConnector resource",
             )
@@ -206,7 +206,10 @@ class Transport:
 
 
 def _address(url: str) -> SplitResult:
-    """Parse an address. The error does not contain it, because it may hold a password."""
+    """Parse an HTTP(S) URL, raising DefinitionError if it is invalid.
+
+    The error message omits the URL, which may contain a password.
+    """
     try:
         split = urlsplit(url)
         usable = split.scheme in ("http", "https") and bool(split.hostname) and split.port != 0
@@ -231,7 +234,7 @@ def growing_delays() -> Iterator[float]:
 
 
 def _is_temporary(answer: HttpAnswer) -> bool:
-    """Tell whether the same request may succeed if it is repeated soon."""
+    """Return whether the same request may succeed if it is repeated soon."""
     if answer.status == 409:
         return "already exists" not in answer.message
     if answer.status == 500:
@@ -240,10 +243,10 @@ def _is_temporary(answer: HttpAnswer) -> bool:
 
 
 def _from_starting_server(answer: HttpAnswer) -> bool:
-    """Tell whether a 404 comes from the worker's web server, which listens before Connect is ready.
+    """Return whether the response is a 404 from a worker that is still starting.
 
-    Connect's errors contain `error_code`; those of the web server, Jetty, contain `url` and `status`
-    (measured on Kafka 4.3.1 while a worker started).
+    The worker's web server (Jetty) accepts requests before Connect is ready. Jetty's errors contain `url` and
+    `status`, whereas Connect's contain `error_code` (measured on Kafka 4.3.1).
     """
     return answer.status == 404 and isinstance(answer.body, Mapping) and "error_code" not in answer.body
 
@@ -262,7 +265,7 @@ def _remedy_of(answer: HttpAnswer) -> str:
 
 def _tls_remedy(reason: str) -> str:
     if "expired" in reason:
-        return "renew the certificate that has expired: the worker's, or one of connect.auth"
+        return "renew the certificate that has expired: the worker's, or one configured in connect.auth"
     if "mismatch" in reason:
         return "put a host name that is in the worker's certificate into connect.url"
     return "check connect.auth.ca_file, and connect.auth.cert_file where the server asks for one"

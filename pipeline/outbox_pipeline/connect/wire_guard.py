@@ -1,7 +1,7 @@
-"""Refuse to publish without the connector if the connector writes records in another format.
+"""Check that the connector uses the definition's record format before publishing to Kafka directly.
 
-Relay, replay, recover and switch publish the definition's records. If the connector is configured to write
-other records, the same event could exist with two keys, in two partitions and in two formats.
+The relay, replay, recover and switch commands build records in the definition's format. If the connector used
+a different format, the same event could appear with two keys, in two partitions and in two formats.
 """
 
 from __future__ import annotations
@@ -19,9 +19,9 @@ from outbox_pipeline.servers.row_format import ONLY_THE_CONNECTOR
 def refuse_other_form(definition: Definition, client: ConnectClient | None) -> None:
     """Raise Refused if the connector's record format differs from the definition's.
 
-    Checks both the rendered and the registered configuration. If `client` is None, no connector publishes, so
-    only the rendered configuration is checked. The message names the property and its effect. Raises
-    Unreachable.
+    Checks both the configuration rendered from the definition and the one registered in Connect. Pass None as
+    `client` to skip the second check when no connector is publishing. The error identifies the property and
+    its effect. Raises Unreachable if Connect does not respond.
     """
     for shard in definition.shards:
         refuse(render_for_oldest(shard), shard, "connect.config")
@@ -31,7 +31,7 @@ def refuse_other_form(definition: Definition, client: ConnectClient | None) -> N
 
 
 def refuse(config: Mapping[str, str], definition: Definition, where: str) -> None:
-    """Raise Refused for a configuration that produces other records than the definition's. Pure."""
+    """Raise Refused if `config` produces a different record format than the definition specifies. Pure."""
     found = deviations(config, definition)
     if found:
         others = f" (also {', '.join(one.key for one in found[1:])})" if found[1:] else ""

@@ -1,8 +1,8 @@
 """Compare the ids of rows in tables with the ids of records in topics, in constant memory.
 
-Only this module decides which rows are published; audit, recover, switch, prune and the start of a relay use
-it. Ids are spooled to temporary files, 16 bytes each, and compared one bucket at a time, so memory use is the
-same for a thousand ids and for a hundred million.
+This is the only module that determines which rows have been published. It is used by audit, recover, switch,
+prune and relay startup. Ids are spooled to temporary files, 16 bytes each, and compared one bucket at a time,
+so memory use is the same for a thousand ids and for a hundred million.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ CLOCK_TOLERANCE: Final = timedelta(hours=1)
 
 @dataclass(frozen=True, slots=True)
 class ComparedIds:
-    """The ids of rows and of records in one bucket. An id falls into the same bucket on both sides."""
+    """The outbox row ids and Kafka record ids in one hash bucket. Equal ids always share a bucket."""
 
     rows: set[bytes]
     records: list[bytes]  # in the order of the topics; an id that was published twice appears twice
@@ -45,7 +45,7 @@ class ComparedIds:
 
     @property
     def missing(self) -> set[bytes]:
-        """The ids of rows that are in no topic."""
+        """The ids of rows that were not found in any topic."""
         return self.rows.difference(self.records)
 
 
@@ -56,7 +56,7 @@ def compare(rows: Spool, records: Spool) -> Iterator[ComparedIds]:
 
 
 def missing_ids(ids: set[bytes], chunks: Iterator[list[bytes]]) -> set[bytes]:
-    """Return those of `ids` that are in none of the chunks. Stops once all are found."""
+    """Return the subset of `ids` not found in any chunk. Reading stops as soon as all ids are found."""
     missing = set(ids)
     for chunk in chunks:
         missing.difference_update(chunk)
@@ -68,9 +68,10 @@ def missing_ids(ids: set[bytes], chunks: Iterator[list[bytes]]) -> set[bytes]:
 def missing_in_topics(
     definition: Definition, shape: OutboxShape, ids: set[bytes], oldest: datetime, own: OwnTopics | None
 ) -> set[bytes]:
-    """Return those of `ids` that are in no topic. Stops once all are found.
+    """Return the subset of `ids` not found in any of the pipeline's topics.
 
-    `oldest` is the time of the oldest of these events. Raises Unreachable.
+    `oldest` is the timestamp of the oldest of these events. The search starts shortly before that time, falls
+    back to the beginning of the topics, and stops as soon as all ids are found. Raises Unreachable.
     """
     missing = ids
     for begin in (oldest - CLOCK_TOLERANCE, None):
@@ -91,16 +92,19 @@ def spooled_rows(
     until: int | None = None,
     shard: CaptureShard | None = None,
 ) -> Iterator[Spool]:
-    """Spool the ids of rows from one snapshot (see `in_tables.read`), for the duration of a block."""
+    """Yield a temporary Spool with the row ids of `tables`, read from a single snapshot.
+
+    See `in_tables.read` for the filter arguments.
+    """
     with temporary_spool() as rows:
         in_tables.read(conn, shape, tables, since, rows, until=until, shard=shard)
         yield rows
 
 
 class SpooledTopics:
-    """The ids of a pipeline's records, spooled by `read_on`. Use it as a context manager.
+    """A context manager that collects the event ids in a pipeline's topics into temporary files.
 
-    The arguments are those of `Topics`.
+    Call `read_on` to fill the `ids` spool. The constructor takes the same arguments as `Topics`.
     """
 
     def __init__(
@@ -127,7 +131,7 @@ class SpooledTopics:
         self._opened.close()
 
     def read_on(self) -> int:
-        """Read up to the current end of every topic; a further call reads only newer records.
+        """Spool ids up to the current end of every topic, continuing from where the previous call stopped.
 
         Returns the number of ids spooled so far. Raises Unreachable.
         """

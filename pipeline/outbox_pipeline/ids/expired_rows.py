@@ -27,10 +27,10 @@ def refuse(
     *,
     sleep: Callable[[float], None] = time.sleep,
 ) -> None:
-    """Raise Refused if a row that is missing from the topics is older than a row that is in a topic.
+    """Raise Refused if rows missing from the topics may have been delivered and then removed by Kafka.
 
-    Also refuses if all rows are missing and retention has trimmed the topics. `records` must have been read
-    after `rows`.
+    This is suspected if a missing row is older than a published row, or if all rows are missing and retention
+    has deleted records from the topics. `records` must have been read after `rows`.
     """
     published = _ranges(conn, shape, (part.published for part in compare(rows, records.ids)), None)
     newest = max((last for _, _, last in published), default=None)
@@ -50,15 +50,18 @@ def refuse(
             f"{sum(counts):,} rows (column {shape.columns['position']}: {min(firsts)} to {max(lasts)}) are "
             "in no topic, but Kafka may have removed their records after delivery",
             where=f"table {shape.table}",
-            remedy="run the command again with --delivered-until N, where N is the last of them that your "
-            "consumers have received; 0 publishes them all",
+            remedy="run the command again with --delivered-until N, where N is the position of the last "
+            "row that your consumers have received; 0 publishes them all",
         )
 
 
 def _ranges(
     conn: Connection, shape: OutboxShape, groups: Iterable[set[bytes]], before: int | None
 ) -> Iterator[tuple[int, int, int]]:
-    """Yield the number of rows with these ids and their lowest and highest position, chunk by chunk."""
+    """Yield (row count, lowest position, highest position) for each chunk of the ids in `groups`.
+
+    If `before` is given, only rows with a lower position are counted.
+    """
     query = shape.statement("ids_read_position_range")
     for ids in map(list, groups):
         for at in range(0, len(ids), CHUNK):

@@ -1,8 +1,10 @@
-"""The table OUTBOX_gap: it stores gaps beside the outbox until an audit by ids has closed them.
+"""Store gaps (periods in which outbox rows may have been skipped) in the table `<outbox>_gap`.
 
-`apply` creates it. Every command that finds a gap writes it there (the watch, `status`, `doctor`, `apply`,
-`connectors offsets`), so the gap survives a restart and every other watch sees it. Only SELECT, INSERT and
-UPDATE on this table are needed.
+A gap ends when its cause is repaired. It stays open until an audit confirms that no row is missing.
+
+`apply` creates the table. Every command that detects a gap records it (`watch`, `status`, `doctor`, `apply`,
+`connectors offsets`), so gaps survive restarts and are visible to all `watch` processes. These commands need
+only SELECT, INSERT and UPDATE on the table.
 """
 
 from __future__ import annotations
@@ -42,7 +44,7 @@ class AuditedMoment:
 
 
 def relation(table: TableName) -> dict[str, str]:
-    """Return schema and name of an outbox's gap table, as parameters of `gap_find`."""
+    """Return the schema and name of an outbox's gap table, as parameters for the `gap_find` query."""
     return {"schema": table.schema, "gap": f"{table.name}_gap"}
 
 
@@ -52,7 +54,7 @@ def name_of(table: TableName) -> sql.Identifier:
 
 
 def create(conn: Connection, definition: Definition) -> bool:
-    """Create the gap table if it is missing; tell whether it was created. Raises psycopg errors."""
+    """Create the gap table if it is missing, and return whether it was created. Raises psycopg errors."""
     if exists(conn, definition):
         return False
     # If two sessions create the table at once, IF NOT EXISTS lets the second fail on the catalog's index.
@@ -64,18 +66,24 @@ def create(conn: Connection, definition: Definition) -> bool:
 
 
 def exists(conn: Connection, definition: Definition) -> bool:
-    """Tell whether the gap table exists. One query."""
+    """Return whether the gap table exists, using a single query."""
     return conn.execute(statements.get("gap_find"), relation(definition.outbox.table)).fetchone() is not None
 
 
 def usable(conn: Connection, definition: Definition) -> bool:
-    """Tell whether the gap table exists and runs no code of an untrusted role. Two queries."""
+    """Return whether the gap table exists and can be used without running an untrusted role's code.
+
+    Runs two queries.
+    """
     table = name_of(definition.outbox.table).as_string(conn)
     return exists(conn, definition) and not trust.find_untrusted(conn, [table])
 
 
 def open_gaps(conn: Connection, definition: Definition) -> tuple[Gap, ...]:
-    """Read the gaps that are not closed, oldest first; none if the table is missing or may not be read."""
+    """Return the gaps that have not been closed, oldest first within each shard.
+
+    The result is empty if the gap table is missing or untrusted, or if the role is not allowed to read it.
+    """
     try:
         shards = definition.shards if usable(conn, definition) else ()
         rows = [_run(conn, shard, "gap_read_open") for shard in shards]
@@ -85,12 +93,12 @@ def open_gaps(conn: Connection, definition: Definition) -> tuple[Gap, ...]:
 
 
 def diverged_offsets(conn: Connection, definition: Definition) -> frozenset[int]:
-    """Read the stored offsets that are known to be from before a restore or failover of the server."""
+    """Return the connector offsets that open gaps mark as predating a database restore or failover."""
     return frozenset(gap.position for gap in open_gaps(conn, definition) if gap.position is not None)
 
 
 def begin(conn: Connection, definition: Definition, gap: Gap, seen_at: float) -> None:
-    """Store a gap that has not ended. `seen_at` is when it was found, by the server's clock."""
+    """Record the start of an ongoing gap. `seen_at` is the detection time on the database server's clock."""
     _run(
         conn,
         definition,
@@ -105,14 +113,14 @@ def begin(conn: Connection, definition: Definition, gap: Gap, seen_at: float) ->
 
 
 def end(conn: Connection, definition: Definition, gap: Gap) -> None:
-    """Store the end of a gap."""
+    """Record the end time and row count of an ongoing gap."""
     _run(conn, definition, "gap_end", code=gap.code, ended_at=gap.ended_at, events=gap.events)
 
 
 def add(conn: Connection, definition: Definition, gap: Gap, *, closed_by: str | None = None) -> None:
-    """Store a gap that has ended.
+    """Record a gap that has already ended.
 
-    With `closed_by` it is stored as closed for that reason, because no row was skipped.
+    If no row was skipped, pass a reason in `closed_by` to record the gap as already closed.
     """
     _run(
         conn,
@@ -129,9 +137,9 @@ def add(conn: Connection, definition: Definition, gap: Gap, *, closed_by: str | 
 
 
 def add_late_publication(conn: Connection, definition: Definition) -> None:
-    """Store a gap if the publication is known to be newer than WAL that the slot still has to read.
+    """Record a gap if the slot still has to decode WAL from before the publication was created or changed.
 
-    PostgreSQL 18 only: earlier versions refuse to decode such WAL instead of skipping its rows.
+    This applies from PostgreSQL 18 on, which skips the rows in such WAL. Earlier versions raise an error.
     """
     if postgres.server_major(conn) < 18 or not usable(conn, definition):
         return
@@ -143,7 +151,10 @@ def add_late_publication(conn: Connection, definition: Definition) -> None:
 
 
 def settle(conn: Connection, definition: Definition, gap: Gap) -> None:
-    """Close a gap in which no row was written after all, or correct the number of its rows."""
+    """Update the row count of a gap that was stored as empty, and close the gap if it really is empty.
+
+    If no rows were seen but a transaction from that period is still open, the count becomes unknown instead.
+    """
     _run(conn, definition, "gap_settle", id=gap.id, events=gap.events)
 
 
@@ -158,14 +169,17 @@ def moment(conn: Connection) -> AuditedMoment:
 
 
 def end_all(conn: Connection, definition: Definition) -> None:
-    """Store that all gaps end now, because their causes are repaired. Does nothing without a gap table."""
+    """Mark all ongoing gaps as ended at the current time.
+
+    Call this once their causes have been repaired. Does nothing if there is no gap table.
+    """
     if usable(conn, definition):
         for shard in definition.shards:
             _run(conn, shard, "gap_end_all")
 
 
 def move(conn: Connection, old: Definition, successor: Definition) -> None:
-    """End the open gaps of a shard that is being removed, and assign them to a shard that replaces it."""
+    """Mark the open gaps of the retired shard `old` as ended, and reassign them to `successor`."""
     if open_gaps(conn, old):
         end_all(conn, old)
         _run(conn, old, "gap_move", successor=successor.postgres.slot)
@@ -179,7 +193,7 @@ def await_writers(
     clock: Callable[[], float] = time.monotonic,
     sleep: Callable[[float], None] = time.sleep,
 ) -> None:
-    """Wait until the transactions that were open when the last gap ended are over, `seconds` at most."""
+    """Wait up to `seconds` for all transactions that were open at the end of the latest gap to finish."""
     if not usable(conn, definition):
         return
     deadline = clock() + seconds
@@ -197,7 +211,7 @@ def close(
     *,
     since: datetime | None = None,
 ) -> int:
-    """Close the gaps that ended before the time `upto`, and return their number.
+    """Close the gaps that ended before the audit snapshot `upto`, and return how many were closed.
 
     A gap stays open while any transaction that was open when the gap ended is still running: the audit has
     not seen that transaction's rows, which may be missing from the topics. With `since`, only later events
@@ -211,7 +225,10 @@ def close(
 
 
 def close_all(conn: Connection, definition: Definition, by: str) -> None:
-    """Close every gap, because all rows that are in no topic are about to be published."""
+    """End and close all gaps, recording `by` as the reason.
+
+    Call this only when all rows missing from the topics are about to be published.
+    """
     end_all(conn, definition)
     close(conn, definition, replace(moment(conn), oldest=_NO_LATER), by)
 
@@ -222,7 +239,7 @@ def forget(conn: Connection, definition: Definition) -> None:
 
 
 def session(definition: Definition, application_name: str) -> Connection:
-    """Open a short session for writing gaps, as `postgres.as_admin` does."""
+    """Open an administrator connection for recording gaps. See `postgres.as_admin`."""
     return postgres.as_admin(definition, application_name)
 
 

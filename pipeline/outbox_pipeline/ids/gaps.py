@@ -1,9 +1,9 @@
-"""A gap: an interval in which rows were written to the outbox that may be in no topic. Pure.
+"""Represent gaps: periods in which outbox rows may have been skipped instead of published to Kafka.
 
-A slot skips rows without any error: while the publication is missing or does not contain the table, while the
-slot does not exist, and if the slot or the offset was moved forward. Once the cause is repaired, nothing on
-the servers shows that rows are missing. So each gap is stored (`gap_table`) until an audit by ids has found
-that no row is missing.
+Rows are skipped silently if the publication is missing or does not include the table, if the slot does not
+exist, or if the slot or the offset is moved forward. Once the cause is repaired, the servers show no trace of
+the loss. Each gap is therefore stored (see `gap_table`) until an audit has compared ids and found no missing
+rows. This module performs no I/O.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ EVENTS_MISSING = "events_missing"
 
 
 class GapCode(StrEnum):
-    """The causes of gaps, as they are stored. These values never change."""
+    """The possible causes of a gap. The values are stored in the database and must never change."""
 
     PUBLICATION_MISSING = "publication_missing"
     TABLE_NOT_PUBLISHED = "table_not_published"
@@ -45,7 +45,10 @@ _UNPROVEN = frozenset({GapCode.PUBLICATION_REMADE, GapCode.SLOT_CREATED})
 
 @dataclass(frozen=True, slots=True)
 class Gap:
-    """A gap as it is stored. Times are epoch seconds by the database server's clock."""
+    """A period in which outbox rows may have been skipped instead of published.
+
+    Times are epoch seconds on the database server's clock.
+    """
 
     code: str  # a GapCode, or one that a later version has stored
     cause: str  # the cause, as the beginning of a sentence
@@ -92,7 +95,7 @@ class Gap:
 
 
 def read_gap(raw: Mapping[str, Any]) -> Gap:
-    """Read a gap from the JSON of the table."""
+    """Build a Gap from a row of the gap table, given as a JSON object."""
     return Gap(
         code=str(raw["code"]),
         cause=str(raw["cause"]),
@@ -106,7 +109,7 @@ def read_gap(raw: Mapping[str, Any]) -> Gap:
 
 
 def described(gaps: Sequence[Gap]) -> str:
-    """Describe one or more gaps in one line: the worst one in full, and the number of the others."""
+    """Return a one-line summary that describes the most severe gap and counts the remaining gaps."""
     first = max(gaps, key=lambda gap: (gap.severity is Severity.CRITICAL, gap.events or 0))
     if len(gaps) == 1:
         return str(first)

@@ -1,6 +1,6 @@
 """Find which delivered events a consumer has applied, in constant memory.
 
-An inbox may know an event by another id than the outbox does, so both ids are spooled as a pair.
+An event's id in the consumer's inbox can differ from its id in the outbox, so both ids are spooled as a pair.
 """
 
 from __future__ import annotations
@@ -14,7 +14,8 @@ from confluent_kafka import Message
 
 from outbox_pipeline.ids.spool import ID_BYTES, Spool, temporary_spool
 
-# Given a record and its id in the outbox: the ids of which an inbox has to hold one; none if it is ignored.
+# Maps a record and its outbox id to its possible inbox ids. The inbox must contain at least one of them.
+# The result is empty if the consumer ignores the record.
 InboxIds: TypeAlias = Callable[[Message, bytes], Sequence[bytes]]
 
 
@@ -27,13 +28,13 @@ class ExpectedEvents:
     pairs: Spool  # an id in the inbox, followed by the id in the outbox
 
     def add(self, records: Sequence[tuple[Message, bytes]]) -> None:
-        """Add the records that the consumer handles. `records` holds pairs of a record and its outbox id."""
+        """Add (record, outbox id) pairs to the expected events, skipping records the consumer ignores."""
         pairs = [stored + one for message, one in records for stored in self.inbox_ids(message, one)]
         self.pairs.add(pairs)
         self.ids.add(pair[ID_BYTES:] for pair in pairs)
 
     def compare(self, inbox: Spool) -> Iterator[tuple[set[bytes], set[bytes]]]:
-        """Yield the outbox ids of the applied and of the unapplied events, bucket by bucket."""
+        """Compare the expected events with `inbox`, yielding (applied, unapplied) outbox ids per bucket."""
         with temporary_spool() as applied:
             for pairs, stored in zip(
                 self.pairs.buckets(2 * ID_BYTES), map(set, inbox.buckets()), strict=True
@@ -45,6 +46,6 @@ class ExpectedEvents:
 
 @contextmanager
 def expected_events(inbox_ids: InboxIds) -> Iterator[ExpectedEvents]:
-    """Collect expected events in temporary files, for the duration of a block."""
+    """Yield an empty ExpectedEvents backed by temporary files that are deleted when the block exits."""
     with temporary_spool() as ids, temporary_spool() as pairs:
         yield ExpectedEvents(inbox_ids, ids, pairs)

@@ -1,4 +1,4 @@
-"""Read ids from tables, packed by the server: each row of the result holds thousands of ids."""
+"""Read event ids from tables in bulk. PostgreSQL concatenates thousands of ids into each result row."""
 
 from __future__ import annotations
 
@@ -32,10 +32,10 @@ def read(
     until: int | None = None,
     shard: CaptureShard | None = None,
 ) -> None:
-    """Read the ids of all rows of several tables with the outbox's columns, from one snapshot.
+    """Read the row ids of `tables` into the spool `into`, using a single snapshot.
 
-    `since` limits them to events that occurred since then, `until` to rows up to this position, `shard` to
-    the rows of that shard. Runs in its own read-only transaction. Raises psycopg errors.
+    The tables must have the outbox's columns. The optional filters are `since` (earliest event time), `until`
+    (highest position) and `shard`. Runs in its own read-only transaction. Raises psycopg errors.
     """
     of_shard = beside_parameters(shard_filter.condition(shard, shape.columns.get("aggregate_id", "")))
     compose = partial(shape.statement, of_shard=of_shard)

@@ -38,16 +38,17 @@ from outbox_pipeline.servers.kafka import (
 from outbox_pipeline.servers.outbox_shape import OutboxShape
 
 BATCH: Final = 2000
-# The client reconnects by itself, and it reads without a right on its group, which it never joins.
+# The client reconnects by itself, and it needs no ACL on its group, which it never joins.
 _HARMLESS: Final = (KafkaError._ALL_BROKERS_DOWN, KafkaError.GROUP_AUTHORIZATION_FAILED)
 _ID, _OCCURRED_AT = HEADERS.index("id"), HEADERS.index("occurred_at")
 
 
 class Topics:
-    """A reader of every event topic of a pipeline. Joins no group and commits nothing.
+    """A context manager that reads event ids from all event topics of a pipeline.
 
-    Starts at the first record whose timestamp is `begin` or later, and leaves out events that occurred before
-    `since` and topics that are not `own`. Adds the records to `expected`. Use it as a context manager.
+    It does not join a consumer group or commit offsets. Reading starts at the first record with a timestamp
+    of `begin` or later. Events that occurred before `since` are skipped. If `own` is given, only the topics
+    that it selects are read. If `expected` is given, the records are also added to that collection.
     """
 
     def __init__(
@@ -145,13 +146,13 @@ class Topics:
         self._consumer.assign([TopicPartition(*at, offset) for at, offset in self._next.items()])
 
     def to_the_end(self, *, clock: Callable[[], float] = time.monotonic) -> Iterator[list[bytes]]:
-        """Read the ids of all records, at least up to the present end of each partition.
+        """Yield batches of event ids until every partition has been read at least to its current end.
 
-        Called again, it continues from there and includes topics created since. Raises Unreachable, also if
-        nothing arrives for time_limits.ID_READER_SILENCE.
+        A later call resumes where this call stopped and includes newly created topics. Raises Unreachable if
+        Kafka fails or sends nothing for time_limits.ID_READER_SILENCE seconds.
 
-        The end is also detected by comparing positions: librdkafka reports the end of a partition only after
-        a fetch without a record, so never while records keep arriving within fetch.wait.max.ms.
+        The end is detected from offsets as well as from EOF events. librdkafka reports EOF only after an
+        empty fetch, which never happens while records keep arriving within fetch.wait.max.ms.
         """
         self._assign()
         last_answer = clock()
@@ -165,14 +166,14 @@ class Topics:
                 raise unreachable(self._servers, self._reasons)
 
     def _compare_positions(self) -> None:
-        """Mark the partitions that have been read up to their end at the time of the assignment."""
+        """Mark each partition as finished once it reaches the end offset recorded when it was assigned."""
         left = [TopicPartition(*at) for at in self._ends if at not in self._ended]
         for part in self._consumer.position(left) if left else []:
             if part.offset >= self._ends[part.topic, part.partition]:
                 self._ended.add((part.topic, part.partition))
 
     def trimmed(self) -> bool:
-        """Tell whether retention has removed records of any partition. Raises Unreachable."""
+        """Return whether retention has removed records of any partition. Raises Unreachable."""
         self._assign()
         try:
             for at in self._next:
@@ -186,7 +187,7 @@ class Topics:
         return False
 
     def more(self, seconds: float, awaited: Container[bytes] = ()) -> list[bytes]:
-        """Read the ids of records that arrive within `seconds`.
+        """Wait up to `seconds` for the next batch of records, and return their event ids.
 
         Only records whose ids are in `awaited` are added to the expected events.
         """
@@ -205,7 +206,7 @@ class Topics:
         return [one for _, one in records]
 
     def _ids(self, messages: list[Message]) -> list[bytes]:
-        """Read the ids of records; a record of another producer has none."""
+        """Return the event ids of `messages`, skipping records that have no id or predate `since`."""
         found: list[bytes] = []
         since, take, contract = self._since, found.append, self._contract
         for message in messages:
@@ -233,7 +234,11 @@ class Topics:
         return found
 
     def _unusual(self, message: Message, headers: Headers | None) -> list[bytes]:
-        """Read the id of a record that does not follow the contract, if it has one."""
+        """Return a list with the event id of a record whose headers are not in the standard format.
+
+        The list is empty if the record has no id or predates `since`. Partition EOF and error messages are
+        also handled here.
+        """
         if message.error() is not None:
             self._check(message)
             return []
@@ -255,5 +260,8 @@ class Topics:
 
 
 def internal_topics(definition: Definition) -> set[str]:
-    """Return the pipeline's topics that hold no events, although the template may match them."""
+    """Return the names of the logical message topics and the relay progress topic.
+
+    These topics hold no events, even if their names match the `kafka.topic` template.
+    """
     return {*(shard.message_topic for shard in definition.whole.shards), f"{definition.pipeline}.relay"}

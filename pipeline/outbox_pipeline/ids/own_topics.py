@@ -17,7 +17,10 @@ Connection = psycopg.Connection[TupleRow]
 
 
 class OwnTopics:
-    """The topics of the aggregate types that the definition names or that have a row in one of `tables`."""
+    """A filter that selects the topics belonging to one pipeline.
+
+    A topic belongs to the pipeline if its aggregate type is listed in the definition or occurs in `tables`.
+    """
 
     def __init__(
         self, conn: Connection, definition: Definition, shape: OutboxShape, tables: Sequence[sql.Identifier]
@@ -48,9 +51,10 @@ class OwnTopics:
 
 
 def for_proof(conn: Connection, definition: Definition, shape: OutboxShape) -> OwnTopics | None:
-    """Return the topics in which finding a row's id proves its delivery; None means any topic.
+    """Return a filter for the topics to search when verifying that rows were delivered.
 
-    A UUID is unique across outboxes, but an id such as 17 may also belong to an event of another outbox.
+    Returns None (no filter) if the ids are UUIDs, which are unique across outboxes. An id such as 17 could
+    also belong to another outbox, so it proves delivery only in this pipeline's own topics.
     """
     if shape.id_kind is IdKind.UUID:
         return None

@@ -1,8 +1,9 @@
-"""Store who publishes an outbox, the connector or the relay: the two must never publish the same outbox.
+"""Track whether the connector or the relay publishes an outbox, so that they never both publish it.
 
-A slot shows that the connector publishes. Once the slot is dropped, nothing in PostgreSQL shows that rows
-still in the outbox have been published. So the last publisher is stored in the table OUTBOX_road. A relay
-starts only if the relay was the last publisher, or if it is proven that no row of the outbox is in a topic.
+While the replication slot exists, the connector is the publisher. Once the slot is dropped, nothing in
+PostgreSQL shows that the remaining outbox rows were already published. The last publisher is therefore stored
+in the table `<outbox>_road`. A relay starts only if it was the last publisher, or if none of the outbox's
+rows are in a topic.
 """
 
 from __future__ import annotations
@@ -41,13 +42,13 @@ def slot_seen(slot: str) -> str:
 
 
 def read_stored(conn: Connection, definition: Definition) -> Publisher | None:
-    """Read the stored publisher; None if none has been stored. Two queries, no lock."""
+    """Return the recorded publisher, or None if there is none. Runs two queries and takes no lock."""
     row = _run(conn, definition, "publisher_read") if _table_exists(conn, definition) else None
     return Publisher(str(row[0])) if row else None
 
 
 def read_current(conn: Connection, definition: Definition) -> Publisher | None:
-    """Return the current publisher: the connector if its slot exists, even lost, else the stored one."""
+    """Return CDC if the connector's slot exists (even if invalidated), otherwise the recorded publisher."""
     if slots.find_any(conn, definition):
         return Publisher.CDC
     return read_stored(conn, definition)
@@ -59,7 +60,10 @@ def _table_exists(conn: Connection, definition: Definition) -> bool:
 
 
 def create_table(conn: Connection, definition: Definition) -> None:
-    """Create the table for the publisher, empty. If it exists, no right on its schema is needed."""
+    """Create the empty table that records the outbox's publisher, unless it already exists.
+
+    No privilege on the schema is needed if the table exists.
+    """
     if _table_exists(conn, definition):
         return
     # If two sessions create the table at once, IF NOT EXISTS lets the second fail on the catalog's index.
@@ -68,7 +72,10 @@ def create_table(conn: Connection, definition: Definition) -> None:
 
 
 def write(conn: Connection, definition: Definition, new: Publisher, why: str) -> None:
-    """Store the publisher of the outbox. Does not store the relay while the connector's slot exists."""
+    """Record `new` as the outbox's publisher, with `why` as the reason.
+
+    An attempt to record the relay is ignored while the connector's slot exists.
+    """
     create_table(conn, definition)
     # Another role may have created it since this session began.
     trust.refuse_first(trust.find_untrusted_of_outbox(conn, definition.outbox.table, definition.outbox.owner))
@@ -76,22 +83,22 @@ def write(conn: Connection, definition: Definition, new: Publisher, why: str) ->
 
 
 def store_connector(conn: Connection, definition: Definition, why: str) -> None:
-    """Store the connector as the publisher, if the relay is the stored publisher."""
+    """Change the recorded publisher to the connector if it is currently the relay."""
     if read_stored(conn, definition) is Publisher.RELAY:
         write(conn, definition, Publisher.CDC, why)
 
 
 def drop_stored(conn: Connection, definition: Definition) -> None:
-    """Drop the table with the stored publisher of an outbox that no longer exists."""
+    """Drop the table that records the publisher. Call this after the outbox itself has been dropped."""
     _run(conn, definition, "publisher_drop_table")
 
 
 def admit_relay(conn: Connection, definition: Definition, *, restored: bool = False) -> None:
-    """Store the relay as the publisher, or raise Refused if it could publish rows a second time.
+    """Record the relay as the publisher, or raise Refused if it could republish delivered rows.
 
-    `restored` means that Kafka has later batches than this database, as after restoring an older backup; then
-    the stored publisher proves nothing. If a proof is needed, all ids of the outbox are compared with those
-    in the topics. Raises Unreachable.
+    Pass `restored=True` if Kafka has newer relay batches than the database, as happens after restoring a
+    backup. The recorded publisher is then not trusted. When in doubt, this function searches the topics for
+    all ids in the outbox. Raises Unreachable.
     """
     refuse_relay_while_connected(conn, definition)
     found = read_stored(conn, definition)
@@ -134,9 +141,9 @@ def _with_kafka(definition: Definition, remedy: str) -> str:
 
 
 def refuse_relay_while_connected(conn: Connection, definition: Definition) -> None:
-    """Raise Refused to keep a relay from running while the connector's slot exists, even a lost slot.
+    """Raise Refused if the connector's slot exists, even if the slot has been invalidated.
 
-    The connector will publish the rows in the outbox, or has published some of them already.
+    A relay must not run in that case, because the connector has published or will publish the same rows.
     """
     found = slots.find_any(conn, definition)
     if found is None:

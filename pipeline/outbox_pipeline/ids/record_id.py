@@ -1,7 +1,7 @@
 """Read an event's id from a record's headers, in any form that a connector may write.
 
-In records of the contract, the first header holds the id as 36 characters. A connector with another
-configuration may put other headers first, use another name, or write the id as JSON.
+In the standard record format, the first header holds the id as a 36-character UUID. A differently configured
+connector may put other headers first, use another header name, or encode the id as JSON.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ class HeaderNames:
 
     @classmethod
     def of(cls, config: Mapping[str, str], shape: OutboxShape) -> Self:
-        """Derive the names from a connector's configuration and the outbox columns behind the headers."""
+        """Derive the header names from a connector's configuration and the outbox's column names."""
         of_id, of_time = (shape.columns.get(name) for name in ("id", "occurred_at"))
         return cls(
             tuple(dict.fromkeys(("id", *header_names(config, of_id)))) if of_id else (),
@@ -43,7 +43,7 @@ class HeaderNames:
 
 
 def packed_id(headers: Headers, names: HeaderNames) -> bytes | None:
-    """Return the id of an event as 16 bytes; None if no header holds an id of the expected kind. Pure."""
+    """Return the event id in `headers` packed into 16 bytes, or None if there is no valid id header."""
     for wanted in names.id:
         for name, value in headers:
             if names.id_kind is not IdKind.UUID:
@@ -56,9 +56,10 @@ def packed_id(headers: Headers, names: HeaderNames) -> bytes | None:
 
 
 def occurred_before(headers: Headers, names: HeaderNames, since: bytes) -> bool:
-    """Tell whether an event is known to be older than `since`, a time in the format of the header. Pure.
+    """Return whether the event's timestamp header is earlier than `since`.
 
-    False if no header holds a time in that format.
+    `since` is an ISO 8601 timestamp formatted like the header. Returns False if no header holds a timestamp
+    in that format.
     """
     for wanted in names.occurred_at:
         for name, value in headers:

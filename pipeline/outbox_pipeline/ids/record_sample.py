@@ -1,4 +1,4 @@
-"""Compare the newest records of an outbox's topics, byte for byte, with those that the relay would write."""
+"""Check that the relay would reproduce the newest records in an outbox's topics byte for byte."""
 
 from __future__ import annotations
 
@@ -43,7 +43,10 @@ class SampleComparison:
 
 
 def newest(kafka: Kafka, topics: Iterable[str]) -> list[Arrival]:
-    """Read the last events of each partition, the newest first. Joins no group. Raises Unreachable."""
+    """Return the last few events of each partition, newest first.
+
+    Does not join a consumer group. Raises Unreachable.
+    """
     found: list[Arrival] = []
     with Reader(kafka) as reader:
         reader.follow_last(re.compile("|".join(map(re.escape, topics))), PER_PARTITION)
@@ -60,7 +63,10 @@ def newest(kafka: Kafka, topics: Iterable[str]) -> list[Arrival]:
 def compare(
     conn: Connection, rows: RowFormat, sample: Sequence[Arrival], tables: Sequence[sql.Identifier]
 ) -> SampleComparison:
-    """Compare records with the rows of the same ids in `tables`. Sets the session's time zone to UTC."""
+    """Rebuild each sampled record from its row in `tables` and compare the result with the original.
+
+    As a side effect, this sets the session's time zone to UTC.
+    """
     by_id = _rows_of(conn, rows, sample, tables)
     pairs = [(arrived, row) for arrived in sample if (row := by_id.get(arrived.header("id") or ""))]
     now = datetime.now(UTC)

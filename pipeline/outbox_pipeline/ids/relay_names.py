@@ -1,7 +1,7 @@
-"""The names of the objects that belong to the relay of an outbox.
+"""The names of the relay's PostgreSQL and Kafka objects.
 
-In PostgreSQL they are derived from the outbox table, so that two pipelines on the same table use the same
-objects and notice each other. In Kafka they are derived from the pipeline.
+PostgreSQL names are derived from the outbox table's name, so that two pipelines on the same table share these
+objects and detect the conflict. Kafka names are derived from the pipeline's name.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from outbox_connectors.definition import Definition
 
 @dataclass(frozen=True, slots=True)
 class RelayNames:
-    """The names of one relay's objects. Table names have no schema: the tables are in the outbox's schema."""
+    """The names of one relay's objects. Table names are unqualified and belong to the outbox's schema."""
 
     schema: str
     outbox: str
@@ -23,12 +23,12 @@ class RelayNames:
 
     @property
     def settings(self) -> str:
-        """The one-row table with pipeline and number of shards."""
+        """The one-row table that stores the pipeline name and the number of shards."""
         return f"{self.outbox}_relay"
 
     @property
     def batch(self) -> str:
-        """The table with the batch in flight of each shard."""
+        """The table that stores each shard's in-flight batch."""
         return f"{self.outbox}_relay_batch"
 
     @property
@@ -53,7 +53,7 @@ class RelayNames:
 
     @property
     def blocking_index(self) -> str:
-        """The index of aggregates that have to wait because of a dead letter."""
+        """The index used to find aggregates that are blocked by a dead letter."""
         return f"{self.outbox}_dead_letter_blocks"
 
     @property
@@ -78,18 +78,18 @@ class RelayNames:
 
     @property
     def progress_topic(self) -> str:
-        """The topic with one partition for each shard.
+        """The topic that records the relay's progress, with one partition per shard.
 
         The last record of a partition holds the number of the shard's last batch.
         """
         return f"{self.pipeline}.relay"
 
     def transactional_id(self, shard: int) -> str:
-        """The transactional id of a shard: a producer that starts with it fences the previous one."""
+        """Return a shard's Kafka `transactional.id`, which lets a new producer fence its predecessor."""
         return f"{self.pipeline}.relay.{shard}"
 
     def qualified(self, name: str) -> sql.Identifier:
-        """Quote one of the names with its schema."""
+        """Return `name` as an SQL identifier qualified with the outbox's schema."""
         return sql.Identifier(self.schema, name)
 
 
@@ -100,9 +100,10 @@ def relay_names(definition: Definition) -> RelayNames:
 
 
 def shard_of(shards: int, key: sql.Composable | None = None) -> sql.Composed:
-    """Compose the expression for a row's shard, which is the same in the index and in every query.
+    """Build the SQL expression that hashes a row's key to a shard number.
 
-    `key` replaces the column aggregate_id. A NULL key gets a shard too, so that the row is found.
+    The index and all queries must use this same expression. `key` defaults to the aggregate_id column. A NULL
+    key also maps to a shard, so that no row is overlooked.
     """
     text = sql.SQL("((hashtext(coalesce({key}, ''::text)) & 2147483647) %% {shards})")
     return text.format(key=key or sql.SQL("aggregate_id"), shards=sql.Literal(shards))

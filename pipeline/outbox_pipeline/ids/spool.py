@@ -1,4 +1,4 @@
-"""Store millions of ids in temporary files, grouped by their last byte, to compare them part by part."""
+"""Store millions of ids in temporary files, bucketed by last byte, for comparison one bucket at a time."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ _FLUSH_BYTES: Final = 1 << 16
 
 
 class Spool:
-    """The ids of one source, in files in `folder`. Use it as a context manager."""
+    """An on-disk collection of ids, with one file per bucket in `folder`. Use it as a context manager."""
 
     def __init__(self, folder: Path) -> None:
         folder.mkdir()
@@ -34,7 +34,10 @@ class Spool:
             file.unlink(missing_ok=True)
 
     def add(self, ids: Iterable[bytes]) -> None:
-        """Add ids of 16 bytes each. The last byte of a UUID is random in every version in use."""
+        """Add 16-byte ids, assigning each to a bucket by its last byte.
+
+        The buckets fill evenly because that byte is random in all UUID versions in use.
+        """
         buffers = self._buffers
         count = 0
         for one in ids:
@@ -46,7 +49,7 @@ class Spool:
                 self._flush(number, buffer)
 
     def put(self, bucket: int, packed: bytes) -> None:
-        """Add ids of one bucket, concatenated by the server."""
+        """Append `packed`, a concatenation of 16-byte ids, to the given bucket."""
         self.count += len(packed) // ID_BYTES
         buffer = self._buffers[bucket]
         buffer += packed
@@ -59,9 +62,10 @@ class Spool:
         buffer.clear()
 
     def buckets(self, width: int = ID_BYTES) -> Iterator[list[bytes]]:
-        """Yield the ids of each bucket, in the order in which they were added. More can be added later.
+        """Yield one list of ids per bucket, each in insertion order.
 
-        `width` is the size of an entry, if data was appended to each id.
+        More ids can still be added afterwards. `width` is the size of an entry in bytes, including any data
+        appended to the id.
         """
         for number, file in enumerate(self._files):
             data = (file.read_bytes() if file.exists() else b"") + self._buffers[number]

@@ -39,7 +39,7 @@ ASK_CHUNK = 50_000
 
 @dataclass(frozen=True, slots=True)
 class InboxTable:
-    """The inbox table with the ids of applied events. If `consumer` is None, it is read for all consumers."""
+    """The inbox table to audit. If `consumer` is None, the entries of all consumers are included."""
 
     conn: Connection
     table: TableName
@@ -58,15 +58,15 @@ def audit(
     by: str = "audit",
     clock: Callable[[], float] = time.monotonic,
 ) -> AuditReport:
-    """Compare the ids of outbox, topics and inbox.
+    """Compare the event ids in the outbox, the topics and the optional inbox, and return a report.
 
     With `since`, only events with a later `occurred_at` are audited. The topics are then read from about that
     time on. If ids are missing, the topics are read again from the beginning, because the clocks of writers
     and brokers may differ. If a relay deletes published rows, the outbox holds only undelivered events, so no
     record counts as unexpected.
 
-    If nothing is missing, the stored gaps that ended before the audit are closed, and `by` is stored as the
-    reason. Temporary files take 16 bytes per id and source. Raises Unreachable.
+    If no event is missing, recorded gaps (periods of possible event loss) that ended before the audit are
+    marked as closed by `by`. Temporary files take 16 bytes per id and source. Raises Unreachable.
     """
     names, shape = relay_names(definition), outbox_shape.read(conn, definition.outbox)
     shape.require("outboxctl audit", "id")
@@ -105,7 +105,10 @@ def audit(
 
 
 def _texts(conn: Connection, shape: OutboxShape, report: AuditReport) -> dict[bytes, str]:
-    """Look up the texts of the ids that the report lists, if they cannot be derived from their bytes."""
+    """Map the packed ids listed in the report to their original strings.
+
+    Only text ids need this lookup. The result is empty for other id types.
+    """
     listed = [*report.missing_ids[:MAX_LISTED], *report.unapplied_ids[:MAX_LISTED]]
     return outbox_shape.texts(conn, shape, listed) if shape.id_kind is IdKind.TEXT else {}
 
@@ -118,9 +121,9 @@ def close_gaps(
     *,
     since: datetime | None = None,
 ) -> None:
-    """Close the gaps that an audit has covered without finding a missing row; `began` is when it started.
+    """Close the recorded gaps that are covered by an audit that found no missing events.
 
-    Does nothing if this role may not write the gap table.
+    `began` is the start of the audit. Does nothing if the current role cannot write to the gap table.
     """
     with suppress(psycopg.errors.InsufficientPrivilege):
         gap_table.close(conn, definition, began, by, since=since)
@@ -133,9 +136,9 @@ def _count_written_meanwhile(
     since: datetime | None,
     report: AuditReport,
 ) -> None:
-    """Query the tables again for the ids of records that had no matching row.
+    """Correct the report for rows that were inserted after the audit read the tables.
 
-    Their rows may have been written after the audit read the tables.
+    The records of these rows were counted as unexpected, so every unexpected id is looked up again.
     """
     for at in range(0, len(report.unexpected_ids), ASK_CHUNK):
         asked = report.unexpected_ids[at : at + ASK_CHUNK]
@@ -148,7 +151,7 @@ def _count_written_meanwhile(
 def _count_applied(
     report: AuditReport, inbox: InboxTable, expected: ExpectedEvents, late: Callable[[], bool]
 ) -> None:
-    """Read the inbox until it holds every expected event or `late` is true."""
+    """Poll the inbox and update the report until every expected event is applied or `late()` is true."""
     while True:
         with temporary_spool() as stored:
             in_tables.read_applied(inbox.conn, identifier(inbox.table), inbox.consumer, stored)

@@ -17,7 +17,7 @@ MAX_REMEMBERED: Final = 1_000_000  # maximum number of missing ids kept in memor
 
 @dataclass(slots=True)
 class AuditReport:
-    """Counts of ids, and lists of the missing ids. The lists are limited, the counts are not."""
+    """The event counts and missing ids that an audit found. Long id lists are truncated, counts are not."""
 
     written: int = 0
     delivered: int = 0  # distinct ids
@@ -26,15 +26,15 @@ class AuditReport:
     unapplied: int = 0  # delivered and not applied; counted only if an inbox was read
     duplicated: int = 0  # records with an id that another record has too
     unexpected: int = 0  # delivered and not written; counted only if published rows are kept
-    meanwhile: int = 0  # written while the audit read, after it had read the rows
+    meanwhile: int = 0  # written after the audit had read the table
     missing_ids: list[bytes] = field(default_factory=list)
     unapplied_ids: list[bytes] = field(default_factory=list)
     unexpected_ids: list[bytes] = field(default_factory=list)
     gaps: tuple[Gap, ...] = ()  # gaps that are still open after the audit
     other_topics: tuple[str, ...] = ()  # match the template, but were left out
-    limits: str = ""  # what the counts do not prove, if the destination could not be read
+    limits: str = ""  # a caveat about the counts, if the destination could not be read
     id_kind: IdKind = IdKind.UUID
-    texts: Mapping[bytes, str] = field(default_factory=dict)  # of listed ids that cannot be converted back
+    texts: Mapping[bytes, str] = field(default_factory=dict)  # original strings of the listed text ids
 
     @property
     def exit_code(self) -> ExitCode:
@@ -43,11 +43,11 @@ class AuditReport:
 
     @property
     def ignored(self) -> int:
-        """The number of delivered events of topics or types that the audited consumer does not handle."""
+        """The number of delivered events whose topic or type the audited consumer does not handle."""
         return 0 if self.applied is None else self.delivered - self.applied - self.unapplied
 
     def id_text(self, one: bytes) -> str:
-        """Format an id as its column holds it."""
+        """Format a packed event id as it appears in the outbox's id column."""
         return id_text(self.id_kind, one, self.texts)
 
     def document(self) -> dict[str, Any]:
@@ -95,13 +95,13 @@ class AuditReport:
             self.unapplied_ids += sorted(unapplied)[: MAX_REMEMBERED - len(self.unapplied_ids)]
 
     def written_meanwhile(self, count: int) -> None:
-        """Count more records as written: their rows were added after the audit had read the table."""
+        """Reclassify `count` unexpected records as events that were written during the audit."""
         self.unexpected -= count
         self.meanwhile += count
         self.written += count
 
     def move_to_delivered(self, late: Iterable[bytes]) -> None:
-        """Count missing ids as delivered if they are among the ids that arrived late."""
+        """Reclassify missing events as delivered if their ids are in `late`."""
         found = set(late).intersection(self.missing_ids)
         self.missing -= len(found)
         self.delivered += len(found)

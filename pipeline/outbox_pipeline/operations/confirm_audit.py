@@ -1,8 +1,8 @@
-"""Audit a pipeline to RabbitMQ from PostgreSQL alone, because reading a queue would consume it.
+"""Audit a RabbitMQ pipeline using only PostgreSQL, because reading a queue would consume its messages.
 
-A row is removed only after the broker has confirmed and routed it. So the rows that stay in the outbox or
-among the dead letters are the missing events. If the relay archives published rows, a consumer's inbox proves
-by id that they have arrived.
+The relay removes a row only after the broker has confirmed and routed the message. Any row left in the outbox
+or the dead-letter table is therefore a missing event. If the relay archives published rows, their ids can
+also be compared with a consumer's inbox to verify that they arrived.
 """
 
 from __future__ import annotations
@@ -24,7 +24,8 @@ from outbox_pipeline.relay.names import relay_names
 from outbox_pipeline.servers import outbox_shape
 
 _LIMITS = (
-    "a queue cannot be read, so delivered means confirmed and routed by RabbitMQ, and repeats are not seen"
+    "a queue cannot be read, so delivered means confirmed and routed by RabbitMQ, "
+    "and duplicates are not detected"
 )
 _ARCHIVE = "run outboxctl relay --init --archive, then the relay with --mode archive"
 

@@ -29,10 +29,11 @@ def start(
     outdated: Callable[[SourceOffset | None], bool],
     say: Say,
 ) -> None:
-    """Resume a stopped or paused connector, otherwise apply the definition; then wait for a canary.
+    """Start the pipeline's connectors and wait for a canary to confirm delivery.
 
-    If `outdated` returns True for the stored offset, removes the offset first, so that the connector starts
-    at the slot's position. Raises what `provision.apply` and `wait_for_canary` raise.
+    Stopped or paused connectors are resumed. If any connector is missing or in another state, the definition
+    is applied. If `outdated` returns True for a stored offset, that connector resumes at its slot's position
+    instead. Errors from `provision.apply` and `wait_for_canary` propagate.
     """
     resumed = [_resume(conn, client, shard, outdated) for shard in definition.shards]
     if not all(resumed):
@@ -46,14 +47,14 @@ def _resume(
     shard: Definition,
     outdated: Callable[[SourceOffset | None], bool],
 ) -> bool:
-    """Resume a connector if it is stopped or paused; tell whether it was."""
+    """Resume the connector if it is stopped or paused, and return whether it was resumed."""
     name = shard.connect.connector
     status = client.status(name) if client.config(name) is not None else None
     if status is None or status.state not in HALTED:
         return False
     if outdated(client.offsets(name)):
         if not status.stopped:
-            client.stop(name)  # Connect removes the offset only of a stopped connector
+            client.stop(name)  # offsets can be changed only while the connector is stopped
         _start_at_slot(conn, client, shard)
     client.resume(name)
     return True
@@ -87,7 +88,7 @@ def wait_for_canary(
 ) -> None:
     """Write a canary and wait until the connector has delivered it to Kafka.
 
-    Raises what `canary.send_and_wait` raises if it has not arrived after time_limits.CANARY_AFTER_START.
+    Times out after time_limits.CANARY_AFTER_START. See `canary.send_and_wait` for the errors raised.
     """
     if not takes_canaries(definition):
         delivery_check.check_delivery(conn, client, definition)

@@ -1,7 +1,7 @@
-"""Establish a cutover: choose a position in the outbox and in the WAL, and advance an idle slot to it.
+"""Establish the cutover: the point in the outbox and the WAL at which the connector takes over publishing.
 
-No transaction has rows both before and after the position. Rows up to it are published by the relay or by
-`recover`, later rows by the connector.
+No transaction has rows on both sides of the cutover. The relay or `recover` publishes the rows up to the
+cutover, and the connector publishes all later rows.
 """
 
 from __future__ import annotations
@@ -24,12 +24,13 @@ LOCK_MILLISECONDS = "10000"
 def establish(
     conn: psycopg.Connection[TupleRow], definition: Definition, note: Callable[[int], None] = lambda _: None
 ) -> int:
-    """Establish a cutover and return its position.
+    """Lock the outbox, advance its slots to the end of the WAL, and return the last outbox position.
 
-    `note` is called with the position before the transaction commits. Writers wait until every open
-    transaction that has written to the outbox has ended, and then for some tens of milliseconds. Raises
-    Failed if such a transaction does not end within 10 s, Refused if a client reads the slot, and
-    Unreachable.
+    `note` is called with that position before the transaction commits. Writers are blocked until all open
+    outbox transactions have finished, plus a few tens of milliseconds.
+
+    Raises Failed if such a transaction is still open after 10 s, Refused if a slot is in use, and Unreachable
+    if PostgreSQL does not respond.
     """
     shape = outbox_shape.read(conn, definition.outbox)
     shape.require("the cutover", "position")
@@ -68,11 +69,11 @@ def transaction(conn: psycopg.Connection[TupleRow], definition: Definition) -> I
         raise Failed(
             "a transaction that has written to the outbox is still open",
             where=f"table {definition.outbox.table}",
-            remedy="end that transaction (outboxctl status names it), then run this command again",
+            remedy="end that transaction (outboxctl status shows it), then run this command again",
         ) from error
 
 
 def block_writers(conn: psycopg.Connection[TupleRow], definition: Definition) -> None:
-    """Wait until no transaction with outbox rows is open, and block new ones until ours ends."""
+    """Wait for open outbox transactions to finish, then block writers for the rest of this transaction."""
     table = sql.Identifier(definition.outbox.table.schema, definition.outbox.table.name)
     conn.execute(sql.SQL(statements.get("cutover_lock_outbox")).format(table=table))

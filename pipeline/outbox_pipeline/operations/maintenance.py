@@ -38,12 +38,12 @@ class MaintenanceResult:
 
 
 def maintain(definition: Definition, say: Say) -> MaintenanceResult:
-    """Create the partitions of the coming days, then prune as `outboxctl prune` does.
+    """Create upcoming daily partitions, then prune old rows as `outboxctl prune` does.
 
-    Commits step by step; after an interruption the next run continues. Partitions come first, because a row
-    without a partition for its day goes to the default partition, and then no partition can be created for
-    that day. Waits for a lock for at most LOCK_MILLISECONDS. Raises OutboxError (Refused if the role lacks
-    privileges on the table) and psycopg.Error.
+    Each step commits separately, so the next run resumes interrupted work. Partitions are created first: once
+    a row lands in the default partition, the partition for its day can no longer be created. Lock waits are
+    limited to LOCK_MILLISECONDS. Raises OutboxError (Refused if the role lacks privileges on the table) or
+    psycopg.Error.
     """
     table = definition.outbox.table
     with postgres.as_admin(definition, APPLICATION_NAME) as conn:
@@ -62,7 +62,8 @@ def _refused(conn: psycopg.Connection[TupleRow], definition: Definition, problem
     return Refused(
         f"role {conn.info.user} cannot run the maintenance: {problem}",
         where=f"table {definition.outbox.table}",
-        remedy="run outboxctl watch as the table's owner, or with --no-tidy and outboxctl prune as the owner",
+        remedy="run outboxctl watch as the table's owner, "
+        "or pass --no-tidy and run outboxctl prune separately as the owner",
     )
 
 
@@ -77,10 +78,11 @@ def _maintain(conn: psycopg.Connection[TupleRow], definition: Definition, say: S
 def create_partitions(
     conn: psycopg.Connection[TupleRow], definition: Definition, now: datetime
 ) -> tuple[str, ...]:
-    """Create the missing partitions of today and the next days; return their names. Changes nothing else.
+    """Create any missing partitions for today and the coming days, and return their names.
 
-    Uses one transaction. Adding a partition briefly locks the table (PostgreSQL docs: ACCESS EXCLUSIVE on the
-    default partition). Raises Refused if the table differs from the definition.
+    Runs in one transaction and changes only partitions. Adding a partition briefly locks the table
+    (PostgreSQL docs: ACCESS EXCLUSIVE on the default partition). Raises Refused if the table differs from the
+    definition.
     """
     outbox = definition.outbox
     if outbox.partition is not Partitioning.DAILY:

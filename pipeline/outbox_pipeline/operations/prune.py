@@ -1,9 +1,10 @@
-"""Remove old rows from the outbox after two proofs that they were delivered: by the slot and by their ids.
+"""Remove old rows from the outbox after verifying that they were delivered.
 
-The slot's confirmed position proves that the connector has processed the rows; the id in a topic proves that
-the event was delivered. In a partitioned outbox, the partition of a whole day is dropped. Otherwise rows are
-deleted in small batches: deleting a million rows at once would be one long transaction. Dead rows cannot be
-removed while an older snapshot exists.
+Two checks must pass. The slot's confirmed position must show that the connector has processed the row, and
+the row's id must be found in a topic.
+
+A partitioned outbox is pruned by dropping daily partitions. Otherwise rows are deleted in small batches, to
+avoid a long transaction. VACUUM cannot reclaim deleted rows while an older snapshot exists.
 """
 
 from __future__ import annotations
@@ -48,14 +49,17 @@ CONFIRM_SECONDS = 150.0
 
 @dataclass(slots=True)
 class PruneResult:
-    """What was removed, or would be. `unproven` counts old rows that are kept, as they are in no topic."""
+    """The rows and partitions that were removed, or that a dry run would remove.
+
+    `unproven` counts old rows that were kept because their ids were not found in any topic.
+    """
 
     rows: int = 0
     partitions: list[str] = field(default_factory=list)
     freed_bytes: int = 0  # disk space of dropped partitions
     reusable_bytes: int = 0  # space of deleted rows, which new rows can use after the next vacuum
     unproven: int = 0
-    stopped: str = ""  # why it ended early; the next run continues
+    stopped: str = ""  # why pruning stopped early, if it did
 
     def document(self) -> dict[str, Any]:
         """Return the result as a JSON document."""
@@ -77,17 +81,18 @@ def prune(
     dry_run: bool = False,
     say: Say = lambda _: None,
 ) -> PruneResult:
-    """Remove rows older than `outbox.keep` that are proven delivered. Suitable for a schedule.
+    """Remove delivered rows that are older than `outbox.keep`. Safe to run on a schedule.
 
-    Rows of the outbox are proven delivered if the slot's confirmed position is beyond them and their ids are
-    in the topics. Rows in a relay's history need no further proof, because the relay moves only published
-    rows there. `now` is the time of the database's clock, not of this machine's. `conn` must be in autocommit
-    mode. Each batch is committed, so after an interruption the next run continues.
+    An outbox row counts as delivered if the slot has confirmed a later position and the row's id is in a
+    topic. The relay's history table needs no such check, because it contains only published rows. `now` must
+    come from the database's clock, and `conn` must be in autocommit mode. Each batch commits separately, so
+    the next run resumes interrupted work. Concurrent runs are safe.
 
-    Reads the table once. If there are old rows, also reads the topics from the oldest event on, and waits for
-    the slot for at most CONFIRM_SECONDS. Two runs at the same time do no harm. Raises Unreachable. Raises
-    Refused while an old snapshot would keep the deleted rows, and if no old row can be proven delivered:
-    there is no slot, the slot does not advance, or the ids are in no topic.
+    Reads the table once. If there are old rows, also reads the topics starting at the oldest event, and waits
+    up to CONFIRM_SECONDS for the slot to catch up.
+
+    Raises Refused if an old snapshot would prevent vacuuming, if the slot is missing or does not advance, or
+    if none of the old rows can be verified in the topics. Raises Unreachable if a server does not respond.
     """
     shape = outbox_shape.read(conn, definition.outbox)
     shape.require("outboxctl prune", "id", "occurred_at")
@@ -109,7 +114,7 @@ def prune(
 
 
 def _preflight(run: _Run, *, history: bool, relayed: bool) -> None:
-    """Raise Refused, before the first row is removed, if rights or topics for a later step are missing."""
+    """Raise Refused if a privilege or topic needed for pruning is missing. Runs before any deletion."""
     names = run.names
     wanted = dict.fromkeys((names.outbox, *([names.history] if history else [])), ("SELECT", "DELETE"))
     preflight.table_rights(run.conn, names.schema, wanted)
@@ -142,7 +147,7 @@ class _Run:
         return bool(row and row[0])
 
     def old(self, table: str, moment: sql.Composable) -> Iterator[tuple[set[bytes], datetime, Pages]]:
-        """Yield the ids of a table's old rows, with the time of the oldest and the pages that hold them.
+        """Yield (ids, oldest timestamp, page range) for each range of table pages that contains old rows.
 
         The table must not be partitioned.
         """
@@ -162,7 +167,7 @@ class _Run:
 
 
 def _check_slots(run: _Run) -> None:
-    """Wait until the confirmed position of each slot is beyond every row that is in the table now."""
+    """Wait until every slot has confirmed the current end of the WAL, and thus all existing rows."""
     shard_layout.refuse_other(run.conn, run.definition)
     ends = {shard.postgres.slot: _ask_to_confirm(run, shard) for shard in run.definition.shards}
     for name, end in ends.items():
@@ -170,7 +175,10 @@ def _check_slots(run: _Run) -> None:
 
 
 def _ask_to_confirm(run: _Run, shard: Definition) -> int:
-    """Send a tick, and return the position that the slot has to confirm; 0 in a dry run."""
+    """Send a tick and return the WAL position that the slot must confirm before rows can be pruned.
+
+    A dry run sends nothing and returns 0. Raises Refused if the slot is missing or lost.
+    """
     name = shard.postgres.slot
     slot = slots.read(run.conn, name)
     if slot is None or slot.lost:
@@ -185,7 +193,7 @@ def _ask_to_confirm(run: _Run, shard: Definition) -> int:
     row = run.conn.execute(statements.get("prune_read_log_end"), values).fetchone()
     end = lsn.parse(row[0]) if row else 0
     if not message_check.why_harmful(shard, shard.heartbeat_prefix):
-        # After `end`, so that an idle slot has something to confirm.
+        # The tick is written after `end`, so that even an idle slot advances past that position.
         logical_messages.emit(run.conn, shard.heartbeat_prefix)
     return end
 
@@ -211,9 +219,9 @@ def _confirmed(conn: Connection, values: dict[str, str]) -> int:
 
 
 def _prune_history(run: _Run) -> None:
-    """Delete old rows of a relay's history.
+    """Delete old rows from the relay's history table.
 
-    They need no other proof, because only published rows are moved there.
+    No delivery check is needed, because the table contains only published rows.
     """
     for name, _, _ in _partitions(run, run.names.history):
         if run.has_old(name, RELAYED_AT):
@@ -244,9 +252,9 @@ def _prune_outbox(run: _Run) -> None:
 
 
 def _partitions(run: _Run, table: str) -> Sequence[tuple[str, datetime | None, int]]:
-    """List a table's partitions, each with the end of its range and its size.
+    """Return (name, upper bound, size in bytes) for each partition of a table.
 
-    For a table without partitions, returns the table itself.
+    For an unpartitioned table, the only entry is (table, None, 0).
     """
     place = {"table": run.names.qualified(table).as_string(run.conn)}
     with run.conn.cursor(row_factory=dict_row) as cursor:
@@ -255,7 +263,7 @@ def _partitions(run: _Run, table: str) -> Sequence[tuple[str, datetime | None, i
 
 
 def _drop(run: _Run, name: str, size: int) -> None:
-    """Drop a partition if all of its rows are proven delivered and no row was added meanwhile."""
+    """Drop a partition if all of its rows are in the topics and no row was added during the check."""
     table = {"partition": run.names.qualified(name)}
     count = _count(run.conn, table)
     for ids, oldest, _ in run.old(name, run.occurred_at):
@@ -308,7 +316,7 @@ def _delete(run: _Run, name: str, proven: set[bytes], pages: Pages) -> None:
 
 
 def _check_snapshots(run: _Run) -> None:
-    """End the run if an old snapshot would keep deleted rows as dead rows.
+    """Stop pruning if a long-lived snapshot would prevent VACUUM from reclaiming the deleted rows.
 
     Sets `run.done.stopped`, or raises Refused if nothing has been removed yet.
     """

@@ -1,12 +1,11 @@
 """Repair a pipeline whose slot and stored offset no longer match, and check that no event is missing.
 
-The steps are the same for every cause (a slot was lost or dropped, a failover, a restore). First the
-connector is stopped. Its slot is advanced to a cutover: a position in the WAL at which no transaction with
-outbox rows is open. The rows before that position that are in no topic are published in their order. Then the
-connector starts with the rows after it. Which events are missing is decided by their ids, never by times or
-by positions in a WAL that no longer exists.
+The steps are the same for a lost or dropped slot, a failover and a restore. The connector is stopped, and its
+slot is advanced to a cutover: a WAL position at which no outbox transaction is open. Earlier rows that are
+missing from the topics are published in order. The connector then starts and publishes the later rows.
+Missing events are identified by id, never by timestamp or by position in a WAL that no longer exists.
 
-Of several shards, only the broken ones are stopped; the others keep delivering.
+In a sharded pipeline, only the broken shards are stopped. The others keep delivering.
 """
 
 from __future__ import annotations
@@ -70,7 +69,7 @@ _AUDIT_STEP = "compare the ids of outbox and topics: no event may be missing"
 
 @dataclass(frozen=True, slots=True)
 class RecoveryPlan:
-    """What is wrong and what would be done.
+    """The diagnosis of a pipeline and the steps needed to recover it.
 
     `broken` means that slot and stored offset no longer match, or that the task cannot get past a message or
     row.
@@ -80,7 +79,7 @@ class RecoveryPlan:
     cause: str
     broken: bool
     steps: tuple[str, ...]
-    gaps: tuple[Gap, ...] = ()  # stored gaps, whose rows may be in no topic
+    gaps: tuple[Gap, ...] = ()  # recorded periods in which events may have been lost
     repaired: tuple[Definition, ...] = ()  # the shards that are broken
 
     @property
@@ -118,10 +117,11 @@ class RecoveryResult:
 
 
 def plan(conn: Connection, client: ConnectClient, definition: Definition) -> RecoveryPlan:
-    """Plan a recovery: what is broken, what would be done, and whether it can be done. Changes nothing.
+    """Diagnose every shard and return the recovery plan for the pipeline. Changes nothing.
 
-    Raises Refused if a relay publishes the outbox, if another client reads the slot, if the connector's
-    records differ from the definition's, or if something is missing that a later step needs; and Unreachable.
+    Raises Refused if a relay publishes the outbox, another client is reading the slot, the connector's record
+    format differs from the definition's, or a prerequisite is missing. Raises Unreachable if a server does
+    not respond.
     """
     if publisher.read_current(conn, definition) is Publisher.RELAY:
         raise Refused(
@@ -195,8 +195,8 @@ def _refuse_to_skip_slot(conn: Connection, client: ConnectClient, definition: De
 def _is_corrected(definition: Definition, config: Mapping[str, str] | None) -> bool:
     """Return whether the recovery must also register the definition's connector configuration.
 
-    This applies if the connector is adopted or drops its slot when it stops. In these cases `apply` could not
-    register the configuration.
+    This is necessary if the connector was adopted or has `slot.drop.on.stop=true`, because a normal `apply`
+    cannot register the configuration in these cases.
     """
     return config is not None and (definition.connect.adopted or restart_guard.drops_slot(config))
 
@@ -237,7 +237,10 @@ def _preflight(conn: Connection, client: ConnectClient, definition: Definition, 
 
 
 def check_no_switch(conn: Connection, definition: Definition) -> None:
-    """Raise Refused while a switch to the connector is unfinished: it would publish the same rows."""
+    """Raise Refused if a switch from the relay to the connector is unfinished.
+
+    Otherwise the caller and the resumed switch could both publish the same rows.
+    """
     names = relay_names(definition)
     if not relay_objects.read(conn, names).settings:
         return
@@ -283,12 +286,11 @@ def recover(
     settle_seconds: float = SETTLE_SECONDS,
     say: Say,
 ) -> RecoveryResult:
-    """Repair what `plan` finds and publish the missing events. After an interruption, call it again.
+    """Repair the pipeline and publish the missing events. Safe to call again after an interruption.
 
-    Events of one aggregate keep their order. `since` excludes events that occurred earlier. It is needed if
-    the topics have been trimmed and no row of the outbox is in a topic any more. `delivered_until` does the
-    same by position. Takes about 100 bytes of memory for each missing event.
-    Raises Failed, Refused and Unreachable.
+    Order is preserved within each aggregate. `since` excludes earlier events, and `delivered_until` excludes
+    rows up to that outbox position. One of them is required if Kafka's retention has deleted the records of
+    all outbox rows. Uses about 100 bytes of memory per missing event. Raises Failed, Refused or Unreachable.
     """
     with pipeline_lock.hold(conn, definition.pipeline, say=say):
         found = plan(conn, client, definition)
@@ -305,7 +307,7 @@ def recover(
             published += publish(shard, found.cause, until=cutover.establish(conn, shard))
         intact = [shard for shard in definition.shards if shard not in found.repaired]
         if intact and (found.gaps or definition.outbox.add_position):
-            # What was missing and caused a gap may still be missing; resuming a connector does not create it.
+            # A gap may be due to a missing database object, which resuming the connector would not recreate.
             provision.apply_postgres(conn, definition, say=say)
         connector_start.start(conn, client, definition, outdated=_is_unfinished, say=say)
         with suppress(psycopg.errors.InsufficientPrivilege):
@@ -328,7 +330,7 @@ def recover(
 def _close_trimmed(
     conn: Connection, definition: Definition, since: datetime | None, after: int | None, report: AuditReport
 ) -> None:
-    """Close the gaps if all ids that the audit reports as missing belong to records removed by retention."""
+    """Close the recorded gaps if Kafka's retention explains every event that the audit found missing."""
     began = gap_table.moment(conn)
     if not any(undelivered_ids(conn, shard, since, None, after) for shard in definition.shards):
         audit.close_gaps(conn, definition, began, "recover", since=since)
@@ -336,10 +338,10 @@ def _close_trimmed(
 
 
 def _stop(conn: Connection, client: ConnectClient, definition: Definition, say: Say) -> None:
-    """Stop the connector and replace its offset, which belongs to a WAL or a slot that no longer exists.
+    """Stop the connector and mark the recovery as unfinished.
 
-    The new offset is older than every slot, and marks the recovery as unfinished. If there is no connector,
-    a stored gap is that mark.
+    The obsolete stored offset is replaced with UNFINISHED_OFFSET, a position from which no slot can start. If
+    there is no connector, an entry in the gap table serves as the marker instead.
     """
     name = definition.connect.connector
     if client.config(name) is None:
@@ -363,7 +365,7 @@ def _create_slot(conn: Connection, definition: Definition, say: Say) -> None:
 
 
 def _is_unfinished(stored: SourceOffset | None) -> bool:
-    """Return whether a stored offset is only the mark of an unfinished recovery."""
+    """Return whether the stored offset is the placeholder that marks an unfinished recovery."""
     return stored is not None and stored.resume_at == UNFINISHED_OFFSET
 
 
@@ -381,7 +383,7 @@ def publish_undelivered(
     rate: float = RATE,
     say: Say,
 ) -> int:
-    """Publish the rows that `undelivered_ids` finds, in their order; return their number."""
+    """Publish the rows found by `undelivered_ids` in order, and return how many were published."""
     ids = undelivered_ids(conn, definition, since, until, after)
     say(definition.about(f"{len(ids):,} rows are in no topic"))
     if not ids:
@@ -422,7 +424,7 @@ def undelivered_ids(
             return _after_position(conn, shape, missing, after)
         if not missing or since is not None or not records.topics.trimmed():
             return missing
-        # Retention is judged by all shards: a quiet one may have no record left from before its gap.
+        # Use all shards to find the retention cutoff: a quiet shard may have no records from before its gap.
         everything = (
             spooled_rows(conn, shape, [table], until=until) if definition.shard else nullcontext(rows)
         )

@@ -1,7 +1,7 @@
-"""Publish retained events again with their ids; consumers with an inbox skip those they have applied.
+"""Republish retained events with their original ids, so that consumers with an inbox can skip duplicates.
 
-Retained events are in the history of a relay, and in the outbox while a connector publishes it. Rows in the
-outbox of a relay have not been published yet, so replay leaves them to the relay.
+Events are read from the relay's history table and, if a connector is the publisher, from the outbox. If the
+relay is the publisher, the outbox contains only unpublished rows and is not read.
 """
 
 from __future__ import annotations
@@ -72,11 +72,14 @@ def replay(
     sleep: Callable[[float], None] = time.sleep,
     clock: Callable[[], float] = time.monotonic,
 ) -> int:
-    """Publish the selected events again, in the order of positions, at most `rate` events per second.
+    """Republish the selected events in outbox order, and return how many were published.
 
-    First stores in the table OUTBOX_replay who replays what, when and why. Returns the number of events.
-    Raises UsageError for an empty selection or reason, Refused if the connector's records differ from the
-    definition's, Unreachable, and Failed if Kafka refuses an event; the events before it stay published.
+    Sends at most `rate` events per second. Before publishing, logs the user, selection, time and reason in
+    the table `<outbox>_replay`.
+
+    Raises UsageError if the selection or reason is empty, Refused if the connector's record format differs
+    from the definition's, and Unreachable if a server does not respond. Raises Failed if Kafka rejects an
+    event, in which case earlier events remain published.
     """
     if not str(selection):
         raise UsageError("no events are selected", remedy="give --id, --since or --aggregate")
@@ -109,9 +112,10 @@ def replay(
 
 
 def _refuse_other_record_format(conn: Connection, definition: Definition) -> None:
-    """Raise Refused if the connector's records differ from the definition's.
+    """Raise Refused if the connector's record format differs from the definition's.
 
-    Checks the definition and, if the connector publishes the outbox, also the registered connector.
+    The configuration rendered from the definition is always checked. The registered configuration is checked
+    only if the connector is the current publisher.
     """
     if publisher.read_current(conn, definition) is not Publisher.CDC:
         wire_guard.refuse_other_form(definition, None)
@@ -123,7 +127,7 @@ def _refuse_other_record_format(conn: Connection, definition: Definition) -> Non
 
 
 def _preflight(conn: Connection, definition: Definition, names: RelayNames, selection: Selection) -> None:
-    """Raise Refused, before the replay is logged, if privileges or topics for it are missing."""
+    """Raise Refused if a privilege or topic needed for the replay is missing."""
     retained = _tables_with_published_events(conn, definition, names)
     wanted: dict[str, Sequence[str]] = dict.fromkeys(retained, ("SELECT",))
     wanted[f"{names.outbox}_replay"] = ("SELECT", "INSERT", "UPDATE")

@@ -1,13 +1,13 @@
-"""Change the number of shards of a live outbox; no event is lost, and each aggregate keeps its order.
+"""Change the number of shards of a live outbox without losing events or reordering an aggregate's events.
 
 1. Prepare: the new shards get empty publications, then slots.
 2. Cut over: one transaction moves the table from the old publications to the new ones, and commits while no
    transaction with outbox rows is open. PostgreSQL decodes a row with the catalog as it was when the row was
    written, so every row is sent by exactly one slot: an old one before that commit, a new one after it.
 3. Drain: the old connectors deliver what their slots hold. Then they are removed.
-4. Start the new connectors. Any earlier, an event could overtake an older one of its aggregate.
+4. Start the new connectors. Starting them sooner could deliver an aggregate's events out of order.
 
-After an interruption at any point the same call continues: `servers.shard_layout` shows which steps are done.
+An interrupted reshard can be resumed by running it again. `servers.shard_layout` detects the completed steps.
 """
 
 from __future__ import annotations
@@ -56,30 +56,30 @@ from outbox_pipeline.servers.shard_layout import ShardPhase
 Connection = psycopg.Connection[TupleRow]
 Say = Callable[[str], None]
 
-LOCK_SECONDS = 3.0  # for the session of a killed command to end
-OFFSET_SECONDS = 60.0  # for a stopped task to store its last offset
+LOCK_SECONDS = 3.0  # time allowed for the session of a killed command to close
+OFFSET_SECONDS = 60.0  # time allowed for a stopped task to store its last offset
 POLL_SECONDS = 0.1
 _CAPTURE_KINDS = (publications.KIND, slots.KIND, debezium_connector.KIND)
 
 
 @dataclass(frozen=True, slots=True)
 class ReshardPlan:
-    """What is left to do to get from the shards of `live` to those of `wanted`."""
+    """The remaining steps to change from the `live` shard layout to the `wanted` layout."""
 
     live: Definition
     wanted: Definition
-    abandoned: tuple[Definition, ...]  # prepared for another number
-    retired: tuple[Definition, ...]  # old shards of a cutover that is done
+    abandoned: tuple[Definition, ...]  # shards left by an unfinished reshard to a different count
+    retired: tuple[Definition, ...]  # old shards that remain after a completed cutover
     open_transactions: tuple[restart_guard.OpenTransaction, ...]
 
     @property
     def cuts_over(self) -> bool:
-        """Whether new rows still go to the old shards."""
+        """Whether the cutover is still pending, so that new rows still go to the old shards."""
         return self.live != self.wanted
 
     @property
     def writers_wait(self) -> str:
-        """How long writers have to wait, in words."""
+        """A message for the user that explains how long writes to the outbox will be blocked."""
         if not self.cuts_over:
             return "writers do not wait"
         oldest = (
@@ -91,9 +91,9 @@ class ReshardPlan:
         )
 
     def steps(self) -> Iterator[str]:
-        """Describe the steps."""
+        """Yield a description of each remaining step."""
         if self.abandoned:
-            yield f"remove what an earlier reshard has prepared for {_connectors(self.abandoned)}"
+            yield f"remove the objects that an earlier reshard prepared for {_connectors(self.abandoned)}"
         if self.cuts_over:
             yield f"create publication, slot and message topic for {_connectors(self.wanted.shards)}"
             yield f"lock {self.live.outbox.table} for a moment and move it to the new publications"
@@ -123,9 +123,9 @@ def locked(conn: Connection, definition: Definition, say: Say) -> AbstractContex
 
 
 def plan(conn: Connection, client: ConnectClient, definition: Definition, count: int) -> ReshardPlan:
-    """Plan the change to `count` shards, from however many the live pipeline has. Changes nothing.
+    """Plan the change from the current number of shards to `count`. Changes nothing.
 
-    Raises UsageError if the definition cannot have so many, and Refused if a step could not be completed.
+    Raises UsageError if the definition does not support `count` shards, and Refused if a step would fail.
     """
     wanted, where = definition.with_shards(count), f"pipeline {definition.pipeline}"
     if found := shard_limits.obstacle(wanted):
@@ -156,7 +156,7 @@ def plan(conn: Connection, client: ConnectClient, definition: Definition, count:
 
 
 def _check_old(conn: Connection, client: ConnectClient, live: Definition) -> None:
-    """Raise Refused unless the present shards are intact and can be removed."""
+    """Raise Refused unless the current shards are healthy and can be removed."""
     for shard in live.shards:
         found, name = recover.diagnose(conn, client, shard), shard.postgres.publication
         if found.broken or found.gaps:
@@ -177,7 +177,7 @@ def _check_old(conn: Connection, client: ConnectClient, live: Definition) -> Non
 
 
 def _check_new(conn: Connection, client: ConnectClient, live: Definition, wanted: Definition) -> None:
-    """Raise Refused unless the new shards can be created. Old and new slots exist at the same time."""
+    """Raise Refused unless the new shards can be created while the old slots still exist."""
     missing = sum(slots.read(conn, shard.postgres.slot) is None for shard in wanted.shards)
     more = max(0, wanted.postgres.shards - live.postgres.shards)
     room = server.plan(server.read(conn), new_slots=missing, new_senders=more)
@@ -200,7 +200,8 @@ def reshard(
     """Execute a reshard plan, and return how many seconds writers were blocked.
 
     The caller must have held the pipeline's lock since making the plan. If an old slot is lost after the
-    cutover, its rows are published from the table; see `recover` for this and for `since`.
+    cutover, its events are published from the outbox table. `since` then has the same meaning as in
+    `recover`.
 
     Raises Failed, Refused and Unreachable. To resume, make a new plan and call this function again.
     """
@@ -209,7 +210,7 @@ def reshard(
         destroy.remove_shard(conn, client, shard, say)
     if planned.cuts_over:
         prepare(conn, wanted, say)
-        # New events wait from the cutover on, so let the old connectors work off their backlog first.
+        # After the cutover, new events wait for the old connectors, so let those clear their backlog first.
         connector_start.wait_for_canary(conn, client, planned.live, say)
         waited = cut_over(conn, planned.live, wanted)
         say(f"new rows go to the new slots; writers waited for at most {waited * 1000:.0f} ms")
@@ -241,7 +242,7 @@ def prepare(conn: Connection, wanted: Definition, say: Say) -> None:
 
 
 def cut_over(conn: Connection, live: Definition, wanted: Definition) -> float:
-    """Move the table to the new publications, all or nothing; return how many seconds writers had to wait."""
+    """Atomically move the outbox to the new publications, and return the seconds writers were blocked."""
     with cutover.transaction(conn, live):
         for shard in live.shards:
             _run(conn, shard, "reshard_drop_table", table=tables.identifier(live.outbox.table))
@@ -256,9 +257,10 @@ def cut_over(conn: Connection, live: Definition, wanted: Definition) -> float:
 
 
 def _store_no_gap(conn: Connection, shard: Definition) -> None:
-    """Record an empty, closed gap to show that creating the publication skipped no rows.
+    """Record in the gap table that no events were lost when the shard's publication was created.
 
-    This is needed because a watch may remember an older publication with the same name.
+    The entry is an empty, closed gap. Without it, `outboxctl watch` could remember an older publication with
+    the same name and report the new one as a possible cause of event loss.
     """
     with suppress(psycopg.errors.InsufficientPrivilege), conn.transaction():
         if gap_table.usable(conn, shard):
@@ -270,7 +272,7 @@ def _store_no_gap(conn: Connection, shard: Definition) -> None:
 def _drain(
     conn: Connection, client: ConnectClient, shard: Definition, since: datetime | None, say: Say
 ) -> None:
-    """Get all rows of an old shard into Kafka, and stop its connector."""
+    """Deliver the remaining rows of an old shard to Kafka, and stop the shard's connector."""
     name, found = shard.connect.connector, recover.diagnose(conn, client, shard)
     if found.broken:
         say(found.cause)
@@ -290,9 +292,10 @@ def _drain(
 
 
 def _await_offset(client: ConnectClient, name: str, position: int) -> None:
-    """Wait until the stored offset proves that Kafka has every record before a canary.
+    """Wait until the connector's stored offset reaches `position`, the WAL position of a canary.
 
-    The canary's arrival does not prove that: older records may still be on their way to other partitions.
+    This proves that Kafka has all earlier records. The canary's arrival alone is not enough, because earlier
+    records may still be in flight to other partitions.
     """
     deadline = time.monotonic() + OFFSET_SECONDS
     while (stored := client.offsets(name)) is None or (stored.resume_at or 0) < position:

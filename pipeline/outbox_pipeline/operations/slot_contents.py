@@ -1,4 +1,4 @@
-"""Check, before an adopted connector's slot is discarded, that all its events are in the outbox table."""
+"""Check that an adopted connector's events can be rebuilt from the outbox before its slot is discarded."""
 
 from __future__ import annotations
 
@@ -15,9 +15,10 @@ from outbox_pipeline.servers.topic_reader import topic_pattern
 
 
 def why_table_is_not_enough(conn: Connection, client: ConnectClient, definition: Definition) -> str:
-    """Return why publishing from the table would not replace the connector; empty if it would.
+    """Explain why the connector's output cannot be reproduced from the outbox table alone.
 
-    Always empty for a connector that `apply` created. Changes nothing. Raises Refused and Unreachable.
+    Returns "" if the output can be reproduced, which is always the case for a connector that `apply` created.
+    Changes nothing. Raises Refused or Unreachable.
     """
     if not definition.connect.adopted:
         return ""

@@ -1,4 +1,4 @@
-"""Switch a live outbox from the connector to the relay, and back; no event is lost or published by both.
+"""Switch a live outbox between the connector and the relay without losing or duplicating events.
 
 To the relay: the connector is stopped. Every row whose id is in a topic is moved from the outbox to the
 history, and only then is the slot dropped. The remaining rows are those that the connector did not publish.
@@ -7,7 +7,7 @@ To the connector: the relay's workers are locked out and a slot is created. A sh
 establishes a cutover, a position at which no transaction with outbox rows is open. The relay publishes the
 rows up to it. Then the connector starts and publishes the rows after it.
 
-After an interruption at any point the same call continues: the live objects show which steps are done.
+An interrupted switch can be resumed by running it again. Completed steps are detected from the live state.
 """
 
 from __future__ import annotations
@@ -54,7 +54,11 @@ NO_CUTOVER_YET = -1  # stored instead of a position while a switch has begun but
 
 @dataclass(frozen=True, slots=True)
 class SwitchResult:
-    """The new publisher, and the rows moved to the history or published by the relay before the cutover."""
+    """The new publisher and the number of rows that the switch processed.
+
+    For a switch to the relay, `rows` counts the rows moved to the history table. For a switch to the
+    connector, it counts the remaining rows that the relay published.
+    """
 
     publisher: str
     rows: int
@@ -82,13 +86,15 @@ def to_relay(
     say: Say,
     delivered_until: int | None = None,
 ) -> SwitchResult:
-    """Switch the outbox from the connector to the relay, which may start afterwards.
+    """Switch the outbox from the connector to the relay. The relay must be started separately.
 
-    Published rows are moved to the history in two rounds. The first takes place while the connector still
-    publishes, so the second, during which nothing is published, is short. Also repairs an outbox whose slot
-    was dropped, and a restored database. Raises Failed if the relay is not set up or the connector does not
-    stop. Rows up to the position `delivered_until` count as published. Without it, raises Refused if records
-    may have expired.
+    Published rows are moved to the history table in two passes. The first runs while the connector is still
+    publishing, which keeps the delivery pause during the second pass short. This function also repairs an
+    outbox after a dropped slot or a database restore.
+
+    Rows up to position `delivered_until` are assumed to be published. Raises Refused if that argument is
+    omitted and records may have expired from Kafka. Raises Failed if the relay is not set up or the connector
+    does not stop.
     """
     relayed = check_to_relay(conn, client, definition)
     with pipeline_lock.hold(conn, definition.pipeline, say=say), _spooled(relayed) as records:
@@ -114,10 +120,10 @@ def to_relay(
 
 
 def check_to_relay(conn: Connection, client: ConnectClient, definition: Definition) -> _RelayedOutbox:
-    """Raise an error if a switch to the relay could not be completed. Changes nothing.
+    """Check the prerequisites for a switch to the relay, and return the relay's setup. Changes nothing.
 
-    Raises Failed if the relay is not set up, Refused if the connector's records cannot be reproduced or
-    if privileges, topics or disk space are missing, and Unreachable.
+    Raises Failed if the relay is not set up, and Unreachable if a server does not respond. Raises Refused if
+    the relay cannot reproduce the connector's records, or if privileges, topics or disk space are missing.
     """
     relayed = _relayed_outbox(conn, definition)
     _check_history(relayed)
@@ -135,10 +141,10 @@ def check_to_relay(conn: Connection, client: ConnectClient, definition: Definiti
 
 
 def check_to_cdc(conn: Connection, client: ConnectClient, definition: Definition) -> _RelayedOutbox:
-    """Raise an error if a switch to the connector could not be completed. Changes nothing.
+    """Check the prerequisites for a switch to the connector, and return the relay's setup. Changes nothing.
 
-    Raises the same errors as `check_to_relay`. Also raises Refused while rows wait behind dead letters or if
-    an object that `apply` would create is blocked, and Failed if Connect refuses the configuration.
+    Raises the same errors as `check_to_relay`. Also raises Refused if dead letters are blocking rows or if
+    `apply` could not create an object, and Failed if Connect rejects the configuration.
     """
     relayed = _relayed_outbox(conn, definition)
     _check_history(relayed)
@@ -204,9 +210,10 @@ def _spooled(relayed: _RelayedOutbox) -> SpooledTopics:
 
 
 def _archive_expired(relayed: _RelayedOutbox, records: SpooledTopics, until: int | None) -> int:
-    """Move the rows up to position `until` to the history table; return their number.
+    """Move the rows up to position `until` to the history table, and return the row count.
 
-    If `until` is None, moves nothing, and raises Refused if Kafka may have removed the records of some rows.
+    If `until` is None, no rows are moved. Instead, Refused is raised if the records of some rows may have
+    expired from Kafka.
     """
     conn, shape, table = relayed.conn, relayed.rows.shape, relayed.names.qualified(relayed.names.outbox)
     if until is not None:
@@ -222,9 +229,9 @@ def _archive_expired(relayed: _RelayedOutbox, records: SpooledTopics, until: int
 
 
 def _archive_published(relayed: _RelayedOutbox, records: SpooledTopics) -> int:
-    """Move the rows whose ids are in a topic to the history, in batches; return their number.
+    """Move the rows found in the topics to the history table in batches, and return the row count.
 
-    A second call with the same `records` reads only the records that were added since.
+    Later calls with the same `records` read only new Kafka records.
     """
     records.read_on()
     with spooled_rows(
@@ -241,11 +248,11 @@ def _archive(relayed: _RelayedOutbox, ids: list[bytes]) -> int:
 
 
 def to_cdc(conn: Connection, client: ConnectClient, definition: Definition, *, say: Say) -> SwitchResult:
-    """Switch the outbox from the relay to the connector, and check with a canary that it delivers.
+    """Switch the outbox from the relay to the connector, and verify delivery with a canary.
 
-    Ends the sessions of the relay's workers, which refuse to start while the slot exists. Writers wait while
-    the cutover is established, for some tens of milliseconds. Raises Refused while rows wait behind dead
-    letters, and if the slot is missing although the connector has published from it.
+    Terminates the database sessions of the relay workers, which cannot restart while the slot exists. Writers
+    are blocked for a few tens of milliseconds during the cutover. Raises Refused if dead letters are blocking
+    rows, or if the connector has already published rows and its slot is missing.
     """
     relayed = check_to_cdc(conn, client, definition)
     with pipeline_lock.hold(conn, definition.pipeline, say=say), _workers_kept_out(relayed):
@@ -284,7 +291,10 @@ def _lost_slots(conn: Connection, definition: Definition) -> list[str]:
 def _keep_connector(
     conn: Connection, client: ConnectClient, definition: Definition, say: Say
 ) -> SwitchResult:
-    """Keep the connector, which publishes the outbox already. Raises Refused if its offset was removed."""
+    """Resume the connector if necessary and verify delivery, when it is already the publisher.
+
+    Raises Refused if an interrupted switch to the relay has removed the connector's offset.
+    """
     names = (shard.connect.connector for shard in definition.shards)
     stopped = [name for name in names if (status := client.status(name)) and status.state == "STOPPED"]
     for name in stopped:
@@ -302,7 +312,7 @@ def _keep_connector(
 
 @contextmanager
 def _workers_kept_out(relayed: _RelayedOutbox) -> Iterator[None]:
-    """End the sessions of the relay's workers, and prevent new ones for the duration of a block."""
+    """Terminate the relay workers' database sessions and lock the workers out until the context exits."""
     lock = {"lock": relayed.names.lock}
     deadline = time.monotonic() + WORKERS_EXIT_SECONDS
     while True:
@@ -331,7 +341,7 @@ def _set_cutover(relayed: _RelayedOutbox) -> int:
 
 
 def _relay_remaining(relayed: _RelayedOutbox, until: int, say: Say) -> int:
-    """Publish the remaining rows up to position `until` with a worker of the relay."""
+    """Run a relay worker to publish the remaining rows up to position `until`, and return the row count."""
     worker = RelayWorker(
         relayed.definition,
         relayed.names,

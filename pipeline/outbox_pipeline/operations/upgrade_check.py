@@ -27,7 +27,7 @@ _BEYOND_EVERY_COMMIT = 2**63 - 1
 
 @dataclass(frozen=True, slots=True)
 class UpgradeReport:
-    """What remains to be done for an upgrade from `major` to `target`, in the order in which to do it."""
+    """The remaining steps, in order, for a PostgreSQL upgrade from version `major` to `target`."""
 
     major: int
     target: int
@@ -36,7 +36,7 @@ class UpgradeReport:
 
     @property
     def phase(self) -> str:
-        """`before` the upgrade, or `after` it."""
+        """`before` if the server has not been upgraded yet, otherwise `after`."""
         return "before" if self.major < self.target else "after"
 
     @property
@@ -46,7 +46,7 @@ class UpgradeReport:
 
     @property
     def next_step(self) -> str:
-        """What to do when the findings are dealt with."""
+        """The instruction that is shown to the user after the findings."""
         if self.severity is Severity.CRITICAL:
             return "take the steps above in order, then run this check again"
         if self.phase == "before":
@@ -69,17 +69,18 @@ class UpgradeReport:
 
 
 def check(conn: Connection, client: ConnectClient, definition: Definition, target: int) -> UpgradeReport:
-    """Report what remains to be done for an upgrade to the major `target`. Changes nothing.
+    """Report the remaining steps for an upgrade to PostgreSQL major version `target`. Changes nothing.
 
-    Before the upgrade, decodes the slot of a stopped connector without consuming it. Raises Refused on a
-    standby and for a pipeline on which the steps would not work; UsageError, Failed and Unreachable.
+    Before the upgrade, counts undelivered events by peeking at the slot of each stopped connector. Raises
+    Refused if the server is a standby or if the procedure does not support this pipeline. Can also raise
+    UsageError, Failed or Unreachable.
     """
     relayed = definition.rabbitmq is not None or publisher.read_current(conn, definition) is Publisher.RELAY
     shards = () if relayed else definition.shards
     server = _read_server(conn, definition, [shard.postgres.slot for shard in shards])
     if target < server.major:
         raise UsageError(
-            f"--to {target}: the server is PostgreSQL {server.major}", remedy="name the new major"
+            f"--to {target}: the server is PostgreSQL {server.major}", remedy="give the new major version"
         )
     before = server.major < target
     if before and not relayed:

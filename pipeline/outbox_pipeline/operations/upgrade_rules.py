@@ -2,9 +2,9 @@
 
 The rules rest on three facts (the manual's page on pg_upgrade; tests/upgrades/test_postgres.py):
 
-- From PostgreSQL 16 or older, pg_upgrade drops logical slots without a warning.
-- From 17 on it requires that they are read to the end, and creates them again at the end of the new log.
-  A stored offset is then older than its slot, so it is removed beforehand.
+- When upgrading from PostgreSQL 16 or older, pg_upgrade drops logical slots without a warning.
+- When upgrading from 17 or newer, pg_upgrade requires fully consumed slots and recreates them at the end of
+  the new WAL. A stored offset would then be older than its slot, so the offset is removed beforehand.
 - `pg_logical_emit_message` has a fourth parameter since 17. Changed rights on the old function cannot be
   restored, and pg_upgrade fails halfway, although `pg_upgrade --check` passes.
 """
@@ -23,13 +23,13 @@ from outbox_pipeline.servers import lsn
 from outbox_pipeline.servers.positions import SlotAndOffset, judge
 from outbox_pipeline.servers.shell_commands import psql, shell_word
 
-KEEPS_SLOTS = 17  # the oldest major whose logical slots pg_upgrade keeps
+KEEPS_SLOTS = 17  # the oldest major version whose logical slots pg_upgrade keeps
 NEW_MESSAGE_FUNCTION = 17
 
 
 @dataclass(frozen=True, slots=True)
 class UpgradeServer:
-    """What matters about a server for pg_upgrade. `flushed` is the end of its log; None on a standby."""
+    """The server state that affects pg_upgrade. `flushed` is the end of the WAL, or None on a standby."""
 
     major: int
     database: str
@@ -44,7 +44,10 @@ class UpgradeServer:
 
 @dataclass(frozen=True, slots=True)
 class UpgradeConnector:
-    """A connector and its slot. `undelivered` counts the slot's events; None while they cannot be counted."""
+    """The state of a connector and its slot during an upgrade.
+
+    `undelivered` is the number of events in the slot that have not reached Kafka, or None if not counted.
+    """
 
     name: str
     state: SlotAndOffset
@@ -53,12 +56,12 @@ class UpgradeConnector:
     undelivered: int | None
 
     def command(self, words: str) -> str:
-        """Return a command of `outboxctl connectors` for this connector."""
+        """Return the command line `outboxctl connectors <words> <connector name>`."""
         return f"outboxctl connectors {words} {shell_word(self.name)}"
 
 
 def server_before(server: UpgradeServer, target: int) -> Iterator[Finding]:
-    """Report what on the server stands in the way of an upgrade to the major `target`."""
+    """Yield a finding for each server-level obstacle to an upgrade to major version `target`."""
     if server.writers:
         yield Finding(
             "writers-connected",
@@ -100,7 +103,7 @@ def _changed_rights(server: UpgradeServer) -> Iterator[Finding]:
 
 
 def connector_before(connector: UpgradeConnector, server: UpgradeServer) -> Finding | None:
-    """Return the next thing to do for a connector before the upgrade; None if it is ready."""
+    """Return a finding with the connector's next pre-upgrade step, or None if the connector is ready."""
     if broken := broken_slot(connector.state):
         return broken
     kept, mode = server.major >= KEEPS_SLOTS, connector.state.snapshot_mode
@@ -116,7 +119,7 @@ def connector_before(connector: UpgradeConnector, server: UpgradeServer) -> Find
             "connector-not-stopped",
             Severity.CRITICAL,
             f"the events in the slot can be counted only when connector {connector.name} has stopped",
-            f"{connector.command('stop')}  # after the writers, once it has caught up",
+            f"{connector.command('stop')}  # stop the writers first, and let the connector catch up",
         )
     if connector.undelivered:
         return Finding(
@@ -139,7 +142,7 @@ def _unread_log(connector: UpgradeConnector, server: UpgradeServer) -> Finding |
         return Finding(
             "offset-stored",
             Severity.CRITICAL,
-            f"connector {connector.name} has delivered every event; its offset will not fit the new log",
+            f"connector {connector.name} has delivered every event; the upgrade would invalidate its offset",
             f"{connector.command('offsets reset --yes')} && {advance}",
         )
     if confirmed == end:
@@ -148,13 +151,13 @@ def _unread_log(connector: UpgradeConnector, server: UpgradeServer) -> Finding |
         "slot-not-at-end",
         Severity.WARNING,
         f"slot {state.slot_name} holds no event, but pg_upgrade refuses it if the last {end - confirmed:,} "
-        "bytes of the log change this database",
+        "bytes of WAL contain changes to this database",
         advance,
     )
 
 
 def connector_after(connector: UpgradeConnector) -> Finding | None:
-    """Return the next thing to do for a connector after the upgrade; None if it runs."""
+    """Return a finding with the connector's next post-upgrade step, or None if the connector is running."""
     if broken := broken_slot(connector.state):
         return broken
     if connector.working:

@@ -1,4 +1,4 @@
-"""The live table that a connector captures, according to the connector's configuration."""
+"""Find and describe the tables that a connector is configured to capture."""
 
 from __future__ import annotations
 
@@ -15,10 +15,10 @@ from outbox_pipeline.provision import publications, tables
 
 
 def read(conn: psycopg.Connection[TupleRow], config: Mapping[str, str]) -> CapturedTable | None:
-    """Read the one table that the configuration's table.include.list matches.
+    """Describe the single table that matches the connector's table.include.list.
 
-    None if the list matches no table or several, or if it is a reference, whose value only the Connect worker
-    can read. Reads catalogs only.
+    Returns None unless exactly one table matches. Also returns None if the setting is a ConfigProvider
+    reference, which only the Connect worker can resolve. Reads only the catalogs.
     """
     include = config.get("table.include.list", "")
     found = _passing_filters(conn, config) if include.strip() and not holds_reference(include) else []
@@ -28,7 +28,7 @@ def read(conn: psycopg.Connection[TupleRow], config: Mapping[str, str]) -> Captu
 def describe(
     conn: psycopg.Connection[TupleRow], table: TableName, config: Mapping[str, str]
 ) -> CapturedTable | None:
-    """Read what the checks need to know about a table of a connector; None if it does not exist."""
+    """Return a table's columns, trigger and partitioning details, or None if the table does not exist."""
     live = tables.read(conn, table)
     if live is None:
         return None
@@ -45,7 +45,10 @@ def describe(
 
 
 def captured_by(conn: psycopg.Connection[TupleRow], config: Mapping[str, str]) -> list[TableName]:
-    """List the tables that pass a connector's filters and, if its publication exists, are in it."""
+    """List the tables that match a connector's filters and belong to its publication.
+
+    If the publication does not exist, only the filters apply.
+    """
     found = _passing_filters(conn, config)
     publication = publications.read(conn, config.get("publication.name") or "dbz_publication")
     if publication is None or publication.all_tables:

@@ -1,4 +1,4 @@
-"""The connector: its configuration and state in Kafka Connect, compared with the rendered configuration."""
+"""Compare the Debezium connector in Kafka Connect with the definition, and register its configuration."""
 
 from __future__ import annotations
 
@@ -78,12 +78,15 @@ def plan(
 
 
 def halted(planned: ObjectPlan) -> bool:
-    """Return whether this is a connector that is blocked only because an operator paused or stopped it."""
+    """Return whether the plan is for a connector that is blocked only because it was paused or stopped."""
     return planned.kind == KIND and any(c.field == "state" and c.have in HALTED for c in planned.changes)
 
 
 def is_left_to_operator(definition: Definition, kind: str = KIND) -> bool:
-    """Return whether `kind` is the connector and a Kubernetes operator, not `apply`, registers it."""
+    """Return whether a Kubernetes operator, rather than `apply`, manages objects of this kind.
+
+    This can be true only for connectors.
+    """
     return kind == KIND and definition.connect.managed_by is ManagedBy.OPERATOR
 
 
@@ -110,10 +113,10 @@ def compare(client: ConnectClient, definition: Definition, postgres_major: int) 
 
 
 def compare_registered(client: ConnectClient, definition: Definition, postgres_major: int) -> ObjectPlan:
-    """Read the configuration after `register`, and compare it with the definition.
+    """Verify the connector's configuration after `register` and return the resulting plan.
 
-    It is read only once, so the returned plan matches what was checked. Raises Failed if another client has
-    already undone the registration.
+    The configuration is read once, for both the check and the plan. Raises Failed if another client has
+    already deleted or reconfigured the connector.
     """
     wanted = wanted_config(client, definition, postgres_major)
     name = definition.connect.connector
@@ -137,12 +140,11 @@ def _block_if_foreign(planned: ObjectPlan, keys: Sequence[str]) -> ObjectPlan:
 
 
 def check(client: ConnectClient, definition: Definition, postgres_major: int, *, logs_in: bool) -> None:
-    """Raise an error if `register` could not register the wanted configuration. Changes nothing.
+    """Raise an error if `register` would fail. Changes nothing.
 
-    `logs_in` means that the connector's role is already as the definition says. Otherwise the configuration
-    is not validated: Connect logs in to validate it, and would fail because of a role that `apply` is about
-    to correct. Raises Failed with the error that Connect reports, and Refused if a restart could lose rows
-    now.
+    Kafka Connect logs in to the database to validate a configuration. Pass `logs_in=False` to skip validation
+    if `apply` has yet to create or correct the connector's role. Raises Failed if Connect rejects the
+    configuration, and Refused if restarting the connector now could lose rows.
     """
     if is_left_to_operator(definition):
         return
@@ -184,10 +186,10 @@ def check_start(
 
 
 def register(client: ConnectClient, definition: Definition, postgres_major: int) -> None:
-    """Register the wanted configuration and restart what has FAILED. Does not wait for the task.
+    """Create or update the connector, and restart the connector or its tasks if they are FAILED.
 
-    Raises Failed with the error that Connect reports if it refuses the configuration (nothing is changed
-    then), and Refused if a change would cause a restart that could lose rows now.
+    Does not wait for the task to start. Raises Failed, without changing anything, if Kafka Connect rejects
+    the configuration. Raises Refused if the update would trigger a restart that could lose rows.
     """
     name, version = definition.connect.connector, client.debezium_version()
     assert version is not None  # `compare` was called before
@@ -207,12 +209,15 @@ def register(client: ConnectClient, definition: Definition, postgres_major: int)
 
 
 def wanted_config(client: ConnectClient, definition: Definition, postgres_major: int) -> dict[str, str]:
-    """Return the configuration that `register` registers. Raises Failed if the worker has no Debezium."""
+    """Render the connector configuration for the Debezium version installed on the worker.
+
+    Raises Failed if Debezium is not installed.
+    """
     return render(definition, debezium=require_debezium(client), postgres_major=postgres_major)
 
 
 def refuse_undone(client: ConnectClient, name: str, wanted: Mapping[str, str]) -> dict[str, str]:
-    """Return the live configuration.
+    """Check that the connector's live configuration still matches `wanted`, and return it.
 
     Raises Failed if another client deleted the connector or replaced its configuration since `register`.
     """

@@ -29,7 +29,7 @@ POLL_SECONDS = 0.5
 
 @dataclass(frozen=True, slots=True)
 class DeliveryCheck:
-    """The time until the task had run steadily for long enough, and the latency of the canary."""
+    """The timings of a successful delivery check: the wait for a stable task, and the canary's latency."""
 
     steady_seconds: float
     canary_seconds: float | None  # None: an adopted connector that captures no canary
@@ -45,11 +45,14 @@ def check_delivery(
     clock: Callable[[], float] = time.monotonic,
     sleep: Callable[[float], None] = time.sleep,
 ) -> DeliveryCheck:
-    """Wait until the task has used the slot for `steady_seconds` in one session and a canary has arrived.
+    """Wait until the connector's task is stable, then verify that a canary message reaches Kafka.
 
-    Raises Failed as soon as the task has FAILED, or if another client has deleted the connector or replaced
-    its configuration (an operator that owns the connectors does both). After `timeout_seconds` raises Failed
-    with the last state seen. With several shards, all tasks must run at once; the slowest canary is returned.
+    A task is stable once it has held the slot for `steady_seconds` without reconnecting. With several shards,
+    all tasks must be stable at the same time, and the highest canary latency is returned.
+
+    Raises Failed immediately if a task is FAILED, or if another client, such as a Kubernetes operator, has
+    deleted or reconfigured the connector. Also raises Failed, with the last observed state, if a task is not
+    stable after `timeout_seconds`.
     """
     started, major = clock(), server_major(conn)
     shards = [(one, debezium_connector.wanted_config(client, one, major)) for one in definition.shards]

@@ -1,7 +1,7 @@
-"""Remove a pipeline: exactly the objects that the definition names, each after those that depend on it.
+"""Remove the objects listed in a pipeline's definition, in reverse dependency order.
 
-Objects that are also used for something else are kept: a slot of another plug-in or database, a publication
-that publishes other tables as well, a role on which other objects depend.
+Objects that serve another purpose are kept: a slot for a different plug-in or database, a publication that
+includes other tables, and a role that other objects depend on.
 """
 
 from __future__ import annotations
@@ -41,11 +41,11 @@ Say = Callable[[str], None]
 
 @dataclass(frozen=True, slots=True)
 class Removal:
-    """One object of the pipeline: to be removed, kept (with the reason), or absent."""
+    """The action that `destroy` takes for one object and, if the object is kept, the reason."""
 
     kind: str
     name: str
-    action: str  # remove, keep or absent; removed after the removal
+    action: str  # "remove", "keep" or "absent"; "removed" once the removal is done
     why: str = ""
 
     @property
@@ -60,7 +60,7 @@ class Removal:
 
 @dataclass(frozen=True, slots=True)
 class RemovalStep:
-    """An object: how to plan its removal, and how to remove it."""
+    """The functions that plan and carry out the removal of one object."""
 
     plan: Callable[[], Removal]
     remove: Callable[[], None]
@@ -74,10 +74,10 @@ def plan(
     data: bool,
     skip: Collection[str] = (),
 ) -> tuple[Removal, ...]:
-    """List what would be removed and what would be kept. Changes nothing.
+    """Return the action that `destroy` would take for each object. Changes nothing.
 
-    `skip` names systems that are not contacted and whose objects are kept: CONNECT, KAFKA. Raises Refused
-    for an adopted pipeline.
+    Systems listed in `skip` (CONNECT, KAFKA) are not contacted, and their objects are kept. Raises Refused if
+    the pipeline was adopted rather than created by `apply`.
     """
     if definition.connect.adopted:
         raise Refused(
@@ -125,11 +125,11 @@ def destroy(
     say: Say,
     skip: Collection[str] = (),
 ) -> tuple[Removal, ...]:
-    """Remove the pipeline. The table and the topics are removed only with `data`.
+    """Remove the pipeline, keeping the table and the topics unless `data` is set.
 
-    Leaves alone the objects in the systems that `skip` names. Holds the pipeline's lock. Checks everything
-    before it removes anything. Can be run again after any interruption. Raises Refused if privileges are
-    missing, and Failed at the first object that cannot be removed.
+    Objects in the systems listed in `skip` are also kept. The function holds the pipeline's lock, runs all
+    checks before removing anything, and is safe to rerun after an interruption. Raises Refused if privileges
+    are missing, and Failed at the first object that cannot be removed.
     """
     with pipeline_lock.hold(conn, definition.pipeline, say=say):
         check(conn, definition, plan(conn, client, definition, data=data, skip=skip))
@@ -139,9 +139,10 @@ def destroy(
 def remove_shard(
     conn: psycopg.Connection[TupleRow], client: ConnectClient, shard: Definition, say: Say
 ) -> None:
-    """Remove the objects of a shard that has nothing to deliver. The caller holds the pipeline's lock.
+    """Remove the message topics, connector, slot and publication of a shard with no events left to deliver.
 
-    The publication is removed last, so that after an interruption its comment still shows what to do.
+    The caller must hold the pipeline's lock. The publication is removed last, because its comment stores the
+    phase from which an interrupted reshard resumes.
     """
     for name in event_topics.message_topics(shard):
         try:
@@ -187,7 +188,10 @@ def _steps(
 
 
 def _all_shards(conn: psycopg.Connection[TupleRow], definition: Definition) -> list[Definition]:
-    """List the definition's shards and any others that exist, so that no slot stays behind and keeps WAL."""
+    """Return the shards in the definition plus any others found on the server.
+
+    The others are included so that no orphaned slot is left retaining WAL.
+    """
     live = shard_layout.read(conn, definition).shards
     others = (one.definition(definition) for one in live if one.shard.count != definition.postgres.shards)
     return [*definition.shards, *others]
@@ -213,7 +217,10 @@ def _topic_step(definition: Definition, name: str, data: bool) -> RemovalStep:
 def _unless_skipped(
     step: RemovalStep, skip: Collection[str], system: str, kind: str, name: str
 ) -> RemovalStep:
-    """Keep the object if its system is skipped; if the system does not answer, say how to skip it."""
+    """Wrap a removal step so that its object is kept if `system` is in `skip`.
+
+    If the system is unreachable, the wrapper adds a hint about `--skip` to the error.
+    """
 
     def plan() -> Removal:
         if system in skip:
@@ -290,9 +297,9 @@ def _plan_role(conn: psycopg.Connection[TupleRow], definition: Definition) -> Re
 
 
 def _remove_role(conn: psycopg.Connection[TupleRow], definition: Definition) -> None:
-    """Revoke our grants and drop the role in one transaction.
+    """Revoke the privileges that `apply` granted and drop the connector's role, in one transaction.
 
-    If other objects depend on the role, neither is done.
+    The transaction is rolled back if other objects depend on the role.
     """
     names = {
         "role": sql.Identifier(definition.postgres.connector.user),

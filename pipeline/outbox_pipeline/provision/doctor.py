@@ -1,6 +1,6 @@
 """Check a live pipeline for known problems: server, privileges, versions, connector, slot and offsets.
 
-`plan` reports what differs from the definition; `doctor` also reports risks where nothing differs.
+Unlike `plan`, `doctor` also reports risks in a pipeline that matches its definition.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ from outbox_pipeline.servers.positions import RECOVER, PositionCode
 from outbox_pipeline.servers.postgres import server_major
 
 LONG_TRANSACTION_SECONDS = 600.0
-# Kinds of objects of which any difference can lose rows or stop the pipeline.
+# Kinds of objects for which any difference can lose rows or stop the pipeline.
 _VITAL = frozenset({server.KIND, publications.KIND, slots.KIND, debezium_connector.KIND})
 _PLAN_SOURCE = "outboxctl plan"
 
@@ -83,14 +83,17 @@ class Report:
 
 
 def examine(conn: psycopg.Connection[TupleRow], client: ConnectClient, definition: Definition) -> Report:
-    """Check everything and report. Changes nothing; only reads, without locks that block a writer.
+    """Run all `doctor` checks and return the report.
+
+    The checks leave the pipeline's objects unchanged and take no locks that block writers. A newly detected
+    delivery gap is recorded in the gap table.
 
     Raises Unreachable only for PostgreSQL. If Kafka or Connect does not answer, its objects are reported as
-    `unseen`. Both are queried at the same time, so that costs only one time-out.
+    `unseen`. The two are queried concurrently, so their time-outs do not add up.
     """
     plan = provision.compare(conn, client, definition)
     found = [finding for planned in plan.objects for finding in _plan_findings(planned)]
-    if plan.objects[0].kind == shard_layout.KIND:  # the definition does not name the live objects
+    if plan.objects[0].kind == shard_layout.KIND:  # the live shards do not match the definition
         return Report(tuple(found), ())
     found += server.findings(server.read(conn))
     found += checks.retention(definition)
@@ -189,15 +192,18 @@ def _transport_findings(conn: psycopg.Connection[TupleRow], definition: Definiti
 def _transaction_findings(conn: psycopg.Connection[TupleRow]) -> Iterator[Finding]:
     old = [writer for writer in slots.open_writers(conn) if writer.age_seconds > LONG_TRANSACTION_SECONDS]
     if old:
-        cause = f"{old[0]} has written and is still open: the slot keeps all WAL since it began"
-        remedy = f"see in pg_stat_activity what pid {old[0].pid} does, and end it in its application"
+        cause = f"{old[0]} has an open write transaction: the slot keeps all WAL since it began"
+        remedy = f"look up pid {old[0].pid} in pg_stat_activity, and have its application commit or roll back"
         yield Finding("long-transaction", Severity.WARNING, cause, remedy, "PostgreSQL docs, restart_lsn")
 
 
 def _heartbeat_findings(
     conn: psycopg.Connection[TupleRow], client: ConnectClient | None, definition: Definition
 ) -> Iterator[Finding]:
-    """Check that a process sends ticks. `client` is None if Connect has not answered before."""
+    """Yield a warning if heartbeat ticks are configured but no process is sending them.
+
+    `client` is None if Kafka Connect is already known to be unreachable.
+    """
     if definition.watch.ticker is None or slots.has_ticker(conn):
         return
     reason = (

@@ -41,7 +41,7 @@ def specs(definition: Definition) -> tuple[TopicSpec, ...]:
 
 
 def message_topics(definition: Definition) -> Iterator[str]:
-    """Name the topics of each connector that hold its logical messages and heartbeats, and no events."""
+    """Yield the names of the topics that hold each connector's logical messages and heartbeats."""
     for shard in definition.shards:
         yield shard.message_topic
         if shard.watch.ticker is None:
@@ -49,16 +49,15 @@ def message_topics(definition: Definition) -> Iterator[str]:
 
 
 def heartbeat_topic(definition: Definition) -> str:
-    """Return the topic of the connector's own heartbeat (Debezium's default for topic.heartbeat.prefix)."""
+    """Return the name of Debezium's heartbeat topic, assuming the default topic.heartbeat.prefix."""
     return f"__debezium-heartbeat.{definition.topic_prefix}"
 
 
 def plan(live: TopicState | None, spec: TopicSpec, *, add_partitions: bool = False) -> ObjectPlan:
-    """Compare a topic with its specification. Pure.
+    """Compare a topic with its specification and return the plan for it. Pure.
 
-    A topic may have more partitions than specified, or another replication factor; neither is changed. If
-    partitions are missing, the topic is blocked unless `add_partitions` is set: adding them moves keys to
-    other partitions.
+    Extra partitions and a different replication factor are left unchanged. A topic with too few partitions is
+    blocked unless `add_partitions` is set, because adding partitions changes where keys are routed.
     """
     if live is None:
         return ObjectPlan(KIND, spec.name, State.MISSING, statement=_statement(spec, spec.config))

@@ -1,7 +1,7 @@
-"""Decide which lines of pg_hba.conf let a role in. Pure.
+"""Determine which lines of pg_hba.conf allow a role to log in. Pure.
 
-The server uses the first line that matches (PostgreSQL docs, "The pg_hba.conf File"). The client's address is
-not known here, so a line counts unless an earlier one matches every connection that it matches.
+The server uses the first matching line (PostgreSQL docs, "The pg_hba.conf File"). The client's address is
+unknown here, so a line is assumed to apply unless an earlier line completely shadows it.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ class HbaRule:
 
     @property
     def from_anywhere(self) -> bool:
-        """Whether the line matches every address of IPv4 or IPv6."""
+        """Whether the line matches all IPv4 addresses or all IPv6 addresses."""
         return self.address == "all" or self.netmask in ("0.0.0.0", "::")
 
 

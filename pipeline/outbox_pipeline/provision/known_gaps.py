@@ -1,7 +1,7 @@
-"""Gaps during provisioning: which ones `apply` will leave, how they are stored, and warnings about them.
+"""Predict, record and report gaps: periods in which events may have been skipped.
 
-`apply` can recreate a publication or slot, but the new one does not send rows written before. So `apply`
-stores that gap.
+`apply` can recreate a missing publication or slot, but rows written before that are not delivered. It
+therefore records the period in the gap table.
 """
 
 from __future__ import annotations
@@ -29,10 +29,10 @@ SOURCE = "table OUTBOX_gap"
 
 
 def foresee(conn: Connection, definition: Definition) -> tuple[Gap, ...]:
-    """Return the gaps that `apply` will leave.
+    """Return the delivery gaps that will remain after `apply` creates the slot or repairs the publication.
 
-    These are rows that the slot has skipped, or that are older than a new slot. To be called before anything
-    is changed. Reads catalogs, and whether the outbox has a row.
+    A gap covers rows that the slot has skipped or that predate a new slot. Call this before making any
+    change. It only reads the catalogs and checks whether the outbox is empty.
     """
     if tables.read(conn, definition.outbox.table) is None or _empty(conn, definition):
         return ()
@@ -55,10 +55,10 @@ def foresee(conn: Connection, definition: Definition) -> tuple[Gap, ...]:
 def remember(
     conn: Connection, definition: Definition, foreseen: Iterable[Gap], say: Callable[[str], None]
 ) -> None:
-    """Create the gap table if it is missing, and store the gaps that `apply` has left.
+    """Record the `foreseen` delivery gaps in the gap table, creating the table if necessary.
 
-    If a right is missing, only prints a warning. A gap that a watch has already stored is not stored again,
-    because the watch knows when it began.
+    A gap that `outboxctl watch` has already recorded is skipped, because the existing entry includes the
+    start time. Missing privileges cause a warning rather than an error.
     """
     try:
         if gap_table.create(conn, definition):
@@ -78,13 +78,13 @@ def remember(
 
 
 def warnings(conn: Connection, definition: Definition) -> tuple[str, ...]:
-    """Describe the open gaps and what closes them; empty if there are none."""
+    """Return a warning that lists the open gaps and the recovery command, or () if no gap is open."""
     gaps = _open(conn, definition)
     return (f"{described(gaps)}; then: {RECOVER}",) if gaps else ()
 
 
 def warned(conn: Connection, definition: Definition, planned: ObjectPlan) -> ObjectPlan:
-    """Add a warning about the open gaps to the plan of the slot."""
+    """Return a slot's plan with a warning added for any open gaps. Other plans are returned unchanged."""
     if planned.kind != slots.KIND:
         return planned
     shard = next(one for one in definition.shards if one.postgres.slot == planned.name)

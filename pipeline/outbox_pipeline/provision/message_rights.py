@@ -33,7 +33,7 @@ AFFECTED = "other heartbeat queries and outboxes in this database that call it n
 class LiveMessageRights:
     """The current EXECUTE privileges on `pg_logical_emit_message`.
 
-    `ours` tells whether the current role may change them.
+    `ours` is True if the current role is allowed to change these privileges.
     """
 
     public: bool
@@ -54,7 +54,7 @@ def needed_roles(definition: Definition, admin: str) -> tuple[str, ...]:
 
 
 def read(conn: psycopg.Connection[TupleRow], definition: Definition) -> LiveMessageRights:
-    """Read which roles may execute the function. One query, no lock."""
+    """Read the EXECUTE privileges on `pg_logical_emit_message`. One query, no lock."""
     values = {"roles": list(needed_roles(definition, conn.info.user)), "ticker": slots.TICKER_APPLICATION}
     with conn.cursor(row_factory=class_row(LiveMessageRights)) as cursor:
         found = cursor.execute(statements.get("read_message_rights"), values).fetchone()
@@ -63,10 +63,11 @@ def read(conn: psycopg.Connection[TupleRow], definition: Definition) -> LiveMess
 
 
 def plan(live: LiveMessageRights, definition: Definition, rights: Rights) -> ObjectPlan:
-    """Compare the rights on the function with the definition. Pure.
+    """Plan the grants and revocations of EXECUTE on `pg_logical_emit_message`. Pure.
 
-    Revokes nothing from PUBLIC while a role that would lose the right sends ticks. If the current role may
-    not change the function's grants (Amazon RDS), changes nothing: a warning says so, and `apply` continues.
+    The privilege is not revoked from PUBLIC if that would cut off a role that is currently sending ticks. If
+    the current role cannot change the function's grants, as on Amazon RDS, the plan contains only a warning
+    and `apply` continues.
     """
     public = live.public and definition.postgres.restrict_messages
     unnamed = sorted(set(live.ticking) - set(needed_roles(definition, rights.role)))
@@ -87,7 +88,8 @@ def plan(live: LiveMessageRights, definition: Definition, rights: Rights) -> Obj
     if not live.ours:
         who = ", ".join([*(["PUBLIC may"] if public else []), *(f"{r} may not" for r in live.lacking)])
         warning = (
-            f"execute {NAME}: {who}; {rights.role} cannot change that, its owner can: {on_one_line(found)}"
+            f"execute {NAME}: {who}; {rights.role} cannot change this function's grants, "
+            f"but its owner can: {on_one_line(found)}"
         )
         return ObjectPlan(KIND, NAME, State.PRESENT, warnings=(warning,))
     changes = [FieldChange(f"EXECUTE for {role}", "missing", "granted") for role in live.lacking]
@@ -102,7 +104,7 @@ def plan(live: LiveMessageRights, definition: Definition, rights: Rights) -> Obj
 
 
 def findings(live: LiveMessageRights) -> Iterator[Finding]:
-    """Report the risks of the current rights, for `doctor`. Pure."""
+    """Yield a warning for `doctor` if PUBLIC is allowed to execute `pg_logical_emit_message`. Pure."""
     if live.public:
         yield Finding(
             "messages-public",

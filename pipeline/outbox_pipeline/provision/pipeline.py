@@ -1,4 +1,4 @@
-"""Create and change the objects of a pipeline as its definition says, one at a time. Nothing is removed."""
+"""Create or update a pipeline's objects, one at a time, to match its definition. Nothing is removed."""
 
 from __future__ import annotations
 
@@ -43,14 +43,14 @@ SLOT_TIMEOUT_SECONDS = 120.0  # how long the creation of a slot waits for open t
 
 @dataclass(frozen=True, slots=True)
 class ProvisioningStep:
-    """An object of the pipeline: how to compare it with the definition, and how to create or change it."""
+    """The functions that plan and apply the changes to one pipeline object, such as a slot or topic."""
 
     kind: str
     name: str
     plan: Callable[[], ObjectPlan]
     apply: Callable[[ObjectPlan], None]
     plan_afterwards: Callable[[], ObjectPlan] | None = (
-        None  # how to compare the object after `apply`; None: by `plan`
+        None  # verifies the object after `apply`; defaults to `plan`
     )
 
 
@@ -62,7 +62,7 @@ def steps(
     add_partitions: bool = False,
     say: Say = lambda _: None,
 ) -> Iterator[ProvisioningStep]:
-    """List the objects of a pipeline in the order in which they are created.
+    """Yield a provisioning step for each object of the pipeline, in creation order.
 
     A step reads the live state when its `plan` is called, so it sees what earlier steps have created.
     """
@@ -87,7 +87,7 @@ def _register(client: ConnectClient, definition: Definition, major: int, _: Obje
 def postgres_steps(
     conn: psycopg.Connection[TupleRow], definition: Definition, *, say: Say = lambda _: None
 ) -> Iterator[ProvisioningStep]:
-    """List the objects in PostgreSQL in the order in which they are created."""
+    """Yield a provisioning step for each PostgreSQL object, in creation order."""
     user, table = definition.postgres.connector.user, str(definition.outbox.table)
     execute = partial(_execute, conn)
     yield ProvisioningStep(server.KIND, "PostgreSQL", partial(_plan_server, conn, definition), execute)
@@ -114,7 +114,11 @@ def postgres_steps(
 
 
 def _topic_steps(definition: Definition, add_partitions: bool) -> Iterator[ProvisioningStep]:
-    """List the topics. The first `plan` describes all topics in one request, later ones only their own."""
+    """Yield a provisioning step for each topic.
+
+    The first call to any step's `plan` fetches the state of all topics at once. Planning a topic a second
+    time fetches only that topic.
+    """
     wanted = {spec.name: spec for spec in event_topics.specs(definition)}
     described: dict[str, TopicState | None] = {}
     fresh = True
@@ -139,7 +143,10 @@ def plan(
     *,
     add_partitions: bool = False,
 ) -> Plan:
-    """Compare every object with the definition, and add warnings about open gaps and missing ticks."""
+    """Compare every object with the definition and return the plan, with additional warnings.
+
+    The warnings report open gaps (periods in which events may have been skipped) and a missing heartbeat.
+    """
     compared = compare(conn, client, definition, add_partitions=add_partitions)
     found = Plan(tuple(known_gaps.warned(conn, definition, one) for one in compared.objects))
     if definition.watch.ticker is None or slots.has_ticker(conn):
@@ -175,7 +182,10 @@ def compare(
 
 
 def _plan_remote_objects(steps_to_apply: Sequence[ProvisioningStep]) -> tuple[ObjectPlan, ...]:
-    """Compare the objects of one system. Once the system does not answer, it is not queried again."""
+    """Plan the steps for one remote system, either Kafka or Kafka Connect.
+
+    Once the system proves unreachable, its remaining objects are marked `unseen` without further requests.
+    """
     found: list[ObjectPlan] = []
     silent: Unreachable | None = None
     for step in steps_to_apply:
@@ -205,11 +215,11 @@ def apply(
     say: Say,
     add_partitions: bool = False,
 ) -> Plan:
-    """Create what is missing and change what can safely be changed, one object at a time.
+    """Create missing objects and make all safe changes, one object at a time, under the pipeline's lock.
 
-    Holds the pipeline's lock. Returns each object's plan from before the change. Changes nothing while a
-    relay publishes the outbox, or if `check` raises an error. Raises an error at the first object that cannot
-    be created or changed; the objects before it stay, and another `apply` continues from there.
+    Returns each object's plan from before the change. Nothing is changed if a relay is publishing the outbox
+    or if `check` fails. If an object cannot be created or changed, an error is raised and earlier changes are
+    kept. Running `apply` again continues from that object.
     """
     with pipeline_lock.hold(conn, definition.pipeline, say=say):
         publisher.refuse_connector_while_relayed(conn, definition)
@@ -231,7 +241,7 @@ def apply(
 
 
 def awaits_operator(definition: Definition, done: Plan) -> bool:
-    """Return whether the connector differs from the definition and awaits its Kubernetes operator."""
+    """Return whether a Kubernetes operator has yet to bring the connector in line with the definition."""
     left = (one for one in done.objects if debezium_connector.is_left_to_operator(definition, one.kind))
     return any(one.state is not State.PRESENT for one in left)
 
@@ -239,14 +249,17 @@ def awaits_operator(definition: Definition, done: Plan) -> bool:
 def apply_while_stopped(
     conn: psycopg.Connection[TupleRow], client: ConnectClient, definition: Definition, *, say: Say
 ) -> None:
-    """Create the topics and give a stopped connector the definition's configuration. It stays stopped."""
+    """Create the topics and update a stopped connector's configuration without starting the connector."""
     for step in _topic_steps(definition, add_partitions=False):
         _apply_step(step, say)
     debezium_connector.register(client, definition, server_major(conn))
 
 
 def apply_slots_and_topics(conn: psycopg.Connection[TupleRow], definition: Definition, *, say: Say) -> None:
-    """Create the slots and topics of shards whose publications exist. The caller holds the lock."""
+    """Create the topics and each shard's slot.
+
+    The publications must already exist, and the caller must hold the pipeline's lock.
+    """
     of_slots = (step for step in postgres_steps(conn, definition, say=say) if step.kind == slots.KIND)
     for step in (*_topic_steps(definition, add_partitions=False), *of_slots):
         _apply_step(step, say)
@@ -275,16 +288,17 @@ def check(
     repaired_before: Callable[[ObjectPlan], bool] = lambda _: False,
     error: type[OutboxError] = Failed,
 ) -> None:
-    """Raise an error if `apply` could not complete. Changes nothing.
+    """Raise an error if `apply` would be unable to finish. Changes nothing.
 
-    A connector that an operator paused or stopped is not an obstacle: `apply` creates everything else and
-    leaves the connector unchanged.
+    Raises `error` listing all blocked objects, with two exceptions. Objects for which `repaired_before`
+    returns True are ignored, because the caller will repair them first. A manually paused or stopped
+    connector is also ignored, because `apply` creates everything else and leaves the connector unchanged.
 
-    Raises `error` with every blocked object, except those that the caller repairs before it applies
-    (`repaired_before`). Raises Refused if the connector works but was not created from this definition, or if
-    its restart could lose rows. Raises Failed if Connect refuses the configuration. Connect logs in to
-    validate it, so that is checked only once the table exists and the connector's role is as the definition
-    says. Raises Unreachable if a system does not answer.
+    Raises Refused if a working connector was not created from this definition, or if restarting it could lose
+    rows. Raises Unreachable if a system does not answer.
+
+    Raises Failed if Kafka Connect rejects the configuration. Validation logs in to the database, so it is
+    skipped until the table exists and the connector's role matches the definition.
     """
     found = compare(conn, client, definition, add_partitions=add_partitions)
     left = (one for one in found.objects if not debezium_connector.halted(one) and not repaired_before(one))
@@ -302,7 +316,7 @@ def check(
 
 
 def refuse_blocked(objects: Iterable[ObjectPlan], error: type[OutboxError] = Failed) -> None:
-    """Raise one error that names every blocked object, so that all are known before anything is changed."""
+    """Raise a single error that lists all blocked objects, or do nothing if none is blocked."""
     found = [planned for planned in objects if planned.state is State.BLOCKED]
     if found:
         first, others = found[0], [f"{planned.kind} {planned.name}: {planned.why}" for planned in found[1:]]
@@ -317,7 +331,7 @@ def _not_read(step: ProvisioningStep, error: OutboxError) -> ObjectPlan:
 
 
 def _apply_step(step: ProvisioningStep, say: Say) -> ObjectPlan:
-    """Create or change one object, and check afterwards that it is as the definition says."""
+    """Create or update one object, verify that it matches the definition, and return its original plan."""
     found = step.plan()
     title = f"{found.kind} {found.name}"
     for warning in found.warnings:
@@ -349,7 +363,7 @@ def _failed(error: psycopg.Error, where: str) -> OutboxError:
         return Unreachable(f"the connection broke: {problem}", where=where, remedy=_CONTINUE)
     remedy = _CONTINUE
     if isinstance(error, psycopg.errors.InsufficientPrivilege):
-        remedy = "run with a role that has it, or let a DBA run the output of outboxctl plan --sql"
+        remedy = "run with a role that has the privilege, or let a DBA run the output of outboxctl plan --sql"
         return AccessDenied(problem, where=where, remedy=remedy)
     if isinstance(error, psycopg.errors.LockNotAvailable):
         problem = f"another session holds a lock ({problem})"
@@ -358,7 +372,7 @@ def _failed(error: psycopg.Error, where: str) -> OutboxError:
 
 
 def _execute(conn: psycopg.Connection[TupleRow], planned: ObjectPlan) -> None:
-    """Run the statements of an object in one transaction: after an interruption all or none are in effect."""
+    """Execute an object's planned SQL statements atomically, in one transaction."""
     with conn.transaction():
         for statement in planned.sql:
             conn.execute(statement)
@@ -371,9 +385,9 @@ def _limit_locks(conn: psycopg.Connection[TupleRow], seconds: float) -> None:
 def _make_slot(
     conn: psycopg.Connection[TupleRow], definition: Definition, say: Say, planned: ObjectPlan
 ) -> None:
-    """Create the slot.
+    """Create the slot, or enable failover on an existing slot.
 
-    This happens outside a transaction, because it waits for every open transaction.
+    Creation runs outside a transaction, because it waits for all open transactions to finish.
     """
     if planned.state is State.DIFFERENT:
         slots.set_failover(definition)

@@ -1,6 +1,6 @@
-"""The advisory lock of a pipeline: only the session that holds it may change the pipeline's objects.
+"""Serialize changes to a pipeline with a PostgreSQL advisory lock.
 
-The lock belongs to a session of the pipeline's database, so PostgreSQL releases it when the session ends.
+This is a session-level lock in the pipeline's database, so it is released when the session closes.
 """
 
 from __future__ import annotations

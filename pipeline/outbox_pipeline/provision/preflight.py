@@ -1,7 +1,7 @@
-"""Preflight checks of a command, made before its first change: privileges, topics, free disk space.
+"""Check privileges, topics and free disk space before a command makes its first change.
 
-A command that fails halfway leaves a pipeline in a state between the old and the new one. So each command,
-and its dry run, first checks everything that its later steps need. The checks change nothing.
+A command that fails halfway leaves the pipeline partly changed. Every command therefore checks all of its
+prerequisites first, even in a dry run. The checks are read-only.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ LOCK: Final = "UPDATE, DELETE, TRUNCATE"  # a role with any one of them can lock
 
 
 def require(checks: Iterable[Callable[[], None]]) -> None:
-    """Run every check. Raises the first error; its text also names the others."""
+    """Run all checks and, if any fail, raise the first error with the other failures added to its message."""
     found: list[OutboxError] = []
     for check in checks:
         try:
@@ -57,7 +57,7 @@ def require(checks: Iterable[Callable[[], None]]) -> None:
 
 
 def slot_rights(conn: Connection, definition: Definition) -> None:
-    """Require that this role may create, advance and drop slots. Raises Refused."""
+    """Raise Refused unless the current role is allowed to create, advance and drop replication slots."""
     rights = admin_rights.read(conn, definition.outbox.table.schema)
     if not rights.may_replicate:
         role = sql.Identifier(rights.role).as_string(conn)
@@ -69,10 +69,10 @@ def slot_rights(conn: Connection, definition: Definition) -> None:
 
 
 def table_rights(conn: Connection, schema: str, wanted: Mapping[str, Sequence[str]]) -> None:
-    """Require privileges on tables of a schema. Raises Refused.
+    """Raise Refused unless the current role has the given privileges on tables in `schema`.
 
-    `wanted` has a list for each table. All entries are required; an entry such as "UPDATE, DELETE" means that
-    one of these privileges is enough. For a table that does not exist yet, CREATE on the schema is required.
+    `wanted` maps each table name to a list of required privileges. An entry such as "UPDATE, DELETE" is
+    satisfied by either privilege. A table that does not exist yet requires CREATE on the schema instead.
     """
     pairs = [(name, right) for name, several in wanted.items() for right in several]
     values = {
@@ -100,9 +100,9 @@ def aggregate_types(
     aggregate_type: str | None = None,
     aggregate_id: str | None = None,
 ) -> set[str]:
-    """Return the aggregate types of the selected rows, to whose topics the command will write.
+    """Return the distinct aggregate types of the rows that match the filters.
 
-    Reads the table once.
+    These determine which topics the command will write to. Reads the table once.
     """
     query = shape.statement("preflight_read_types", table=table)
     values: dict[str, Any] = {
@@ -118,14 +118,14 @@ def aggregate_types(
 
 
 def event_topics(definition: Definition, types: Iterable[str] = ()) -> None:
-    """Require that all event topics can be read, and those of the given aggregate types written.
+    """Check that all event topics are readable and that the topics for the aggregate `types` are writable.
 
     A missing topic is accepted only if the broker creates topics automatically. Raises Refused and
     Unreachable.
     """
     admin, defaults = administrator(definition.kafka), definition.kafka.defaults
     written = {definition.kafka.topic_of(one) for one in types}
-    named = {spec.name for spec in definition.kafka.aggregates.values()}  # not listed if they are forbidden
+    named = {spec.name for spec in definition.kafka.aggregates.values()}  # Kafka hides forbidden topics
     allowed = _allowed(admin, sorted(_existing(admin, definition) | written | named))
     missing = sorted(name for name in written if allowed[name] is None)
     if missing and not _creates_topics(admin):
@@ -156,7 +156,10 @@ def _existing(admin: Administrator, definition: Definition) -> set[str]:
 
 
 def _allowed(admin: Administrator, names: Sequence[str]) -> dict[str, Sequence[AclOperation] | None]:
-    """Read the allowed operations of each topic: None if it does not exist, empty if they are not known."""
+    """Return the ACL operations that this user is allowed to perform on each topic.
+
+    The value is None if the topic does not exist, and empty if the broker does not report the operations.
+    """
     if not names:
         return {}
     asked = admin.client.describe_topics(
@@ -176,7 +179,7 @@ def _allowed(admin: Administrator, names: Sequence[str]) -> dict[str, Sequence[A
 
 
 def _creates_topics(admin: Administrator) -> bool:
-    """Return whether the broker creates a topic at its first write; True if the setting cannot be read."""
+    """Return whether auto.create.topics.enable is on, assuming True if the setting cannot be read."""
     try:
         node = admin.wait(admin.client.describe_cluster(), ANSWER_SECONDS).nodes[0]
         resource = ConfigResource(ResourceType.BROKER, str(node.id))
@@ -193,7 +196,7 @@ def _creates_topics(admin: Administrator) -> bool:
 def room_for_ids(
     conn: Connection, definition: Definition, *, folder: str = "", free_bytes: int | None = None
 ) -> None:
-    """Require disk space for the temporary files with the ids of all rows and records. Raises Refused."""
+    """Raise Refused if there is too little temporary disk space for the ids of all rows and Kafka records."""
     place = Path(folder or tempfile.gettempdir())
     admin = administrator(definition.kafka)
     table = definition.outbox.table
@@ -204,14 +207,14 @@ def room_for_ids(
     free = shutil.disk_usage(place).free if free_bytes is None else free_bytes
     if needed > free:
         raise Refused(
-            f"the ids of rows and records may take {needed:,} bytes, and {free:,} are free",
+            f"the ids of rows and records may take {needed:,} bytes, but only {free:,} are free",
             where=str(place),
-            remedy="free disk space, or set TMPDIR to a folder with more",
+            remedy="free disk space, or set TMPDIR to a folder with more space",
         )
 
 
 def _records(admin: Administrator, definition: Definition) -> int:
-    """Count the offsets in the event topics, which include the markers of transactions."""
+    """Estimate the number of records in the event topics from their offsets, counting transaction markers."""
     names = sorted(_existing(admin, definition))
     described = admin.client.describe_topics(TopicCollection(names)) if names else {}
     parts = [

@@ -1,7 +1,7 @@
-"""The publication, which selects the rows that the slot decodes: its DDL and its state on a server.
+"""Read and plan the publication that selects the rows for the slot to decode.
 
-With `publish = 'insert'`, updates and deletes of the outbox work without a replica identity, and deletes
-(pruning) are not decoded. Other content of a publication is never removed.
+With `publish = 'insert'`, the outbox needs no replica identity for updates and deletes, and pruned rows are
+not decoded. Extra tables and operations in an existing publication are never removed.
 """
 
 from __future__ import annotations
@@ -44,7 +44,7 @@ class LivePublication:
     schemas: Sequence[str]
 
     def operations(self) -> tuple[str, ...]:
-        """Return the operations that it publishes, spelled as in the `publish` parameter."""
+        """Return the published operations, spelled as in the `publish` parameter."""
         flags = {
             "insert": self.inserts,
             "update": self.updates,
@@ -71,11 +71,11 @@ def plan(
     slot: LiveSlot | None,
     now: datetime,
 ) -> ObjectPlan:
-    """Compare a publication with the definition. Pure.
+    """Compare a publication with the definition and return the plan for it. Pure.
 
-    `owns_table` tells whether the current role owns the outbox table, or will own it because it creates it.
-    If `slot` exists already, the publication is created or changed too late for some rows; a warning says
-    which.
+    `owns_table` is True if the current role owns the outbox table or is about to create it. If the slot
+    already exists, it cannot deliver rows written while the publication was missing or incomplete. The plan
+    then includes a warning about those rows.
     """
     name = definition.postgres.publication
     if live is None:
@@ -124,7 +124,7 @@ def contains(live: LivePublication, definition: Definition) -> bool:
 
 
 def member(definition: Definition) -> sql.Composed:
-    """Compose the outbox table as a member of the publication: for a shard, with its row filter."""
+    """Return the outbox's table entry for CREATE or ALTER PUBLICATION, including any shard row filter."""
     row_filter = shard_filter.where(definition.shard, shard_filter.key_of(definition))
     return identifier(definition.outbox.table) + row_filter
 
@@ -143,7 +143,7 @@ def _plan_missing(definition: Definition, rights: Rights, owns_table: bool) -> O
         return blocked(
             KIND,
             name,
-            f"only the owner of {definition.outbox.table} may publish it, {rights.role} is not",
+            f"only the owner of {definition.outbox.table} may publish it, and {rights.role} does not own it",
             f"ALTER TABLE {_table(definition)} OWNER TO {_quoted(rights.role)}",
         )
     text = "create_publication"
@@ -158,7 +158,7 @@ def _plan_missing(definition: Definition, rights: Rights, owns_table: bool) -> O
 def _missed_rows_warnings(
     planned: ObjectPlan, definition: Definition, major: int, slot: LiveSlot | None, now: datetime
 ) -> Iterator[str]:
-    """Warn about rows that an existing slot does not deliver because the publication changes only now."""
+    """Yield a warning that an existing slot will miss rows written before the publication was repaired."""
     database = definition.postgres.connector.database
     if slot is None or slot.lost or (slot.plugin, slot.database) != (PLUGIN, database):
         return  # the slot does not decode this publication; its own plan says what is wrong with it
@@ -226,7 +226,7 @@ def _safe_changes(
 
 
 def other_tables(live: LivePublication, definition: Definition) -> str:
-    """Name the other tables that the publication contains; empty if there are none."""
+    """Return the published tables other than the outbox as a comma-separated string, which may be empty."""
     if live.all_tables:
         return "all tables"
     table = str(definition.outbox.table)
@@ -236,7 +236,7 @@ def other_tables(live: LivePublication, definition: Definition) -> str:
 
 
 def surplus(live: LivePublication, definition: Definition) -> Iterator[str]:
-    """Describe what a publication publishes besides the inserts into the outbox."""
+    """Yield warnings if the publication includes other tables, or operations other than insert."""
     name, table = definition.postgres.publication, definition.outbox.table
     more = other_tables(live, definition)
     if more:

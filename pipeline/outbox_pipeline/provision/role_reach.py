@@ -1,7 +1,8 @@
-"""Find what the connector's role can do besides reading the outbox, for `doctor`.
+"""Report any access that the connector's role has beyond reading the outbox, for `outboxctl doctor`.
 
-Grants do not limit REPLICATION: with it, a role can copy all files of the server and drop the slots of others
-(tests/integration/secured/test_connector_role.py). So it matters most who can log in as that role.
+Regardless of its grants, a role with REPLICATION can copy all of the server's files and drop other users'
+slots (tests/integration/secured/test_connector_role.py). The main protection is therefore to restrict who can
+log in as the role.
 """
 
 from __future__ import annotations
@@ -25,7 +26,7 @@ SHOWN_NAMES = 5
 class RoleReach:
     """The memberships of a role, and the databases, tables and schemas that it can access.
 
-    `plugins` is None if the server has no such setting or does not show it.
+    `plugins` is the value of output_plugin_libraries, or None if that setting is missing or not visible.
     """
 
     memberships: list[str]
@@ -53,7 +54,7 @@ def read(conn: psycopg.Connection[TupleRow], definition: Definition) -> RoleReac
 
 
 def findings(reach: RoleReach | None, definition: Definition) -> Iterator[Finding]:
-    """Report logins and rights of the role that the connector does not need. Pure."""
+    """Yield warnings about pg_hba.conf access and privileges that the connector does not need. Pure."""
     if reach is None:
         return
     login = definition.postgres.connector
@@ -119,8 +120,9 @@ def _other_rights(reach: RoleReach, role: str) -> Iterator[Finding]:
 
 def _hba_step(role: str, database: str) -> str:
     return (
-        f"if only this connector uses {role}, begin pg_hba.conf with a line that admits it to {database} "
-        f'from the Connect workers and the line `host all,replication "{role}" all reject`, and reload'
+        f"if only this connector uses {role}, begin pg_hba.conf with two lines and reload: one that "
+        f"admits the role to {database} from the Connect workers, followed by "
+        f'`host all,replication "{role}" all reject`'
     )
 
 

@@ -1,4 +1,4 @@
-"""The roles: the connector's role with the privileges that it needs, and INSERT for the roles that write.
+"""Plan the connector's role and privileges, and the INSERT grants for roles that write to the outbox.
 
 The connector's role needs LOGIN and REPLICATION, CONNECT on the database, USAGE on the schema and SELECT on
 the outbox. Further privileges of a role are not revoked; `role_reach` reports them.
@@ -42,7 +42,10 @@ class LiveRole:
 
 @dataclass(frozen=True, slots=True)
 class LiveGrants:
-    """The privileges of a role; None for an object that does not exist yet."""
+    """A role's privileges on the outbox table, its schema and its database.
+
+    A privilege is None if the object does not exist yet.
+    """
 
     connect: bool | None
     usage: bool | None
@@ -60,7 +63,10 @@ def read_role(conn: psycopg.Connection[TupleRow], name: str) -> LiveRole | None:
 
 
 def read_verifier(conn: psycopg.Connection[TupleRow], name: str) -> str | None:
-    """Read a role's stored password verifier; empty if it has none. Needs a superuser."""
+    """Return a role's stored password hash, "" if it has no password, or None if it does not exist.
+
+    Requires a superuser connection.
+    """
     row = conn.execute(statements.get("read_password_verifier"), {"name": name}).fetchone()
     return None if row is None else row[0] or ""
 
@@ -76,9 +82,10 @@ def read_grants(conn: psycopg.Connection[TupleRow], role: str, definition: Defin
 def plan_role(
     live: LiveRole | None, stored: str | None, definition: Definition, rights: Rights
 ) -> ObjectPlan:
-    """Compare the connector's role with the definition. Pure, except for the salt of a new verifier.
+    """Compare the connector's role with the definition and return the plan for it.
 
-    `stored` is the verifier on the server; None if it could not be read.
+    `stored` is the role's password hash on the server, or None if it could not be read. The function is pure,
+    except that hashing a new password uses a random salt.
     """
     login = definition.postgres.connector
     role = sql.Identifier(login.user)
@@ -229,7 +236,7 @@ def _plan_grants(
 
 
 def _bare(statement: sql.Composed) -> str:
-    """Return a statement without the comment in its first line."""
+    """Return a statement as a single line, without its leading comment."""
     return " ".join(statement.as_string(None).split("\n", 1)[1].split())
 
 

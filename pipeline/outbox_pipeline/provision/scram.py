@@ -73,7 +73,7 @@ def _base64(raw: bytes) -> str:
 def saslprep(text: str) -> str:
     """Normalise a password as SASLprep (RFC 4013) does.
 
-    A text that SASLprep prohibits is returned unchanged, as PostgreSQL and libpq do.
+    A password that SASLprep prohibits is returned unchanged, matching PostgreSQL and libpq.
     """
     if text.isascii():
         return text

@@ -1,7 +1,7 @@
-"""The server's settings: checked, never changed, because most of them need a restart.
+"""Check the PostgreSQL server settings that logical decoding depends on.
 
-`plan` checks the settings without which nothing works; `findings`, for doctor, those that can cause trouble
-later.
+Settings are never changed, because most of them require a restart. `plan` checks the mandatory settings.
+`findings` gives `outboxctl doctor` the settings that could cause trouble later.
 """
 
 from __future__ import annotations
@@ -27,18 +27,18 @@ STATUS_INTERVAL_MS = 10_000  # Debezium's status.update.interval.ms
 
 @dataclass(frozen=True, slots=True)
 class LiveServer:
-    """The settings that logical decoding depends on. A setting that the role may not read is absent."""
+    """The server settings that logical decoding depends on, omitting any that the role cannot read."""
 
     in_recovery: bool
     settings: Mapping[str, Mapping[str, Any]]
     slots: int
     senders: int
     active_physical_slots: Sequence[str]
-    managed_by: str = ""  # the service that runs the server and forbids ALTER SYSTEM; empty: none known
+    managed_by: str = ""  # the managed service, if one was detected; these forbid ALTER SYSTEM
     major: int = 0
 
     def text(self, setting: str) -> str | None:
-        """Return a setting as the server prints it without its unit; None if it is absent."""
+        """Return a setting's value as a string without its unit, or None if the setting is absent."""
         found = self.settings.get(setting)
         return None if found is None else str(found["value"])
 
@@ -57,7 +57,10 @@ def read(conn: psycopg.Connection[TupleRow]) -> LiveServer:
 
 
 def plan(live: LiveServer, *, new_slots: int, new_senders: int) -> ObjectPlan:
-    """Compare the settings with what logical decoding needs for that many more slots and senders. Pure."""
+    """Check that the server supports logical decoding and has room for the new slots and WAL senders.
+
+    Returns a blocked plan that lists the unsuitable settings, if there are any. Pure.
+    """
     name = f"PostgreSQL {live.major}"
     wrong = list(_wrong_settings(live, new_slots, new_senders))
     if not wrong:
@@ -72,7 +75,7 @@ def plan(live: LiveServer, *, new_slots: int, new_senders: int) -> ObjectPlan:
     )
 
 
-# Where a service keeps the settings that its customers may not change with ALTER SYSTEM.
+# Where settings are changed on each managed service, since ALTER SYSTEM is not available.
 _PLACES = {
     "Amazon RDS": "in the instance's DB parameter group",
     "Cloud SQL": "as a database flag of the instance",
@@ -86,7 +89,7 @@ _LOGICAL = {
 
 
 def _set(live: LiveServer, setting: str, value: str, how: str = "", *, then: str = "reload") -> str:
-    """Say how to change a setting on this kind of server."""
+    """Return instructions for changing a setting, with ALTER SYSTEM or through the managed service."""
     if place := _PLACES.get(live.managed_by):
         wanted = f"{setting} {how}" if how else f"{setting} = {value}"
         restart = ", and restart the instance" if then == "restart" else ""
@@ -170,7 +173,7 @@ def _standbys(live: LiveServer) -> Iterator[Finding]:
         yield Finding(
             "standby-slots",
             Severity.CRITICAL,
-            f"synchronized_standby_slots names {', '.join(missing)}, which is no active physical slot: "
+            f"synchronized_standby_slots lists {', '.join(missing)}, which is not an active physical slot: "
             "failover slots wait for it forever, and the connector gets nothing",
             "set it to the standby's physical slot, start the standby, or empty the setting",
             "PostgreSQL docs, synchronized_standby_slots",
@@ -183,7 +186,7 @@ def _nearly_full_limits(live: LiveServer) -> Iterator[Finding]:
         if limit is not None and limit - used < 2:
             yield _warning(
                 "no-spare-" + ("slots" if "slots" in setting else "senders"),
-                f"{used} of {setting} = {limit} are in use: the next one may not start",
+                f"{setting} is {limit}, with {used} in use: new replication clients might be refused",
                 _set(live, setting, str(limit + 4), then="restart"),
             )
 

@@ -1,4 +1,4 @@
-"""Check that the server, the table and the existing shards allow the shards that a definition asks for."""
+"""Check that the requested number of shards is compatible with the server, table and existing shards."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from outbox_pipeline.servers.shard_layout import KIND
 
 
 def other_layout(conn: psycopg.Connection[TupleRow], definition: Definition) -> ObjectPlan | None:
-    """Return a blocked object if the live shards are not those of the definition."""
+    """Return a blocked plan if the shards on the server do not match the definition, otherwise None."""
     found = shard_layout.judge(shard_layout.read(conn, definition), definition.postgres.shards)
     if found is None:
         return None
@@ -22,7 +22,7 @@ def other_layout(conn: psycopg.Connection[TupleRow], definition: Definition) -> 
 
 
 def plan(conn: psycopg.Connection[TupleRow], definition: Definition) -> ObjectPlan:
-    """Check that server and table allow the row filters of several shards."""
+    """Return a plan that is blocked unless the server version and the key column support sharding."""
     name, major, table = definition.pipeline, server_major(conn), definition.outbox.table
     if major < shard_filter.OLDEST_POSTGRES:
         why = f"shards need the row filters of PostgreSQL {shard_filter.OLDEST_POSTGRES}, and this is {major}"
@@ -32,5 +32,5 @@ def plan(conn: psycopg.Connection[TupleRow], definition: Definition) -> ObjectPl
     # A row whose key is NULL would pass no filter.
     if columns and (column is None or column.nullable or column.base_type not in shard_filter.KEY_TYPES):
         why = f"table {table} has no column {key} that is text or varchar and NOT NULL"
-        return blocked(KIND, name, why, "correct it or outbox.columns.aggregate_id, or keep one shard")
+        return blocked(KIND, name, why, "fix the column or outbox.columns.aggregate_id, or keep one shard")
     return ObjectPlan(KIND, name, State.PRESENT)

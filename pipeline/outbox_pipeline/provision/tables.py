@@ -1,7 +1,7 @@
-"""The outbox table: its DDL, its state on a server, and the changes that are safe.
+"""Generate the outbox table's DDL, compare the live table with it, and plan safe changes.
 
-A change is safe if no writer can notice it: a nullable column, the trigger, storage parameters, a partition.
-Any other difference blocks the table, with the statement that an operator would have to run.
+A change is safe if it does not affect writers: adding a nullable column, the trigger, storage parameters or a
+partition. Any other difference marks the table as blocked, and the plan shows the statement to run by hand.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ KIND = "table"
 TRIGGER = "keep_copy_rows_apart"
 DAYS_AHEAD = 8  # partitions are created for a week in advance, and for one spare day
 
-_OTHER_TABLE = "choose another outbox.table, or let outboxctl adopt describe this one and its connector"
+_OTHER_TABLE = "choose another outbox.table, or run outboxctl adopt to use this table and its connector"
 _ADDED_CHECKS = (  # name, statement, column, limit
     ("aggregate_type_fits_a_topic", "add_topic_check", "aggregate_type", record.MAX_AGGREGATE_TYPE),
     ("aggregate_id_fits_a_key", "add_size_check", "aggregate_id", record.MAX_AGGREGATE_ID),
@@ -52,7 +52,7 @@ class LiveTable:
     checks: Mapping[str, str]
     row_triggers: Mapping[str, bool]  # BEFORE INSERT FOR EACH ROW: name -> enabled
     partitions: Mapping[str, Mapping[str, Any]]
-    unique_columns: Sequence[str] = ()  # each identifies a row
+    unique_columns: Sequence[str] = ()  # columns that are unique on their own
 
 
 def read(conn: psycopg.Connection[TupleRow], table: TableName) -> LiveTable | None:
@@ -70,9 +70,9 @@ def identifier(table: TableName) -> sql.Identifier:
 def days_in_default(
     conn: psycopg.Connection[TupleRow], live: LiveTable | None, outbox: Outbox, today: date
 ) -> frozenset[str]:
-    """Return the days, from today on, for which no partition can be created.
+    """Return the days (YYYYMMDD), from `today` onwards, that have rows in the default partition.
 
-    That is the case if the default partition already holds rows of that day.
+    PostgreSQL cannot create a partition for such a day.
     """
     name = f"{outbox.table.name}_default"
     if live is None or not live.ours or name not in live.partitions:
@@ -92,11 +92,12 @@ def plan(
     *,
     require_spare: bool = False,
 ) -> ObjectPlan:
-    """Compare a table with the definition. Pure.
+    """Compare the outbox table with the definition and return the plan for it. Pure.
 
-    `taken` is the result of `days_in_default`. The last expected daily partition is a spare, and is normally
-    missing between midnight and the next maintenance run. If nothing else differs, it is reported only when
-    `require_spare` is set.
+    `taken` lists the days that already have rows in the default partition (see `days_in_default`).
+
+    The last daily partition is a spare, and is normally missing between midnight and the next maintenance
+    run. If a missing spare is the only difference, it is ignored unless `require_spare` is set.
     """
     if outbox.columns is not None:
         return _plan_adopted(live, outbox, rights)
@@ -142,7 +143,7 @@ def _plan_changes(
 
 
 def block_untrusted(outbox: Outbox, found: Untrusted) -> ObjectPlan:
-    """Block the outbox if it, or a related object, runs code of a role that is not trusted."""
+    """Return a blocked plan for the outbox table, giving the untrusted object `found` as the reason."""
     own = found.object == str(outbox.table)
     return blocked(
         KIND, str(outbox.table), found.why if own else f"{found.object}: {found.why}", found.remedy
@@ -386,7 +387,7 @@ def _trigger(live: LiveTable, outbox: Outbox) -> Iterator[tuple[FieldChange, sql
 def _options(options: Sequence[str], table: TableName) -> Iterator[tuple[FieldChange, sql.Composed]]:
     have = dict(option.split("=", 1) for option in options)
     want = expected_options()
-    if not all(name in have for name in want):  # another value is the operator's choice
+    if not all(name in have for name in want):  # a different value is assumed to be deliberate
         missing = [name for name in want if name not in have]
         change = FieldChange(
             f"parameters of {table.name}", "not set", ", ".join(f"{name} = {want[name]}" for name in missing)
@@ -419,7 +420,7 @@ def expected_options() -> dict[str, str]:
 
 
 def expected_partitions(outbox: Outbox, today: date) -> tuple[str, ...]:
-    """Return the partitions to create today: the default, today's and those of the next days."""
+    """Return the names of the default partition and the partitions for today and the next DAYS_AHEAD days."""
     days = (today + timedelta(days=ahead) for ahead in range(DAYS_AHEAD + 1))
     return f"{outbox.table.name}_default", *(f"{outbox.table.name}_{day:%Y%m%d}" for day in days)
 
@@ -441,7 +442,7 @@ def _partition(outbox: Outbox, name: str) -> sql.Composed:
 
 
 def _normalized(check: str) -> str:
-    """Remove what PostgreSQL adds when it prints an expression: spaces, parentheses and casts."""
+    """Strip whitespace, parentheses, casts and NOT VALID so that CHECK constraints can be compared."""
     return re.sub(r"::\w+|NOT VALID$|[\s()]", "", check)
 
 

@@ -1,4 +1,4 @@
-"""Find the topics with which a pipeline would not survive the failure of one of several brokers."""
+"""Find topics whose replication settings would let a single broker failure stop the pipeline."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from outbox_pipeline.servers.kafka import administrator
 from outbox_pipeline.servers.topic_reader import Reader, topic_pattern
 from outbox_pipeline.servers.topics import TopicState
 
-# Connect's REST API does not name its own topics. These are the names in Kafka's sample configuration, in
+# Connect's REST API does not list its internal topics. This matches those in Kafka's sample configuration, in
 # Debezium's and Confluent's images, in Strimzi and in MSK Connect.
 _CONNECT_TOPIC: Final = re.compile(r"connect.*(config|offset|status)", re.IGNORECASE)
 _KAFKA_TOPICS: Final = ("__consumer_offsets", "__transaction_state")
@@ -38,9 +38,10 @@ class ClusterTopics:
 
 
 def read(definition: Definition) -> ClusterTopics:
-    """Describe the topics, unless there is only one broker. Raises Unreachable.
+    """Return the broker count and the state of the topics that the pipeline depends on.
 
-    Leaves out each kind of topic that this user may not describe.
+    No topics are read on a single-broker cluster. A group of topics (the pipeline's, Connect's or Kafka's) is
+    left empty if the user is not allowed to describe it. Raises Unreachable.
     """
     admin = administrator(definition.kafka)
     brokers = len(admin.wait(admin.client.describe_cluster(), time_limits.KAFKA_ADMIN).nodes)
@@ -75,7 +76,7 @@ def _described(definition: Definition, names: Sequence[str]) -> tuple[TopicState
 
 
 def findings(cluster: ClusterTopics) -> Iterator[Finding]:
-    """Warn of topics with one replica, and of topics that accept writes only while all replicas run. Pure."""
+    """Yield warnings for topics that have one replica, or that need all replicas to accept writes. Pure."""
     for code, states, content, setting in (
         ("topic-one-replica", cluster.of_pipeline, "events", "replication_factor in the definition"),
         (
@@ -108,7 +109,7 @@ def _insync_findings(states: Sequence[TopicState]) -> Iterator[Finding]:
     if not strict:
         return
     cause = f"min.insync.replicas requires every replica of {_listed(strict)}: one failed broker stops writes"
-    step = "set min.insync.replicas to 2: in the definition and with apply, or with kafka-configs.sh"
+    step = "set min.insync.replicas to 2 in the definition and run apply, or use kafka-configs.sh"
     if any(topic.replication_factor == 2 for topic in strict):  # a lower value would risk acknowledged events
         step = f"{_ADD_REPLICAS} until there are three, with min.insync.replicas=2"
     yield Finding("min-insync-all-replicas", Severity.WARNING, cause, step, _SOURCE)

@@ -1,4 +1,4 @@
-"""The relay publishes rows of the outbox to Kafka without Connect, with the same bytes as Debezium.
+"""The relay publishes outbox rows without Kafka Connect. Its records are byte-identical to Debezium's.
 
     from outbox_pipeline import relay
 
@@ -9,8 +9,8 @@ rows are published in the order of `position`. That is the commit order if only 
 writes to an aggregate (because of a row lock, or a version that must match). Events that concurrent
 transactions write about one aggregate have no defined order, neither with the relay nor with Debezium.
 
-Exactly once into the topic: a read_committed reader sees every event once, even if processes are killed or
-frozen at any point. With `transactions=False`, and if the definition names RabbitMQ: at least once.
+Delivery to Kafka is exactly-once: a read_committed consumer sees every event once, even if processes are
+killed or frozen at any point. With `transactions=False` or with RabbitMQ, delivery is at-least-once.
 """
 
 from __future__ import annotations
@@ -48,13 +48,13 @@ def run(
 ) -> RelayCounters:
     """Publish rows until `stop` is set or, with `until_empty`, until the outbox is empty.
 
-    A single worker runs in this thread, several workers run as separate processes. After setting `stop`, call
-    `waiter.wake()` so that it is noticed at once; this is safe in a signal handler. Finishes the batches in
-    flight before it returns. `listen` is the host and port on which /health and /metrics are served.
+    A single worker runs in the calling thread. Multiple workers run as separate processes. To stop promptly,
+    set `stop` and then call `waiter.wake()`, which is safe in a signal handler. In-flight batches are
+    finished before the function returns. `listen` is the (host, port) for /health and /metrics.
 
-    Raises Failed if the relay is not set up, Refused if a connector or another pipeline reads the same
-    outbox, and Unreachable, also if the port is in use. If a server becomes unavailable later, the relay
-    waits for it.
+    Raises Failed if the relay is not set up, and Refused if a connector or another pipeline reads the same
+    outbox. Raises Unreachable if a server is unavailable at startup or the port is in use. If a server
+    becomes unavailable later, the relay waits for it.
     """
     if definition.rabbitmq is not None:
         settings = replace(settings, transactions=False)

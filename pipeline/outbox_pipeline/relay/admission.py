@@ -1,11 +1,11 @@
-"""Admission: decide whether this relay may publish this outbox now.
+"""Check that the relay can safely publish an outbox.
 
-This is checked before a relay starts, and again whenever a worker opens a session. The outbox has to be set
-up for the relay, no connector may publish it, and no row that is already in a topic may be published again.
+The checks run at startup and whenever a worker opens a database session. The outbox must be set up for the
+relay, must not be published by a connector, and must not contain rows that would be published twice.
 
-Rows could be published again if the database is an older copy, such as a restored backup. The batch
-numbers show that: each batch is stored in PostgreSQL before it is published, so Kafka holds a greater number
-only after a restore, after a failover that lost the end of the WAL, or after the relay was set up again.
+Duplicates are possible if the database is an older copy, such as a restored backup. This is detected by
+comparing batch numbers. Each batch is recorded in PostgreSQL before it is published, so Kafka has a higher
+number only after a restore, a failover that lost the end of the WAL, or a reinitialization of the relay.
 """
 
 from __future__ import annotations
@@ -40,20 +40,18 @@ from outbox_pipeline.servers.plan import ChangeKind, State
 Connection = psycopg.Connection[TupleRow]
 
 SWITCH_POLL_SECONDS: Final = 0.2  # between two attempts to register while a switch locks out the workers
-START_TIMEOUT_SECONDS: Final = 30.0  # for Kafka's answer when a relay starts
-SESSION_TIMEOUT_SECONDS: Final = (
-    5.0  # for Kafka's answer when a worker reconnects; short, so that it can stop
-)
+START_TIMEOUT_SECONDS: Final = 30.0  # Kafka timeout at relay startup
+SESSION_TIMEOUT_SECONDS: Final = 5.0  # Kafka timeout on reconnect, kept short so a worker can stop promptly
 LAST_OFFSETS: Final = 40  # offsets to read at the end of a progress partition: some batches and their markers
 _SET_UP: Final = "run outboxctl relay --init"
 
 
 def check_start(conn: Connection, definition: Definition, settings: RelaySettings) -> int:
-    """Raise an error if the relay would lose or repeat events; otherwise return the number of shards.
+    """Check that the relay can start without losing or duplicating events, and return the shard count.
 
-    Raises Failed if an object is missing, and Unreachable. Raises Refused if a connector reads the same
-    outbox, if a connector has published rows that are still in the outbox, or if the relay of another
-    pipeline publishes it.
+    Raises Failed if a required object is missing, and Unreachable if a server does not respond. Raises
+    Refused if a connector or another pipeline's relay reads the same outbox, or if the outbox still contains
+    rows that a connector has published.
     """
     wire_guard.refuse_other_form(definition, None)
     names = relay_names(definition)
@@ -88,12 +86,11 @@ def check_start(conn: Connection, definition: Definition, settings: RelaySetting
 def open_session(
     definition: Definition, names: RelayNames, shards: int, *, transactions: bool, waiter: Waiter, stop: Event
 ) -> RelaySession | None:
-    """Open a worker's session and register it as a worker.
+    """Open a database session and register it as a relay worker.
 
-    Waits while a switch locks out the workers; returns None if `stop` is set meanwhile. After a failover the
-    database may lack the last batches, and a worker would publish their rows again. In that case Refused is
-    raised, and also if the outbox has been switched to the connector. Also raises Unreachable and psycopg
-    errors.
+    Waits while `outboxctl switch` has the workers locked out, and returns None if `stop` is set during the
+    wait. Raises Refused if the outbox has been switched to the connector, or if a failover lost the latest
+    batches so that their rows would be published again. Can also raise Unreachable or psycopg.Error.
     """
     published = (
         last_published(definition, names, shards, timeout_seconds=SESSION_TIMEOUT_SECONDS)
@@ -139,8 +136,9 @@ def _refuse_other_destination(conn: Connection, definition: Definition, names: R
 def admit(conn: Connection, definition: Definition, names: RelayNames, published: Mapping[int, int]) -> None:
     """Raise Refused if a relay could publish rows a second time.
 
-    If the database is an older copy but none of its rows is in a topic, Kafka's greater batch numbers are
-    stored, so that the check is not repeated at the next start. Raises Unreachable.
+    `published` maps each shard to its last batch number in Kafka. If the database is an older copy but
+    contains no published rows, these numbers are saved in PostgreSQL so that the next start can skip the
+    check. Raises Unreachable if a server does not respond.
     """
     found = shards_ahead(conn, names, published)
     publisher.admit_relay(conn, definition, restored=bool(found))
@@ -150,10 +148,10 @@ def admit(conn: Connection, definition: Definition, names: RelayNames, published
 
 
 def shards_ahead(conn: Connection, names: RelayNames, published: Mapping[int, int]) -> dict[int, int]:
-    """Find the shards for which Kafka holds a greater batch number than PostgreSQL.
+    """Return {shard: Kafka's batch number} for the shards where Kafka is ahead of PostgreSQL.
 
-    `published` must come from an earlier call of `last_published`: since then the numbers in PostgreSQL can
-    only have grown.
+    `published` is the result of `last_published`. Kafka must be read first, so that a batch published between
+    the two reads cannot make Kafka appear to be ahead.
     """
     query = sql.SQL(statements.get("relay_read_batches")).format(batch=names.qualified(names.batch))
     noted = {int(shard): int(n) for shard, n in conn.execute(query)}
@@ -163,7 +161,7 @@ def shards_ahead(conn: Connection, names: RelayNames, published: Mapping[int, in
 def last_published(
     definition: Definition, names: RelayNames, shards: int, *, timeout_seconds: float = START_TIMEOUT_SECONDS
 ) -> dict[int, int]:
-    """Read the number of each shard's last batch from the end of its partition. Raises Unreachable."""
+    """Read each shard's last batch number from the progress topic in Kafka. Raises Unreachable."""
     servers = f"Kafka at {definition.kafka.client.get('bootstrap.servers', '')}"
     settings = {**progress_config(definition, names), "enable.partition.eof": True}
     consumer = new_client(Consumer, settings)

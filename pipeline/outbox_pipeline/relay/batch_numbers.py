@@ -1,9 +1,9 @@
-"""Decide from the batch numbers in PostgreSQL and Kafka what a shard has to do next. Pure.
+"""Decide where a shard resumes by comparing its batch numbers in PostgreSQL and Kafka. Pure.
 
-PostgreSQL has one row per shard with the number n and the ids of the last batch, written in the transaction
-that deletes the rows of batch n - 1. Kafka has the number of the last batch, written in the transaction that
-holds its records. So a worker that takes over a shard knows whether the last batch is in the topics, wherever
-its owner was killed.
+For each shard, PostgreSQL stores the number and event ids of the last batch. They are written in the
+transaction that deletes the previous batch's rows. Kafka stores the batch number in the same transaction as
+the batch's records. A worker that takes over a shard can therefore determine whether the last batch was
+published, no matter when the previous owner was killed.
 """
 
 from __future__ import annotations
@@ -13,7 +13,10 @@ from dataclasses import dataclass
 
 @dataclass(frozen=True, slots=True)
 class Progress:
-    """The progress of a shard. Batch `published` is in the topics; its rows may still be in the outbox."""
+    """The batch numbers that track a shard's progress.
+
+    `published` identifies a batch that has reached Kafka but whose rows may still be in the outbox.
+    """
 
     last: int = 0  # the number of the last batch; the next batch gets a greater number
     published: int | None = None  # the batch whose rows are to be deleted
@@ -21,11 +24,11 @@ class Progress:
 
 
 def resume(noted: int | None, committed: int | None) -> Progress:
-    """Decide where a new owner of a shard continues.
+    """Return the state from which a worker continues after taking over a shard.
 
-    `noted` is the number of the last batch in PostgreSQL; None if there was never a batch. `committed` is
-    Kafka's number; None if Kafka has none, because the progress topic was recreated. Then the batch is sent
-    again, since a repeated event is better than a lost one.
+    `noted` is the last batch number in PostgreSQL, or None if there has been no batch. `committed` is the
+    last batch number in Kafka, or None if the progress topic was recreated. If Kafka has no number, the last
+    batch is sent again, because duplicating events is better than losing them.
     """
     if noted is None:
         return Progress(last=committed or 0)

@@ -1,4 +1,4 @@
-"""Counters of a relay, summed over its workers and shown when it ends."""
+"""Relay statistics, summed over all workers and printed on exit."""
 
 from __future__ import annotations
 

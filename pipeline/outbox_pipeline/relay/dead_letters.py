@@ -33,8 +33,9 @@ def find(
 ) -> list[dict[str, Any]]:
     """List dead letters, oldest failure first. Raises Failed if the outbox is not set up for a relay.
 
-    `after` holds the numbers of an entry's `cursor`. `payload_bytes` is None without `sizes`, and
-    `occurred_at` is None for a time that Python cannot represent.
+    To fetch the next page, pass the two numbers from the last entry's `cursor` as `after`. In each entry,
+    `payload_bytes` is None unless `sizes` is set, and `occurred_at` is None if Python cannot represent the
+    timestamp.
     """
     wanted = outbox_shape.read(conn, definition.outbox).parse_id(str(event_id)) if event_id else None
     values = {"id": wanted, "aggregate_id": aggregate_id, "limit": limit, "sizes": sizes}
@@ -44,10 +45,10 @@ def find(
 
 
 def requeue(conn: Connection, definition: Definition, ids: Sequence[str]) -> int:
-    """Move dead letters back to their old positions in the outbox; their aggregates continue from there.
+    """Move dead letters back to their original outbox positions, and return how many were moved.
 
-    Uses one statement. Raises Failed if the table refuses a row: correct the row in the table of dead letters
-    first.
+    Publishing of the affected aggregates resumes with these rows. Runs as one statement. Raises Failed if a
+    row violates an outbox constraint. Such a row must first be corrected in the dead-letter table.
     """
     ours = definition.outbox.columns is None
     name = "relay_requeue_dead_letters" if ours else "relay_requeue_dead_letters_adopted"
@@ -62,7 +63,10 @@ def requeue(conn: Connection, definition: Definition, ids: Sequence[str]) -> int
 
 
 def discard(conn: Connection, definition: Definition, ids: Sequence[str]) -> int:
-    """Delete dead letters permanently; their aggregates continue without them. One statement."""
+    """Delete dead letters permanently, and return how many were deleted.
+
+    This unblocks later events of the same aggregates. Runs as one statement.
+    """
     return _change(conn, definition, "relay_discard_dead_letters", ids)
 
 

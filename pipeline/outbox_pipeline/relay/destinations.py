@@ -1,4 +1,4 @@
-"""The topics that a relay writes to. Each is created before its first event, and its size limit is read."""
+"""Create the relay's destination topics on first use, and cache their record size limits."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from outbox_pipeline.servers import topics
 
 
 class TopicUnavailable(OutboxError):
-    """A topic does not exist and cannot be created now, or the relay may not use it."""
+    """A topic is missing and cannot be created at the moment, or the relay is not authorized to use it."""
 
     def __init__(self, topic: str, cause: str) -> None:
         super().__init__(cause, where=f"topic {topic}")
@@ -21,17 +21,17 @@ class TopicUnavailable(OutboxError):
 
 @dataclass(slots=True)
 class Destinations:
-    """The topics that exist and their size limits, shared by the threads of a worker."""
+    """A cache of known topics and their size limits, shared by a worker's threads."""
 
     definition: Definition
     _limits: dict[str, int | None] = field(default_factory=dict)
     _lock: Lock = field(default_factory=Lock)
 
     def limits(self, names: Iterable[str]) -> dict[str, int | None]:
-        """Return the maximum record size of each topic, and create missing topics.
+        """Return the maximum record size in bytes for each topic, creating any missing topics.
 
-        Each topic is read once. None means that records are compressed, so their size is known only when they
-        are sent. Raises TopicUnavailable and Unreachable.
+        Results are cached. The limit is None if compression is enabled, because the size of a record is then
+        unknown until it is sent. Raises TopicUnavailable or Unreachable.
         """
         with self._lock:
             unknown = [name for name in names if name not in self._limits]

@@ -19,7 +19,10 @@ from outbox_pipeline.relay.progress import Abandoned
 
 
 class Unconfirmed(Unreachable):
-    """Some rows of a batch were not confirmed. `progressed` tells whether this attempt delivered others."""
+    """RabbitMQ did not confirm all rows of a batch.
+
+    `progressed` is True if this attempt delivered at least one row.
+    """
 
     def __init__(self, problem: str, *, progressed: bool) -> None:
         super().__init__(problem)
@@ -27,7 +30,7 @@ class Unconfirmed(Unreachable):
 
 
 def rounds(rows: Iterable[Row]) -> list[list[Row]]:
-    """Group rows into the first row of each aggregate, the second of each, and so on. Pure."""
+    """Split rows into rounds, where round n contains the nth row of each aggregate. Pure."""
     found: list[list[Row]] = []
     counts: dict[tuple[str, str], int] = {}
     for row in rows:
@@ -41,7 +44,10 @@ def rounds(rows: Iterable[Row]) -> list[list[Row]]:
 
 
 class SharedExchange:
-    """The connection that a worker's shards share. Reports a problem once, however many shards have it."""
+    """The RabbitMQ connection shared by a worker's shards.
+
+    A problem that affects several shards is reported only once.
+    """
 
     def __init__(self, broker: RabbitMQ, pipeline: str, say: Callable[[str], None]) -> None:
         from outbox_pipeline.servers.rabbitmq.confirms import ConfirmingConnection
@@ -53,46 +59,50 @@ class SharedExchange:
         self._lock = Lock()
 
     def report_failure(self, shard: int, error: Unreachable) -> None:
-        """Print the error unless a shard is already waiting for the same remedy."""
+        """Record a shard's error, and print it unless an unresolved error has the same remedy."""
         with self._lock:
             if error.remedy not in self._problems.values():
                 self._say(f"{error}; the rows wait in the outbox")
             self._problems[shard] = error.remedy
 
     def report_success(self, shard: int) -> None:
-        """Print a line if this was the last shard that had a problem."""
+        """Clear a shard's error, and print a recovery message if it was the last failing shard."""
         with self._lock:
             if self._problems.pop(shard, None) is not None and not self._problems:
                 self._say(f"{self.broker}: confirms messages again")
 
     def forget(self, shard: int) -> None:
-        """Forget the problem of a shard that the worker no longer owns."""
+        """Clear the recorded error of a shard that the worker no longer owns."""
         with self._lock:
             self._problems.pop(shard, None)
 
 
 class ExchangeProducer:
-    """The producer of one shard, with a channel of its own."""
+    """Publishes the batches of one shard on a dedicated RabbitMQ channel."""
 
     def __init__(self, exchange: SharedExchange, shard: int) -> None:
         self._exchange, self._shard = exchange, shard
         self._batch = 0
-        self._delivered: set[str] = set()  # of that batch
+        self._delivered: set[str] = set()  # ids already delivered from the current batch
         self.abandoned = Event()
 
     def stuck(self, now: float) -> bool:
-        """Return False, because the connection has time limits of its own."""
+        """Return False: calls cannot hang, because the connection enforces its own timeouts."""
         return False
 
     def take_over(self) -> int | None:
-        """Return None, because RabbitMQ stores no batch number: the last batch is sent again."""
+        """Return None to indicate that the last published batch is unknown.
+
+        RabbitMQ does not store batch numbers, so the shard's new owner sends the last batch again.
+        """
         return None
 
     def send(self, rows: Sequence[Row], n: int) -> None:
-        """Publish batch `n`, and return only if every row was confirmed and has reached a queue.
+        """Publish batch `n` and wait until RabbitMQ has confirmed every row and routed it to a queue.
 
-        A further attempt leaves out the rows that were delivered. Raises BrokenRows for rows that were
-        returned or cannot be sent, Unconfirmed and Abandoned.
+        A retry of the same batch skips rows that were already delivered. Raises BrokenRows if rows are
+        unroutable or cannot be sent, Unconfirmed if confirmations are missing, and Abandoned if the worker
+        has stopped waiting.
         """
         if n != self._batch:
             self._batch, self._delivered = n, set()

@@ -1,4 +1,4 @@
-"""Health and metrics of a running relay: its own counters, summed over its worker processes."""
+"""Serve the health status and metrics of a running relay, aggregated over its worker processes."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from outbox_connectors.service.health_port import serving
 from outbox_connectors.service.http_port import base_url
 from outbox_pipeline.relay.counters import RelayCounters
 
-# A worker's loop starts again every few seconds at the latest; a batch of large rows takes longer.
+# An iteration of a worker's loop normally takes a few seconds at most, but longer for a batch of large rows.
 SILENT_SECONDS: Final = 30.0
 REPORT_SECONDS: Final = 1.0  # between two reports of a worker process to its supervisor
 HELP: Final = {
@@ -30,10 +30,13 @@ HELP: Final = {
 
 @dataclass(slots=True)
 class WorkerReport:
-    """The state of a worker, set by its own thread. Times are monotonic and comparable across processes."""
+    """A worker's status, updated by the worker's main thread.
+
+    Timestamps come from the monotonic clock and are comparable across processes.
+    """
 
     counters: RelayCounters = field(default_factory=RelayCounters)
-    came_round_at: float = 0.0  # 0: the worker has not begun
+    came_round_at: float = 0.0  # start of the latest loop iteration, or 0 before the first
     database: bool = False  # whether it has a session
     shards: int = 0  # the number of shards that it owns
 
@@ -52,7 +55,11 @@ class RelayHealth:
 
 
 class MonitoredRelay:
-    """The health and metrics that the HTTP port serves. `reports` returns those of the running workers."""
+    """Provides the data for a relay's /health and /metrics endpoints.
+
+    `reports` returns the status of each running worker. `ended` returns the totals of workers that have
+    exited.
+    """
 
     def __init__(
         self,
@@ -66,9 +73,9 @@ class MonitoredRelay:
         self._reports, self._ended, self._clock = reports, ended, clock
 
     def health(self) -> RelayHealth:
-        """Return the health.
+        """Return the relay's current health status.
 
-        A relay is not healthy while a worker is missing, has no session, or has a loop that hangs.
+        The relay is unhealthy if any worker is missing, has no database session, or is hung.
         """
         reports = self._reports()
         now = self._clock()
@@ -87,7 +94,7 @@ class MonitoredRelay:
         )
 
     def collect(self) -> Iterator[Metric]:
-        """Yield the metrics. The counts of workers that have ended are kept, so counters never decrease."""
+        """Yield the Prometheus metrics. Counters include workers that have exited, so they never decrease."""
         total = self._ended()
         for report in self._reports():
             total = total + report.counters
@@ -111,7 +118,10 @@ class MonitoredRelay:
 def serving_relay(
     shown: MonitoredRelay, listen: tuple[str, int] | None, say: Callable[[str], None]
 ) -> Iterator[None]:
-    """Serve health and metrics for the duration of the block if an address is given, and print it."""
+    """Serve /health and /metrics on `listen` until the context exits, and print the URL.
+
+    Does nothing if `listen` is None.
+    """
     if listen is None:
         yield
         return

@@ -1,4 +1,4 @@
-"""The values of the placeholders in the relay's statements."""
+"""Identifiers and expressions for the placeholders in the relay's SQL statements."""
 
 from __future__ import annotations
 
@@ -55,7 +55,7 @@ def identifiers(names: RelayNames, rows: RowFormat, shards: int) -> Mapping[str,
 
 
 def _column_lists(shape: OutboxShape) -> dict[str, sql.Composable]:
-    """Compose the lists of columns with which whole rows are moved to the history and the dead letters."""
+    """Build the SQL column lists for moving rows between the outbox, history and dead-letter tables."""
     names = list(shape.live or shape.columns)
     insertable = [column for column in shape.live.values() if not column.generated]
     restored = sql.SQL("CAST(original ->> {} AS {})")

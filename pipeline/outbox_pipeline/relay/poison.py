@@ -47,15 +47,15 @@ TOPIC_AT_FAULT: Final = frozenset(
 
 
 class OnPoison(StrEnum):
-    """What happens to the aggregate of a row that can never be published."""
+    """The policy for handling a row that can never be published."""
 
     SKIP = "skip"  # later events of the aggregate are published without it
     BLOCK_AGGREGATE = "block_aggregate"  # they wait until the dead letter is requeued or discarded
-    STOP = "stop"  # the relay ends, and the row stays in the outbox
+    STOP = "stop"  # the relay exits, and the row stays in the outbox
 
 
 class Fault(StrEnum):
-    """What caused the refusal of a batch."""
+    """The reason why Kafka rejected a batch: a row, a topic or something else."""
 
     ROW = "row"
     TOPIC = "topic"
@@ -63,16 +63,16 @@ class Fault(StrEnum):
 
 
 def fault_of(code: int) -> Fault:
-    """Derive the cause of a refusal from Kafka's error code."""
+    """Classify a Kafka error code as a problem with a row, a topic or something else."""
     if code in ROW_AT_FAULT:
         return Fault.ROW
     return Fault.TOPIC if code in TOPIC_AT_FAULT else Fault.OTHER
 
 
 def why_undeliverable(row: Row) -> str:
-    """Return why a row can never become a record; empty if it can.
+    """Explain why a row cannot be converted to a Kafka record, or return "" if the row is valid.
 
-    The table's constraints prevent such rows, unless they were disabled.
+    Invalid rows can occur only if the table's constraints were disabled.
     """
     for name in _NEEDED:
         if getattr(row, name) is None:
@@ -83,7 +83,7 @@ def why_undeliverable(row: Row) -> str:
 
 
 def why_no_topic(row: Row) -> str:
-    """Return why a row's aggregate type cannot name a topic; empty if it can."""
+    """Return an error message if the row's aggregate type is invalid in a topic name, otherwise ""."""
     aggregate_type = row.aggregate_type or ""
     if aggregate_type in (".", "..") or not _AGGREGATE_TYPE.fullmatch(aggregate_type):
         return f"aggregate_type {aggregate_type[:60]!r} cannot be part of a topic name"
@@ -98,22 +98,25 @@ def size_of(made: Record) -> int:
 
 @dataclass(frozen=True, slots=True)
 class Search:
-    """A binary search for the row that makes Kafka refuse a batch.
+    """A binary search for the row that causes Kafka to reject a batch.
 
-    If one record is refused, the whole request fails, and Kafka's answer does not name the row. So the batch
-    is sent in halves, in order, until one row is left.
+    One bad record fails the whole request, and Kafka's response does not identify the record. The batch is
+    therefore halved repeatedly, preserving row order, until only the bad row is left.
     """
 
-    suspects: int = 0  # one of this many next rows was refused; 0: no search is running
+    suspects: int = 0  # the bad row is among the next `suspects` rows; 0 if no search is active
 
     def limit(self, usual: int) -> int:
-        """Return how many rows to send next; `usual` if no search is running."""
+        """Return the size of the next batch: half of the suspect rows, or `usual` if no search is active."""
         return max(1, self.suspects // 2) if self.suspects else usual
 
     def sent(self, count: int) -> Search:
-        """Continue the search after Kafka has accepted `count` rows."""
+        """Return the new search state after Kafka has accepted `count` rows."""
         return Search(max(0, self.suspects - count))
 
     def refused(self, count: int) -> Search:
-        """Continue the search after a batch of `count` rows was refused. If `count` is 1, the search ends."""
+        """Return the new search state after Kafka has rejected a batch of `count` rows.
+
+        If `count` is 1, the bad row has been found and the search is over.
+        """
         return Search(count if count > 1 else 0)

@@ -1,7 +1,8 @@
-"""A shard's producer: each batch is one Kafka transaction that also contains the batch's number.
+"""Kafka producers that publish the batches of one shard.
 
-The transactional producer uses no delivery callbacks: after a fatal error the client raises SystemError while
-it calls them. `commit_transaction` reports the outcome reliably.
+The transactional producer writes each batch and its batch number in one Kafka transaction. It avoids delivery
+callbacks, because the client raises SystemError when it runs them after a fatal error. `commit_transaction`
+reports the outcome reliably.
 """
 
 from __future__ import annotations
@@ -45,7 +46,7 @@ class RefusedBatch(OutboxError):
 
 
 class BrokenRows(RefusedBatch):
-    """Rows that cannot be delivered, each as its index in the batch and the cause."""
+    """A batch contains undeliverable rows. `found` lists them as (index in the batch, cause) pairs."""
 
     def __init__(self, found: Sequence[tuple[int, str]]) -> None:
         super().__init__(0, found[0][1])
@@ -65,7 +66,10 @@ class ShardProducer:
         self.abandoned = Event()
 
     def stuck(self, now: float) -> bool:
-        """Return whether a call of the Kafka client hangs. `now` is a time.monotonic() value."""
+        """Return whether a Kafka client call has been blocked for more than STUCK_SECONDS.
+
+        `now` is a time.monotonic() value.
+        """
         since = self._calling_since
         return since is not None and now - since > STUCK_SECONDS
 
@@ -79,7 +83,7 @@ class ShardProducer:
         return read_number(self._progress, self._topic, self._shard, self.abandoned)
 
     def send(self, records: Sequence[Record], n: int) -> None:
-        """Publish a batch and its number: all of it becomes visible, in order, or nothing.
+        """Publish the records in order, together with batch number `n`, in one Kafka transaction.
 
         Blocks while the broker is unavailable. Raises RefusedBatch, Fenced and Abandoned.
         """
@@ -129,9 +133,9 @@ class ShardProducer:
         self._call(self._producer.abort_transaction)
 
     def _aborted(self) -> bool:
-        """Abort the transaction of a refused batch.
+        """Abort the transaction of a rejected batch, and return whether the abort succeeded.
 
-        Returns False if that fails because the broker does not know the transaction.
+        The abort fails if the broker does not know the transaction.
         """
         try:
             self._abort()
@@ -140,7 +144,7 @@ class ShardProducer:
         return True
 
     def _call(self, call: Callable[[float], Any]) -> None:
-        """Repeat a transactional call until Kafka has answered."""
+        """Call a transactional producer method, retrying after timeouts and retriable errors."""
         while not self.abandoned.is_set():
             self._calling_since = time.monotonic()
             try:
@@ -163,7 +167,7 @@ class ShardProducer:
 
 
 class PlainProducer:
-    """The producer of `--transactions off`: no event is lost, but events may be published twice."""
+    """The at-least-once Kafka producer that is used with `--transactions off`."""
 
     def __init__(self, config: dict[str, Any]) -> None:
         self._producer = new_client(Producer, config)
@@ -171,11 +175,14 @@ class PlainProducer:
         self._failed: list[tuple[int, KafkaError]] = []
 
     def stuck(self, now: float) -> bool:
-        """Return False, because flush returns after its time-out."""
+        """Return False: calls cannot hang, because `flush` always honors its timeout."""
         return False
 
     def take_over(self) -> int | None:
-        """Return None, because the batch number is not known: the previous batch is sent again."""
+        """Return None to indicate that the last published batch is unknown.
+
+        This producer does not store batch numbers, so the shard's new owner sends the last batch again.
+        """
         return None
 
     def send(self, records: Sequence[Record], n: int) -> None:

@@ -37,14 +37,14 @@ _MISSING: Final = frozenset(
 
 
 class Abandoned(OutboxError):
-    """The worker no longer waits for the result: its session has ended, or the worker has to stop."""
+    """A broker call was canceled because the worker lost its database session or is shutting down."""
 
 
 def check_rights(reason: KafkaError, topic: str, *, about_topic: bool) -> None:
     """Raise AccessDenied if the error shows that the relay lacks the ACLs for its transactions.
 
-    Set `about_topic` if a topic authorization error can only refer to the progress topic; such an error then
-    counts too.
+    A topic authorization error is ignored unless `about_topic` is set. Set it if such an error can only refer
+    to the progress topic.
     """
     if reason.code() in _FORBIDDEN or (
         about_topic and reason.code() == KafkaError.TOPIC_AUTHORIZATION_FAILED
@@ -57,11 +57,11 @@ def check_rights(reason: KafkaError, topic: str, *, about_topic: bool) -> None:
 
 
 def read_number(config: Mapping[str, Any], topic: str, shard: int, abandoned: Event) -> int | None:
-    """Read the number of the last committed batch; None if there is none.
+    """Read a shard's last committed batch number from the progress topic, or None if there is none.
 
-    No transaction on the partition may be open, so the caller must fence earlier producers first. Blocks
-    while the broker is unavailable. Raises Abandoned, DefinitionError, and Unreachable if rights or the
-    partition are missing.
+    The caller must fence earlier producers first, so that no transaction is open on the partition. Blocks
+    while the broker is unavailable. Raises Unreachable if ACLs or the partition are missing. Can also raise
+    Abandoned or DefinitionError.
     """
     found_at = time.monotonic()
     consumer = new_client(Consumer, config)
@@ -106,9 +106,9 @@ def _newest(consumer: Consumer, part: TopicPartition, abandoned: Event) -> int |
 
 
 def _number(value: Any, before: int | None) -> int | None:
-    """Parse the number of a batch, which fits into a bigint.
+    """Parse a progress record's value as a batch number (a bigint).
 
-    Returns `before` for a record of another writer.
+    Returns the previous number, `before`, if the value is invalid and so was not written by the relay.
     """
     return int(value) if value and value.isdigit() and len(value) < 20 else before
 

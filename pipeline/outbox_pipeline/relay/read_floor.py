@@ -1,13 +1,14 @@
-"""The read floor of a shard: the position below which no row is left and none can appear. Pure.
+"""Track each shard's read floor: the outbox position below which no row exists or can still appear. Pure.
 
-Deleted rows stay in the index as long as any transaction's snapshot may see them. Reading from the beginning
-would scan all of them for each batch: after a transaction was left open for ten minutes, that is ten minutes
-of events. So a worker remembers a position below which no row is left, and reads from there.
+Deleted rows stay in the index for as long as any snapshot can see them. If a transaction stays open for ten
+minutes, a scan from the start of the index must skip ten minutes of deleted events for every batch. Workers
+avoid this by starting at the read floor.
 
-A row that is committed later must not be below that position. Its writer took the position from the sequence
-while it held a lock on the outbox. So only transactions that hold such a lock after the sequence was read can
-still commit a lower position. When all of these have ended, every row up to the sequence's position is either
-visible or will never exist (PostgreSQL releases a lock after the commit is visible).
+The floor must never pass a row that has yet to be committed. A writer holds a lock on the outbox when it
+takes a position from the sequence. The worker therefore reads the sequence first, then lists the transactions
+that hold such a lock. Only these can still commit a lower position. Once they have all finished, every row up
+to the sequence value is either visible or will never exist (PostgreSQL releases locks after the commit is
+visible).
 """
 
 from __future__ import annotations
@@ -22,7 +23,7 @@ FORGET_SECONDS: Final = 60.0
 
 @dataclass(frozen=True, slots=True)
 class Horizon:
-    """A snapshot of the outbox's sequence and its possible writers.
+    """The value of the outbox's position sequence, and the transactions that were writing at the time.
 
     `position` is the sequence's last value, or None if sessions preallocate values (CACHE). `writers` holds
     the transactions that could write to the outbox just after that value was read.
@@ -34,7 +35,10 @@ class Horizon:
 
 @dataclass(slots=True)
 class ReadFloors:
-    """The read floors of one session's shards. They are valid while the session holds the shards' locks."""
+    """The outbox position at which a session starts scanning each of its shards.
+
+    A shard's floor is valid only while the session holds the shard's lock.
+    """
 
     _lowest: dict[int, int] = field(default_factory=dict)
     _candidate: Horizon | None = None
@@ -47,7 +51,7 @@ class ReadFloors:
     def forget(self, shard: int | None = None) -> None:
         """Reset the read floor of one shard, or of all if `shard` is None.
 
-        Another worker may have owned the shard meanwhile.
+        Call this when acquiring a shard, because the floor may be stale if another worker has owned it.
         """
         if shard is None:
             self._lowest.clear()
@@ -56,7 +60,11 @@ class ReadFloors:
             self._lowest.pop(shard, None)
 
     def settled(self, seen: Horizon, now: float) -> int | None:
-        """Add a new horizon; return the position up to which no new row can appear, or None if unknown."""
+        """Record the horizon `seen`, and return the position up to which no new row can appear.
+
+        The result is the position of an earlier horizon whose writers have all finished, or None if there is
+        no such horizon yet.
+        """
         if now >= self._since + FORGET_SECONDS:
             self.forget()
             self._since = now
@@ -67,5 +75,8 @@ class ReadFloors:
         return candidate.position if candidate is not None else None
 
     def raise_to(self, lowest: Mapping[int, int]) -> None:
-        """Set the read floors to the shards' lowest positions, read after the call of `settled`."""
+        """Set each shard's read floor to its position in `lowest`.
+
+        The positions must have been read from the outbox after the call to `settled`.
+        """
         self._lowest.update(lowest)

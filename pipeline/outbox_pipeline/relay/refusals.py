@@ -17,7 +17,10 @@ from outbox_pipeline.relay.shard_publisher import ShardPublisher
 
 @dataclass(frozen=True, slots=True)
 class RefusalDecision:
-    """What to do with a refused batch. `rows` are sent instead; if None, the same rows are sent again."""
+    """The action to take after the broker has rejected a batch.
+
+    `rows` is the replacement batch, or None to retry the batch unchanged.
+    """
 
     search: Search
     rows: Sequence[Row] | None = None
@@ -28,7 +31,7 @@ class RefusalDecision:
 
 
 def broken(rows: Sequence[Row], *, contract: bool) -> BrokenRows | None:
-    """Find the rows of a batch that can never become records.
+    """Return an error that lists the rows that cannot be converted to records, or None if all are valid.
 
     With `contract`, rows are checked against the contract; otherwise they only need a valid topic name.
     """

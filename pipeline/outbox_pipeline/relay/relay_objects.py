@@ -1,7 +1,7 @@
-"""The relay's objects in PostgreSQL and on the broker, planned and created like the objects of a pipeline.
+"""Plan and create the database and broker objects that the relay needs.
 
-The number of shards is part of an index and decides which worker reads which rows. So it is fixed when the
-relay is set up, and workers read it from the database, not from their command line.
+The shard count is part of an index expression and determines which worker reads which rows. It is therefore
+fixed at setup, and workers read it from the database rather than from the command line.
 """
 
 from __future__ import annotations
@@ -46,7 +46,7 @@ class SetUpOptions:
 
 @dataclass(frozen=True, slots=True)
 class RelayObjects:
-    """Which objects of the relay exist."""
+    """Records which of the relay's database objects exist."""
 
     settings: bool
     batch: bool
@@ -60,7 +60,7 @@ class RelayObjects:
 
 
 def read(conn: psycopg.Connection[TupleRow], names: RelayNames) -> RelayObjects:
-    """Read which objects exist. One query on catalogs."""
+    """Check which of the relay's database objects exist, using one catalog query."""
     wanted = {
         field: names.qualified(getattr(names, field)).as_string(conn)
         for field in ("settings", "batch", "dead_letter", "history", "index")
@@ -73,7 +73,7 @@ def read(conn: psycopg.Connection[TupleRow], names: RelayNames) -> RelayObjects:
 
 
 def current_options(conn: psycopg.Connection[TupleRow], definition: Definition) -> SetUpOptions:
-    """Return the options with which the relay was set up; the defaults if it was not."""
+    """Return the relay's current setup options, or the defaults if it has not been set up."""
     names = relay_names(definition)
     stored = read_settings(conn, names)
     return (
@@ -92,10 +92,10 @@ def plan(conn: psycopg.Connection[TupleRow], definition: Definition, options: Se
 def init(
     conn: psycopg.Connection[TupleRow], definition: Definition, options: SetUpOptions, *, say: Say
 ) -> Plan:
-    """Create what is missing, one object at a time. Running it again changes nothing.
+    """Create the relay's missing objects one at a time, and return the executed plan. Idempotent.
 
-    Changes nothing while an object is blocked. Raises Failed at the first object that cannot be created;
-    objects created before it stay.
+    Nothing is changed if the plan reports any object as blocked. Raises Failed at the first object that
+    cannot be created. Objects that were already created are not rolled back.
     """
     refuse_blocked(plan(conn, definition, options).objects)
     done = []
@@ -178,7 +178,7 @@ def _topic_steps(definition: Definition, shards: int) -> Iterator[Step]:
 
 
 def check_adopted(conn: psycopg.Connection[TupleRow], definition: Definition, shape: OutboxShape) -> None:
-    """Raise Refused if a relay cannot publish a table that `apply` did not create."""
+    """Raise Refused if an adopted outbox table (one not created by `apply`) is unsuitable for the relay."""
     wire_guard.refuse_other_form(definition, None)
     row_format.read(conn, definition)
     shape.require("the relay", "position")
@@ -192,7 +192,10 @@ def check_adopted(conn: psycopg.Connection[TupleRow], definition: Definition, sh
 
 
 def _plan_own_topic(live: TopicState | None, spec: TopicSpec) -> ObjectPlan:
-    """Compare the progress topic with its specification. Every change to it is safe: it keeps its records."""
+    """Plan the changes that make the progress topic match `spec`.
+
+    The plan is never blocked, because all of these changes preserve the topic's records.
+    """
     planned = event_topics.plan(live, spec, add_partitions=True)
     if planned.state is State.BLOCKED:
         return replace(planned, state=State.DIFFERENT, why="", remedy="")
@@ -200,9 +203,9 @@ def _plan_own_topic(live: TopicState | None, spec: TopicSpec) -> ObjectPlan:
 
 
 def progress_topic(definition: Definition, shards: int) -> TopicSpec:
-    """Return the specification of the progress topic.
+    """Return the specification of the progress topic, which stores the relay's batch numbers.
 
-    It has one partition per shard, of which only the newest record is needed.
+    The topic has one partition per shard. It is compacted, because only the newest number is needed.
     """
     config = {"cleanup.policy": "compact", "segment.bytes": "16777216"}
     return TopicSpec(
@@ -217,7 +220,7 @@ def plan_objects(
     rows: RowFormat,
     options: SetUpOptions,
 ) -> ObjectPlan:
-    """Compare the relay's tables, index and trigger with the options. Pure."""
+    """Plan the creation of the relay tables, index and trigger that `options` requires. Pure."""
     name = f"{names.schema}.{names.settings}"
     if settings is not None and settings != (names.pipeline, options.shards):
         return _other_settings(name, settings, names, options)
@@ -268,7 +271,7 @@ def _missing(
 def _missing_in_history(
     live: RelayObjects, names: RelayNames, shape: OutboxShape
 ) -> Iterator[tuple[str, sql.Composed]]:
-    """Find the columns that an application has added to its table since the history was created."""
+    """Yield (description, SQL statement) for each outbox column that must be added to the history table."""
     statement, history = sql.SQL(statements.get("add_history_column")), names.qualified(names.history)
     for name, column in shape.live.items():
         if live.history and name not in live.history_columns:
@@ -296,5 +299,5 @@ def _other_settings(
 
 
 def _bare(expression: str) -> str:
-    """Remove what PostgreSQL adds when it prints an expression."""
+    """Normalize a SQL expression by lowercasing it and removing `::text` casts, spaces and parentheses."""
     return "".join(char for char in expression.lower().replace("::text", "") if char not in " ()")

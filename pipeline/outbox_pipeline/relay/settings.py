@@ -21,12 +21,12 @@ MAX_RECORD_BYTES: Final = 1_048_588
 TRANSACTION_TIMEOUT_MS: Final = 10_000
 # The longest pause between two attempts to reach a broker; the client's default of 10 s would extend outages.
 RECONNECT_MS: Final = 1000
-# PostgreSQL ends the session, and with it the locks, of a worker that is frozen for this long.
+# If a worker is frozen for this long, PostgreSQL terminates its session, which releases its locks.
 IDLE_SESSION_MS: Final = 10_000
 
 
 class Mode(StrEnum):
-    """What happens to a row that was published."""
+    """Whether published rows are deleted or moved to the history table."""
 
     DELETE = "delete"
     ARCHIVE = "archive"
@@ -34,7 +34,7 @@ class Mode(StrEnum):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RelaySettings:
-    """The options of a run of the relay."""
+    """The runtime options of the relay."""
 
     workers: int = 1
     batch: int = DEFAULT_BATCH
@@ -49,7 +49,8 @@ def producer_config(
 ) -> dict[str, Any]:
     """Return librdkafka's properties for the producer of a shard.
 
-    The definition's kafka.client overrides them, except for properties on which order and partitions depend.
+    The definition's `kafka.client` can override the defaults, except those that affect ordering or
+    partitioning.
     """
     config: dict[str, Any] = {
         "log_level": 2,
@@ -80,7 +81,10 @@ def producer_config(
 
 
 def _batch_size(definition: Definition) -> int:
-    """Return a request size below the smallest max.message.bytes, which limits a whole batch."""
+    """Return a producer `batch.size` below the smallest `max.message.bytes` of the pipeline's topics.
+
+    Kafka applies that limit to a whole record batch.
+    """
     kafka = definition.kafka
     specs = (kafka.defaults, *kafka.aggregates.values())
     limits = [int(spec.config.get("max.message.bytes", MAX_RECORD_BYTES)) for spec in specs]

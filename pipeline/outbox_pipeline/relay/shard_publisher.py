@@ -1,4 +1,4 @@
-"""A shard that a worker owns: its producer, its batch in flight, and what it does next."""
+"""Track the state of a shard that a worker owns, and publish its batches."""
 
 from __future__ import annotations
 
@@ -34,22 +34,22 @@ class Phase(StrEnum):
 
 @dataclass(slots=True)
 class ShardPublisher:
-    """A shard that this worker owns."""
+    """The producer, in-flight batch and retry state of a shard that this worker owns."""
 
     shard: int
     producer: ShardProducer | PlainProducer | ExchangeProducer
     future: Future[int | None] | None
     phase: Phase = Phase.TAKING
     progress: Progress = field(default_factory=Progress)
-    rows: list[Row] = field(default_factory=list)  # of the batch in flight, number `progress.last`
+    rows: list[Row] = field(default_factory=list)  # the in-flight batch, numbered `progress.last`
     search: Search = field(default_factory=Search)
     may_have_rows: bool = True  # the outbox may have rows of this shard
     to_release: bool = False  # to be released when nothing is in flight
-    attempts: int = 0  # of the batch in flight
+    attempts: int = 0  # failed attempts to send the in-flight batch
     resume_at: float = 0.0  # when a pausing batch is sent again
 
     def pause(self, now: float) -> None:
-        """Delay the next attempt to send the batch, each time longer."""
+        """Schedule the next attempt to send the batch, with exponential backoff."""
         self.attempts += 1
         delay = backoff.delay(self.attempts, FIRST_RETRY_SECONDS, LONGEST_RETRY_SECONDS)
         self.phase, self.resume_at = Phase.PAUSING, now + delay

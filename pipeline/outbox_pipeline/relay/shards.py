@@ -28,10 +28,10 @@ def moves(
     held: Collection[int],
     rng: random.Random,
 ) -> ShardMoves:
-    """Decide which shards to release and to acquire, so that no worker has more than its share, rounded up.
+    """Decide which shards this worker should release or acquire to balance the load.
 
-    `held` are the shards of all workers, including `mine`. Free shards are tried in random order, since other
-    workers decide at the same moment.
+    Each worker owns at most ceil(shards / workers) shards. `held` contains the shards owned by any worker,
+    including those in `mine`. Free shards are tried in random order, to avoid collisions with other workers.
     """
     share = -(-shards // max(1, workers))
     if len(mine) > share:

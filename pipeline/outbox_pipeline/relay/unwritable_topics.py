@@ -1,4 +1,4 @@
-"""Aggregate types whose topic cannot be written now. Their rows wait while other types are published."""
+"""Pause aggregate types whose topic is currently unwritable, so that other types can still be published."""
 
 from __future__ import annotations
 
@@ -19,10 +19,10 @@ class UnwritableTopics:
     _attempts: dict[str, int] = field(default_factory=dict)
 
     def pause(self, aggregate_type: str, now: float) -> None:
-        """Pause the rows of an aggregate type, for longer each time."""
+        """Pause publishing for an aggregate type, with exponential backoff."""
         attempt = self._attempts[aggregate_type] = self._attempts.get(aggregate_type, 0) + 1
         self._until[aggregate_type] = now + backoff.delay(attempt, FIRST_SECONDS, LONGEST_SECONDS)
 
     def now(self, now: float) -> tuple[str, ...]:
-        """List the types that are paused at this time."""
+        """Return the aggregate types that are paused at time `now`."""
         return tuple(name for name, until in self._until.items() if now < until)

@@ -1,4 +1,4 @@
-"""Wake a worker at a notification, when a thread has finished, or at the end of a delay."""
+"""Wake a worker when a PostgreSQL notification arrives, a thread finishes, or a timeout expires."""
 
 from __future__ import annotations
 
@@ -16,24 +16,24 @@ GROWTH: Final = 1.5
 
 @dataclass(slots=True)
 class PollingDelay:
-    """The delay until the next query for rows: short after rows were found, otherwise longer each time."""
+    """The outbox polling interval, which grows after each empty poll and is reset when rows are found."""
 
     longest: float = LONGEST_SECONDS
     seconds: float = SHORTEST_SECONDS
     _misses: int = 0
 
     def found(self) -> None:
-        """Reset the delay, because rows were found."""
+        """Reset the delay after a poll that found rows."""
         self.seconds, self._misses = SHORTEST_SECONDS, 0
 
     def missed(self) -> None:
-        """Increase the delay, because no rows were found."""
+        """Increase the delay after a poll that found no rows."""
         self._misses += 1
         self.seconds = backoff.delay(self._misses + 1, SHORTEST_SECONDS, self.longest, factor=GROWTH)
 
 
 class Waiter:
-    """Waits until the database's socket has data, a thread calls `wake`, or the time is over."""
+    """Waits until the database socket is readable, a thread calls `wake`, or a timeout expires."""
 
     def __init__(self) -> None:
         self._selector = selectors.DefaultSelector()
@@ -47,7 +47,7 @@ class Waiter:
         return self._read
 
     def watch(self, descriptor: int | None) -> None:
-        """Watch this socket from now on instead of the previous one; None means no socket."""
+        """Replace the watched socket with `descriptor`. Pass None to stop watching."""
         if self._watched is not None:
             self._selector.unregister(self._watched)
         self._watched = descriptor
@@ -55,7 +55,7 @@ class Waiter:
             self._selector.register(descriptor, selectors.EVENT_READ)
 
     def wake(self, *_: Any) -> None:
-        """End the wait. May be called from any thread and from a signal handler."""
+        """Interrupt `wait`. Safe to call from any thread or from a signal handler."""
         try:
             os.write(self._write, b"x")
         except BlockingIOError:

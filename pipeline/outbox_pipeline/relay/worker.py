@@ -1,8 +1,8 @@
-"""A worker owns some shards and publishes their rows until it has to stop.
+"""The relay worker, which acquires shards and publishes their rows until it is stopped.
 
-One thread uses the session with PostgreSQL and makes all decisions. Calls that wait for a broker run in other
-threads, one per shard, and return a future. So the session is never idle for long, and PostgreSQL ends it,
-which releases its locks, only if the whole process is frozen or has ended.
+The main thread owns the PostgreSQL session and makes all decisions. Blocking broker calls run in separate
+threads, one per shard, and return futures. The session is therefore never idle for long. PostgreSQL
+terminates it and releases its locks only if the whole process freezes or exits.
 """
 
 from __future__ import annotations
@@ -39,8 +39,8 @@ from outbox_pipeline.relay.worker_session import RelaySession
 from outbox_pipeline.servers import postgres
 
 REBALANCE_SECONDS: Final = 2.5  # between two checks of the number of workers
-START_SECONDS: Final = 5.0  # for this time after the start, workers that are still starting are counted too
-GRACE_SECONDS: Final = 15.0  # to finish the batches in flight when the worker has to stop
+START_SECONDS: Final = 5.0  # startup period in which all configured workers are assumed to be running
+GRACE_SECONDS: Final = 15.0  # time allowed to finish in-flight batches at shutdown
 FIRST_BACKOFF_SECONDS: Final = 0.1
 LONGEST_BACKOFF_SECONDS: Final = 10.0
 BACKOFF_JITTER: Final = 0.3
@@ -51,7 +51,7 @@ Say = Callable[[str], None]
 
 
 class RelayWorker:
-    """Publishes the rows of its shards. `run` is called once."""
+    """Publishes the outbox rows of the shards that it owns. Call `run` only once per instance."""
 
     def __init__(
         self,
@@ -69,7 +69,8 @@ class RelayWorker:
     ) -> None:
         """Create a worker.
 
-        `until` is the last position to publish. A switch sets it, and locks out all other workers.
+        `until` is the last outbox position to publish. It is set by `outboxctl switch`, which locks out all
+        other workers.
         """
         self._until = until
         self.report = WorkerReport()
@@ -96,7 +97,7 @@ class RelayWorker:
     def run(self) -> RelayCounters:
         """Publish rows until `stop` is set or, with `until_empty`, until the outbox is empty.
 
-        Waits while the database or a broker is unavailable. Raises OutboxError if waiting does not help.
+        Waits while the database or a broker is unavailable. Raises OutboxError on a permanent failure.
         """
         if self._definition.rabbitmq is None:
             return self._run()
@@ -158,7 +159,7 @@ class RelayWorker:
         return failures
 
     def _abandon(self) -> None:
-        """Drop all shards, because the session that held their locks is closed or about to be."""
+        """Give up all shards and cancel their broker calls when the session that holds their locks closes."""
         self._waiter.watch(None)
         for owned in list(self._mine.values()):
             owned.producer.abandoned.set()
@@ -172,7 +173,7 @@ class RelayWorker:
     # -- the loop ------------------------------------------------------------------------------------
 
     def _work(self, session: RelaySession) -> bool:
-        """Publish rows on one session. Returns True when the worker is done."""
+        """Run the publishing loop on one database session, and return True when the worker should exit."""
         self._waiter.watch(session.conn.fileno())
         self._next_rebalance = self._next_read = 0.0
         grace_ends: float | None = None
@@ -226,7 +227,10 @@ class RelayWorker:
                 self._take_over(shard)
 
     def _take_over(self, shard: int) -> None:
-        """Start to fence the previous owner of a shard whose lock this session holds."""
+        """Create a producer for a shard and start fencing the previous owner in the background.
+
+        The session must already hold the shard's lock.
+        """
         producer = ExchangeProducer(self._exchange, shard) if self._exchange else self._kafka_producer(shard)
         self._mine[shard] = ShardPublisher(shard, producer, self._in_thread(producer.take_over))
 
@@ -240,7 +244,10 @@ class RelayWorker:
         return PlainProducer(config)
 
     def _in_thread(self, function: Callable[..., int | None], *args: Any) -> Future[int | None]:
-        """Run a call that waits for Kafka in a daemon thread: a hanging call cannot block the exit."""
+        """Run a blocking broker call in a background thread, and return a future for its result.
+
+        The thread is a daemon, so a hung call cannot prevent the process from exiting.
+        """
         future: Future[int | None] = Future()
 
         def work() -> None:
@@ -323,7 +330,7 @@ class RelayWorker:
     def _refused(
         self, session: RelaySession, owned: ShardPublisher, error: RefusedBatch | TopicUnavailable
     ) -> None:
-        """Handle a refused batch: send it again, in part, or without a row."""
+        """Handle a rejected batch by retrying it, splitting it, or removing the offending rows."""
         self.counters.refused += 1
         decision = refusals.decide(
             owned, error, self._definition.kafka, self._settings.on_poison, self._clock()
@@ -370,7 +377,7 @@ class RelayWorker:
         )
 
     def _find_shards_with_rows(self, session: RelaySession) -> None:
-        """Find the idle shards that have rows, in one query."""
+        """Poll the idle shards with one query, flag those that have rows, and schedule the next poll."""
         ready = [c.shard for c in self._mine.values() if c.phase is Phase.READY and not c.may_have_rows]
         found = session.waiting(ready, self._unwritable.now(self._clock())) if ready else frozenset()
         for shard in found:
@@ -382,7 +389,7 @@ class RelayWorker:
         self._next_read = self._clock() + self._polling_delay.seconds
 
     def _advance(self, session: RelaySession) -> None:
-        """Send the next rows of each shard that is ready, or release it."""
+        """Send the next batch for each ready shard, or release the shard if it is marked for release."""
         now = self._clock()
         for owned in list(self._mine.values()):
             if owned.phase is Phase.PAUSING and owned.to_release and self._exchange is not None:
@@ -397,7 +404,7 @@ class RelayWorker:
                 self._read(session, owned)
 
     def _raise_read_floors(self, session: RelaySession) -> None:
-        """Raise the read floors from time to time, to skip deleted rows at the beginning of the index."""
+        """Periodically advance the position at which shard scans start, to skip dead index entries."""
         if self.counters.published >= self._raise_at and self._clock() >= self._next_raise:
             session.raise_read_floors(self._mine, self._clock())
             self._raise_at = self.counters.published + RAISE_ROWS
@@ -436,7 +443,10 @@ class RelayWorker:
             self._send(session, owned)
 
     def _empty(self, session: RelaySession) -> bool:
-        """Return whether no shard, of this worker or another, has rows that may be published."""
+        """Return True if no publishable rows remain in any shard, including those of other workers.
+
+        Raises Failed if the only remaining rows belong to unwritable topics.
+        """
         if any(
             c.phase is not Phase.READY or c.may_have_rows or c.progress.published for c in self._mine.values()
         ):

@@ -1,7 +1,7 @@
-"""Worker processes: they are started, restarted after a crash, and stopped together.
+"""Start the relay's worker processes, restart them after a crash, and stop them together.
 
-Workers are processes instead of threads, because building records in Python uses a whole core per process.
-The number of workers may change at any time, on any machine: the shards are redistributed.
+Workers are processes rather than threads, because building records in Python is CPU-bound. Workers can be
+added or removed at any time and on any machine. The shards are then redistributed.
 """
 
 from __future__ import annotations
@@ -30,9 +30,8 @@ from outbox_pipeline.relay.worker import RelayWorker
 
 FIRST_PAUSE_SECONDS: Final = 1.0
 LONGEST_PAUSE_SECONDS: Final = 5.0
-GRACE_SECONDS: Final = (
-    60.0  # a batch is a transaction of Kafka and one of PostgreSQL: killing it loses nothing
-)
+# Killing a worker after this time loses nothing: batches are transactional in both Kafka and PostgreSQL.
+GRACE_SECONDS: Final = 60.0
 STARTED: Final = True  # a worker's first message
 Say = Callable[[str], None]
 
@@ -49,11 +48,10 @@ def supervise(
 ) -> RelayCounters:
     """Run `settings.workers` processes until all of them are done or `stop` is set.
 
-    A worker that is killed is started again. An error that is not temporary ends all workers and is raised.
-    An error is also raised if a process ends before its worker has started, since every restart would fail
-    too. A worker that does not stop within GRACE_SECONDS is killed. When this process is killed, its workers
-    notice that and end too. `listen` is the host and port on which health and metrics of all workers are
-    served.
+    A killed worker is restarted. A permanent error stops all workers and is raised. An error is also raised
+    if a process fails during startup, since every restart would fail too. A worker that does not stop within
+    GRACE_SECONDS is killed. If the parent process is killed, the workers exit as well. `listen` is the (host,
+    port) for the combined health status and metrics.
     """
     processes = _WorkerProcesses(definition, shards, settings, say, stop)
     # The tracker would unblock SIGINT again if it were started with the first process.
@@ -90,7 +88,7 @@ class _WorkerProcesses:
     failure: OutboxError | None = None
 
     def current(self) -> tuple[WorkerReport, ...]:
-        """Return the last report of each worker; called by the thread that serves them."""
+        """Return the latest report of each running worker. Called from the HTTP server's thread."""
         return tuple(dict(self.reports).values())
 
     def target(self, place: str, channel: Connection) -> tuple[Callable[..., object], tuple[object, ...]]:
@@ -114,7 +112,7 @@ class _WorkerProcesses:
 
     def handle_exit(self, ended: ProcessExit) -> bool:
         report = self.reports.pop(ended.place, None)
-        if report is not None:  # a killed worker counts as far as it had reported
+        if report is not None:  # for a killed worker, use the last counters that it reported
             self.total += report.counters
         if ended.stopping or self.stop.is_set() or ended.code == 0:
             return False
@@ -137,7 +135,7 @@ class _WorkerProcesses:
 
 
 def _work(definition: Definition, shards: int, settings: RelaySettings, channel: Connection) -> None:
-    """Run a worker process until the parent process sends a message or ends."""
+    """Run a worker in a child process until the parent asks it to stop or exits."""
     trace_crashes()
     signal.signal(signal.SIGTERM, signal.SIG_IGN)
     stop, waiter, ended = Event(), Waiter(), Event()

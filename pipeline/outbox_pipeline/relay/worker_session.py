@@ -1,7 +1,7 @@
 """A worker's session with PostgreSQL: locks, batches and notifications, all on one connection.
 
-The session proves ownership, because its locks on shards last until it ends. So if a query on it succeeds
-after a producer was created, this worker still owned the shard at the time of the creation.
+Shard locks are session-level advisory locks. If a query succeeds after a producer was created, the session is
+still alive, which proves that the worker owned the shard when it created the producer.
 """
 
 from __future__ import annotations
@@ -32,7 +32,8 @@ ROWS_REQUEUED = "behind"  # sent by relay_requeue_dead_letters.sql: rows were ad
 class WorkersSeen:
     """The number of workers, the shards that have an owner, and the shards that this session owns.
 
-    `slot` tells whether a slot of the connector exists, which must have been created since the relay started.
+    `slot` is True if the connector's replication slot exists. The relay cannot start while the slot exists,
+    so the slot must have been created later.
     """
 
     workers: int
@@ -100,7 +101,10 @@ class RelaySession:
     # -- ownership -----------------------------------------------------------------------------------
 
     def try_enter(self) -> bool:
-        """Register this session as a worker, unless a switch between relay and connector is running."""
+        """Try to register this session as a worker, and return whether it succeeded.
+
+        Registration fails while a switch between the relay and the connector is in progress.
+        """
         row = self.conn.execute(
             statements.get("relay_try_worker_lock"), {"lock": self._names.lock}
         ).fetchone()
@@ -128,7 +132,10 @@ class RelaySession:
     # -- read floors --------------------------------------------------------------------------------------
 
     def raise_read_floors(self, shards: Collection[int], now: float) -> None:
-        """Raise the read floors of these shards as far as possible, see `read_floor`. Three round trips."""
+        """Advance the position at which scans of these shards start, as far as is safe.
+
+        Takes three round trips. See the `read_floor` module for details.
+        """
         settled = self._floors.settled(self._horizon(), now)
         if settled is None:
             return
@@ -142,7 +149,7 @@ class RelaySession:
         )
 
     def _horizon(self) -> Horizon:
-        # In this order: a writer that took a position before this read holds a lock or has ended.
+        # Read the sequence first: any writer with an earlier position then either holds a lock or is done.
         table = {"table": self._names.qualified(self._names.outbox).as_string(self.conn)}
         column = {**table, "column": self.row_format.shape.columns["position"]}
         last = self.conn.execute(statements.get("relay_last_position"), column).fetchone()
@@ -152,7 +159,7 @@ class RelaySession:
     # -- batches -------------------------------------------------------------------------------------
 
     def waiting(self, shards: Collection[int], unwritable: Collection[str]) -> frozenset[int]:
-        """Return those of the given shards that have rows to publish."""
+        """Return the subset of `shards` with rows to publish, ignoring the `unwritable` aggregate types."""
         values = {
             "shards": list(shards),
             "floors": [self._floors.of(shard) for shard in shards],
@@ -164,7 +171,7 @@ class RelaySession:
         )
 
     def noted(self, shard: int) -> int | None:
-        """Read the number of a shard's last batch; None if there was none."""
+        """Return the shard's last batch number in PostgreSQL, or None if there has been no batch."""
         row = self.conn.execute(self._statement("relay_read_batch"), {"shard": shard}).fetchone()
         return int(row[0]) if row else None
 
@@ -183,12 +190,13 @@ class RelaySession:
         unwritable: Collection[str],
         mode: Mode,
     ) -> list[Row]:
-        """Remove the batch `published`, select the next rows and store them as batch `n`.
+        """Remove the rows of batch number `published`, then record and return the next rows as batch `n`.
 
-        All of this happens in one statement. Returns [] if there are no rows; then no batch is stored. The
-        statement is sent without pipeline mode, because of idle_session_timeout: PostgreSQL stops its timer
+        Runs as one statement. If there are no rows, returns [] and records no batch.
+
+        Pipeline mode is avoided because it can disable idle_session_timeout. PostgreSQL stops the idle timer
         when a message arrives and restarts it with ReadyForQuery. Depending on timing, psycopg ends a
-        pipeline with a Flush, which has no reply. The timer would then stay off, and a frozen owner would
+        pipeline with a Flush, which has no reply. The timer would then stay off, and a frozen worker would
         keep its shards forever (test_frozen_owner.py).
         """
         choice = {
@@ -211,7 +219,7 @@ class RelaySession:
         self.conn.execute(self._statement(name), {"shard": shard, "n": published})
 
     def note(self, shard: int, n: int, rows: Sequence[Row]) -> None:
-        """Store the ids of batch `n`. None of its rows may be in a topic yet."""
+        """Record the ids of `rows` as the contents of batch `n`. The rows must not be in a topic yet."""
         values = {"shard": shard, "n": n, "ids": [row.id for row in rows]}
         self.conn.execute(self._statement("relay_write_batch_ids"), values)
 

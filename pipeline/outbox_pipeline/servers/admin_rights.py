@@ -1,4 +1,4 @@
-"""Read the rights of the role that `apply` uses, before anything is changed."""
+"""Read the privileges of the administrator role, so that `apply` can check them before making changes."""
 
 from __future__ import annotations
 
@@ -24,25 +24,25 @@ class Rights:
     schema_exists: bool
     create_in_schema: bool
     owns_schema: bool
-    rds_replication: bool | None = None  # membership; None: this is not Amazon RDS
+    rds_replication: bool | None = None  # whether the role is a member; None outside Amazon RDS
     server_major: int = 0
 
     @property
     def on_rds(self) -> bool:
-        """Tell whether replication is granted by membership in rds_replication, as on Amazon RDS."""
+        """Whether replication is granted through membership in rds_replication, as on Amazon RDS."""
         return self.rds_replication is not None and not self.superuser
 
     @property
     def may_replicate(self) -> bool:
-        """Tell whether the role may create and drop replication slots."""
+        """Whether the role is allowed to create and drop replication slots."""
         return self.superuser or self.replication or self.rds_replication is True
 
     @property
     def may_create_replication_role(self) -> bool:
-        """Tell whether the role may create a role with REPLICATION.
+        """Whether the role is allowed to create a role with REPLICATION.
 
-        Since PostgreSQL 16, a role with CREATEROLE may grant attributes that it has itself; in earlier
-        versions only a superuser may.
+        Since PostgreSQL 16, a role with CREATEROLE can grant the attributes that it has itself. Earlier
+        versions require a superuser.
         """
         if self.on_rds:
             return self.createrole

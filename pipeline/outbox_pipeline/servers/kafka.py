@@ -1,7 +1,7 @@
-"""Create Kafka admin clients, wait for their answers, and turn their failures into one-line errors.
+"""Create Kafka admin clients, wait for their results, and convert their failures to one-line errors.
 
-librdkafka retries a connection without end and reports the reason only through a callback, so the reasons
-are kept, and the last one becomes the text of the error.
+librdkafka retries a failed connection forever and reports the cause only through a callback. This module
+collects the reported errors and uses the latest relevant one in the error message.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from outbox_pipeline.servers import time_limits
 Result = TypeVar("Result")
 
 # Raised by confluent-kafka when a client is created with a property that it or librdkafka refuses, or
-# when oauth_cb gives no token. If a callback runs then, it raises SystemError from that error (2.16).
+# when oauth_cb gives no token. If a callback runs at that point, the error is wrapped in SystemError (2.16).
 REFUSED_SETTINGS: Final = (KafkaException, ValueError, TypeError, SystemError)
 
 log = logging.getLogger(__name__)
@@ -64,7 +64,7 @@ AUTHORIZATION_ERRORS = frozenset(
 
 @dataclass(slots=True)
 class Administrator:
-    """An AdminClient and the connection errors that librdkafka reported. Use one for each operation."""
+    """An AdminClient together with its reported connection errors. Create a new instance per operation."""
 
     servers: str
     client: AdminClient
@@ -78,11 +78,13 @@ class Administrator:
         operation: str = "DESCRIBE",
         resource: str = "the cluster",
     ) -> Result:
-        """Wait for an answer, at most `timeout_seconds`. The request needs the ACL `operation` on `resource`.
+        """Wait up to `timeout_seconds` for an admin request and return its result.
 
-        Ends early if waiting cannot help (wrong password, TLS error, unknown host). Raises Unreachable for a
-        broker that does not answer, and LoginFailed or AccessDenied for one that rejects us. Other errors of
-        the broker are raised unchanged as KafkaException, for the caller to describe.
+        `operation` and `resource` describe the ACL that the request needs, for use in the error message.
+
+        Fails immediately on a wrong password, a TLS error or an unknown host. Raises Unreachable if the
+        broker does not answer, and LoginFailed or AccessDenied if it rejects the client. Any other
+        KafkaException propagates to the caller.
         """
         deadline = self.clock() + timeout_seconds
         while not future.done():
@@ -104,7 +106,7 @@ class Administrator:
 
 
 def unreachable(servers: str, reasons: list[KafkaError]) -> Unreachable:
-    """Build the one-line error for a broker that cannot be used, from librdkafka's reasons."""
+    """Build an Unreachable error from the most informative connection error that librdkafka reported."""
     permanent = [reason for reason in reasons if reason.code() in PERMANENT_ERRORS]
     specific = [reason for reason in reasons if reason.code() != KafkaError._ALL_BROKERS_DOWN]
     candidates = permanent or specific or reasons
@@ -119,7 +121,7 @@ def unreachable(servers: str, reasons: list[KafkaError]) -> Unreachable:
 
 
 def refused_settings(error: Exception) -> DefinitionError | Unreachable:
-    """Build the one-line error for a client that cannot be created; `error` is one of REFUSED_SETTINGS."""
+    """Convert an exception from a Kafka client's constructor (see REFUSED_SETTINGS) to a one-line error."""
     while isinstance(error, SystemError) and isinstance(error.__cause__, Exception):
         error = error.__cause__
     if isinstance(error, KafkaException) and error.args[0].code() == KafkaError.SASL_AUTHENTICATION_FAILED:
@@ -129,7 +131,10 @@ def refused_settings(error: Exception) -> DefinitionError | Unreachable:
 
 
 def new_client(kind: Callable[[dict[str, Any]], Result], settings: Mapping[str, Any]) -> Result:
-    """Create a Producer or a Consumer. Raises DefinitionError, and LoginFailed if oauth_cb gives no token."""
+    """Create a Producer or a Consumer.
+
+    Raises DefinitionError if the settings are invalid, and LoginFailed if oauth_cb returns no token.
+    """
     try:
         return kind(dict(settings))
     except REFUSED_SETTINGS as error:
@@ -137,10 +142,11 @@ def new_client(kind: Callable[[dict[str, Any]], Result], settings: Mapping[str, 
 
 
 def client_settings(kafka: Kafka) -> dict[str, Any]:
-    """Return kafka.client as every client gets it: `oauth_cb: MODULE` becomes that module's `oauth_cb`.
+    """Return the `kafka.client` settings in the form that confluent-kafka expects.
 
-    The function's name is fixed, so that a definition cannot call any function that is installed. Raises
-    DefinitionError if it cannot be imported.
+    If `oauth_cb` is set to a module name, it is replaced with that module's `oauth_cb` function. The function
+    name is fixed so that a definition cannot call arbitrary installed functions. Raises DefinitionError if
+    the import fails.
     """
     settings: dict[str, Any] = dict(kafka.client)
     if "oauth_cb" in settings:
@@ -190,7 +196,10 @@ def readable_topics(
 
 
 def is_forbidden(consumer: Consumer, topic: str, timeout_seconds: float) -> bool:
-    """Tell whether this user has no right on a topic, whether it exists or not. Raises KafkaException."""
+    """Return whether Kafka denies this user all access to the topic.
+
+    The topic does not have to exist. Raises KafkaException if the request fails.
+    """
     error = consumer.list_topics(topic, timeout=timeout_seconds).topics[topic].error
     return error is not None and error.code() == KafkaError.TOPIC_AUTHORIZATION_FAILED
 

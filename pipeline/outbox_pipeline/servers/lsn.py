@@ -1,6 +1,6 @@
-"""Positions in PostgreSQL's write-ahead log: `X/Y` for people and SQL, an integer for arithmetic.
+"""Convert write-ahead log positions (LSNs) between PostgreSQL's `X/Y` notation and integers.
 
-Kafka Connect stores Debezium's positions as integers, `pg_replication_slots` shows them as `X/Y`.
+Kafka Connect stores Debezium's positions as integers, while `pg_replication_slots` shows them as `X/Y`.
 """
 
 from __future__ import annotations
@@ -38,5 +38,5 @@ def text(position: int) -> str:
 
 
 def parsed(written: str | None) -> int | None:
-    """Parse a position; return None for None."""
+    """Convert an optional `X/Y` string to an integer, passing None through."""
     return None if written is None else parse(written)

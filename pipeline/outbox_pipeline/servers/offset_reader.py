@@ -1,6 +1,6 @@
 """Read offsets with a Consumer, because the corresponding calls of AdminClient can crash the process.
 
-Two faults of librdkafka (seen with 2.16.0, present in its source at 2.15.0 as well) end a Python process with
+Two bugs in librdkafka (seen with 2.16.0, and also present in the 2.15.0 source) kill the Python process with
 SIGSEGV, and nothing in Python can catch that:
 
 - AdminClient.list_offsets looks up the partition leaders in the caller's thread. If some are unknown, it
@@ -13,7 +13,7 @@ SIGSEGV, and nothing in Python can catch that:
   no consumer group, so this dereferences a null pointer (rd_kafka_handle_OffsetFetch).
 
 Consumer.offsets_for_times, committed and list_topics wait for their answer in the caller's thread, and a
-Consumer has a consumer group, so neither fault affects them.
+Consumer has a consumer group, so neither bug affects them.
 """
 
 from __future__ import annotations
@@ -56,12 +56,14 @@ Answer = TypeVar("Answer")
 
 
 class OffsetReader:
-    """A consumer that has a group's name but never joins the group, reads no record and commits nothing.
+    """A client that looks up partition offsets and a consumer group's committed offsets.
 
-    Not thread-safe. Every method waits at most time_limits.KAFKA_OFFSETS for an answer, and asks again for at
-    most KAFKA_NEW_LEADER while a partition has no leader yet. It raises Unreachable for a broker that does
-    not answer or rejects us, and KafkaException for every other error. It need not be closed: the connections
-    end with the last reference to it.
+    It never joins the group, fetches records or commits. It is not thread-safe. There is no need to close it,
+    because its connections close when the last reference is dropped.
+
+    Each request times out after time_limits.KAFKA_OFFSETS, and is retried for up to KAFKA_NEW_LEADER while a
+    partition has no leader. Methods raise Unreachable if the broker does not answer or rejects the client,
+    and KafkaException for any other error.
     """
 
     def __init__(
@@ -92,28 +94,29 @@ class OffsetReader:
             raise refused_settings(error) from error
 
     def forget_reasons(self) -> None:
-        """Drop earlier connection errors, so that a later error is not explained by them."""
+        """Discard recorded connection errors so they are not reported as the cause of a later failure."""
         self._collect_reasons()
         self._reasons.clear()
 
     def partitions(self, expected: Collection[str] = ()) -> dict[str, list[int]]:
         """Return every topic with its partitions.
 
-        Raises AccessDenied if this user may not access a topic in `expected`.
+        Raises AccessDenied if this user is not allowed to access a topic in `expected`.
         """
         return self._ask(
             lambda: readable_topics(self._consumer, expected, self._servers, time_limits.KAFKA_OFFSETS)
         )
 
     def is_forbidden(self, topic: str) -> bool:
-        """Tell whether this user has no right on a topic."""
+        """Return whether Kafka denies this user all access to the topic."""
         return self._ask(lambda: is_forbidden(self._consumer, topic, time_limits.KAFKA_OFFSETS))
 
     def offsets(self, partitions: Iterable[Partition], where: int) -> dict[Partition, int]:
-        """Return the end (OFFSET_END) or start (OFFSET_BEGINNING) of partitions, without deleted ones.
+        """Return the start or end offset of each partition, omitting deleted partitions.
 
-        Kafka accepts these values in place of a time (KIP-79). Sends one request to each leader. Raises
-        KafkaException with a code in GONE if a broker no longer has one of the partitions.
+        `where` is OFFSET_BEGINNING or OFFSET_END, which Kafka accepts in place of a timestamp (KIP-79). Sends
+        one request to each leader. Raises KafkaException with a code in GONE if a broker no longer has one of
+        the partitions.
         """
         wanted = [TopicPartition(*partition, where) for partition in partitions]
         if not wanted:
@@ -123,7 +126,7 @@ class OffsetReader:
         )
 
     def committed(self, partitions: Iterable[Partition]) -> dict[Partition, int]:
-        """Return the offsets that the group has committed, without partitions that have none."""
+        """Return the group's committed offsets, omitting partitions that have no committed offset."""
         wanted = [TopicPartition(*partition) for partition in partitions]
         if not wanted:
             return {}

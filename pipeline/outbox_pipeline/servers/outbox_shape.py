@@ -1,11 +1,11 @@
-"""The names of an outbox's columns, the type of its ids, and the SQL expressions that read them.
+"""Adapt SQL statements to an outbox table's actual column names and id type.
 
-A statement names a column by the contract's name, for example `{id}` or `{occurred_at}`; `OutboxShape.places`
-returns what replaces it. For an outbox with the contract's own columns that is the same name, so the
-statement runs as it is written in its file.
+SQL templates refer to columns by the contract's standard names, such as `{id}` or `{occurred_at}`.
+`OutboxShape.places` returns the expression to substitute for each placeholder. For a standard outbox, the
+expression is simply the column name.
 
-Commands handle each id as 16 bytes, whatever its type: a UUID unchanged, a number padded with zeros in front,
-and any other text as the first 16 bytes of its SHA-256.
+Commands represent every id as 16 bytes, called a packed id. A UUID is used as is, a number is left-padded
+with zeros, and text is reduced to the first 16 bytes of its SHA-256 hash.
 """
 
 from __future__ import annotations
@@ -37,14 +37,14 @@ _TIME: Final = "timestamp with time zone"
 _LOCAL_TIME: Final = "timestamp without time zone"
 _NUMBERS: Final = ("smallint", "integer", "bigint")
 _TEXTS: Final = ("text", "character varying", "character", "numeric", "citext")
-_AS_TEXT: Final = ("id", "aggregate_type", "aggregate_id", "event_type")  # compared with texts
+_AS_TEXT: Final = ("id", "aggregate_type", "aggregate_id", "event_type")  # compared with text values
 _NUMBER: Final = re.compile(rb"-?\d{1,19}")
 
 _ADD_POSITION: Final = (
     "set outbox.add_position: true and run the command again; adding the column rewrites the table and "
     "numbers its rows in the order in which they are stored"
 )
-# What a command needs a column for, as the error message says it.
+# How error messages describe each column.
 _MEANING: Final[Mapping[str, str]] = {
     "id": "the id of an event",
     "aggregate_type": "the column that names the topic",
@@ -57,7 +57,10 @@ _MEANING: Final[Mapping[str, str]] = {
 
 
 class IdKind(StrEnum):
-    """How an id becomes 16 bytes. UUID and NUMBER can be converted back; TEXT has to be looked up."""
+    """The type of an event id, which determines how it is packed into 16 bytes.
+
+    UUID and NUMBER ids can be unpacked. TEXT ids are hashed, so the original must be looked up in the table.
+    """
 
     UUID = "uuid"
     NUMBER = "bigint"
@@ -83,7 +86,7 @@ class OutboxShape:
 
     @property
     def id_kind(self) -> IdKind:
-        """How the ids of this outbox become 16 bytes. Raises Refused for an unsupported type."""
+        """The kind of id that this outbox uses. Raises Refused if the id column's type is unsupported."""
         kind = self._type("id")
         if self.is_ours or kind == "uuid":
             return IdKind.UUID
@@ -107,11 +110,14 @@ class OutboxShape:
         return found
 
     def statement(self, name: LiteralString, **others: sql.Composable) -> sql.Composed:
-        """Compose a statement for this outbox. `others` adds placeholders or overrides them."""
+        """Load a SQL template and fill in this outbox's table and columns.
+
+        `others` supplies additional placeholder values or overrides the defaults.
+        """
         return sql.SQL(statements.get(name)).format(**{**self.places(), **others})
 
     def rows(self, texts: Sequence[str] = (), table: sql.Identifier | None = None) -> sql.Composable:
-        """Compose a FROM item with the contract's column names, for the outbox or a table like it.
+        """Return a FROM item that exposes the outbox, or `table`, under the contract's column names.
 
         The item's `headers` column holds the values of the columns named in `texts`, as a JSON array.
         PostgreSQL merges the subquery into the statement, so indexes are used.
@@ -132,7 +138,7 @@ class OutboxShape:
             raise UsageError(f"id {text[:60]!r} is not {expected}") from None
 
     def require(self, command: str, *names: str) -> None:
-        """Raise Refused for the first of these columns that the outbox lacks or whose type does not fit."""
+        """Raise Refused if a column that `command` needs is missing or has an unsuitable type."""
         for name in names:
             if name not in self.columns:
                 choose = f"set outbox.columns.{name} to one of: {', '.join(self.live)}"
@@ -175,17 +181,17 @@ class OutboxShape:
 
 
 def beside_parameters(part: sql.Composable) -> sql.SQL:
-    """Double the percent signs in a part of a statement: psycopg takes a single one for a parameter."""
+    """Escape `%` as `%%` in a SQL fragment, so that psycopg does not treat it as a placeholder."""
     return sql.SQL(part.as_string(None).replace("%", "%%"))
 
 
 def without_parameters(statement: sql.Composable) -> sql.Composed:
-    """Undo `beside_parameters`: in a statement without parameters psycopg leaves percent signs alone."""
+    """Turn `%%` back into `%`, which psycopg does not do for a statement executed without parameters."""
     return sql.Composed([sql.SQL(statement.as_string(None).replace("%%", "%"))])
 
 
 def column_list(names: Iterable[str]) -> sql.SQL:
-    """Quote the names of columns and separate them by commas."""
+    """Return a comma-separated list of quoted column names."""
     return beside_parameters(sql.SQL(", ").join(map(sql.Identifier, names)))
 
 
@@ -194,17 +200,19 @@ def _base_type(live: Mapping[str, TableColumn], name: str | None) -> str:
 
 
 def read(conn: Connection, outbox: Outbox) -> OutboxShape:
-    """Return the shape of a definition's outbox.
+    """Return the mapping from the contract's column names to the columns of the outbox table.
 
-    Sends one query on catalogs, or none if the outbox has the contract's own columns. If the definition does
-    not name a column, the table's column with the contract's name is used, if there is one. A numeric id also
-    serves as the position. Raises Refused if the table or a column that the definition names does not exist.
+    A column that is not configured in `outbox.columns` defaults to the column with the standard name, if one
+    exists. A numeric id doubles as the position if there is no position column.
+
+    Runs one catalog query, or none for a standard outbox. Raises Refused if the table or a configured column
+    does not exist.
     """
     return read_table(conn, outbox.table, outbox.columns)
 
 
 def read_planned(conn: Connection, outbox: Outbox) -> OutboxShape:
-    """Return the shape that an outbox has after `apply`, which may add the column `position`."""
+    """Return the column mapping that the outbox will have after `apply`, which may add `position`."""
     shape = read(conn, outbox)
     if outbox.columns is None or not outbox.add_position or "position" in shape.live:
         return shape
@@ -213,21 +221,24 @@ def read_planned(conn: Connection, outbox: Outbox) -> OutboxShape:
 
 
 def read_table(conn: Connection, table: TableName, columns: OutboxColumns | None) -> OutboxShape:
-    """Return the shape of a table; see `read`."""
+    """Return the column mapping of a table, like `read`. If `columns` is None, assume a standard outbox."""
     if columns is None:
         return OutboxShape(table)
     return adopted(table, columns, read_columns(conn, table))
 
 
 def read_columns(conn: Connection, table: TableName) -> dict[str, TableColumn]:
-    """Read the columns of a table, in order; none if it does not exist. One query on catalogs."""
+    """Return a table's columns in order, or an empty dict if the table does not exist. One catalog query."""
     name = sql.Identifier(table.schema, table.name).as_string(conn)
     found = psycopg.Cursor(conn).execute(statements.get("read_column_types"), {"table": name})
     return {row[0]: TableColumn(*row) for row in found}
 
 
 def adopted(table: TableName, columns: OutboxColumns, live: Mapping[str, TableColumn]) -> OutboxShape:
-    """Derive a table's shape from the columns that the definition names and those that exist. Pure."""
+    """Build the column mapping for an application's existing outbox table. Pure.
+
+    `columns` holds the configured column names, and `live` holds the table's actual columns.
+    """
     if not live:
         raise Refused("there is no such table", where=f"table {table}", remedy="correct outbox.table")
     named: dict[str, str] = {}
@@ -235,7 +246,7 @@ def adopted(table: TableName, columns: OutboxColumns, live: Mapping[str, TableCo
         given: str = getattr(columns, column.name)
         if given and given not in live:
             raise Refused(
-                f"there is no column {given}, which outbox.columns.{column.name} names",
+                f"there is no column {given} (set in outbox.columns.{column.name})",
                 where=f"table {table}",
                 remedy=f"set outbox.columns.{column.name} to one of: {', '.join(live)}",
             )
@@ -262,7 +273,10 @@ _ABSENT: Final[Mapping[str, LiteralString]] = {
 
 
 def packed(kind: IdKind, text: bytes) -> bytes | None:
-    """Convert the text of a record's id to 16 bytes; None if `kind` is UUID or the text is not a valid id."""
+    """Pack a record's numeric or text id into 16 bytes.
+
+    Returns None if the id is invalid or `kind` is UUID, which this function does not handle.
+    """
     if kind is IdKind.NUMBER:
         number = int(text) if _NUMBER.fullmatch(text) else 2**63
         return None if not -(2**63) <= number < 2**63 else bytes(8) + number.to_bytes(8, "big", signed=True)
@@ -279,10 +293,9 @@ def packed_value(kind: IdKind, value: EventId) -> bytes:
 def values(
     conn: Connection, shape: OutboxShape, ids: Sequence[bytes], pages: Mapping[str, str] = EVERY_ROW
 ) -> list[UUID] | list[int] | list[str]:
-    """Convert packed ids to the values that a statement takes as `%(ids)s`.
+    """Convert 16-byte packed ids back to column values, for use as the `%(ids)s` query parameter.
 
-    Ids of kind TEXT are looked up in the table, which reads all pages of the range; ids without a row are
-    left out.
+    TEXT ids are looked up by scanning the page range `pages`, and are omitted if no row matches.
     """
     kind = shape.id_kind
     if kind is IdKind.UUID:
@@ -300,7 +313,11 @@ def find(
     ids: Sequence[bytes],
     since: datetime | None,
 ) -> list[object]:
-    """Return those of the packed ids that exist in a table, for events that occurred since a given time."""
+    """Look up packed ids in `table` and return the ids that were found.
+
+    If `since` is set, earlier events are ignored. TEXT ids are returned packed, and other ids as column
+    values.
+    """
     if shape.id_kind is IdKind.TEXT:
         return list(texts(conn, shape, ids, table=table, since=since))
     asked = {"ids": values(conn, shape, ids), "since": since}
@@ -316,14 +333,14 @@ def texts(
     table: sql.Identifier | None = None,
     since: datetime | None = None,
 ) -> dict[bytes, str]:
-    """Look up the texts of packed ids in a table or a range of its pages. Reads the whole range."""
+    """Map packed (hashed) ids to their original text by scanning the table, or the page range `pages`."""
     query = shape.statement("ids_find_packed", **({"table": table} if table else {}))
     asked = {"ids": list(ids), "since": since, **pages}
     return {bytes(one): text for one, text in conn.execute(query, asked)} if ids else {}
 
 
 def id_text(kind: IdKind, one: bytes, known: Mapping[bytes, str]) -> str:
-    """Format a packed id for people. `known` holds the texts of ids that cannot be converted back."""
+    """Format a 16-byte packed id for display. `known` maps hashed TEXT ids to their original text."""
     if kind is IdKind.UUID:
         return str(UUID(bytes=one))
     if kind is IdKind.NUMBER:

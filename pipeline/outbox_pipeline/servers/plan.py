@@ -1,8 +1,8 @@
-"""The data of a plan: objects, their state, and the statements that apply would run. No I/O.
+"""Data classes for a plan: objects, their states, and the statements that apply would run. No I/O.
 
 missing     apply creates the object
 different   apply changes it, without dropping any data
-blocked     apply cannot or must not change it; `why` is the reason and `remedy` what to do
+blocked     apply cannot or must not change it; `why` gives the reason and `remedy` the fix
 present     nothing to do
 """
 
@@ -19,7 +19,7 @@ from outbox_connectors.errors import ExitCode
 
 
 class State(StrEnum):
-    """The state of an object of the definition on the live system."""
+    """How an object on the live system compares with the definition."""
 
     PRESENT = "present"
     MISSING = "missing"
@@ -28,7 +28,7 @@ class State(StrEnum):
 
 
 class ChangeKind(StrEnum):
-    """The kind of a change, for code that treats kinds differently."""
+    """The machine-readable category of a FieldChange."""
 
     OTHER = "other"
     MISSING_COLUMN = "missing_column"
@@ -38,9 +38,10 @@ class ChangeKind(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class FieldChange:
-    """One field that differs from the definition. `field` is for people, `kind` for code.
+    """A field whose live value (`have`) differs from the definition (`want`).
 
-    `subject` is the name of the column or partition, if the kind refers to one.
+    `field` is a label for display, so code should test `kind` instead. `subject` is the name of the affected
+    column or partition, if `kind` refers to one.
     """
 
     field: str
@@ -52,9 +53,9 @@ class FieldChange:
 
 @dataclass(frozen=True, slots=True)
 class ObjectPlan:
-    """One object: its state, its differences, and what apply would run for it.
+    """The plan for one object: its state, its differences, and the statements that `apply` would run.
 
-    `statement` is for people (SQL or JSON, never with a secret); `sql` is executed.
+    `statement` is SQL or JSON for display and never contains a secret. `sql` holds the statements to execute.
     """
 
     kind: str
@@ -97,7 +98,7 @@ class Plan:
 
     @property
     def exit_code(self) -> ExitCode:
-        """0: nothing differs; 6: an object could not be read; 3 otherwise."""
+        """The exit code: 6 if an object could not be read, 3 if any object differs, and 0 otherwise."""
         if any(planned.unseen for planned in self.objects):
             return ExitCode.UNREACHABLE
         return ExitCode.DIFFERENT if self.differences else ExitCode.OK

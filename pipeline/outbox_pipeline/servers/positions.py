@@ -35,7 +35,10 @@ _UNCHECKED = frozenset({"trust_slot", "trust_greater_lsn"})
 
 
 class PositionCode(StrEnum):
-    """All states of slot and stored offset. Alerts and scripts match these codes, so they never change."""
+    """The codes for the combined state of a slot and its stored offset.
+
+    Alerts and scripts match on these codes, so they must never change.
+    """
 
     SLOT_MISSING = "slot_missing"
     SLOT_FOREIGN = "slot_foreign"
@@ -64,12 +67,12 @@ RECOVERABLE = frozenset(
 
 @dataclass(frozen=True, slots=True)
 class SlotHolder:
-    """The process that holds a slot, and its kind."""
+    """The process that holds a slot, and whether it belongs to the connector."""
 
     process: Process
     kind: HolderKind = HolderKind.CONNECTOR
     task_runs: bool = True  # False only if no task of the connector is known to run
-    stores_offsets: bool = False  # it is known to have stored an offset since it acquired the slot
+    stores_offsets: bool = False  # True if the process has stored an offset since acquiring the slot
 
     @property
     def debezium(self) -> bool:
@@ -79,7 +82,7 @@ class SlotHolder:
 
 @dataclass(frozen=True, slots=True)
 class SlotState:
-    """The properties of a slot that `judge` uses. Positions are integers; None: the slot has none."""
+    """The slot properties that `judge` evaluates. LSNs are integers, or None if the slot has none."""
 
     kind: str
     plugin: str | None
@@ -94,17 +97,17 @@ class SlotState:
 
 @dataclass(frozen=True, slots=True)
 class StoredOffset:
-    """A stored offset. If `position` is None, it contains no numeric position."""
+    """The offset that Kafka Connect has stored. `position` is its LSN, or None if that is not a number."""
 
     position: int | None
 
 
 @dataclass(frozen=True, slots=True)
 class SlotAndOffset:
-    """A slot, the stored offset, the end of the log, and the configuration that affects their assessment.
+    """The input to `judge`: a slot, its stored offset, the end of the WAL and related connector settings.
 
-    `slot_existed` means that the slot is missing now but existed earlier, so rows may have been lost with it.
-    If `log_end` is None, it is not known, and the offset is not compared with it.
+    `slot_existed` means that a missing slot is known to have existed, so rows may have been lost with it.
+    `log_end` is None if the end of the WAL is unknown, in which case the offset is not checked against it.
     """
 
     slot_name: str
@@ -116,45 +119,50 @@ class SlotAndOffset:
     snapshot_mode: str = "no_data"
     mismatch_strategy: str = "no_validation"
     slot_existed: bool = False
-    diverged: bool = False  # it is proven that the offset is from before a restore or failover
+    diverged: bool = False  # True if the offset is known to predate a restore or failover
 
 
 @dataclass(frozen=True, slots=True)
 class LogMark:
-    """A fact about the server's log: at a time (epoch seconds) it had not yet passed this position."""
+    """An observation that the server's WAL had not yet passed `position` at time `at` (epoch seconds)."""
 
     at: float
     position: int
 
 
 def contradicts(position: int, reached_at: float, marks: Iterable[LogMark], tolerance: float) -> bool:
-    """Tell whether a position was reached before the server was restored or failed over. Pure.
+    """Return whether `marks` prove that a WAL position dates from before a restore or failover. Pure.
 
-    That is the case if, at a time later than `reached_at`, this server's log had not yet reached the
-    position. Such a server writes new records at the same positions again. Once its log has passed a stored
-    offset, only this comparison reveals that rows written below that offset are still skipped.
+    The proof is a mark that is below `position` although it was taken more than `tolerance` seconds after
+    `reached_at`. A restored server reuses WAL positions, and the connector skips new rows below its stored
+    offset. Once the new WAL has passed that offset, this comparison is the only way to detect the problem.
     """
     return any(mark.at > reached_at + tolerance and mark.position < position for mark in marks)
 
 
 def expected_plugin(config: Mapping[str, str] | None) -> str:
-    """Return the plug-in that a connector uses; pgoutput if its configuration is not known."""
+    """Return the connector's logical decoding plug-in, assuming pgoutput if `config` is None."""
     return PLUGIN if config is None else config.get("plugin.name", _PLUGIN_OF_DEBEZIUM)
 
 
 def judge(state: SlotAndOffset) -> tuple[Finding, ...]:
-    """Return the findings about the state and a start of the connector, worst first; never empty. Pure.
+    """Check whether the connector can safely start from its slot and stored offset. Pure.
 
-    A start is safe if the slot exists, belongs to the connector, is not lost and not held by another process,
-    and restart_lsn <= stored offset <= end of the log. With a lost slot or a stored offset beyond the end of
-    the log, Debezium reports no error: it stays RUNNING and waits, and rows are missing.
+    Returns at least one finding, the most severe first.
+
+    Starting is safe if the slot exists, belongs to the connector, is neither lost nor held by another
+    process, and restart_lsn <= stored offset <= end of the WAL. Debezium reports no error for a lost slot or
+    an offset beyond the end of the WAL. It stays RUNNING while rows go undelivered.
     """
     found = sorted(_findings(state), key=lambda finding: -list(Severity).index(finding.severity))
     return tuple(found) or (_resumes(state),)
 
 
 def differences(slot: SlotState, plugin: str, database: str) -> tuple[FieldChange, ...]:
-    """Return the properties that show that a slot does not belong to the connector."""
+    """Return the slot properties that differ from the connector's requirements.
+
+    The connector needs a permanent logical slot with the given plug-in and database.
+    """
     if slot.kind != "logical":
         return (FieldChange("type", slot.kind, "logical"),)
     found = []
@@ -230,7 +238,7 @@ def _taken(name: str, slot: SlotState) -> Iterator[Finding]:
         yield Finding(
             PositionCode.SLOT_TAKEN,
             Severity.WARNING,
-            f"slot {name} is held by {holder.process}; whether that is the connector cannot be seen",
+            f"slot {name} is held by {holder.process}, which may or may not be the connector",
             f"{look}  # compare it with database.user and the worker of the connector",
         )
         return
@@ -244,7 +252,7 @@ def _taken(name: str, slot: SlotState) -> Iterator[Finding]:
 
 
 def _offset(state: SlotAndOffset, slot: SlotState | None) -> Iterator[Finding]:
-    """Assess the stored offset. `slot` is None if there is no slot that can be read."""
+    """Yield findings about the stored offset. `slot` is None if the slot is missing or lost."""
     if state.offset is None:
         if slot is not None and state.snapshot_mode in _SNAPSHOTS_WITHOUT_OFFSET:
             yield Finding(
@@ -298,7 +306,7 @@ def _behind(stored: int, slot: SlotState) -> Iterator[Finding]:
         yield Finding(
             PositionCode.OFFSET_BEHIND_SLOT,
             Severity.CRITICAL,
-            f"the slot keeps WAL from {lsn.text(slot.restart)} on, the stored offset is older: "
+            f"the slot keeps WAL starting at {lsn.text(slot.restart)}, but the stored offset is older: "
             "the slot was recreated, and the connector fails at its start with 'no longer available'",
             RECOVER,
         )
@@ -313,12 +321,11 @@ def _behind(stored: int, slot: SlotState) -> Iterator[Finding]:
 
 
 def _delivers(slot: SlotState) -> bool:
-    """Whether the connector has stored an offset since it acquired the slot.
+    """Return whether the connector holds the slot and has stored an offset since acquiring it.
 
-    Then a stored offset that is older than the slot's confirmed position is not a sign of a fault.
-
-    Messages inside a large transaction are confirmed before its rows are delivered, so the offsets of these
-    rows are older than the confirmed position. After a crash the server sends the whole transaction again.
+    If so, a stored offset below confirmed_flush_lsn is harmless. Logical messages written during a large
+    transaction are confirmed before the transaction's rows are delivered, so those rows have lower offsets.
+    After a crash, the server sends the whole transaction again.
     """
     return slot.holder is not None and slot.holder.kind is HolderKind.CONNECTOR and slot.holder.stores_offsets
 

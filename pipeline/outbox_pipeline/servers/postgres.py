@@ -18,7 +18,7 @@ from outbox_connectors.errors import AccessDenied, DefinitionError, Failed, Outb
 from outbox_pipeline import sql as statements
 from outbox_pipeline.servers import time_limits, trust
 
-# Ended by a shutdown, an administrator, or one of the server's time-outs (PostgreSQL docs, appendix A).
+# SQLSTATEs of a session terminated by a shutdown, administrator or time-out (PostgreSQL docs, appendix A).
 _SESSION_ENDED: Final = frozenset({"25P03", "25P04", "57P01", "57P02", "57P03", "57P05"})
 
 
@@ -30,21 +30,21 @@ def connect(
     replication: bool = False,
     pooler: bool = False,
 ) -> psycopg.Connection[TupleRow]:
-    """Open a session in autocommit mode.
+    """Open a PostgreSQL session in autocommit mode.
 
-    With an empty `conninfo`, libpq uses its PG* environment variables. `dbname` overrides the database of
-    both. `replication` opens a replication session of that database, which accepts simple queries only. Waits
-    for time_limits.POSTGRES_CONNECT per address unless the conninfo or PGCONNECT_TIMEOUT sets another time.
+    If `conninfo` is empty, libpq uses the PG* environment variables. `dbname` overrides the database in
+    either case. `replication` opens a logical replication session, which accepts only simple queries. The
+    time-out is time_limits.POSTGRES_CONNECT per address, unless `conninfo` or PGCONNECT_TIMEOUT sets one.
 
-    Transactions are READ COMMITTED and dates ISO, whatever the settings of role, database and environment: a
-    snapshot taken before waiting for a lock would miss what was committed during the wait, and psycopg can
-    parse only ISO dates. A pooler that assigns server sessions per transaction is detected and refused before
-    anything is set: settings, prepared statements and locks would remain in a session that other clients use.
-    `pooler` allows such a pooler, for callers that keep everything within single transactions; statements are
-    then not prepared.
+    Transactions always use READ COMMITTED, because a snapshot taken before a lock wait would miss commits
+    made during the wait. DateStyle is forced to ISO, the only style that psycopg can parse.
 
-    Raises Refused for a pooler, DefinitionError for a conninfo that libpq cannot parse (the message does not
-    contain it, because it may hold a password) and Unreachable for everything else.
+    A transaction-mode pooler is rejected before any setting is changed, because settings, prepared statements
+    and locks would leak to other clients. Callers that keep no state between transactions can set `pooler` to
+    allow one. This also disables prepared statements.
+
+    Raises Refused for a pooler, DefinitionError if libpq cannot parse `conninfo`, and Unreachable for any
+    other failure. The message omits `conninfo`, which may contain a password.
     """
     settings = _settings(conninfo, os.environ)
     settings["application_name"] = application_name
@@ -66,12 +66,13 @@ def connect(
 def as_admin(
     definition: Definition, application_name: str, *, only_look: bool = False
 ) -> psycopg.Connection[TupleRow]:
-    """Open an autocommit session in the outbox's database, as `connect` does with postgres.admin.
+    """Open an autocommit session in the outbox's database, using the postgres.admin connection string.
 
-    The session has no idle_session_timeout, because it may hold a command's lock while the command reads
-    topics. Names of functions, operators and types resolve to PostgreSQL's own. Raises Refused if the outbox
-    or one of its auxiliary tables would run code of an untrusted role (see `trust`). `only_look` omits that
-    check, for callers that only read catalogs or check it themselves.
+    idle_session_timeout is disabled, because the session may hold a lock while the command reads Kafka
+    topics. Function, operator and type names resolve only to PostgreSQL's built-ins.
+
+    Raises Refused if the outbox or one of its auxiliary tables would run an untrusted role's code (see
+    `trust`). `only_look` skips this check, for callers that only read catalogs or run the check themselves.
     """
     conn = connect(
         definition.postgres.admin,
@@ -85,7 +86,7 @@ def as_admin(
 
 
 def administer(conn: psycopg.Connection[TupleRow]) -> None:
-    """Make a session resolve only PostgreSQL's functions and operators, and turn off its idle time-out."""
+    """Restrict a session's name lookup to built-in functions and operators, and disable its idle time-out."""
     _set(conn, "set_admin_session")
 
 
@@ -128,7 +129,7 @@ def _refuse_pooler(conn: psycopg.Connection[TupleRow], settings: Mapping[str, st
         raise Refused(
             "a connection pooler gives the server session to other clients between transactions",
             where=_place(settings, os.environ),
-            remedy="outboxctl needs a session of its own: let postgres.admin name the server itself",
+            remedy="outboxctl needs a session of its own: point postgres.admin at the server itself",
         )
 
 
@@ -146,14 +147,17 @@ def server_major(conn: psycopg.Connection[TupleRow]) -> int:
 
 
 def is_lost(error: psycopg.Error) -> bool:
-    """Tell whether the session has ended, rather than only one statement having failed."""
+    """Return whether the error means that the connection was lost, not just that one statement failed."""
     if error.sqlstate is None:
         return isinstance(error, psycopg.OperationalError | psycopg.InterfaceError)
     return error.sqlstate in _SESSION_ENDED or error.sqlstate.startswith("08")
 
 
 def is_refused(error: psycopg.Error) -> bool:
-    """Tell whether the statement would fail again: a table, column or right is missing (class 42)."""
+    """Return whether the error is in SQLSTATE class 42, such as a missing table, column or privilege.
+
+    Retrying such a statement would fail again.
+    """
     return (error.sqlstate or "").startswith("42")
 
 
@@ -176,7 +180,7 @@ def _settings(conninfo: Secret, environ: Mapping[str, str]) -> dict[str, str]:
         parsed = libpq.conninfo_to_dict(conninfo.value)
     except psycopg.ProgrammingError:
         raise DefinitionError(
-            "the connection string is not one libpq can read",
+            "libpq cannot parse the connection string",
             where="postgres.admin",
             remedy="write host=… port=… user=… or postgresql://user@host:port/database",
         ) from None

@@ -21,7 +21,10 @@ ONLY_THE_CONNECTOR = "nothing was changed; only the connector itself can publish
 
 @dataclass(frozen=True, slots=True)
 class RowFormat:
-    """How the rows of one outbox are read and converted. Without `router` they follow the contract."""
+    """The rules for reading an outbox's rows and converting them to Kafka records.
+
+    If `router` is None, records have the standard format defined by the contract.
+    """
 
     definition: Definition
     shape: OutboxShape
@@ -29,7 +32,10 @@ class RowFormat:
     texts: tuple[str, ...] = ()  # the columns that `router` needs; a row has their values in `headers`
 
     def places(self, table: sql.Identifier | None = None) -> dict[str, sql.Composable]:
-        """Return the placeholders of statements that read rows, from the outbox or from its history."""
+        """Return the SQL fragments, by placeholder name, for queries that read event rows.
+
+        The rows come from the outbox unless `table` specifies another table, such as the outbox's history.
+        """
         binary = self.definition.outbox.payload is Payload.BYTEA
         return self.shape.places() | {
             "rows": self.shape.rows(self.texts, table),
@@ -37,7 +43,10 @@ class RowFormat:
         }
 
     def record(self, row: Row) -> Record:
-        """Build the record of a row. Raises NoRecord, but never for a row of the contract."""
+        """Convert an outbox row to a Kafka record.
+
+        Raises NoRecord if `router` cannot convert the row. This never happens with the standard format.
+        """
         if self.router is None:
             return row_record(row, self.definition.kafka.topic_of(row.aggregate_type))
         texts = dict(zip(self.texts, json.loads(row.headers or ""), strict=True))

@@ -1,8 +1,9 @@
-"""The condition that selects the rows of a shard: in its publication, and in queries. Pure.
+"""Build the SQL condition that selects a shard's rows, for publication row filters and queries. Pure.
 
-A row filter may call only immutable built-in functions. `hashtext` is one, and it is cheap, which matters
-because every slot evaluates its filter for every row. It gives the same result on every major version: hash
-indexes store it, and pg_upgrade keeps them. The mask removes the sign; `abs` would fail for -2**31.
+A row filter can call only immutable built-in functions. `hashtext` qualifies and is cheap, which matters
+because every slot evaluates its filter for every row. Its results are stable across major versions, since
+they are stored in hash indexes that pg_upgrade preserves. The sign is removed with a bit mask because `abs`
+would fail for -2**31.
 """
 
 from __future__ import annotations
@@ -18,12 +19,12 @@ KEY_TYPES: Final = ("text", "character varying")  # a row filter may not cast ot
 
 
 def condition(shard: CaptureShard | None, key: str) -> sql.Composable:
-    """Compose the condition for the key column `key`. Without a shard it is true for every row."""
+    """Return the SQL condition on column `key` that selects a shard's rows, or `true` if `shard` is None."""
     return sql.SQL(_text(shard, sql.Identifier(key).as_string(None)) if shard else "true")
 
 
 def where(shard: CaptureShard | None, key: str) -> sql.Composable:
-    """Compose what follows the table in a publication: the shard's row filter, or nothing."""
+    """Return the WHERE clause for a shard's publication, or empty SQL if `shard` is None."""
     return sql.SQL(" WHERE {}").format(condition(shard, key)) if shard else sql.SQL("")
 
 
@@ -33,7 +34,7 @@ def key_of(definition: Definition) -> str:
 
 
 def matches(live: str | None, shard: CaptureShard | None, key: str) -> bool:
-    """Tell whether a row filter, as pg_get_expr prints it, selects exactly the rows of the shard."""
+    """Return whether a row filter, as pg_get_expr prints it, selects exactly the rows of the shard."""
     if shard is None:
         return live is None
     names = (key, sql.Identifier(key).as_string(None))

@@ -1,7 +1,8 @@
-"""Which shards of a pipeline exist on the server, whatever its definition says, and how far a reshard is.
+"""Discover which shards of a pipeline exist on the server, and the progress of any reshard.
 
-The names of slots and publications tell the shard. `reshard` stores the phase of a shard as the comment on
-its publication, so that the phase changes in the same transaction as the rows that the publication selects.
+Shards are identified by the names of their slots and publications, regardless of the shard count in the
+definition. `reshard` stores each shard's phase as a comment on its publication, so that one transaction can
+change both the phase and the set of published rows.
 """
 
 from __future__ import annotations
@@ -24,7 +25,7 @@ RESHARD_UNFINISHED: Final = "reshard_unfinished"
 
 
 class ShardPhase(StrEnum):
-    """The phases of a shard, in their order."""
+    """The phases that a shard goes through during resharding, in order."""
 
     PREPARED = "prepared"  # its publication is still empty
     ACTIVE = "active"
@@ -64,7 +65,7 @@ class ShardLayout:
         return sorted({one.shard.count for one in self.having(*phases)})
 
     def serves(self, count: int) -> bool:
-        """Tell whether all active, draining and drained shards belong to a layout of `count` shards."""
+        """Return whether all active, draining and drained shards belong to a layout of `count` shards."""
         return self.counts(ShardPhase.ACTIVE, ShardPhase.DRAINING, ShardPhase.DRAINED) in ([], [count])
 
 
@@ -78,7 +79,7 @@ def read(conn: psycopg.Connection[Any], definition: Definition) -> ShardLayout:
 
 
 def parse(document: Mapping[str, Any], base_slot: str, base_publication: str) -> ShardLayout:
-    """Turn the statement's document into a layout. Pure."""
+    """Build a ShardLayout from the JSON result of the `read_shard_layout` query. Pure."""
     comments = {CaptureShard.named(name, base_slot): "" for name in document["slots"]}
     for name, text in document["publications"].items():
         comments[CaptureShard.named(name, base_publication)] = text or ""
@@ -90,7 +91,7 @@ def parse(document: Mapping[str, Any], base_slot: str, base_publication: str) ->
 
 
 def judge(layout: ShardLayout, count: int) -> Finding | None:
-    """Return why a definition with `count` shards does not describe the layout; None if it does. Pure."""
+    """Return a finding if a reshard is unfinished or the live shard count is not `count`, else None. Pure."""
     active = layout.counts(ShardPhase.ACTIVE)
     live = active[0] if active else count
     if len(active) > 1:
@@ -112,6 +113,6 @@ def judge(layout: ShardLayout, count: int) -> Finding | None:
 
 
 def refuse_other(conn: psycopg.Connection[Any], definition: Definition) -> None:
-    """Raise Refused during a reshard, and if the live pipeline has another number of shards."""
+    """Raise Refused if a reshard is unfinished or the live shard count differs from the definition."""
     if found := judge(read(conn, definition), definition.postgres.shards):
         raise Refused(found.cause, where=f"pipeline {definition.pipeline}", remedy=found.next_step)

@@ -1,4 +1,4 @@
-"""Build command lines for a shell, as printed in next steps."""
+"""Build safely quoted shell commands to suggest to the user in messages."""
 
 from __future__ import annotations
 
@@ -8,10 +8,10 @@ from psycopg.conninfo import make_conninfo
 
 
 def shell_word(text: str) -> str:
-    """Quote a text as one word of a command line.
+    """Quote a string as a single shell argument.
 
-    Control characters cannot be printed, so a text with one takes the form $'...' of bash and zsh.
-    It contains no quote, so an older shell still reads one word and executes nothing in it.
+    A string that contains control characters is escaped with the $'...' syntax of bash and zsh. Quotes inside
+    it are written in octal, so a shell without that syntax still sees one argument and executes none of it.
     """
     if text.isprintable():
         return text if shlex.quote(text) == text else "'" + text.replace("'", r"'\''") + "'"
@@ -24,7 +24,7 @@ def _octal_if_special(byte: int) -> str:
 
 def psql(statement: str, database: str = "") -> str:
     """Return the psql command line that runs a statement, quoted for a shell."""
-    if "=" in database or "://" in database:  # psql would take the name for a connection string
+    if "=" in database or "://" in database:  # psql would mistake the name for a connection string
         database = make_conninfo(dbname=database)
     where = f" -d {shell_word(database)}" if database else ""
     return f"psql{where} -c {shell_word(statement)}"

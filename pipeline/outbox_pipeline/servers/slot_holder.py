@@ -1,7 +1,7 @@
-"""Classify the process that holds a slot: the connector's, another one, or unknown. Pure.
+"""Determine whether the process that holds a replication slot belongs to the connector. Pure.
 
-The process is compared with the role that the live connector logs in as, not with the definition's role: a
-connector that was registered by other means may use another role.
+The process's user is compared with the role in the live connector's configuration, not the role in the
+definition. The two can differ if the connector was registered with another tool.
 """
 
 from __future__ import annotations
@@ -28,7 +28,10 @@ class HolderKind(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class Process:
-    """A process that holds a slot, as in pg_stat_activity. None or empty: not visible to this role."""
+    """The process that holds a slot, as shown in pg_stat_activity.
+
+    A field is None or empty if the current role is not allowed to see it.
+    """
 
     pid: int | None
     user: str | None
@@ -43,7 +46,7 @@ class Process:
 
     @property
     def look(self) -> str:
-        """A statement that shows details of the process."""
+        """A SQL query that shows the process's details from pg_stat_activity."""
         return _LOOK.replace("$1", str(self.pid))
 
 
@@ -55,11 +58,13 @@ def holder_kind(
     worker: str = "",
     running: bool = True,
 ) -> HolderKind:
-    """Classify a process. `config` is the live connector's configuration; None if it is not known.
+    """Classify the process that holds a slot as the connector, another client, or unknown.
 
-    `expected_user` is used only if `config` is None. `worker` is the address (host:port) of the connector's
-    task. It is compared only if the task does not run, because addresses also differ behind NAT and proxies.
-    A process whose application name is not visible counts as the connector's.
+    `config` is the live connector's configuration. If it is None, the process's user is compared with
+    `expected_user` instead. A process whose application name is not visible is assumed to be the connector.
+
+    `worker` is the host:port of the connector's task. It is compared with the client address only when the
+    task is not running, because NAT and proxies can also make the addresses differ.
     """
     if not process.application:
         return HolderKind.CONNECTOR
@@ -80,7 +85,7 @@ def holder_kind(
 
 
 def _elsewhere(client: str | None, worker: str) -> bool:
-    """Tell whether two addresses certainly belong to different machines. Host names are not resolved."""
+    """Return whether two addresses definitely belong to different machines, without resolving host names."""
     try:
         here, there = ip_address(client or ""), ip_address(worker.rpartition(":")[0].strip("[]"))
     except ValueError:

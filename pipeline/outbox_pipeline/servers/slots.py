@@ -1,7 +1,7 @@
 """Read, plan, drop and change the replication slot from which the connector reads.
 
-A slot must be created after its publication: PostgreSQL up to 17 refuses to decode WAL written before
-the publication existed, PostgreSQL 18 skips the rows in it without an error (measured on both).
+A slot must be created after its publication. PostgreSQL 17 and earlier refuse to decode WAL written before
+the publication existed, and PostgreSQL 18 silently skips the rows in that WAL (both observed in tests).
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ TICKER_APPLICATION = "outboxctl watch"  # application_name of the sessions that 
 
 @dataclass(frozen=True, slots=True)
 class LiveSlot:
-    """A replication slot as the server describes it. LSNs are texts as PostgreSQL prints them."""
+    """A replication slot as reported by the server. LSNs are strings in PostgreSQL's `X/Y` format."""
 
     plugin: str | None
     kind: str
@@ -64,13 +64,16 @@ class LiveSlot:
 
     @property
     def lost(self) -> bool:
-        """Tell whether the slot can never be read again."""
+        """Whether the slot has been invalidated and can never be read again."""
         return self.wal_status == "lost" or self.invalidation_reason is not None
 
 
 @dataclass(frozen=True, slots=True)
 class OpenWriter:
-    """An open transaction that has written. A new slot waits for it; an existing slot keeps its WAL."""
+    """An open transaction that has written data.
+
+    Until it finishes, it blocks the creation of new slots and forces existing slots to retain WAL.
+    """
 
     pid: int
     user: str
@@ -89,7 +92,10 @@ def read(conn: psycopg.Connection[TupleRow], name: str) -> LiveSlot | None:
 
 
 def find_any(conn: psycopg.Connection[TupleRow], definition: Definition) -> tuple[str, LiveSlot] | None:
-    """Find a slot of the pipeline and its name, whatever number of shards the definition states."""
+    """Return the name and state of the pipeline's first existing slot, or None if it has no slot.
+
+    Slots are found even if the number of shards on the server differs from the definition.
+    """
     live = (one.definition(definition) for one in shard_layout.read(conn, definition).shards)
     for name in dict.fromkeys(shard.postgres.slot for shard in (*live, definition.whole)):
         if slot := read(conn, name):
@@ -98,7 +104,10 @@ def find_any(conn: psycopg.Connection[TupleRow], definition: Definition) -> tupl
 
 
 def state_of(live: LiveSlot, holder: HolderKind, *, task_runs: bool = True) -> SlotState:
-    """Build the input of `positions.judge` for a slot. `holder` is the kind of process that holds it."""
+    """Convert a LiveSlot to the SlotState that `positions.judge` evaluates.
+
+    `holder` is the kind of process that is using the slot.
+    """
     process = Process(live.active_pid, live.active_user, live.active_application)
     return SlotState(
         kind=live.kind,
@@ -114,11 +123,11 @@ def state_of(live: LiveSlot, holder: HolderKind, *, task_runs: bool = True) -> S
 
 
 def undecodable(conn: psycopg.Connection[TupleRow], live: LiveSlot | None, definition: Definition) -> str:
-    """Return why an idle slot cannot be decoded; empty if it can be, or if that is not known.
+    """Return the error that prevents an idle slot from being decoded, or "" if none is detected.
 
-    PostgreSQL up to 17 permanently refuses to decode WAL that is older than the publication. To find out,
-    this decodes the slot up to the first transaction that the publication contains, for
-    time_limits.PEEK_FIRST at most. It consumes nothing.
+    PostgreSQL 17 and earlier permanently refuse to decode WAL that is older than the publication. To detect
+    this, the function peeks at the slot up to the first published transaction, for at most
+    time_limits.PEEK_FIRST. It consumes no changes.
     """
     if live is None or live.active or live.lost or live.plugin != PLUGIN:
         return ""
@@ -142,7 +151,10 @@ def undecodable(conn: psycopg.Connection[TupleRow], live: LiveSlot | None, defin
 
 
 def plan(live: LiveSlot | None, definition: Definition, rights: Rights, *, obstacle: str = "") -> ObjectPlan:
-    """Compare a slot with the definition. Pure. `obstacle` is the result of `undecodable`."""
+    """Compare a slot with the definition and return the plan for it. Pure.
+
+    `obstacle` is the decoding error returned by `undecodable`, if any.
+    """
     name = definition.postgres.slot
     if live is None:
         return _plan_missing(definition, rights)
@@ -169,28 +181,28 @@ def plan(live: LiveSlot | None, definition: Definition, rights: Rights, *, obsta
 
 
 def is_lost(conn: psycopg.Connection[TupleRow], name: str) -> bool:
-    """Tell whether there is a slot whose WAL the server has removed."""
+    """Return whether the slot exists but has been invalidated, for example because its WAL was removed."""
     live = read(conn, name)
     return live is not None and live.lost
 
 
 def open_writers(conn: psycopg.Connection[TupleRow]) -> tuple[OpenWriter, ...]:
-    """Find the open transactions of the server that have written, oldest first. One query."""
+    """Return all open transactions on the server that have written data, oldest first. One query."""
     with conn.cursor(row_factory=class_row(OpenWriter)) as cursor:
         return tuple(cursor.execute(statements.get("read_open_writers")).fetchall())
 
 
 def has_ticker(conn: psycopg.Connection[TupleRow]) -> bool:
-    """Tell whether `outboxctl watch` has a ticker session in this database."""
+    """Return whether `outboxctl watch` has a session in this database for sending heartbeat ticks."""
     row = conn.execute(statements.get("read_sessions_named"), {"name": TICKER_APPLICATION}).fetchone()
     return row is not None and row[0] > 0
 
 
 def publication_newer_than_slot(conn: psycopg.Connection[TupleRow], definition: Definition) -> bool:
-    """Tell whether the publication is known to be newer than the position of the slot.
+    """Return whether the publication is known to have been created or changed after the slot's position.
 
-    False also if other slots make that undetectable. PostgreSQL 18 skips rows that were written before the
-    publication existed, without an error.
+    PostgreSQL 18 silently skips rows written before the publication existed. The check relies on the slot's
+    catalog_xmin, and returns False if that value may have been inherited from another slot.
     """
     names = {"slot": definition.postgres.slot, "publication": definition.postgres.publication}
     row = conn.execute(statements.get("read_publication_after_slot"), names).fetchone()
@@ -204,9 +216,10 @@ def drop(
     clock: Callable[[], float] = time.monotonic,
     sleep: Callable[[float], None] = time.sleep,
 ) -> None:
-    """Drop a slot if it exists. Waits while a process still reads it, as a task does shortly after its stop.
+    """Drop a slot if it exists, waiting for any reader to release it first.
 
-    Raises Failed if a process still reads it after time_limits.SLOT_RELEASE.
+    A connector task holds its slot for a short time after being stopped. Raises Failed if the slot is still
+    in use after time_limits.SLOT_RELEASE.
     """
     deadline = clock() + time_limits.SLOT_RELEASE
     statement = sql.SQL(statements.get("drop_slot")).format(slot=sql.Literal(name))
@@ -248,7 +261,7 @@ def set_failover(definition: Definition) -> None:
 
 
 def wants_failover(definition: Definition, major: int) -> bool:
-    """Tell whether the slot should be a failover slot: the definition says so, on PostgreSQL 17 or later."""
+    """Return whether the definition requests a failover slot and the server supports it (PostgreSQL 17+)."""
     return definition.postgres.failover and major >= 17
 
 
@@ -272,7 +285,7 @@ def _plan_missing(definition: Definition, rights: Rights) -> ObjectPlan:
 
 
 def _state_under(live: LiveSlot, definition: Definition) -> SlotAndOffset:
-    """Build the input of `judge` from the definition alone, without stored offset and live connector."""
+    """Build a SlotAndOffset from the slot and the definition, without any data from Kafka Connect."""
     ours = live.active_user == definition.postgres.connector.user
     return SlotAndOffset(
         definition.postgres.slot,
@@ -311,7 +324,7 @@ def _plan_too_old(live: LiveSlot, definition: Definition, obstacle: str) -> Obje
         KIND,
         definition.postgres.slot,
         f"is older than the publication and cannot be decoded: {obstacle}",
-        f"{steps_past_publication(definition)}; then send the rows of {definition.outbox.table} again that "
+        f"{steps_past_publication(definition)}; then resend the rows of {definition.outbox.table} that "
         f"were written since {live.confirmed_flush_lsn}",
         changes=[FieldChange("created", "before the publication", "after the publication")],
     )

@@ -1,7 +1,7 @@
-"""How long the pipeline waits for PostgreSQL, Kafka and Kafka Connect, in seconds.
+"""Time-outs for PostgreSQL, Kafka, Kafka Connect and RabbitMQ, in seconds.
 
-All limits of the same kind are here, so that different values for different callers can be compared. Pauses
-between two attempts and limits of a single algorithm are in the modules that use them.
+They are kept together so that the values used by different callers are easy to compare. Retry delays and
+limits specific to one algorithm are defined in the modules that use them.
 """
 
 from __future__ import annotations
@@ -10,32 +10,32 @@ from typing import Final
 
 # PostgreSQL
 POSTGRES_CONNECT: Final = 5  # to connect to one address, unless conninfo or PGCONNECT_TIMEOUT set it
-SLOT_RELEASE: Final = 30.0  # until a process that reads a slot has released it, before the slot is dropped
-SLOT_DETACH: Final = 180.0  # until a stopped connector has ended its task and released its slot
+SLOT_RELEASE: Final = 30.0  # for a slot's reader to release it before the slot is dropped
+SLOT_DETACH: Final = 180.0  # for a stopped connector to shut down its task and release its slot
 PEEK_FIRST: Final = 5.0  # to decode the first transaction of a slot
 PEEK_LARGEST: Final = 20.0  # to find the largest logical message in a slot
 PEEK_ALL: Final = 60.0  # to decode all transactions of a slot
 
 # Kafka
 KAFKA_ADMIN: Final = 10.0  # for an answer to an administrator's request about topics
-KAFKA_LOGIN: Final = 1.5  # until a new reader looks whether it was rejected; it waits on if it was not
+KAFKA_LOGIN: Final = 1.5  # before a new reader checks for a rejected login; otherwise it keeps waiting
 KAFKA_OFFSETS: Final = 5.0  # for offsets of a group or of partitions; the watch reads them at each sample
 KAFKA_NEW_LEADER: Final = 2.0  # until a new topic, or a topic whose broker has stopped, has a leader
 READER_METADATA: Final = 10.0  # for metadata, if a person is waiting for records
 ID_READER_METADATA: Final = 30.0  # for metadata, if all topics are read
 ID_READER_SILENCE: Final = 60.0  # reading fails after this time without a record or the end of a partition
-TOPIC_KNOWN: Final = 60.0  # for which a topic that was seen is not looked up again
+TOPIC_KNOWN: Final = 60.0  # how long a topic's existence is cached
 
-# Kafka Connect: for one answer, and in total while workers rebalance or start
+# Kafka Connect: *_ANSWER limits one request, *_REBALANCE the total wait while workers rebalance or start
 CONNECT_TCP: Final = 5.0  # to open a connection to a worker
 CONNECT_ANSWER: Final = 30.0
-CONNECT_CHANGE: Final = 100.0  # for a change: validation queries the database, the worker ends it after 90 s
+CONNECT_CHANGE: Final = 100.0  # for a change; the worker allows 90 s to validate it against the database
 CONNECT_REBALANCE: Final = 60.0
 CONNECT_VISIBLE: Final = 15.0  # until a change is known to every worker
-PLAN_ANSWER: Final = 15.0  # for plan; a worker without its Kafka gives no answer for 90 s
+PLAN_ANSWER: Final = 15.0  # for plan; a worker that cannot reach Kafka hangs for 90 s
 PLAN_REBALANCE: Final = 10.0
-REPLAY_ANSWER: Final = 15.0  # for replay, which only reads the connector's configuration; also the total
-DIAGNOSIS_ANSWER: Final = 10.0  # to find out why a canary did not arrive; also the total
+REPLAY_ANSWER: Final = 15.0  # for replay, to read the connector's configuration, including retries
+DIAGNOSIS_ANSWER: Final = 10.0  # to find out why a canary did not arrive, including retries
 MESSAGE_CHECK_ANSWER: Final = 5.0  # for the check before each tick; also for Kafka's answer
 MESSAGE_CHECK_REBALANCE: Final = 2.0
 SAMPLE_ANSWER: Final = 3.0  # for a sample of the watch
@@ -44,8 +44,8 @@ SAMPLE_REBALANCE: Final = 1.0  # a longer rebalance makes Connect's part of the 
 # RabbitMQ
 RABBITMQ_CONNECT: Final = 10.0  # to connect and log in
 RABBITMQ_ANSWER: Final = 15.0  # for an answer about the exchange
-RABBITMQ_HEARTBEAT: Final = 15  # a silent connection is given up after two to three times this
-RABBITMQ_MANAGEMENT: Final = 1.0  # for an answer of the management API; status waits for two
+RABBITMQ_HEARTBEAT: Final = 15  # a silent connection is dropped after two to three of these intervals
+RABBITMQ_MANAGEMENT: Final = 1.0  # for one management API request; status makes two
 RABBITMQ_CONFIRM: Final = 60.0  # for the next confirm, unless an alarm blocks the connection
 
 # Delivery

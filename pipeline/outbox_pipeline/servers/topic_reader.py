@@ -67,12 +67,12 @@ class Arrival:
     unreadable_headers: bool = False  # a header's name is not UTF-8, so the client returns no header at all
 
     def header(self, name: str) -> str | None:
-        """Read the first header of this name as text; None where it is absent or null."""
+        """Return the first header with this name as text, or None if it is absent or null."""
         return next((text(value) for key, value in self.headers if key == name), None)
 
 
 def arrival(message: Message) -> Arrival:
-    """Convert a consumed message."""
+    """Convert a consumed Kafka message to an Arrival."""
     kind, milliseconds = message.timestamp()
     headers = read_headers(message)
     return Arrival(
@@ -88,7 +88,7 @@ def arrival(message: Message) -> Arrival:
 
 
 def _moment(milliseconds: int) -> datetime | None:
-    """Return the time of a record; None if it is outside the calendar: a producer may write any number."""
+    """Convert a record timestamp to a datetime, or return None if the producer's value is out of range."""
     try:
         return datetime.fromtimestamp(milliseconds / 1000, UTC)
     except (OverflowError, ValueError, OSError):
@@ -105,7 +105,7 @@ def text(raw: bytes | None) -> str | None:
 
 
 def document(arrived: Arrival) -> dict[str, Any]:
-    """Convert an arrival to a JSON document; a payload that is JSON becomes a part of it, not a string."""
+    """Convert a record to a JSON-serializable dict, with its payload parsed if the payload is JSON."""
     shown: dict[str, Any] = {
         "topic": arrived.topic,
         "partition": arrived.partition,
@@ -122,7 +122,7 @@ def document(arrived: Arrival) -> dict[str, Any]:
 
 
 def document_line(arrived: Arrival) -> str:
-    """Format the document as one line that is safe to print on a terminal."""
+    """Format a record as one line of JSON that is safe to print on a terminal."""
     return json_text(document(arrived))
 
 
@@ -136,7 +136,7 @@ def _payload(value: bytes | None) -> Any:
 
 
 def _json_or_text(value: str | None) -> Any:
-    """Parse JSON; text that is not JSON, or cannot be written as JSON again (NaN), is returned unchanged."""
+    """Parse text as JSON, or return it unchanged if it is not strictly valid JSON (for example, NaN)."""
     with contextlib.suppress(ValueError, RecursionError):
         found = None if value is None else json.loads(value)
         json.dumps(found, allow_nan=False)
@@ -145,7 +145,7 @@ def _json_or_text(value: str | None) -> Any:
 
 
 def row(arrived: Arrival) -> tuple[str, str, str, str, str, str]:
-    """Format an arrival as six cells: time, topic, key, type, id, payload. Safe to print on a terminal."""
+    """Format a record as terminal-safe table cells: time, topic, key, event type, id and payload."""
     written = arrived.written_at.isoformat() if arrived.written_at else "(no time)"
     return (
         escaped(arrived.header("occurred_at") or written),
@@ -167,7 +167,7 @@ def _readable(value: bytes) -> str:
 
 
 def topic_pattern(template: str) -> re.Pattern[str]:
-    """Return a pattern for every topic of a pipeline's events, of any aggregate type."""
+    """Compile a topic name template into a regular expression that matches any aggregate type."""
     before, placeholder, after = template.partition("{aggregate_type}")
     if not placeholder:
         return re.compile(re.escape(template))
@@ -175,13 +175,13 @@ def topic_pattern(template: str) -> re.Pattern[str]:
 
 
 class Reader:
-    """A consumer outside every group. Use it as a context manager, or `close` it."""
+    """A Kafka consumer that joins no consumer group. Use it as a context manager, or call `close`."""
 
     def __init__(self, kafka: Kafka) -> None:
         self.servers = f"Kafka at {kafka.client.get('bootstrap.servers', '')}"
         self._named = [spec.name for spec in kafka.aggregates.values()]
         self._reasons: list[KafkaError] = []
-        self._next: dict[tuple[str, int], int] = {}  # the next offset to read, of each partition followed
+        self._next: dict[tuple[str, int], int] = {}  # the next offset to read in each assigned partition
         settings: dict[str, Any] = {
             **client_settings(kafka),
             "group.id": f"outboxctl-{uuid.uuid4()}",
@@ -210,11 +210,11 @@ class Reader:
         self._consumer.close()
 
     def follow(self, pattern: re.Pattern[str], *, from_end: bool = False) -> frozenset[str]:
-        """Read every topic whose whole name matches, and return the topics that are read now.
+        """Start reading the topics that fully match `pattern`, and return all topics now being read.
 
-        Call it again to find topics and partitions created since. New ones are read from their beginning,
-        or, with `from_end`, from their current end. Raises Unreachable if Kafka does not answer or
-        rejects us.
+        Call this again to pick up topics and partitions created in the meantime. Newly found partitions are
+        read from the beginning, or from their current end if `from_end` is set. Raises Unreachable if Kafka
+        does not answer or rejects the client.
         """
         fresh = sorted(self._partitions(pattern) - self._next.keys())
         starts = {at: self._end(*at) if from_end else OFFSET_BEGINNING for at in fresh}
@@ -224,27 +224,30 @@ class Reader:
         return frozenset(topic for topic, _ in self._next)
 
     def follow_last(self, pattern: re.Pattern[str], count: int) -> None:
-        """Read the last `count` offsets of each partition of the matching topics. Raises Unreachable."""
+        """Start reading each partition of the matching topics `count` offsets before its end.
+
+        Raises Unreachable.
+        """
         for at in sorted(self._partitions(pattern)):
             first, end = self._watermarks(*at)
             self._next[at] = max(first, end - count)
         self._consumer.incremental_assign([TopicPartition(*at, start) for at, start in self._next.items()])
 
     def topics(self, pattern: re.Pattern[str]) -> list[str]:
-        """List the topics whose whole name matches. Raises Unreachable."""
+        """List the topics whose names fully match `pattern`. Raises Unreachable."""
         return sorted({topic for topic, _ in self._partitions(pattern)})
 
     def behind(self) -> bool:
-        """Tell whether a partition holds records that have not been read yet. Raises Unreachable.
+        """Return whether any assigned partition has unread records. Raises Unreachable.
 
         Compares offsets, so a transaction marker at the end of a topic counts as a record.
         """
         return any(self._end(*at) > offset for at, offset in self._next.items())
 
     def read(self, timeout_seconds: float) -> list[Arrival]:
-        """Wait for records, at most `timeout_seconds`, and return those available, up to BATCH.
+        """Wait up to `timeout_seconds` for records, and return at most BATCH of them.
 
-        Records of a partition are in its order. Raises Unreachable if Kafka rejects us.
+        Records from the same partition are in offset order. Raises Unreachable if Kafka rejects the client.
         """
         first = self._consumer.poll(timeout_seconds)
         # consume() would wait for the full number; with time-out 0 it returns what has been fetched already.
@@ -306,10 +309,10 @@ def arrivals(
     timeout_seconds: float | None = None,
     clock: Callable[[], float] = time.monotonic,
 ) -> Iterator[Arrival]:
-    """Yield records as they arrive, up to `limit` records and `timeout_seconds`; None means no limit.
+    """Yield records as they arrive, stopping after `limit` records or `timeout_seconds`.
 
-    Topics created meanwhile are found within REFRESH_SECONDS and read from their beginning. Waits for a
-    broker that is not available; raises Unreachable for one that rejects us.
+    Either limit can be None to disable it. New topics are discovered within REFRESH_SECONDS and read from the
+    beginning. Keeps waiting if a broker is unavailable, but raises Unreachable if it rejects the client.
     """
     began = looked = clock()
     left = limit

@@ -33,7 +33,7 @@ from outbox_pipeline.servers.kafka import Administrator, administrator
 POLL_SECONDS = 0.05
 
 _REMEDIES = {
-    KafkaError.INVALID_REPLICATION_FACTOR: "lower replication_factor to the number of brokers that run",
+    KafkaError.INVALID_REPLICATION_FACTOR: "lower replication_factor to the number of running brokers",
     KafkaError.INVALID_PARTITIONS: "a topic can only get more partitions, never fewer",
     KafkaError.INVALID_CONFIG: "correct the topic's config in the definition",
     KafkaError.POLICY_VIOLATION: "ask the cluster's operators what their policy for topics allows",
@@ -61,9 +61,10 @@ def inspect(
     timeout_seconds: float = time_limits.KAFKA_ADMIN,
     clock: Callable[[], float] = time.monotonic,
 ) -> dict[str, TopicState | None]:
-    """Describe topics; None for a topic that does not exist. Does not cause automatic topic creation.
+    """Return the state of each topic by name, or None for a topic that does not exist.
 
-    Raises Unreachable if the broker does not answer within `timeout_seconds` or rejects us.
+    Never triggers automatic topic creation. Raises Unreachable if the broker rejects the client or does not
+    answer within `timeout_seconds`.
     """
     admin = administrator(kafka, clock=clock)
     descriptions = _describe(admin, list(dict.fromkeys(names)), timeout_seconds)
@@ -82,10 +83,10 @@ def create(
     clock: Callable[[], float] = time.monotonic,
     sleep: Callable[[float], None] = time.sleep,
 ) -> tuple[str, ...]:
-    """Create topics and wait until each can be written. Return the names of the topics that were created.
+    """Create topics, wait until they are writable, and return the names of the newly created ones.
 
-    A topic that exists already (or that another client creates at the same time) is not changed. Raises
-    Failed with the topic's name if the broker refuses one; topics created before that remain.
+    A topic that already exists, or that another client creates concurrently, is left unchanged. Raises Failed
+    with the topic's name if the broker rejects a topic. Topics that were already created are kept.
     """
     if not specs:
         return ()
@@ -120,7 +121,7 @@ def add_partitions(
     clock: Callable[[], float] = time.monotonic,
     sleep: Callable[[float], None] = time.sleep,
 ) -> None:
-    """Increase the number of partitions of topics to these totals, and wait until they are visible.
+    """Grow each topic to the partition count in `counts`, and wait until the new partitions are visible.
 
     Moves keys to other partitions (see the module docstring), so the caller must have warned the user. Raises
     Failed if a topic does not exist or already has more partitions.
@@ -153,9 +154,10 @@ def alter_config(
     clock: Callable[[], float] = time.monotonic,
     sleep: Callable[[float], None] = time.sleep,
 ) -> None:
-    """Set properties of topics without changing other properties; None resets one to the broker's default.
+    """Set the given topic properties, and wait until the broker reports the new values.
 
-    Waits until the broker reports the new values. Raises Failed for a property or value that it refuses.
+    A value of None resets a property to the broker's default. Other properties are left unchanged. Raises
+    Failed if the broker rejects a property or value.
     """
     if not any(changes.values()):
         return
@@ -262,7 +264,10 @@ def _await(
     timeout_seconds: float,
     sleep: Callable[[float], None],
 ) -> None:
-    """Wait until every topic is `ready`: the controller answers before all brokers know of a change."""
+    """Poll until `ready` returns True for every topic, or raise Failed on time-out.
+
+    Polling is needed because the controller acknowledges a change before it has reached all brokers.
+    """
     deadline = admin.clock() + timeout_seconds
     while True:
         pending = [n for n, state in _describe(admin, names, timeout_seconds).items() if not ready(state)]

@@ -1,9 +1,11 @@
-"""Find existing tables and functions that would run code of an untrusted role in an administrator's session.
+"""Find tables and functions that would run an untrusted role's code in an administrator's session.
 
-A role that may create objects in a schema can create a table with a name that we use, and give it a trigger
-that runs with the rights of the session that writes. So existing tables and functions are used only if they
-and everything they call belong to a trusted role: a superuser, the owner of the database or of the table's
-schema, the session's own role, or a role whose rights it has as a member.
+Any role with CREATE on a schema can create a table under one of our names and attach a trigger to it. The
+trigger then runs with the privileges of whoever writes to the table. Existing tables and functions are
+therefore used only if they, and everything they call, are owned by a trusted role.
+
+The trusted roles are superusers, the database owner, the owner of the table's schema, the session's own role,
+and any role whose privileges the session inherits.
 """
 
 from __future__ import annotations
@@ -36,30 +38,31 @@ SUFFIXES = (
 
 @dataclass(frozen=True, slots=True)
 class Untrusted:
-    """An object that we use and that belongs to an untrusted role, or would run code of such a role."""
+    """A table or function that an untrusted role owns, or that would run such a role's code."""
 
     object: str
     owner: str
-    what: str  # what the owner's code is; empty: the object itself
+    what: str  # describes the untrusted code; empty if `owner` owns the object itself
 
     @property
     def why(self) -> str:
-        """The problem, without the object's name."""
+        """The reason the object is untrusted, worded to follow the object's name in a message."""
         who = f"role {self.owner}, which is not trusted"
         return f"{self.what}, which belongs to {who}" if self.what else f"belongs to {who}"
 
     @property
     def remedy(self) -> str:
-        """What to do next. Inspect the object before you change its owner: its code would be trusted then."""
-        return "look at what it does; drop it, or let its owner be the owner of the database or of the schema"
+        """Advice for the user: inspect the object first, because changing its owner makes it trusted."""
+        return "review its code, then drop it or transfer it to the owner of the database or schema"
 
 
 def find_untrusted(
     conn: psycopg.Connection[Any], tables: Sequence[str], functions: Sequence[str] = ()
 ) -> list[Untrusted]:
-    """Return those of the tables and functions that are not trusted. One query on catalogs, no lock.
+    """Check the given tables and functions, and return the untrusted ones.
 
-    Names are quoted as in SQL. Ignores names that do not exist. Runs no code of other roles.
+    Names must be quoted as in SQL. Names that do not exist are ignored. The check is a single catalog query
+    that takes no lock and runs no other role's code.
     """
     wanted = {"tables": list(tables), "functions": list(functions)}
     with psycopg.Cursor(conn, row_factory=class_row(Untrusted)) as cursor:
@@ -82,6 +85,6 @@ def find_untrusted_of_outbox(
 
 
 def refuse_first(found: Sequence[Untrusted]) -> None:
-    """Raise Refused for the first of these objects, if any."""
+    """Raise Refused for the first untrusted object in `found`, or do nothing if it is empty."""
     if found:
         raise Refused(found[0].why, where=found[0].object, remedy=found[0].remedy)

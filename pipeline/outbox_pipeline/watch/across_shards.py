@@ -1,4 +1,4 @@
-"""One verdict for a pipeline with several shards: each is assessed by itself, and the worst decides."""
+"""Combine the assessments of a pipeline's shards into one verdict, determined by the worst shard."""
 
 from __future__ import annotations
 
@@ -16,13 +16,19 @@ _PRECEDENCE = {key: place for place, key in enumerate(_ORDER)}
 
 
 def assess_all(shards: Sequence[Callable[[], Assessment]]) -> Assessment:
-    """Assess all shards at the same time, the first in the calling thread, and combine the results."""
+    """Assess all shards concurrently and combine the results.
+
+    The first shard is assessed in the calling thread.
+    """
     others = [background_thread.start(assess) for assess in shards[1:]]
     return combine([shards[0](), *(other.result() for other in others)])
 
 
 def combine(answers: Sequence[Assessment]) -> Assessment:
-    """Return the worst shard's assessment with the findings of all; each names its shards. Pure."""
+    """Return the worst shard's assessment, extended with the findings of all other shards.
+
+    A finding that affects only some shards is prefixed with their numbers. Performs no I/O.
+    """
     if len(answers) == 1:
         return answers[0]
     ranked = sorted(answers, key=lambda one: _urgency(_findings(one.verdict)[0]))

@@ -1,4 +1,7 @@
-"""Derive one verdict from the facts: apply every rule and choose the most urgent finding, causes first."""
+"""Apply every rule to the facts and choose the most severe finding as the verdict.
+
+Among findings of equal severity, a cause takes precedence over its effects.
+"""
 
 from __future__ import annotations
 
@@ -29,7 +32,7 @@ from outbox_pipeline.watch.verdict import Unseen, Verdict, VerdictKey, rank
 
 SHARD_RULES: tuple[Rule, ...] = (live_shards.reshard_unfinished, live_shards.shards_differ)
 
-# Among findings of equal severity the earlier rule wins: it is the cause of the later ones.
+# Among findings of equal severity the earlier rule wins, so causes are listed before their effects.
 RULES: tuple[Rule, ...] = (
     *SHARD_RULES,
     slot.slot_lost,
@@ -105,13 +108,16 @@ RELAY_RULES: tuple[Rule, ...] = (
 
 
 def assess(history: History, sample: Sample, thresholds: Thresholds) -> Verdict:
-    """Assess a sample that is not in `history` yet. Pure: the same input gives the same verdict."""
+    """Return the verdict for a new sample, which must not be in `history` yet.
+
+    The same input always gives the same verdict.
+    """
     return verdict_of(facts_of(remember(history, sample), sample, thresholds))
 
 
 @dataclass(frozen=True, slots=True)
 class Assessment:
-    """A sample's facts and the verdict on them."""
+    """The facts derived from a sample, together with the resulting verdict."""
 
     facts: Facts
     verdict: Verdict
@@ -166,7 +172,7 @@ def verdict_of(facts: Facts) -> Verdict:
 
 
 def _in_order(facts: Facts) -> Finding:
-    """Return the finding that nothing is wrong: healthy, or idle if nothing was written."""
+    """Return the fallback finding for a pipeline without faults: healthy, idle or unproven."""
     postgres = facts.postgres
     if postgres is not None and postgres.server.in_recovery:
         return Finding(
@@ -187,7 +193,10 @@ def _in_order(facts: Facts) -> Finding:
 
 
 def _proven(facts: Facts, flow: str, evidence: dict[str, object]) -> Finding:
-    """Return healthy only if it is proven that events arrive; otherwise unproven, with the reason."""
+    """Return a `healthy` finding if delivery to Kafka is verified, otherwise an `unproven` finding.
+
+    If Kafka is not monitored, the finding is always `healthy`.
+    """
     proof = facts.sample.proof
     if facts.sample.kafka is None:  # Kafka is not watched
         return Finding(VerdictKey.HEALTHY, Severity.OK, f"events flow: {flow}", evidence=evidence)
@@ -227,7 +236,6 @@ def _missing_rights(postgres: PostgresSample | None) -> tuple[str, ...]:
     if postgres is None or postgres.server.monitor:
         return ()
     return (
-        "without pg_monitor the size of pg_wal, the age of transactions and the consumer's answers "
-        "cannot be seen: "
-        "GRANT pg_monitor TO this role",
+        "without pg_monitor this role cannot see the size of pg_wal, the age of transactions or the "
+        "consumer's status updates: GRANT pg_monitor TO this role",
     )

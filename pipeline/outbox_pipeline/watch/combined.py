@@ -1,4 +1,7 @@
-"""Watch several pipelines in one process. Each has its own threads and sessions, so none delays another."""
+"""Monitor several pipelines in one process.
+
+Each pipeline has its own threads and connections, so a slow pipeline does not delay the others.
+"""
 
 from __future__ import annotations
 
@@ -26,7 +29,9 @@ NewWatch = Callable[[Definition], tuple[RunningWatch, Callable[[Assessment], Non
 
 
 class CombinedWatch:
-    """The watches of several pipelines. One that fails is reported and started again; the others continue.
+    """Runs one watch per pipeline.
+
+    A watch that fails is logged and restarted while the others keep running.
 
     `stop` may be called from a signal handler or another thread.
     """
@@ -42,13 +47,16 @@ class CombinedWatch:
         self._errors: dict[str, OutboxError] = dict(found.rejected)
 
     def stop(self) -> None:
-        """Make `run` return soon."""
+        """Ask all watches to stop, without waiting for `run` to return."""
         self._stopped.set()
         for watch in self._running.copy().values():
             watch.stop()
 
     def run(self, serve: str) -> None:
-        """Watch until stopped, and serve all pipelines at HOST:PORT. Raises Failed if the port is in use."""
+        """Monitor all pipelines until `stop` is called.
+
+        If `serve` (HOST:PORT) is set, their status is served over HTTP. Raises Failed if the port is in use.
+        """
         with ExitStack() as stack:
             if serve:
                 server = StatusServer(self, *listen_address(serve, "--serve"))
@@ -61,7 +69,7 @@ class CombinedWatch:
                 one.result()
 
     def reply(self, path: str) -> Reply:
-        """Build the response for a path from the watches that run now."""
+        """Build the HTTP response for `path` from the currently running watches."""
         sites = {name: watch.pages for name, watch in self._running.copy().items()}
         return CombinedPages(sites, self._errors.copy()).reply(path)
 

@@ -1,4 +1,4 @@
-"""Turn a sample and its past into the differences, rates and ages that the rules use."""
+"""Derive the differences, rates and ages that the rules need from a sample and the sample history."""
 
 from __future__ import annotations
 
@@ -26,11 +26,11 @@ from outbox_pipeline.watch.sources.sample import (
 from outbox_pipeline.watch.thresholds import Thresholds
 from outbox_pipeline.watch.verdict import SecondsLeft, Unseen
 
-RATE_SECONDS = 30.0  # rates are taken over the last half minute, or what there is
+RATE_SECONDS = 30.0  # rates are taken over the last half minute, or less if the history is shorter
 SECOND_LOOK_SECONDS = (
     60.0  # samples further apart than this do not confirm each other: an outage is reported at once
 )
-NOW_SECONDS = 10.0  # the rate at this moment is taken over these
+NOW_SECONDS = 10.0  # window for the instantaneous rate
 STATISTICS_SECONDS = 2.0  # after this time an inserted row is counted in the statistics
 
 
@@ -42,30 +42,33 @@ class StuckPartition:
     number: int
     committed: int  # the offset of the record that is handled next
     end: int
-    seconds: float  # for how long the offset has been seen not to advance
+    seconds: float  # observed duration of the stall
     others_move: bool  # the group commits in other partitions meanwhile
 
 
 @dataclass(frozen=True, slots=True)
 class GroupFacts:
-    """A consumer group, and what earlier samples say about it."""
+    """A consumer group's lag and progress, derived from the current and earlier samples."""
 
     group: GroupSample
     lag: int
-    lag_seconds: float | None  # age of the oldest record it has not committed; None: too short a past
-    still_seconds: float  # for how long it has been seen to have records and not to commit
-    growing: bool  # the lag never shrank while it was watched, and grew
+    lag_seconds: float | None  # age of the oldest record it has not committed; None: history too short
+    still_seconds: float  # observed time with unread records and no commit
+    growing: bool  # the lag has increased over the history and never decreased
     stuck: StuckPartition | None = None  # the partition that has been stuck for longest
 
 
 @dataclass(frozen=True, slots=True)
 class Facts:
-    """Values derived from a sample and its past. None means not known or not applicable."""
+    """Values derived from the current sample and the sample history, as input for the rules.
+
+    A value is None if it is unknown or does not apply.
+    """
 
     sample: Sample
     thresholds: Thresholds
-    points: tuple[Point, ...]  # comparable with the present, oldest first, the present last
-    sample_past: tuple[Point, ...]  # every earlier point, comparable or not
+    points: tuple[Point, ...]  # since the last discontinuity (such as a failover), current point last
+    sample_past: tuple[Point, ...]  # every earlier point, including those before a discontinuity
     notes: tuple[str, ...]
     slot: Slot | None
     sender: Sender | None
@@ -75,15 +78,15 @@ class Facts:
     wal_rate: float | None
     drain_rate: float | None  # bytes of WAL the consumer confirms per second
     insert_rate: float | None
-    confirmed_still: float  # for how long the confirmed position has been seen not to move
-    flush_lag: float | None  # the same by the server's flush lag, if the position was never seen to move
+    confirmed_still: float  # observed seconds since the confirmed position last advanced
+    flush_lag: float | None  # the server's flush lag; None once the position has been observed to advance
     restart_still: float
     inserted_since: int | None  # rows inserted since the confirmed position stopped moving
     decoded_since: int | None  # transactions that the slot's decoder has seen since then
     pending_seconds: float  # how long rows have been seen to wait
     ticking_seconds: float  # for how long a ticker has been seen
     session_seconds: float  # how long the present consumer has been seen on the slot
-    offset_still: float | None  # time since Connect last stored an offset, while the position stood still
+    offset_still: float | None  # time since Connect last stored an offset, while the slot was stalled
     groups: tuple[GroupFacts, ...]
     eta: float | None  # seconds until the consumer has caught up; None: it is not seen to catch up
     will_be_gone: bool  # the backlog will be gone long before the slot is lost or the disk is full
@@ -114,12 +117,12 @@ class Facts:
 
     @property
     def present(self) -> Point:
-        """The numbers of the present sample."""
+        """The measurements from the current sample."""
         return self.points[-1]
 
     @property
     def past(self) -> tuple[Point, ...]:
-        """The numbers of earlier samples."""
+        """The measurements from earlier samples, oldest first."""
         return self.points[:-1]
 
     @property
@@ -130,14 +133,15 @@ class Facts:
 
     @property
     def rabbitmq(self) -> RabbitMQSample | None:
-        """RabbitMQ's part of the sample, if it was seen."""
+        """The sample of RabbitMQ; None if it did not answer."""
         return self.sample.rabbitmq if isinstance(self.sample.rabbitmq, RabbitMQSample) else None
 
     def unreachable(self, source: str) -> Unseen | None:
-        """Return why a source cannot be reached, once two samples in a row have failed; None otherwise.
+        """Return the failure details if a server is considered unreachable, otherwise None.
 
-        A single sample can fail without an outage, for example while a broker is busy or the Connect workers
-        rebalance. One failure is enough if the server rejected us, or if there is no other recent sample.
+        This normally takes two consecutive failed samples, because a single sample can fail while a broker is
+        busy or the Connect workers rebalance. One failure is enough if the server rejected the request, or if
+        there is no other recent sample.
         """
         unseen = next((u for u in self.sample.unseen if u.source == source), None)
         if unseen is None or unseen.refused or not self.sample_past:
@@ -147,7 +151,7 @@ class Facts:
         return unseen if alone or source in last.unseen else None
 
     def unseen_seconds(self, source: str) -> float:
-        """Return for how long a source has been seen to be unreachable; 0 if it answers."""
+        """Return how many seconds a server has been unreachable, or 0 if it responded to this sample."""
         if not any(unseen.source == source for unseen in self.sample.unseen):
             return 0.0
         since = self.sample.at
@@ -159,7 +163,7 @@ class Facts:
 
 
 def facts_of(history: History, sample: Sample, thresholds: Thresholds) -> Facts:
-    """Compute every fact once. Pure. The newest point of `history` must be the sample's (see `remember`)."""
+    """Derive the facts from a sample, which must already have been added to `history` with `remember`."""
     *past, present = history.points
     assert present.at == sample.at, "remember the sample before computing from it"
     points, notes = comparable(past, present)
@@ -219,7 +223,7 @@ def facts_of(history: History, sample: Sample, thresholds: Thresholds) -> Facts:
 
 
 def _without_shards(postgres: PostgresSample, names: WatchedNames) -> PostgresSample:
-    """Leave out the slots of this pipeline's shards: each is assessed by itself."""
+    """Return the sample without the slots of this pipeline's shards, which are assessed separately."""
     if names.shard is None:
         return postgres
     base = names.slot.rpartition("_")[0]
@@ -229,10 +233,10 @@ def _without_shards(postgres: PostgresSample, names: WatchedNames) -> PostgresSa
 
 
 def retained_bytes(postgres: PostgresSample | None, slot: Slot | None) -> int | None:
-    """Return how much WAL a slot keeps; None where the number would be misleading.
+    """Return the bytes of WAL that a slot retains, or None if there is no meaningful value.
 
-    That is the case for a lost slot, whose restart_lsn may stay while the WAL grows, for a slot that never
-    reserved WAL, and on a standby, whose own position may be behind.
+    The result is None for a lost slot (its restart_lsn may stay fixed while the WAL grows), for a slot that
+    never reserved WAL, and on a standby (its own WAL position may lag).
     """
     if postgres is None or slot is None or slot.restart_lsn is None or slot.lost:
         return None
@@ -251,7 +255,7 @@ def unconfirmed_bytes(postgres: PostgresSample | None, slot: Slot | None) -> int
 
 
 def _undelivered(postgres: PostgresSample | None, slot: Slot | None, present: Point) -> int | None:
-    """Return how much WAL neither the slot nor Connect's stored offset has passed.
+    """Return the bytes of WAL beyond both the slot's confirmed position and Connect's stored offset.
 
     Debezium confirms a position to the slot only with the next record, so after the last event of a burst the
     stored offset is more accurate (seen on 3.7.0.Final without a ticker).
@@ -265,9 +269,9 @@ def _undelivered(postgres: PostgresSample | None, slot: Slot | None, present: Po
 def _flush_lag(points: Sequence[Point], still_from: Point | None, sender: Sender | None) -> float | None:
     """Return the server's flush lag, or None if the confirmed position has been seen to advance.
 
-    As long as the position has not advanced, the lag equals the time for which it has stood still. Once it
-    advances, PostgreSQL interpolates the lag from the last position it measured (LagTrackerRead in
-    walsender.c), which may predate a long idle period.
+    While the position does not advance, the lag equals the duration of the stall. Once it advances, the lag
+    is unreliable: PostgreSQL interpolates from the last position it measured (LagTrackerRead in walsender.c),
+    which may predate a long idle period.
     """
     if sender is None or still_from is None:
         return None
@@ -278,9 +282,10 @@ def _flush_lag(points: Sequence[Point], still_from: Point | None, sender: Sender
 def _counted_from(points: Sequence[Point], still_from: Point | None, lag: float | None) -> Point | None:
     """Find the sample to use as the baseline for counting unconfirmed inserts.
 
-    Inserts reach PostgreSQL's statistics up to a second late, so a row may be confirmed before it is counted.
-    The baseline is therefore at least STATISTICS_SECONDS after the confirmed position stopped. If the flush
-    lag shows that it stopped long enough before `still_from`, that sample is used.
+    `still_from` is the first sample with the current confirmed position. Inserts reach PostgreSQL's
+    statistics up to a second late, so a row may be confirmed before it is counted. The baseline is therefore
+    the first sample taken at least STATISTICS_SECONDS after the position stopped advancing. This can be
+    `still_from` itself if the flush lag (`lag`) shows that the position had stopped earlier.
     """
     if still_from is None:
         return None
@@ -291,7 +296,7 @@ def _counted_from(points: Sequence[Point], still_from: Point | None, lag: float 
 
 
 def _pending(points: Sequence[Point], still_from: Point | None) -> float:
-    """Return the minimum waiting time of the oldest row that the consumer has not confirmed."""
+    """Return a lower bound, in seconds, on the age of the oldest unconfirmed row."""
     present = points[-1]
     if still_from is None or still_from.inserted is None or present.inserted is None:
         return 0.0
@@ -301,7 +306,7 @@ def _pending(points: Sequence[Point], still_from: Point | None) -> float:
 
 
 def _ticking(points: Sequence[Point]) -> float:
-    """Return for how long every sample up to the present one has seen a ticker."""
+    """Return how many seconds a ticker has been continuously connected, according to the samples."""
     since = points[-1].at
     for point in reversed(points):
         if point.tickers == 0:
@@ -319,7 +324,10 @@ def _offset_still(points: Sequence[Point], still_from: Point | None) -> float | 
 
 
 def standing_since(points: Sequence[Point], value: Callable[[Point], int | float | None]) -> Point | None:
-    """Find the earliest point since which a value has not changed; None if the value is not known."""
+    """Return the point at which `value` last changed, or the first point with a value if it never did.
+
+    Returns None if the current value is unknown.
+    """
     present = value(points[-1])
     if present is None:
         return None
@@ -348,7 +356,10 @@ def _since(start: Point | None, present: Point, value: Callable[[Point], int | N
 def rate(
     points: Sequence[Point], value: Callable[[Point], int | None], seconds: float = RATE_SECONDS
 ) -> float | None:
-    """Return how fast a number grows, per second. None without two points; never negative."""
+    """Return the per-second growth of `value` over the last `seconds`.
+
+    The rate is never negative. Returns None unless both the current point and an earlier point have a value.
+    """
     known = [(p.at, v) for p in points if (v := value(p)) is not None]
     if len(known) < 2 or known[-1][0] != points[-1].at:
         return None
@@ -376,7 +387,7 @@ def _eta(
 
 
 def _gone(points: Sequence[Point], slot: Slot | None, eta: float | None, left: SecondsLeft | None) -> bool:
-    """Tell whether a slot in use will have caught up long before it is lost or the disk is full."""
+    """Return whether an active slot will catch up well before it is invalidated or the disk fills up."""
     if slot is None or not slot.active:
         return False
     now, headroom = rate(points, lambda p: p.wal, NOW_SECONDS), slot.safe_wal_bytes
@@ -407,7 +418,7 @@ def _group(group: GroupSample, now: GroupPoint, points: Sequence[Point]) -> Grou
 
 
 def _stuck(name: str, points: Sequence[Point]) -> StuckPartition | None:
-    """Find the partition whose committed offset has stood still for longest although records have arrived."""
+    """Find the partition in which a group has gone longest without committing while new records arrived."""
     present = points[-1]
     found = []
     for key, (committed, end) in present.groups[name].waiting.items():
@@ -429,7 +440,7 @@ def _stuck(name: str, points: Sequence[Point]) -> StuckPartition | None:
 
 
 def _waiting(name: str, points: Sequence[Point]) -> float:
-    """Return for how long a group has had records to read but has committed nothing."""
+    """Return how many seconds a group has had unread records without committing an offset."""
     present = points[-1].groups[name]
     since = points[-1].at
     for point in reversed(points):
@@ -443,7 +454,7 @@ def _waiting(name: str, points: Sequence[Point]) -> float:
 
 
 def _lag_seconds(points: Sequence[Point], now: GroupPoint) -> float | None:
-    """Return the age of the record that the group reads next. None: the history is too short."""
+    """Return the age in seconds of the group's next unread record, or None if the history is too short."""
     if now.lag == 0:
         return 0.0
     produced = [(p.at, p.produced) for p in points if p.produced is not None]

@@ -1,8 +1,8 @@
-"""Decide from a sample and its past which gaps began, ended or happened in between. Pure.
+"""Detect gaps, which are periods whose outbox rows may not have reached Kafka. Performs no I/O.
 
-A gap begins with a finding that rows are being skipped, and ends when a sample shows that this is over. Other
-gaps begin and end between two samples: a publication or a topic was recreated, or a slot or an offset was
-moved while nothing consumed it.
+A gap begins when a sample shows that rows are being skipped, and ends when a later sample shows that the
+cause is gone. A gap can also begin and end between two samples. This happens when a publication or topic is
+recreated, or when the slot or the stored offset is moved while the connector is not running.
 """
 
 from __future__ import annotations
@@ -24,13 +24,17 @@ from outbox_pipeline.watch.sources.sample import ConnectSample, PostgresSample
 
 # A session may report the rows that it has inserted up to ten seconds late (PostgreSQL, pgstat.c).
 COUNTED_SECONDS = 15.0
-STILL_SECONDS = 10.0  # an offset that stood still for this long was not moved by its connector
+STILL_SECONDS = 10.0  # an offset that changes after this much idle time was not moved by its connector
 _COUNTABLE = frozenset({GapCode.PUBLICATION_MISSING, GapCode.TABLE_NOT_PUBLISHED, GapCode.PUBLICATION_REMADE})
 
 
 @dataclass(frozen=True, slots=True)
 class GapChanges:
-    """The changes to store: gaps that began, that ended or that did both, and corrected numbers of rows."""
+    """Pending updates to the recorded delivery gaps.
+
+    `begun` and `ended` hold the gaps that have just started or finished. `added` holds gaps that were already
+    over when they were detected. `settled` holds finished gaps whose rows have been recounted.
+    """
 
     begun: tuple[Gap, ...] = ()
     ended: tuple[Gap, ...] = ()
@@ -42,7 +46,7 @@ class GapChanges:
 
 
 def changes(facts: Facts, known: Sequence[Gap]) -> GapChanges:
-    """Compare what a sample shows with the gaps that are known to be open."""
+    """Compare the current sample with the `known` open gaps and return the updates to record."""
     postgres = facts.postgres
     if postgres is None or postgres.server.in_recovery or facts.is_copy or facts.names.exchange:
         return GapChanges()
@@ -67,7 +71,7 @@ def changes(facts: Facts, known: Sequence[Gap]) -> GapChanges:
 
 
 def _present(facts: Facts, postgres: PostgresSample) -> list[tuple[GapCode, str]]:
-    """List the reasons for which rows are being skipped at present."""
+    """Return a (code, cause) pair for each reason why rows are currently being skipped."""
     names, slot, found = facts.names, facts.slot, []
     live = slot is not None and not slot.lost
     if live and rules.publication_missing(facts) is not None:
@@ -97,7 +101,10 @@ def _had_slot(facts: Facts) -> bool:
 
 
 def _judged(facts: Facts, gap: Gap) -> bool:
-    """Tell whether the sample can show that the cause of a gap is gone; if it cannot, the gap stays open."""
+    """Return whether the sample has enough information to confirm that a gap has ended.
+
+    This requires a usable slot. A gap caused by the stored offset also requires a response from Connect.
+    """
     slot = facts.slot
     if gap.code in (GapCode.HISTORY_DIVERGED, GapCode.OFFSET_BEHIND):
         return slot is not None and not slot.lost and facts.connect is not None
@@ -125,7 +132,7 @@ def _events(facts: Facts, gap: Gap) -> int | None:
 
 
 def _last_seen(facts: Facts) -> Point | None:
-    """Find the last point before the present that saw PostgreSQL."""
+    """Return the most recent earlier point at which PostgreSQL responded, or None."""
     return next((point for point in reversed(facts.sample_past) if point.wal is not None), None)
 
 
@@ -147,7 +154,7 @@ def _between(facts: Facts, postgres: PostgresSample, under_way: dict[str, Gap]) 
 
 
 def _remade(facts: Facts, postgres: PostgresSample, under_way: dict[str, Gap]) -> Gap | None:
-    """Return a gap if the publication was recreated since the last sample, and was not seen to be missing."""
+    """Return a gap if the publication was dropped and recreated between the last two samples."""
     last, live = _last_seen(facts), postgres.publication
     if last is None or live is None or live.oid is None or facts.slot is None:
         return None
@@ -188,7 +195,7 @@ def _slot_moved(facts: Facts) -> Gap | None:
 
 
 def _offset_moved(facts: Facts) -> Gap | None:
-    """Return a gap if a stopped connector's offset was moved beyond what the slot has confirmed."""
+    """Return a gap if a stopped connector's offset was moved past the slot's confirmed position."""
     connect, slot, now = facts.connect, facts.slot, facts.present
     if not _stopped(connect) or slot is None or slot.confirmed_lsn is None or now.offset is None:
         return None
@@ -207,10 +214,9 @@ def _offset_moved(facts: Facts) -> Gap | None:
 
 
 def _topic_remade(facts: Facts, postgres: PostgresSample) -> Gap | None:
-    """Return a gap if the end offsets went down: a topic was deleted with its records and recreated.
+    """Return a gap if the end offsets decreased, which means that a topic was deleted and recreated.
 
-    While the topic does not exist, another finding reports it. Retention never lowers the end offset of a
-    topic.
+    Retention never lowers an end offset. A topic that is still missing is reported by a separate finding.
     """
     now = facts.present
     earlier = (point for point in reversed(facts.past) if point.produced is not None)
@@ -227,9 +233,9 @@ def _topic_remade(facts: Facts, postgres: PostgresSample) -> Gap | None:
 
 
 def _not_arrived(facts: Facts, postgres: PostgresSample) -> list[Gap]:
-    """Return a gap if sampled rows are proven missing.
+    """Return a gap if any spot-checked outbox rows are known to be missing from Kafka.
 
-    Rows outside the sample may be missing too, and only an audit can show that all have been recovered.
+    Unchecked rows may be missing too, so only an audit can show that all rows have been recovered.
     """
     proof = facts.sample.proof
     if proof is None or proof.missing_until is None:
@@ -243,7 +249,7 @@ def _stopped(connect: ConnectSample | None) -> bool:
 
 
 def _still_points(past: Sequence[Point]) -> list[Point]:
-    """Return the latest points during which nobody read the slot and the offset did not change."""
+    """Return the most recent run of points in which the slot was inactive and the offset was unchanged."""
     known = [point for point in past if point.offset is not None and point.confirmed is not None]
     if not known or known[-1].pid is not None:
         return []

@@ -1,4 +1,4 @@
-"""Remember gaps: in the table beside the outbox if it can be written, otherwise in this process."""
+"""Record delivery gaps in the outbox's gap table, or in memory if that table is not writable."""
 
 from __future__ import annotations
 
@@ -19,18 +19,18 @@ from outbox_pipeline.watch.gap_detection import GapChanges, changes
 from outbox_pipeline.watch.rules.quoting import identifier
 from outbox_pipeline.watch.sources.sample import GapTable
 
-RETRY_SECONDS = 30.0  # after which a table that could not be written is tried again
+RETRY_SECONDS = 30.0  # delay before retrying a failed write to the gap table
 APPLICATION_NAME = "outboxctl gaps"
 
 
 class GapStore(Protocol):
-    """Where gaps are stored."""
+    """The interface for persisting delivery gaps."""
 
     def write(self, found: GapChanges, seen_at: float, *, look_back: bool) -> tuple[Gap, ...]: ...
 
 
 class StoredGaps:
-    """Writes gaps to the table, each time in a short session of its own."""
+    """Writes gaps to the gap table, using a new short-lived connection for each write."""
 
     def __init__(self, definition: Definition) -> None:
         self._definition = definition
@@ -38,8 +38,8 @@ class StoredGaps:
     def write(self, found: GapChanges, seen_at: float, *, look_back: bool) -> tuple[Gap, ...]:
         """Write the changes and return the gaps that are open afterwards.
 
-        With `look_back`, also stores a gap from before the first sample, if the server still shows it. Raises
-        OutboxError and psycopg.Error.
+        With `look_back`, also records a gap that predates the first sample if the publication is newer than
+        the slot's unread WAL. Raises OutboxError or psycopg.Error.
         """
         definition = self._definition
         with gap_table.session(definition, APPLICATION_NAME) as conn:
@@ -60,20 +60,20 @@ class StoredGaps:
 
 
 class GapMemory:
-    """The gaps that one watch knows of. Without a `store` nothing is written."""
+    """Tracks the delivery gaps that a watch detects. If `store` is None, they are kept only in memory."""
 
     def __init__(self, store: GapStore | None, *, clock: Callable[[], float] = time.monotonic) -> None:
         self._store, self._clock = store, clock
-        self._kept: tuple[Gap, ...] = ()  # those that could not be stored
+        self._kept: tuple[Gap, ...] = ()  # gaps that could not be stored
         self._again_at = float("-inf")
         self._problem = ""
         self._look_back = True
 
     def noted(self, facts: Facts) -> Facts:
-        """Remember the gaps that a sample shows, and return its facts with all known gaps.
+        """Record the gaps detected in a sample, and return `facts` with all known gaps attached.
 
-        Does not raise errors of the server: gaps that cannot be stored are kept in this process, and a note
-        says why.
+        Database errors are not raised. Gaps that cannot be stored are kept in memory, and the sample's
+        `gap_note` gives the reason.
         """
         table = facts.postgres.gap_table if facts.postgres else None
         if facts.postgres is None:
@@ -91,7 +91,7 @@ class GapMemory:
         return _with(facts, (*stored, *self._kept), note)
 
     def _why_not(self, facts: Facts, table: GapTable | None) -> str:
-        """Return why gaps cannot be stored; empty if no obstacle is known."""
+        """Return the reason why gaps cannot be stored, or an empty string if none is known."""
         if self._observing(facts):
             return "nothing is written while a pipeline is only observed" if self._kept else ""
         if table is None or facts.postgres is None or facts.postgres.outbox is None:
@@ -133,7 +133,7 @@ class GapMemory:
 
 
 def _kept(known: Sequence[Gap], found: GapChanges) -> tuple[Gap, ...]:
-    """Apply the changes to the gaps kept in this process, as the table would."""
+    """Return the in-memory gaps (`known`) with the changes in `found` applied."""
     ended = {gap.code: gap for gap in found.ended}
     settled = {(gap.code, gap.ended_at): gap for gap in found.settled}
     after = [
@@ -142,7 +142,7 @@ def _kept(known: Sequence[Gap], found: GapChanges) -> tuple[Gap, ...]:
     ]
     emptied = {key for key, gap in settled.items() if gap.empty}
     left = [gap for gap in after if (gap.code, gap.ended_at) not in emptied]
-    # No audit can close a gap in this process. The proof remembers its own rows until they are found.
+    # Omit NOT_ARRIVED: an audit cannot close an in-memory gap, and the delivery check tracks those rows.
     return (*left, *found.begun, *(gap for gap in found.added if gap.code != GapCode.NOT_ARRIVED))
 
 

@@ -1,4 +1,8 @@
-"""Run the watch until it is stopped: ticks, samples, status over HTTP, notifications, maintenance."""
+"""The main loop of `outboxctl watch`.
+
+Until stopped, it samples the pipeline, serves the status over HTTP, sends ticks and notifications, and
+maintains the outbox.
+"""
 
 from __future__ import annotations
 
@@ -61,11 +65,11 @@ class WatchOptions:
     tidy: Callable[[], object] | None = None  # its result is reported unless it is empty
     tidy_seconds: float = 6 * 3600.0
     restart_failed: bool = False
-    restart_dry_run: bool = False  # say what would be restarted, and restart nothing
+    restart_dry_run: bool = False  # log restarts without performing them
 
 
 class _WatchedShard:
-    """Samples one slot and its connector, sends their ticks, and restarts their task."""
+    """Monitors one shard: samples its slot and connector, sends ticks, and restarts failed tasks."""
 
     def __init__(
         self,
@@ -141,7 +145,10 @@ class _WatchedShard:
         )
 
     def _ticker_session(self) -> psycopg.Connection[TupleRow]:
-        """Connect for the ticker. Converts Refused to Unreachable, which the ticker retries."""
+        """Open the ticker's database connection.
+
+        Refused is re-raised as Unreachable so that the ticker retries.
+        """
         try:
             return postgres.as_admin(self._definition, TICKER_NAME)
         except Refused as error:
@@ -168,7 +175,7 @@ class _WatchedShard:
 
 
 class RunningWatch:
-    """A running watch. `stop` may be called from a signal handler or another thread."""
+    """Monitors one pipeline continuously. `stop` may be called from a signal handler or another thread."""
 
     def __init__(self, definition: Definition, options: WatchOptions, report: Callable[[str], None]) -> None:
         self._definition, self._options, self._report = definition, options, report
@@ -182,14 +189,14 @@ class RunningWatch:
         self.pages = StatusPages(self.state, self.counts, 3 * options.interval_seconds + LONGEST_SECONDS)
         self._notification = NotificationState()
         self.url = ""
-        self.failure = ""  # why the watch ended by itself
+        self.failure = ""  # the error that stopped the watch, if any
 
     def stop(self) -> None:
-        """Make `run` return soon."""
+        """Ask the watch to stop, without waiting for `run` to return."""
         self._stopped.set()
 
     def counts(self) -> WatchCounts:
-        """Return the counts of what the watch has done so far."""
+        """Return the counters for samples, ticks, restarts and maintenance runs."""
         return replace(
             self.state.counts,
             pipeline=self._definition.pipeline,
@@ -204,9 +211,10 @@ class RunningWatch:
         )
 
     def run(self, show: Callable[[Assessment], None], turn: Turn = nullcontext) -> None:
-        """Take samples until stopped, each inside `turn()`, and pass each assessment to `show`.
+        """Take samples until stopped, and pass each assessment to `show`.
 
-        Raises Failed if the port is in use, and Refused if postgres.admin leads to a pooler.
+        Each sample is taken inside the context manager `turn()`, which lets the caller limit concurrency.
+        Raises Failed if the port is in use, and Refused if postgres.admin points to a connection pooler.
         """
         with ExitStack() as stack:
             for shard in self._shards:
@@ -227,7 +235,10 @@ class RunningWatch:
         self._save()
 
     def _guarded(self, name: str, work: Callable[..., object], *arguments: object) -> Callable[[], None]:
-        """Wrap the work of a thread so that a failure ends the watch, which would otherwise seem healthy."""
+        """Wrap a thread's target function so that any exception is logged and stops the watch.
+
+        Otherwise the watch would appear healthy after one of its threads had died.
+        """
 
         def run() -> None:
             try:
@@ -240,7 +251,10 @@ class RunningWatch:
         return run
 
     def _refuse_pooler(self) -> None:
-        """Connect once before the threads start, so that a pooler is reported only once."""
+        """Raise Refused if postgres.admin points to a connection pooler.
+
+        This check runs before the threads start, so that the error is reported only once.
+        """
         target = self._definition.postgres
         with suppress(Unreachable):  # the samples report that
             postgres.connect(
@@ -269,7 +283,7 @@ class RunningWatch:
 
     @contextmanager
     def _ticking(self, shard: _WatchedShard) -> Iterator[None]:
-        """Send ticks and watch them arrive, in threads of their own."""
+        """Run the ticker and the latency probe in background threads for the duration of the block."""
         interval = self._definition.watch.ticker
         if not shard.ticks_itself() or interval is None:
             yield
@@ -295,7 +309,10 @@ class RunningWatch:
 
     @contextmanager
     def _maintaining(self) -> Iterator[None]:
-        """Maintain the outbox in a separate thread. The end of the watch interrupts a run."""
+        """Run scheduled outbox maintenance in a background thread for the duration of the block.
+
+        A run that is still in progress when the watch exits is interrupted.
+        """
         tidy = self._options.tidy
         if tidy is None or self._options.observe:
             yield
@@ -330,7 +347,10 @@ class RunningWatch:
         )
 
     def _not_ours(self) -> str:
-        """Return why the outbox is not maintained; empty if a relay publishes it or the connector is ours."""
+        """Return the reason to skip outbox maintenance, or an empty string if it should run.
+
+        Maintenance runs only if `outboxctl apply` created the connector or the relay is the publisher.
+        """
         if self._definition.rabbitmq is not None:
             return ""
         check = MessageCheck(self._definition.shards[0])
@@ -374,7 +394,7 @@ class RunningWatch:
             threading.Thread(target=self._send, args=(notice, answer), name="notify").start()
 
     def _send(self, notice: Notice, answer: Assessment) -> None:
-        """Notify through each channel; the failure of one is reported and does not affect the other."""
+        """Send a notice to each configured channel, logging any failure and continuing with the next."""
         status = document.status(answer.facts, answer.verdict)
         message = notify.text(notice, self._definition.pipeline)
         channels: list[Callable[[], None]] = []

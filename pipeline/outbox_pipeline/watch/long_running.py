@@ -1,4 +1,4 @@
-"""The state of the long-running watch: take a sample, remember it, assess it. One thread samples."""
+"""The state that the long-running watch keeps between samples. Only one thread takes samples."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ class VerdictChange:
 
 @dataclass(frozen=True, slots=True)
 class WatchCounts:
-    """Counts of what the watch process itself has done."""
+    """Activity counters of the watch process: samples, ticks, restarts and maintenance runs."""
 
     pipeline: str = ""
     samples: int = 0
@@ -51,7 +51,10 @@ def _trend_point(facts: Facts) -> TrendPoint:
 
 
 class AssessmentLog:
-    """Holds the last assessment, the changes and the counts. One thread calls `step`; any thread may read."""
+    """Holds the latest assessment, the recent verdict changes and the activity counters.
+
+    Only one thread may call `step`. Reading is safe from any thread.
+    """
 
     def __init__(self, assess: Callable[[], Assessment], clock: Callable[[], float] = time.monotonic) -> None:
         self._assess, self._clock = assess, clock
@@ -93,7 +96,7 @@ class AssessmentLog:
 
     @property
     def counts(self) -> WatchCounts:
-        """The counts of what the watch has done."""
+        """The activity counters of the watch."""
         with self._lock:
             return self._counts
 

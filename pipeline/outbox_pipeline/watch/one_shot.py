@@ -1,4 +1,4 @@
-"""The one-shot status: take two samples, assess the second, and keep the history for the next command."""
+"""Assess a pipeline once, and save the sample history for the next command to use."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from outbox_pipeline.watch.sampling import Sampler
 from outbox_pipeline.watch.sources.sample import PostgresSample
 from outbox_pipeline.watch.thresholds import Thresholds
 
-LOOK_SECONDS = 3.0  # in total if a server hangs, without the pause between the two samples
+LOOK_SECONDS = 3.0  # total time limit, excluding the pause between the two samples
 FIRST_SECONDS = 2.5  # for the first sample
 LEAST_SECONDS = 0.5  # with less than this left there is no second sample
 FRESH_SECONDS = 60.0  # one sample is enough if the last command took one within this time
@@ -35,10 +35,11 @@ def look(
 ) -> Assessment:
     """Take two samples `interval_seconds` apart and assess the second, using the history in the file.
 
-    One sample is enough if the file holds a recent one. But if a server that answered then does not answer
-    now, a second sample is taken as confirmation. If a server hangs, the command waits for at most
-    LOOK_SECONDS, not counting the pause, and reports that server as not seen. It is not an error if the file
-    cannot be written: the next command then has a shorter history. `slowdown` multiplies the time limits.
+    If the file holds a recent sample, only one new sample is taken, unless a server has stopped responding
+    since then. A server that hangs is reported as unreachable after at most LOOK_SECONDS, excluding the pause
+    between the samples. `slowdown` multiplies the time limits.
+
+    A failure to write the file is ignored. The next command then has a shorter history.
     """
     past = history.load(history_file) if history_file else History()
     began = clock()
@@ -60,6 +61,9 @@ def look(
 
 
 def seconds_left(waited: float) -> float:
-    """Return how long a second sample may take if the first took `waited` seconds; 0: take none. Pure."""
+    """Return the time limit for the second sample, given that the first took `waited` seconds.
+
+    Returns 0 if too little time is left for a second sample.
+    """
     left = min(FIRST_SECONDS, LOOK_SECONDS - waited)
     return left if left >= LEAST_SECONDS + 1e-9 else 0.0

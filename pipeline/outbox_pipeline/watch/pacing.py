@@ -1,4 +1,4 @@
-"""Choose the pause before the next sample: the sooner events could be lost, the shorter it is."""
+"""Shorten the sampling interval as the pipeline gets closer to losing events."""
 
 from __future__ import annotations
 
@@ -11,11 +11,11 @@ SHORTEST_SECONDS = 0.5  # never sample more often than this
 
 
 def next_pause(interval_seconds: float, reserve: Sequence[SecondsLeft]) -> float:
-    """Return the pause before the next sample, in seconds. Pure.
+    """Return the number of seconds to wait before the next sample.
 
-    `reserve` is how long slot and disk would last if consumption stopped now: it may stop right after this
-    sample, and only the next one would show it. The pause is never longer than `interval_seconds`, and not
-    shorter than SHORTEST_SECONDS unless the interval is.
+    `reserve` forecasts how long the slot and the disk would last if consumption stopped now. This worst case
+    is used because consumption could stop right after a sample. The pause never exceeds `interval_seconds`,
+    and is never reduced below SHORTEST_SECONDS.
     """
     soonest = min((end.earliest for end in reserve if end.earliest is not None), default=None)
     if soonest is None:

@@ -1,7 +1,8 @@
-"""Determine who publishes the outbox, from a sample of the watch. Pure.
+"""Determine from a sample whether the connector or the relay publishes the outbox. Performs no I/O.
 
-`ids.publisher` decides the same for commands that change something. The watch may have fewer rights: if it
-cannot read the stored publisher, it concludes from relay workers and a missing slot that the relay publishes.
+Commands that make changes use `ids.publisher` instead. The watch may lack the privilege to read which
+publisher is recorded in the database. It then assumes the relay if relay workers are running and the slot
+does not exist.
 """
 
 from __future__ import annotations
@@ -12,9 +13,10 @@ from outbox_pipeline.watch.sources.sample import PostgresSample
 
 
 def by_relay(postgres: PostgresSample, slot: str) -> bool:
-    """Whether the relay publishes.
+    """Return whether the relay, rather than the connector, publishes the outbox.
 
-    If the slot exists, even lost, the connector publishes; otherwise the stored publisher decides.
+    Returns False if the slot exists, even if it is invalidated. Otherwise uses the publisher recorded in the
+    database or, failing that, the presence of relay workers.
     """
     relay = postgres.relay
     if relay is None or any(found.name == slot for found in postgres.slots):
@@ -23,17 +25,23 @@ def by_relay(postgres: PostgresSample, slot: str) -> bool:
 
 
 def relay_is_stored(relay: RelaySample) -> bool:
-    """Whether the relay is stored as the publisher."""
+    """Return whether the database records the relay as the publisher."""
     return relay.stored is not None and relay.stored.publisher == Publisher.RELAY
 
 
 def slot_dropped_by_switch(relay: RelaySample) -> bool:
-    """Whether a switch to the relay has begun to drop the slot but has not stored the relay yet."""
+    """Return whether an unfinished switch to the relay has reached the step that drops the slot.
+
+    At that stage the database still records the connector as the publisher.
+    """
     stored = relay.stored
     return stored is not None and stored.publisher == Publisher.CDC and stored.why == SWITCH_TO_RELAY
 
 
 def slot_appeared(relay: RelaySample, slot: str) -> bool:
-    """Whether the slot was created while the relay was publishing, and no switch has resolved that since."""
+    """Return whether the slot was created while the relay was the publisher.
+
+    Returns False once `outboxctl switch` has resolved the conflict.
+    """
     stored = relay.stored
     return relay_is_stored(relay) or (stored is not None and stored.why == slot_seen(slot))

@@ -55,14 +55,14 @@ Seen = TypeVar("Seen", covariant=True)
 
 @dataclass(frozen=True, slots=True)
 class Deadline:
-    """When a sample must be complete (as time.monotonic), and how long it may take in total."""
+    """The deadline for a sample: `at` is a time.monotonic() value, and `seconds` is the total time limit."""
 
     at: float
     seconds: float
 
 
 class Drifted(TypedDict, total=False):
-    """The fields of a sample that say how the live connector differs from its definition."""
+    """The `Sample` fields that describe how the live connector differs from its definition."""
 
     drift: tuple[drift.Drift, ...]
     drift_guarded: bool
@@ -77,7 +77,7 @@ class SampleSource(Protocol[Seen]):
 
 
 def names_of(definition: Definition) -> WatchedNames:
-    """Return the names in the definition that belong to this pipeline."""
+    """Extract the names of the pipeline's slot, connector, topics and other objects from its definition."""
     return WatchedNames(
         pipeline=definition.pipeline,
         database=definition.postgres.connector.database,
@@ -111,7 +111,10 @@ def _rabbitmq_source(definition: Definition) -> SampleSource[RabbitMQSample] | N
 
 
 def free_bytes(free_from: str) -> int | None:
-    """Return the free disk space for WAL: that of a path, or the number given; None if unknown."""
+    """Return the free disk space for WAL in bytes, or None if it is unknown.
+
+    `free_from` is either a path on the WAL file system or a literal number of bytes.
+    """
     if free_from.isdecimal():
         return int(free_from)
     if free_from in ("", "unknown"):
@@ -123,10 +126,10 @@ def free_bytes(free_from: str) -> int | None:
 
 
 class Sampler:
-    """Takes samples, one at a time. Keeps a session with each server until it is closed.
+    """Samples a pipeline's servers, keeping the connections open until `close` is called.
 
-    A server that cannot be sampled is Unseen in the sample, with the reason. `take` does not raise errors of
-    servers, and returns after LONGEST_SECONDS at the latest.
+    Only one sample can be taken at a time. If a server fails, `take` does not raise, but puts an `Unseen`
+    with the reason in the sample. `take` returns within LONGEST_SECONDS.
     """
 
     def __init__(
@@ -181,11 +184,13 @@ class Sampler:
     def take(
         self, canary_seconds: float | None = None, *, longest_seconds: float = LONGEST_SECONDS
     ) -> Sample:
-        """Sample all servers in parallel, within `longest_seconds`; a server that takes longer is Unseen.
+        """Sample all servers in parallel, waiting at most `longest_seconds`.
 
-        What is still running then continues in a daemon thread, which does not delay the end of the process.
-        Raises Refused if the first connection to PostgreSQL goes through a pooler; later connections through
-        one are Unseen.
+        A server that takes longer is recorded as `Unseen`. Its request continues in a daemon thread, which
+        does not block process exit.
+
+        Raises Refused if the first connection to PostgreSQL goes through a pooler. A pooler detected on a
+        later connection is recorded as `Unseen` instead.
         """
         at = self._clock()
         deadline = Deadline(time.monotonic() + longest_seconds, longest_seconds)
@@ -223,7 +228,7 @@ class Sampler:
     def _offset_seems_behind(
         self, connect: ConnectSample | Unseen | None, seen: PostgresSample | Unseen | None
     ) -> bool:
-        """Tell whether the stored offset is behind the slot's `restart_lsn`.
+        """Return whether the stored offset is lower than the slot's `restart_lsn`.
 
         This indicates a fault only if the offset was read after the slot.
         """
@@ -245,10 +250,10 @@ class Sampler:
 
     @property
     def login_seconds(self) -> float:
-        """How much longer the first sample takes because of oauth_cb.
+        """The extra seconds that the first sample needs when Kafka authentication uses oauth_cb.
 
-        confluent-kafka (2.16) waits a whole second for the first token of each client. There is a client for
-        each group, one more for the topics or the groups' members, and one for the proof.
+        confluent-kafka (2.16) waits a full second for each client's first token. The sampler uses one client
+        per consumer group, one for topic or group metadata, and one for the delivery check.
         """
         definition = self._definition
         if definition is None or "oauth_cb" not in definition.kafka.client:
@@ -256,7 +261,10 @@ class Sampler:
         return len(definition.watch.groups) + 2.0
 
     def _prove(self, sample: Sample, deadline: Deadline) -> ArrivalProof | None:
-        """Search for rows in Kafka; a search that takes too long continues during the next sample."""
+        """Search Kafka for recent outbox rows and return the latest delivery check result.
+
+        A search that exceeds its time limit continues in the background, and the previous result is returned.
+        """
         prover = self._prover
         if prover is None:
             return None
@@ -298,7 +306,10 @@ class Sampler:
         )
 
     def _ask(self, name: str, source: SampleSource[object] | None) -> Future[object] | None:
-        """Start a sample of one source, or return the one that is still running."""
+        """Start sampling a source in the background and return the future.
+
+        If the previous request to this source is still running, its future is returned instead.
+        """
         if source is None:
             return None
         running = self._running.get(name)
@@ -307,7 +318,7 @@ class Sampler:
         return running
 
     def close(self) -> None:
-        """End every session except those that are still waiting for an answer."""
+        """Close all connections except those with a request still in progress."""
         sources = {
             "postgres": self._postgres,
             "connect": self._connect,
@@ -342,7 +353,10 @@ def _seen(
     *,
     may_refuse: bool = False,
 ) -> Kind | Unseen | None:
-    """Wait for a sample; a failure becomes Unseen with the reason, but Refused is raised if `may_refuse`."""
+    """Wait for a source's result and return it, or return `Unseen` on an error or time-out.
+
+    If `may_refuse` is true, a Refused error is raised instead of being converted.
+    """
     if asked is None:
         return None
     try:

@@ -1,4 +1,4 @@
-"""The limits at which a number becomes a finding. With the defaults a healthy pipeline has no findings."""
+"""Thresholds at which the rules report a finding. With the defaults, a healthy pipeline has no findings."""
 
 from __future__ import annotations
 
@@ -11,13 +11,13 @@ MIB = 1024 * 1024
 
 @dataclass(frozen=True, slots=True)
 class Thresholds:
-    """Limits of the rules: times in seconds, sizes in bytes."""
+    """The thresholds used by the rules. Times are in seconds and sizes in bytes."""
 
     warn_left: float = 4 * 3600.0
     critical_left: float = 3600.0
-    # A forecast raises an alarm only for a time up to this many times as long as its history.
+    # For alerts, a forecast is trusted only up to this multiple of the history's length.
     sight: float = 20.0
-    # How long delivery may stand still before that is critical; a shorter time may be just a restart.
+    # How long delivery can stall before it is critical. A shorter stall may be just a restart.
     stalled_critical: float = 300.0
     # A healthy connector confirms after each offset flush: Connect's default is every 60 s.
     stuck: float = 90.0
@@ -48,7 +48,7 @@ class Thresholds:
 
 
 def thresholds_of(watch: WatchSection) -> Thresholds:
-    """Return the thresholds, with the limits that the definition sets."""
+    """Return the default thresholds, overridden by the `watch` section of the definition."""
     return Thresholds(
         warn_left=watch.warn_left.total_seconds(),
         critical_left=watch.critical_left.total_seconds(),

@@ -1,4 +1,4 @@
-"""Limit how many pipelines are sampled at once, without waiting for those whose servers hang."""
+"""Limit how many pipelines are sampled concurrently, without letting a hung server block the rest."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ import time
 from typing import Final
 
 AT_ONCE: Final = 8  # with more, pipelines spend their time limits waiting for this process
-SLOW_SECONDS: Final = 1.0  # a pipeline that takes longer waits for a server, and no longer counts
+SLOW_SECONDS: Final = 1.0  # after this, a pipeline is assumed to be blocked and gives up its turn
 
 
 class Turns:
@@ -37,7 +37,7 @@ class Turns:
             self._freed.notify()
 
     def sleep(self, seconds: float) -> None:
-        """Let another thread work during a pause, then wait for the next turn."""
+        """Sleep for `seconds`, giving up this thread's turn first and reacquiring it afterwards."""
         self.__exit__()
         time.sleep(seconds)
         self.__enter__()

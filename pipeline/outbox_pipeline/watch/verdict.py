@@ -15,7 +15,7 @@ def rank(severity: Severity) -> int:
 
 
 class VerdictKey(StrEnum):
-    """Every possible verdict. Alerts, dashboards and scripts match these words, so they never change."""
+    """Every possible verdict. The values never change, because alerts, dashboards and scripts use them."""
 
     # the slot itself
     SLOT_LOST = "slot_lost"

@@ -30,7 +30,7 @@ from support.raw_records import NOT_UTF8, RawRecord, write_raw
 from support.waiting import PATIENCE_SECONDS, until
 
 LONG_KEY = random.Random(1).randbytes(3000).hex().encode()
-UNREADABLE = "Reject: the headers of the record cannot be read: the name of one is not UTF-8"
+UNREADABLE = "Reject: the headers of the record cannot be read: a header name is not UTF-8"
 
 
 def event(n: int, *headers: tuple[bytes, bytes | None], key: bytes = b"k", value: bytes = b"") -> RawRecord:

@@ -307,7 +307,7 @@ def test_a_worker_that_does_not_answer_is_asked_once(untouched: Pipeline) -> Non
         ("port=1", "refused"),
         ("user=nobody_at_all", "nobody_at_all"),
         ("sslmode=require", "SSL"),
-        ("'", "libpq can read"),
+        ("'", "libpq cannot parse"),
     ],
 )
 def test_without_postgres_there_is_one_line(untouched: Pipeline, change: str, complaint: str) -> None:

@@ -96,7 +96,7 @@ def test_room_and_topics(pipeline: Pipeline) -> None:
     with pipeline.site.admin() as conn:
         until(lambda: _records(pipeline, conn) > 0, "a record is there")
         preflight.room_for_ids(conn, pipeline.site.definition)
-        with pytest.raises(Refused, match=r"may take .* bytes, and 15 are free"):
+        with pytest.raises(Refused, match=r"may take .* bytes, but only 15 are free"):
             preflight.room_for_ids(conn, pipeline.site.definition, free_bytes=15)
         shape = OutboxShape(TableName("public", "outbox"))
         assert preflight.aggregate_types(conn, shape, sql.Identifier("public", "outbox")) == {"order"}

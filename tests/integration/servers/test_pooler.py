@@ -80,7 +80,7 @@ def test_commands_refuse_a_pooler_and_leave_nothing_in_its_sessions(
             answer = pooled.run(*command)
             said = f"{command}: {answer.code} {answer.out} {answer.err}"
             assert answer.code == ExitCode.REFUSED, said
-            assert "needs a session of its own: let postgres.admin name the server itself" in answer.err, said
+            assert "needs a session of its own: point postgres.admin at the server itself" in answer.err, said
             assert answer.err.count("\n") == answer.err.count("needs a session") == 1, said
             assert [failure for done in writing for failure in done.result()] == [], said
             assert left_in(dsn) == before, said

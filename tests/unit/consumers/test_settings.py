@@ -39,7 +39,7 @@ def test_the_caller_overrides_the_defaults() -> None:
     ("given", "reason"),
     [
         ({"enable.auto.commit": False}, "flushes them when partitions are revoked"),
-        ({"enable.auto.offset.store": "true"}, "a crash would lose those"),
+        ({"enable.auto.offset.store": "true"}, "a crash would lose events"),
         ({"isolation.level": "read_uncommitted"}, "aborted transactions"),
         ({"auto.offset.reset": "latest"}, 'pass Consumer(..., start="latest")'),
         ({"auto.commit.interval.ms": 0}, "switches the commits off"),

@@ -39,7 +39,8 @@ def test_a_record_that_is_not_passed_is_named_within_a_minute() -> None:
     steps = [with_group(s, (17, 100 + s), (20 + s, 100 + s)) for s in range(0, 50, 5)]
     [said] = lagging(verdict(*steps))
     assert (
-        f"billing has stood at offset 17 of partition 0 of {TOPIC} for 45 s, while it reads its other" in said
+        f"billing has been stuck at offset 17 of partition 0 of {TOPIC} for 45 s, while it reads its other"
+        in said
     )
     assert "more consumers cannot help" in said
     assert f"--topic {TOPIC} --partition 0 --offset 17 --max-messages 1" in said

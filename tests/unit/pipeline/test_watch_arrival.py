@@ -76,8 +76,8 @@ MISSING = ArrivalProof(
 def test_missing_events_are_critical_with_count_time_and_types() -> None:
     answer = verdict(replace(HEALTHY, proof=MISSING))
     assert (answer.key, answer.severity) == (VerdictKey.EVENTS_NOT_ARRIVING, Severity.CRITICAL)
-    assert "3 of the 43 events looked for are in no topic" in answer.cause
-    assert "the first written 30 s ago (aggregate type order, payment)" in answer.cause
+    assert "3 of the 43 events checked are missing from Kafka" in answer.cause
+    assert "the first was written 30 s ago (aggregate type order, payment)" in answer.cause
     assert answer.next_step == "outboxctl recover"
 
 
@@ -123,7 +123,7 @@ def test_the_time_of_a_heartbeat_is_called_so() -> None:
         (replace(PROOF, proven_at=None, refused="may not read topic x"), "may not read topic x"),
         (replace(PROOF, unfound_types=("payment",)), "newest events of aggregate type payment are not"),
         (replace(PROOF, proven_at=None, ordered=False), "holds no event"),
-        (replace(PROOF, proven_at=None), "older than what was searched"),
+        (replace(PROOF, proven_at=None), "older than the records searched"),
     ],
 )
 def test_without_a_proof_it_is_unproven_and_says_what_is_missing(

@@ -1,5 +1,5 @@
-"""Describe an outbox and a connector that exist already, without changing them.
+"""Generate a definition for an existing outbox and connector, without changing either.
 
-`survey` reads the servers, `corrections` decides which properties lose events, `description` and
-`definition_text` make the definition file, and `report` says what `apply` would keep and change.
+`survey` inspects the servers. `corrections` finds connector properties that can lose events. `description`
+and `definition_text` generate the definition file. `report` summarizes the effect of running `apply`.
 """

@@ -1,4 +1,4 @@
-"""Connection settings for use before a definition file exists, and the keys to write to that file."""
+"""Build the connection settings that `adopt` uses and then writes to the new definition file."""
 
 from __future__ import annotations
 
@@ -35,9 +35,10 @@ class ServerAccess:
 
 
 def server_access(url: str, bootstrap: str | None, properties: Path | None) -> ServerAccess:
-    """Combine Connect's address, which may hold a login, with Kafka's address and client properties.
+    """Build the client settings from a Connect URL, Kafka bootstrap servers and a Kafka properties file.
 
-    Without an address, Kafka is expected on Connect's host. Raises UsageError.
+    The URL can include credentials. The bootstrap server defaults to port 9092 on Connect's host. Raises
+    UsageError for invalid input.
     """
     if remedy := value_types.is_base_url(url):
         raise UsageError("the address of Kafka Connect is not usable", remedy=remedy)
@@ -80,10 +81,11 @@ def _read_properties(path: Path) -> dict[str, str]:
 
 
 def connectors_login(connector: ExistingConnector, environ: Mapping[str, str]) -> str:
-    """Return the connector's own login as a conninfo, if the environment does not name a PostgreSQL server.
+    """Build a PostgreSQL connection string from the connector's own database credentials.
 
-    Empty unless the connector's configuration contains a literal password. This ensures that a password
-    stored on this machine is never sent to a host taken from a connector's configuration.
+    Returns "" if the environment already specifies a PostgreSQL server, or if the connector has no plain-text
+    password. The second rule ensures that a password stored on this machine is never sent to a host taken
+    from a connector's configuration.
     """
     view = connector.view
     names = {"host": "hostname", "port": "port", "user": "user", "password": "password"}

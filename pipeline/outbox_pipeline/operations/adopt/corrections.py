@@ -1,7 +1,6 @@
 """Decide which properties of an existing connector `apply` should change. Pure.
 
-A property is corrected only if it can lose events, and only in a way that leaves the events' records as they
-are.
+A property is corrected only if it can cause event loss. Corrections never change the format of event records.
 """
 
 from __future__ import annotations
@@ -22,8 +21,8 @@ from outbox_pipeline.servers.trust import SUFFIXES
 
 _DELEGATE: Final = "value.converter.delegate.converter.type"
 _SKIP_ROWS: Final = ("errors-tolerance", "event-failures", "conversion-failures")
-_NOW_STOPS: Final = "; after the change such a row stops the task, so look for them in the worker's log first"
-# By the code of a finding that loses events: the properties that end it.
+_NOW_STOPS: Final = "; after the change such a row stops the task, so check the worker's log for any first"
+# Maps the code of each event-loss finding to the property values that fix it.
 _SAFE_VALUES: Final[Mapping[str, Mapping[str, str]]] = {
     **{expected.code: {expected.key: expected.good[0]} for expected in EXPECTATIONS},
     "heartbeat-too-often": {"heartbeat.interval.ms": "10000"},
@@ -54,14 +53,14 @@ def findings(survey: Survey, config: Mapping[str, str]) -> list[Finding]:
 
 
 def needed(survey: Survey, definition: Definition) -> list[Correction]:
-    """List the corrections of a connector. `definition` describes it as it is."""
+    """List the corrections that the connector needs. `definition` describes the uncorrected connector."""
     found = [
         Correction(one.code, one.cause + _NOW_STOPS * (one.code in _SKIP_ROWS), _SAFE_VALUES[one.code])
         for one in findings(survey, survey.connector.config)
         if one.kind is FindingKind.LOSES_EVENTS and one.code in _SAFE_VALUES
     ]
     if survey.connector.view.get("snapshot.mode") == "always":
-        cause = "snapshot.mode=always publishes every row again at each start, also at the one by apply"
+        cause = "snapshot.mode=always publishes every row again at each start, even when apply restarts it"
         found.append(Correction("snapshot-mode", cause, _SAFE_VALUES["snapshot-mode"]))
     harmful = set(_harmful(survey, definition))
     found = [one for one in found if one.code not in harmful]
@@ -85,12 +84,12 @@ def corrected(config: Mapping[str, str], corrections: list[Correction]) -> dict[
 
 
 def has_own_heartbeat(survey: Survey) -> bool:
-    """Tell whether the connector advances its slot by itself while the outbox is idle."""
+    """Return whether the connector advances its slot by itself while the outbox is idle."""
     return survey.connector.view.heartbeats and "heartbeat.action.query" in survey.connector.config
 
 
 def why_no_messages(survey: Survey, definition: Definition) -> str:
-    """Return why the connector must not be told to capture ticks and canaries; empty if it may."""
+    """Return the reason not to enable ticks and canaries for this connector, or "" if there is none."""
     view, record = survey.connector.view, definition.record
     if survey.debezium is None or survey.debezium < profile.OLDEST:
         return f"Debezium is older than {profile.OLDEST}"
@@ -133,7 +132,7 @@ def _messages(survey: Survey, definition: Definition) -> Iterator[Correction]:
 
 
 def _own_tables(survey: Survey) -> Iterator[Correction]:
-    """Keep the connector from capturing the tables that our commands create beside the outbox."""
+    """Yield a table filter correction if the connector would capture outboxctl's auxiliary tables."""
     view, publication = survey.connector.view, survey.publication
     fixed = publication is not None and not publication.all_tables and not publication.schemas
     if fixed and view.get("publication.autocreate.mode") != "filtered":

@@ -1,4 +1,4 @@
-"""Write the keys of an adopted pipeline as YAML with comments. Pure."""
+"""Render the definition of an adopted pipeline as commented YAML. Pure."""
 
 from __future__ import annotations
 
@@ -19,16 +19,16 @@ _COMMENTS: Final = {
     "postgres.admin": "A libpq connection string. Empty: libpq's own PGHOST, PGUSER and so on.",
     "postgres.connector": "Found: how Kafka Connect reaches the database.",
     "postgres.restrict_messages": "Kept: every role may write logical messages. A very large one stops the "
-    "connector; true prevents that, but takes the right from other tools too.",
-    "outbox.owner": "Found: the table's owner. Naming it here trusts it: its triggers may run with the "
+    "connector; true prevents that, but also revokes the privilege from other tools.",
+    "outbox.owner": "Found: the table's owner. A role listed here is trusted: its triggers may run with the "
     "rights of postgres.admin.",
-    "outbox.columns": "Found in the router's options; event_type and occurred_at by their usual names.",
-    "outbox.add_position": "relay, switch and recover need an order of the rows: a numeric id, or this "
+    "outbox.columns": "Found in the router's options. event_type and occurred_at are guessed by name.",
+    "outbox.add_position": "relay, switch and recover need to sort the rows, by a numeric id or by this "
     "column. Adding it rewrites the table.",
     "outbox.add_constraints": "Reject new rows that Kafka cannot store; such a row stops the connector.",
     "record": "Found: the records that consumers receive today. apply refuses to change them.",
     "kafka.aggregates": "Found: the topics that hold events.",
-    "connect.keep": "Kept as Connect stores them: left to a default, a literal secret, or a reference.",
+    "connect.keep": "Properties that apply leaves as they are: unset ones, literal secrets and references.",
     "connect.config": "The connector's other properties, kept as they are unless marked as unsafe.",
     "watch.ticker": "How often outboxctl watch sends a tick that advances the slot; off: it sends none.",
 }
@@ -37,14 +37,14 @@ _VARIABLE_START: Final = re.compile(r"\$\{(?![A-Za-z0-9_.-]+:(?!-)[^}]*\})")
 
 @dataclass(frozen=True, slots=True)
 class Variable:
-    """A value that the file takes from the environment."""
+    """A reference to an environment variable in the definition file."""
 
     name: str
     default: str | None = None
 
 
 def write(tree: Tree, corrections: Sequence[Correction] = ()) -> str:
-    """Return the text of a definition file. A corrected property gets its reason as a comment."""
+    """Render a definition file as YAML, with a comment that explains each corrected property."""
     reasons = {
         f"connect.config.{key}": f"Unsafe, apply corrects it: {one.cause}."
         for one in corrections

@@ -1,4 +1,4 @@
-"""Describe a surveyed pipeline in the keys of a definition file. Pure."""
+"""Build a definition file from the survey of an existing pipeline. Pure."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from outbox_pipeline.provision.event_topics import SMALLEST_MESSAGE_LIMIT
 from outbox_pipeline.servers.topic_reader import topic_pattern
 
 ADMIN_VARIABLE: Final = "OUTBOX_PG_ADMIN"
-# The usual names of the columns that the router does not name, in lower case and without separators.
+# Common names for columns that the Event Router's options do not identify, lowercase and without separators.
 _TYPE_COLUMNS: Final = ("eventtype", "type", "messagetype", "eventname")
 _TIME_COLUMNS: Final = (
     "occurredat",
@@ -55,7 +55,7 @@ class AdoptionChoices:
 
 @dataclass(frozen=True, slots=True)
 class Description:
-    """A definition file, its content, and the properties in which it differs from the connector."""
+    """A generated definition, as text and in parsed form, and the corrections it makes to the connector."""
 
     text: str
     definition: Definition
@@ -63,9 +63,9 @@ class Description:
 
 
 def describe(survey: Survey, choices: AdoptionChoices, environ: Mapping[str, str]) -> Description:
-    """Write the definition that renders the connector's configuration, plus corrections.
+    """Generate a definition that reproduces the connector's configuration, with corrections applied.
 
-    The text contains no secret. Raises DefinitionError for a name that a definition cannot hold.
+    The text contains no secrets. Raises DefinitionError if an existing name is not valid in a definition.
     """
 
     def load(text: str) -> Definition:
@@ -190,7 +190,7 @@ def _encoding(survey: Survey, part: str, *, structured: bool) -> Encoding:
 def encoding_seen(raw: bytes, *, structured: bool) -> Encoding:
     """Infer the encoding of a key or value from its bytes.
 
-    `structured` means that the Event Router turned it into an object.
+    Set `structured` if the Event Router emits the value as an object (expanded JSON or an envelope).
     """
     try:
         text = raw.decode()

@@ -29,7 +29,7 @@ _NOT_TASTE = (FindingKind.LOSES_EVENTS, FindingKind.STOPS, FindingKind.EXPOSES)
 
 @dataclass(frozen=True, slots=True)
 class Risk:
-    """A risk of losing events, with the changes that `apply` makes to remove it or the manual step needed."""
+    """A risk of event loss and its fix: either `changes` made by `apply`, or a manual `next_step`."""
 
     cause: str
     changes: tuple[str, ...] = ()
@@ -52,7 +52,10 @@ class AdoptionReport:
 def build(
     conn: Connection, client: ConnectClient, survey: Survey, description: Description
 ) -> AdoptionReport:
-    """Compare a description with the servers. The changes in the report are those that `plan` shows."""
+    """Build the adoption report by comparing the generated definition with the live servers.
+
+    The report lists the same changes as `outboxctl plan`.
+    """
     definition, connector = description.definition, survey.connector
     positions = offsets.read(conn, connector.config, lambda: client.offsets(connector.name))
     left = corrections.findings(survey, corrections.corrected(connector.config, description.corrections))
@@ -113,7 +116,7 @@ def _same(survey: Survey, definition: Definition, positions: offsets.Positions, 
     form = ", expanded" * record.expand_json + ", in an envelope" * bool(record.envelope)
     yield f"value: column {outbox.column('payload')}, encoding {record.value}{form}"
     names = ", ".join(("id", *(placed.name for placed in headers_of(definition))))
-    yield f"headers: {'four of Debezium, ' * record.context_headers}{names}"
+    yield f"headers: {'four Debezium context headers, ' * record.context_headers}{names}"
     if equal:
         yield f"the {equal} newest records equal those that the relay would write"
 
@@ -121,10 +124,11 @@ def _same(survey: Survey, definition: Definition, positions: offsets.Positions, 
 def _limits(conn: Connection, survey: Survey, definition: Definition) -> tuple[int, tuple[str, ...]]:
     """Check which commands cannot work for the adopted connector.
 
-    Returns the number of sampled records that could be reproduced, and one message per limitation.
+    Returns (count, messages). `count` is the number of sampled Kafka records that could be rebuilt exactly
+    from their outbox rows. There is one message per limitation.
     """
     equal, reasons = 0, [str(one) for one in deviations(profile.render_for_oldest(definition), definition)]
-    # Reading a table can run code of its owner, whom nobody has agreed to trust yet.
+    # Reading a table can run code written by the table's owner, who may not be trusted yet.
     readable = not trust.find_untrusted_of_outbox(conn, survey.table_name)
     try:
         rows = row_format.read(conn, definition)

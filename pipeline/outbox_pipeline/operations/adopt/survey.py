@@ -31,7 +31,7 @@ _DEBEZIUM_DEFAULTS: Final = {
     "table.include.list": ".*",
 }
 _REQUIRED: Final = ("database.hostname", "database.dbname", "database.user", "topic.prefix")
-# Commands cannot work without knowing what a reference in one of these stands for.
+# Commands need the actual values of these properties, so any `${...}` reference in them must be resolved.
 _RESOLVED: Final = (*_REQUIRED[1:], "slot.name", "publication.name", "table.include.list")
 
 
@@ -49,30 +49,30 @@ class ExistingConnector:
 
     @property
     def view(self) -> View:
-        """The configuration, for reading."""
+        """A read-only view of the configuration, with typed accessors."""
         return View(self.config, None, None, None)
 
     @property
     def topic(self) -> str:
         """The connector's topics as a `kafka.topic` template.
 
-        ANY_TOPIC if the router's settings alone do not determine them.
+        The value is ANY_TOPIC if the topic names cannot be derived from the Event Router's settings alone.
         """
         return topic_template(self.view, self.view.routers[0]) or ANY_TOPIC
 
     @property
     def columns(self) -> dict[str, str]:
-        """The columns that its router needs, by the contract's names."""
+        """A mapping from the contract's column names to the table columns that the Event Router reads."""
         return {name: self.option(option) or default for name, (option, default) in COLUMN_OPTIONS.items()}
 
     def option(self, name: str) -> str:
-        """Return an option of its Event Router; empty if it is absent."""
+        """Return the value of an Event Router option, or "" if it is not set."""
         return self.view.get(f"transforms.{self.view.routers[0]}.{name}")
 
 
 @dataclass(frozen=True, slots=True)
 class Survey:
-    """What the servers show of an existing pipeline."""
+    """The state of an existing pipeline, as read from PostgreSQL, Kafka Connect and Kafka."""
 
     connector: ExistingConnector
     debezium: Version | None
@@ -83,17 +83,18 @@ class Survey:
     captured: Sequence[TableName]
     publication: LivePublication | None
     failover_slot: bool
-    used_topics: Sequence[str]  # all that the connector has written to, if the worker tracks that
-    topics: Sequence[TopicState] = ()  # those with events
+    used_topics: Sequence[str]  # every topic the connector has written to, if topic tracking is on
+    topics: Sequence[TopicState] = ()  # the topics that hold events
     sample: Sequence[Arrival] = ()
 
 
 def existing_connector(
     name: str, stored: Mapping[str, str], resolved: Mapping[str, str]
 ) -> ExistingConnector:
-    """Check that a configuration can be adopted. `resolved` says what its references stand for. Pure.
+    """Check that a stored configuration can be adopted, and return it as an ExistingConnector. Pure.
 
-    Raises Refused and UsageError.
+    `resolved` gives the actual values of properties that contain `${...}` references. Raises Refused if the
+    connector is not supported, and UsageError if `resolved` is incomplete or has an invalid entry.
     """
     where = f"connector {name}"
     stored = {key: value for key, value in stored.items() if key != "name"}
@@ -111,7 +112,7 @@ def existing_connector(
         raise UsageError(
             "only the Connect worker can resolve its references",
             where=where,
-            remedy="say what they stand for: outboxctl adopt "
+            remedy="provide their values: outboxctl adopt "
             + " ".join(f"--resolve {key}=VALUE" for key in unknown),
         )
     return found
@@ -134,9 +135,10 @@ def _obstacles(view: View) -> Iterator[str]:
 def read(
     conn: Connection, client: ConnectClient, connector: ExistingConnector, table: str | None = None
 ) -> Survey:
-    """Read PostgreSQL's catalogs and Kafka Connect. `table` chooses among several outboxes.
+    """Survey an existing connector by querying PostgreSQL's catalogs and Kafka Connect.
 
-    Raises Refused unless there is exactly one outbox, and Unreachable.
+    `table` selects the outbox if the connector captures several. Raises Refused unless exactly one outbox
+    matches, and Unreachable if a server does not respond.
     """
     config = connector.config
     captured = captured_table.captured_by(conn, config)
@@ -172,7 +174,7 @@ def _outbox_among(
         raise Refused(
             f"it captures no table {f'{chosen} ' if chosen else ''}with the columns {', '.join(needed)}",
             where=where,
-            remedy=f"check that {conn.info.host}:{conn.info.port} is its server, and its table.include.list",
+            remedy=f"check its table.include.list, and that it connects to {conn.info.host}:{conn.info.port}",
         )
     if len(found) > 1:
         problem = f"it captures several outboxes: {', '.join(map(str, found))}"
@@ -181,7 +183,10 @@ def _outbox_among(
 
 
 def with_topics(survey: Survey, kafka: Kafka) -> Survey:
-    """Add the topics that hold the connector's events, and their newest records. Raises Unreachable."""
+    """Return the survey with the connector's event topics and a sample of their newest records added.
+
+    Raises Unreachable if Kafka does not respond.
+    """
     template, prefix = survey.connector.topic, survey.connector.config["topic.prefix"]
     with Reader(kafka) as reader:
         names = reader.topics(topic_pattern(template))

@@ -1,4 +1,7 @@
-"""Access to RabbitMQ. Only this package uses pika; import it only for a definition that names RabbitMQ."""
+"""Access to RabbitMQ.
+
+This is the only package that needs pika. Import it only if the pipeline is configured to use RabbitMQ.
+"""
 
 from importlib.util import find_spec
 

@@ -1,9 +1,10 @@
-"""Publish messages without waiting in between, and collect the broker's answer to each.
+"""Publish batches of messages to RabbitMQ and collect the publisher confirms asynchronously.
 
-RabbitMQ confirms a persistent message once all its queues have stored it. It also confirms a mandatory
-message that reached no queue, but returns it first (https://www.rabbitmq.com/docs/confirms).
+RabbitMQ confirms a persistent message once all of its queues have stored it. A mandatory message that reaches
+no queue is first returned and then also confirmed (https://www.rabbitmq.com/docs/confirms).
 
-pika is not thread-safe, so one thread runs its event loop and does everything; callers hand it messages.
+pika is not thread-safe, so all pika calls run on one event loop thread. Callers pass their messages to that
+thread.
 """
 
 from __future__ import annotations
@@ -29,8 +30,8 @@ from outbox_pipeline.servers import time_limits
 from outbox_pipeline.servers.rabbitmq.connecting import CLIENT_ERRORS, failure, parameters
 
 CHECK_SECONDS: Final = 1.0  # between two checks for overdue confirms
-# pika sends only when its event loop runs. It does so after this many messages of a channel, so that the
-# broker works on them while the next ones are encoded.
+# pika sends only when its event loop runs. A channel yields to the loop after this many messages, so that
+# the broker works on them while the next ones are encoded.
 WRITE_MESSAGES: Final = 50
 _TOO_LARGE: Final = re.compile(r"message size \d+ is larger than (?:configured )?max size (\d+)")
 
@@ -49,7 +50,7 @@ class Confirms:
 
 
 class _ConfirmChannel:
-    """A channel in confirm mode, with one call's messages at a time. It is not used after an error."""
+    """A channel in confirm mode that publishes one batch at a time and is discarded after an error."""
 
     def __init__(self, broker: RabbitMQ, loop: IOLoop) -> None:
         self._broker, self._loop = broker, loop
@@ -58,7 +59,7 @@ class _ConfirmChannel:
         self._confirms: Confirms | None = None
         self._unconfirmed: dict[int, str] = {}  # message ids by delivery tag, in ascending order
         self._tag = 0
-        self._written = 0  # of the messages
+        self._written = 0  # how many of `_messages` have been passed to pika
         self.failed = False
         self.progress_at = 0.0
 
@@ -161,7 +162,10 @@ def _properties(message: AmqpMessage) -> spec.BasicProperties:
 
 
 class ConfirmingConnection:
-    """A connection with numbered channels. Both are opened when needed, and again after a failure."""
+    """A RabbitMQ connection that publishes with confirms on channels selected by number.
+
+    The connection and its channels are opened on demand and reopened after a failure.
+    """
 
     def __init__(self, broker: RabbitMQ, name: str, say: Callable[[str], None]) -> None:
         self._broker, self._name, self._say = broker, name, say
@@ -174,9 +178,10 @@ class ConfirmingConnection:
         self._thread.start()
 
     def publish(self, number: int, messages: Sequence[AmqpMessage]) -> Confirms:
-        """Publish at least one message on a channel and wait for all answers. Thread-safe; never retries.
+        """Publish a non-empty batch on channel `number` and wait for the outcome of every message.
 
-        Waits for as long as an alarm blocks the connection. Raises Failed if the event loop has ended.
+        This method is thread-safe and never retries. It keeps waiting while a broker alarm blocks the
+        connection. Raises Failed if the event loop has stopped.
         """
         confirms = Confirms()
         self._loop.add_callback_threadsafe(partial(self._publish, number, messages, confirms))
@@ -216,7 +221,7 @@ class ConfirmingConnection:
     def _connect(self) -> None:
         try:
             settings = parameters(self._broker, self._name)
-        except DefinitionError as error:  # the files could be read at the start, and may be being replaced
+        except DefinitionError as error:  # the files were readable at startup, so a rotation may be under way
             self._fail_all(Unreachable(error.problem, where=error.where, remedy=error.remedy))
             return
         self._connection = pika.SelectConnection(

@@ -1,4 +1,4 @@
-"""The parameters of a connection to RabbitMQ, and its failures in one line."""
+"""Build RabbitMQ connection parameters, and convert connection failures to one-line errors."""
 
 from __future__ import annotations
 
@@ -24,9 +24,10 @@ class ExchangeMissing(Unreachable):
 
 
 def parameters(broker: RabbitMQ, name: str) -> pika.ConnectionParameters:
-    """Read password and certificates, for a connection that the broker lists as `name`.
+    """Build pika's connection parameters, loading the password and certificates.
 
-    TLS always verifies the broker's certificate and host name. Raises DefinitionError.
+    `name` is the connection name that the broker displays. TLS always verifies the broker's certificate and
+    host name. Raises DefinitionError if the password or a certificate cannot be loaded.
     """
     password = secret_reference.resolve(broker.password, os.environ).value
     return pika.ConnectionParameters(
@@ -55,13 +56,13 @@ def _tls_context(broker: RabbitMQ) -> ssl.SSLContext:
 
 
 def failure(error: BaseException, broker: RabbitMQ) -> Unreachable:
-    """Describe why a connection or a channel was closed or could not be opened."""
+    """Convert a connection or channel failure to an Unreachable error with a suggested remedy."""
     cause, where = _root_cause(error), str(broker)
     if isinstance(cause, exceptions.ChannelClosedByBroker):
         return _closed_channel(cause, broker)
     if isinstance(cause, exceptions.AuthenticationError):
         remedy = "give a user and a password, or enable the plugin rabbitmq_auth_mechanism_ssl"
-        return LoginFailed("does not offer this way to log in", where=where, remedy=remedy)
+        return LoginFailed("does not support this authentication method", where=where, remedy=remedy)
     if isinstance(cause, exceptions.ConnectionClosedByBroker) and cause.reply_code == spec.ACCESS_REFUSED:
         remedy = "check the user in relay.url, and relay.password or the certificate"
         return LoginFailed("rejects the login", where=where, remedy=remedy)
@@ -82,13 +83,13 @@ def _closed_channel(cause: exceptions.ChannelClosedByBroker, broker: RabbitMQ) -
         remedy = f"while no relay runs, {create} and bind the queues"
         return ExchangeMissing(f"exchange {broker.exchange} does not exist", where=where, remedy=remedy)
     if cause.reply_code == spec.ACCESS_REFUSED:
-        remedy = "grant the user write on the exchange, and configure if apply is to declare it"
+        remedy = "grant the user write permission on the exchange (apply needs configure to declare it)"
         return AccessDenied(cause.reply_text, where=where, remedy=remedy)
     return Unreachable(f"closed the channel: {cause.reply_text}", where=where, remedy="look at its log")
 
 
 def _root_cause(error: BaseException) -> BaseException:
-    """Unwrap an error; pika has four ways to wrap one."""
+    """Return the innermost exception, following all four ways in which pika nests exceptions."""
     wrapped = (*getattr(error, "exceptions", ()), getattr(error, "exception", None), *error.args)
     inner = next((one for one in (*wrapped, error.__cause__) if isinstance(one, BaseException)), None)
     return error if inner is None else _root_cause(inner)

@@ -22,9 +22,10 @@ _CLOSE_SECONDS: Final = 1.0
 
 
 class ExchangeClient:
-    """A connection for questions about the exchange, opened when needed. Methods raise Unreachable.
+    """A client that inspects and declares the exchange, connecting on first use.
 
-    It runs pika's event loop itself: BlockingConnection is deprecated, and Connection has no transactions.
+    Methods raise Unreachable on failure. The client drives pika's event loop directly, because pika's
+    BlockingConnection is deprecated and its Connection does not support transactions.
     """
 
     def __init__(self, broker: RabbitMQ) -> None:
@@ -38,7 +39,7 @@ class ExchangeClient:
             self._declare(channel, passive=True)
 
     def declare(self) -> None:
-        """Create the exchange, durable."""
+        """Declare the exchange as durable."""
         with self._channel() as channel:
             self._declare(channel)
 
@@ -106,7 +107,7 @@ class ExchangeClient:
 
     def _open_channel(self) -> Channel:
         if self._connection is not None:
-            with suppress(*CLIENT_ERRORS):  # it sends no heartbeats between calls, and may have been closed
+            with suppress(*CLIENT_ERRORS):  # no heartbeats are sent between calls, so it may have closed
                 return self._new_channel(self._connection)
             self.close()
         settings = parameters(self._broker, "outboxctl")
@@ -120,7 +121,10 @@ class ExchangeClient:
         return channel
 
     def _wait(self, request: Callable[..., object], seconds: float = time_limits.RABBITMQ_ANSWER) -> Any:
-        """Make a request, and run the event loop until it is answered or something is closed."""
+        """Send a request and run the event loop until the reply arrives, then return the reply.
+
+        Raises an exception on time-out, or if the channel or connection closes first.
+        """
         assert self._connection is not None
         loop = self._connection.ioloop
         self._answer = TimeoutError()
@@ -139,7 +143,10 @@ class ExchangeClient:
 
 
 def plan(broker: RabbitMQ) -> ObjectPlan:
-    """Compare the exchange with the definition. If the broker cannot be asked, the exchange is `unseen`."""
+    """Compare the exchange with the definition and return the plan for it.
+
+    If the broker cannot be queried, the plan is blocked and marked `unseen`.
+    """
     name = broker.exchange
     try:
         with closing(ExchangeClient(broker)) as client:
@@ -168,7 +175,7 @@ def declare(broker: RabbitMQ) -> None:
 
 
 def require_writable(broker: RabbitMQ) -> None:
-    """Raise Unreachable unless the user may publish to the exchange.
+    """Raise Unreachable unless the user is allowed to publish to the exchange.
 
     A broker alarm is not an error, because it is temporary.
     """

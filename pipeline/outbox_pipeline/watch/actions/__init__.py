@@ -1,1 +1,1 @@
-"""What the long-running watch does besides monitoring: ticks, restarts, scheduled jobs."""
+"""Background actions of the long-running watch: sending ticks, restarting tasks and running jobs."""

@@ -1,4 +1,4 @@
-"""Measure the latency from commit to Kafka with ticks, which pass through the slot and the connector."""
+"""Measure commit-to-Kafka latency by timing ticks as they pass through the slot and the connector."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ PAUSE_SECONDS = 5.0  # before Kafka is tried again
 
 
 class LatencyProbe:
-    """Matches ticks with their arrivals. `sent` may be called from a different thread than `run`."""
+    """Measures how long ticks take to reach Kafka. `sent` and `run` may be called from different threads."""
 
     def __init__(self, topic: str, clock: Callable[[], float] = time.monotonic) -> None:
         self.topic = topic
@@ -39,7 +39,7 @@ class LatencyProbe:
                 del self._in_flight[next(iter(self._in_flight))]
 
     def arrived(self, value: bytes | None) -> None:
-        """Measure the latency if this record of the topic is a tick in flight."""
+        """Record the latency if the Kafka record `value` matches a tick that is in flight."""
         now = self._clock()
         with self._lock:
             found = next((position for position in self._in_flight if is_message_at(position, value)), None)
@@ -48,15 +48,15 @@ class LatencyProbe:
                 self._in_flight = {place: at for place, at in self._in_flight.items() if place > found}
 
     def forget(self) -> None:
-        """Forget the ticks in flight and the last latency, because ticks no longer reach Kafka."""
+        """Discard the in-flight ticks and the last measured latency."""
         with self._lock:
             self._in_flight, self._latest = {}, None
 
     def seconds(self, within: float) -> float | None:
-        """Return the latency of the last tick that arrived, in seconds; None if nothing is known.
+        """Return the latency of the most recently received tick in seconds, or None if unknown.
 
-        If ticks no longer arrive, returns how long the oldest tick in flight has waited, which grows. That is
-        the case if no tick arrived in the last `within` seconds, or if one has waited for longer than that.
+        If delivery has stalled, returns the age of the oldest in-flight tick instead. Delivery counts as
+        stalled if no tick arrived in the last `within` seconds, or if a tick has been in flight for longer.
         """
         now = self._clock()
         with self._lock:

@@ -1,7 +1,6 @@
 """Restart failed tasks for `watch --restart-failed`, with growing pauses and a limited number of attempts.
 
-The pure function `decide` says when to restart. Before each attempt the restart guard checks whether it is
-safe.
+`decide` schedules the attempts. Each attempt first checks that a restart is safe.
 """
 
 from __future__ import annotations
@@ -25,7 +24,7 @@ STEADY_SECONDS = 600.0  # a task that has run for this long has recovered
 
 @dataclass(frozen=True, slots=True)
 class RestartState:
-    """The number of attempts in a row, and when the next one is due. Times are monotonic."""
+    """The number of consecutive restart attempts, and when the next is due. Times are monotonic."""
 
     attempts: int = 0
     due_at: float | None = None  # None: nothing has failed
@@ -34,10 +33,10 @@ class RestartState:
 
 
 def decide(state: RestartState, now: float, *, failed: bool) -> tuple[RestartState, bool]:
-    """Decide whether to restart now. Pure; call it with every sample that saw the connector.
+    """Return the updated state and whether to restart the task now.
 
-    The pause doubles after each attempt that did not help. Attempts are forgotten once the task has run for
-    STEADY_SECONDS.
+    Call this for every sample that includes the connector's status. The delay doubles after each unsuccessful
+    attempt. The attempt count is reset once the task has run for STEADY_SECONDS.
     """
     if not failed:
         since = state.running_since if state.running_since is not None else now
@@ -60,10 +59,10 @@ def decide(state: RestartState, now: float, *, failed: bool) -> tuple[RestartSta
 
 
 def failed_task(facts: Facts) -> str | None:
-    """Return the trace line of a failed task if a restart may help; None if no task has failed.
+    """Return the error line of a failed task that should be restarted, or None if there is no such task.
 
-    Also None if the relay publishes, if apply did not create the connector, and if a message or a row is too
-    large, because the task then fails again at every start.
+    A task is not restarted if the relay is the publisher or if `outboxctl apply` did not create the
+    connector. Neither is a task that failed on an oversized message or row, since it would fail again.
     """
     connect = facts.connect
     if connect is None or connect.state in (None, "STOPPED") or relayed(facts) or facts.sample.foreign:
@@ -77,10 +76,11 @@ def failed_task(facts: Facts) -> str | None:
 
 
 class FailedTaskRestarts:
-    """Restarts failed tasks, one attempt at a time, in its own thread. Any thread may read the counts.
+    """Restarts failed connector tasks in a background thread, one attempt at a time.
 
-    `restart` raises OutboxError if the guard refuses or a server does not answer, and returns False if no
-    task is failed any more. `announce` gets one line for each attempt and its outcome.
+    The `restart` callback returns False if there is no longer a failed task. It raises OutboxError if a
+    restart is unsafe or a server does not respond. `announce` is called with the outcome of each attempt. The
+    counters can be read from any thread.
     """
 
     def __init__(
@@ -129,7 +129,7 @@ class FailedTaskRestarts:
         except OutboxError as error:
             self.refused += 1
             self._state = replace(self._state, attempts=self._state.attempts - 1)  # nothing was tried
-            if str(error) != self._refused_because:  # the same reason once
+            if str(error) != self._refused_because:  # do not repeat the same reason
                 self._announce(f"{name} not restarted: {error}")
             self._refused_because = str(error)
             return

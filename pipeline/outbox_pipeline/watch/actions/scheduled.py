@@ -1,4 +1,4 @@
-"""Run a job of the watch on a schedule, for example maintenance. A failed job does not end the watch."""
+"""Run a periodic job, such as outbox maintenance. A failed job does not stop the watch."""
 
 from __future__ import annotations
 
@@ -12,7 +12,10 @@ FIRST_SECONDS = 60.0  # a watch that ends within this time runs no job
 
 @dataclass(slots=True)
 class ScheduledRuns:
-    """Counts of a job's runs. One thread writes them; a reader may see one count updated before another."""
+    """Success and failure counters for a periodic job.
+
+    One thread updates them without a lock, so a reader may see a partial update.
+    """
 
     done: int = 0
     failed: int = 0

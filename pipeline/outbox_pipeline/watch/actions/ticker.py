@@ -33,7 +33,10 @@ class Ticks:
 
 
 def pause_after(failures: int, interval_seconds: float) -> float:
-    """Return the pause after this many failures in a row. It doubles up to one interval, 30 s at most."""
+    """Return the retry delay in seconds after `failures` consecutive failures.
+
+    The delay doubles each time, up to the tick interval or 30 s, whichever is shorter.
+    """
     longest = min(LONGEST_PAUSE_SECONDS, max(interval_seconds, FIRST_PAUSE_SECONDS))
     return backoff.delay(failures, FIRST_PAUSE_SECONDS, longest)
 
@@ -61,16 +64,14 @@ def run(
     ticked: Callable[[str], None] = lambda position: None,
     why_not: Callable[[], str] = lambda: "",
 ) -> Ticks:
-    """Send ticks until `stopped()` is true, one at a time, and replace a lost connection.
+    """Send a tick every `interval_seconds` until `stopped()` is true, reconnecting as needed.
 
-    `why_not` is called before every tick. While it returns a reason, no tick is sent and no connection is
-    held; `report` is called once for each reason, and `why_not` is called again when the next tick is due,
-    after LONGEST_PAUSE_SECONDS at the latest.
+    `why_not` is called before every tick. If it returns a reason, the tick is skipped and the connection is
+    closed. The check is repeated after one interval or LONGEST_PAUSE_SECONDS, whichever is shorter.
 
-    `connect` must return an autocommit connection. It may raise Unreachable or psycopg.Error; both are
-    retried without limit, with a growing pause. `report` is called for the first failure in a row and for the
-    recovery, not for every attempt; `ticked` gets the position of every tick. `sleep` should return early
-    when a stop is requested.
+    `connect` must return an autocommit connection. Unreachable and psycopg.Error are retried indefinitely
+    with backoff. `report` is called for each new reason to skip, for the first of a series of failures, and
+    on recovery. `ticked` receives each tick's LSN. `sleep` should return early when a stop is requested.
     """
     ticks = ticks or Ticks()
     conn: psycopg.Connection[Any] | None = None
@@ -111,7 +112,7 @@ def run(
 
 
 def _report_withheld(before: str, now: str, report: Callable[[str], None]) -> None:
-    """Report a new reason once, and report when the reason no longer holds."""
+    """Log a message when the reason for skipping ticks changes, or when ticks resume."""
     if now and now != before:
         report(f"no tick is sent: {now}")
     elif not now:

@@ -1,1 +1,1 @@
-"""Estimate from earlier samples when a slot is lost, the disk is full or a backlog is gone. Pure."""
+"""Forecast when a slot is invalidated, the disk fills up or a backlog is cleared. Performs no I/O."""

@@ -1,8 +1,8 @@
-"""Estimate when the consumer will have caught up, from WAL positions or from rows and records.
+"""Estimate when the connector will catch up, from WAL positions or from row and record counts.
 
-A connector confirms nothing while it delivers one large transaction, and Connect stores offsets once a minute
-by default: positions then stand still while records arrive. The numbers of inserted rows and arrived records
-show the progress in that case.
+Positions can stay unchanged while records are arriving: a connector confirms nothing during one large
+transaction, and Connect stores offsets only once a minute by default. In that case, progress is measured by
+comparing the number of inserted rows with the number of records in Kafka.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ SHARE = 10.0  # a backlog that is gone in a tenth of the time left is not a dang
 
 
 def by_positions(undelivered: int | None, drain_rate: float | None, wal_rate: float | None) -> float | None:
-    """Return in how many seconds the consumer reaches the end of the WAL; None if it is not catching up."""
+    """Estimate the seconds until the consumer reaches the end of the WAL, or None if it is not gaining."""
     if undelivered is None or drain_rate is None:
         return None
     gain = drain_rate - (wal_rate or 0.0)
@@ -31,11 +31,13 @@ def by_rows(
     *,
     fresh: bool,
 ) -> float | None:
-    """Estimate the seconds until all counted rows are in Kafka; None if rows do not explain the backlog.
+    """Estimate the seconds until the backlog is cleared, by comparing row and record counts.
 
-    `rows` is the number of rows written since the confirmed position stopped advancing. `fresh` means that it
-    stopped so recently that the connector may not yet have confirmed what it delivered. PostgreSQL's
-    statistics include rolled-back rows, which can lengthen the estimate but never shorten it.
+    `rows` is the number of rows written since the confirmed position stopped advancing. Returns None if they
+    are too few to account for the `unconfirmed` bytes of WAL. `fresh` means that the position stopped only
+    recently, so delivered records may still be awaiting confirmation.
+
+    PostgreSQL's statistics include rolled-back rows, which can lengthen the estimate but never shorten it.
     """
     if not unconfirmed or not rows or unconfirmed > rows * ROW_BYTES:
         return None
@@ -50,17 +52,17 @@ def by_rows(
 
 
 def catch_up_seconds(positions: float | None, rows: float | None) -> float | None:
-    """Return the longer of the two estimates, or the only one; None if there is none."""
+    """Return the longer of the two estimates, ignoring None. Returns None if both are None."""
     known = [seconds for seconds in (positions, rows) if seconds is not None]
     return max(known, default=None)
 
 
 def gone_in_time(eta: float | None, earliest: float | None, at_present_rate: float | None) -> bool:
-    """Tell whether the backlog will be cleared within a tenth of the time left.
+    """Return whether the backlog will be cleared well before the slot is lost or the disk fills up.
 
-    The time left until the slot is lost or the disk is full is the longer of `earliest` and
-    `at_present_rate`. `eta` is the time needed to clear the backlog. Returns False if `eta` is None.
-    Otherwise returns True if `earliest` or `at_present_rate` is None, because nothing is then at risk.
+    `eta`, the time needed to clear the backlog, must be at most a tenth of the time left. The time left is
+    the longer of two forecasts, `earliest` and `at_present_rate`. If either is None, the time is unlimited.
+    Always returns False if `eta` is None.
     """
     if eta is None:
         return False

@@ -22,17 +22,20 @@ ROUNDING_BYTES = 32 * 1024 * 1024  # PostgreSQL counts that WAL in whole segment
 
 
 def next_start(server: ServerSample, rate: float | None) -> float:
-    """Return the seconds until the next checkpoint starts at this rate of WAL; 0 if it is running."""
+    """Return the seconds until the next checkpoint starts, or 0 if one is already running.
+
+    `rate` is the WAL write rate in bytes per second.
+    """
     return end_after(0.0, server, WalPattern.of([rate or 0.0], 1.0), duration=0.0)
 
 
 def end_after(
     seconds: float, server: ServerSample, wal: WalPattern, duration: float, points: Sequence[Point] = ()
 ) -> float:
-    """Return the seconds until the first checkpoint completion that is at least `seconds` away.
+    """Forecast the seconds until a checkpoint ends, ignoring any that end within the next `seconds`.
 
-    `duration` is a checkpoint's normal length; heavy WAL traffic shortens it. `points` show when a running
-    checkpoint started; without them, WAL is assumed to have been written at an even rate.
+    `duration` is the normal length of a checkpoint, which heavy WAL traffic shortens. `points` are used to
+    estimate when a running checkpoint started. Without them, a constant WAL rate is assumed.
     """
     ends = _ends(server, wal, points, duration, _distance(server))
     return next((end for end in ends if end >= seconds), seconds)
@@ -41,9 +44,10 @@ def end_after(
 def earliest_end_after(
     seconds: float, server: ServerSample, wal: WalPattern, duration: float | None, points: Sequence[Point]
 ) -> float:
-    """Return a lower bound for `end_after`; 0 if no checkpoint was seen to end.
+    """Return a lower bound for `end_after`, or 0 if the checkpoint duration is unknown.
 
-    It is the earliest possible end of the first checkpoint that may still be running at `seconds`.
+    The bound is the earliest possible end of the first checkpoint that could finish `seconds` from now or
+    later.
     """
     if duration is None:
         return 0.0
@@ -75,7 +79,10 @@ def _ends(
 
 
 def _since_checkpoint(server: ServerSample, points: Sequence[Point]) -> list[tuple[float, float]]:
-    """List times and WAL positions, relative to now, since the start of the last completed checkpoint."""
+    """Return (time, WAL position) pairs from the start of the last completed checkpoint until now.
+
+    Both values are relative to the present, so they are negative or zero.
+    """
     start, redo = server.checkpoint_at - server.clock, server.redo_position - server.wal_position
     seen = ((p.at - points[-1].at, p.wal - server.wal_position) for p in points if p.wal is not None)
     return [(start, redo), *((at, wal) for at, wal in seen if start < at < 0 and redo <= wal <= 0), (0, 0)]
@@ -92,7 +99,7 @@ def observed_duration(points: Sequence[Point], server: ServerSample) -> float | 
     for after, before in pairwise(reversed(known)):
         if before.redo != after.redo and after.redo == server.redo_position:
             if (before.wal or 0) - server.redo_position >= NEARLY * target * _distance(server):
-                return longest  # it had to hurry
+                return longest  # WAL volume sped this checkpoint up, so its duration is not typical
             skew = known[-1].at - server.clock
             return min(longest, max(0.0, (before.at + after.at) / 2 - skew - server.checkpoint_at))
     return None

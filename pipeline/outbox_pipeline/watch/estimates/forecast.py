@@ -1,12 +1,13 @@
-"""How long until a slot is invalidated, and how long until the disk is full.
+"""Forecast the time until a slot is invalidated and until the disk is full.
 
 Both happen after a known number of bytes of WAL has been written, so the question is how fast WAL
-will be written. The rate follows patterns (nights, batches, full pages after each checkpoint):
+will be written. The rate follows patterns (quiet nights, batch jobs, full-page writes after each
+checkpoint). Each forecast has two values:
 
-expected  continues the bursts of the last half hour if they repeat, else replays the last day from the
-          present time of day. With no such pattern, it uses the higher of the present rate and the last
-          half hour's. A present rate far above every earlier one replaces the pattern.
-earliest  is the same with a margin, as long as the WAL follows the pattern. Otherwise it is the worst case
+expected  extrapolates any repeating bursts of the last half hour, or else assumes that yesterday repeats.
+          Without either pattern, it uses the current rate or the half-hour average, whichever is higher.
+          If the current rate is far above all earlier rates, it is used instead of the pattern.
+earliest  is `expected` less a safety margin while writes follow the pattern. Otherwise it is the worst case
           seen so far: the shortest time in which that much WAL was written in the last day or half hour.
 
 A slot is invalidated not when `safe_wal_size` reaches zero, but at the end of the next checkpoint
@@ -38,7 +39,7 @@ RECENT_SECONDS = 120.0
 LATELY_SECONDS = 60.0  # a shorter history shows no pattern
 SURGE = 1.5  # a present rate this many times above every past rate replaces the forecast
 SIMILAR = 1.25  # the last half hour and the same time yesterday may differ by this factor
-# The margins of `earliest`: the shares of the bytes that are left, and of the time that a pattern gives.
+# Safety factors for `earliest`, applied to the remaining bytes and to the predicted time.
 BYTES_MARGIN = 0.96
 TIME_MARGIN = 0.75
 HORIZON_DAYS = 400  # nothing that is further away is reported
@@ -51,26 +52,26 @@ class Rates:
     Covers the last day in five-minute steps, the last half hour in ten-second steps, and the current rate.
     """
 
-    buckets: tuple[Bucket, ...]  # oldest first, without those that were hardly watched
+    buckets: tuple[Bucket, ...]  # oldest first, excluding buckets with too little data
     recent: float | None  # bytes per second over the last two minutes
     seconds: float  # how much history this is computed from
     lately: tuple[float, ...] = ()  # bytes in each COARSE_SECONDS of the last half hour, oldest first
 
     @property
     def rate(self) -> float | None:
-        """The rate used for a history shorter than a day, in bytes per second."""
+        """The WAL rate to assume when there is less than a day of history, in bytes per second."""
         if self.recent is None or not self.lately:
             return self.recent
         return max(self.recent, sum(self.lately) / (len(self.lately) * COARSE_SECONDS))
 
     @property
     def whole_day(self) -> bool:
-        """Whether the history covers (nearly) a whole day, so that it can be replayed."""
+        """Whether the history covers enough of a day (90%) to be used as a daily pattern."""
         return self.seconds >= 0.9 * DAY_SECONDS
 
 
 def rates_of(buckets: Sequence[Bucket], points: Sequence[Point]) -> Rates:
-    """Compute the rates from the history. The newest points give the present rate."""
+    """Compute the WAL write rates from the history, taking the current rate from the newest points."""
     known = [p for p in points if p.wal is not None]
     recent = None
     if len(known) > 1:
@@ -85,7 +86,7 @@ def rates_of(buckets: Sequence[Bucket], points: Sequence[Point]) -> Rates:
 
 
 def _lately(known: Sequence[Point]) -> tuple[float, ...]:
-    """Return the WAL written in each ten seconds of the last half hour, interpolated between samples."""
+    """Return the WAL bytes per ten-second interval of the last half hour, interpolated between samples."""
     if not known or known[-1].at - known[0].at < LATELY_SECONDS:
         return ()
     end = known[-1].at
@@ -97,14 +98,20 @@ def _lately(known: Sequence[Point]) -> tuple[float, ...]:
 
 
 def _profile(buckets: Sequence[Bucket]) -> list[float]:
-    """Return the WAL written in each five minutes from the first to the last bucket; gaps get the mean."""
+    """Return the WAL bytes per five-minute interval, from the first bucket to the last.
+
+    Intervals without data are filled with the mean.
+    """
     rates = {b.number: b.bytes / b.seconds * BUCKET_SECONDS for b in buckets}
     mean = sum(rates.values()) / len(rates)
     return [rates.get(number, mean) for number in range(buckets[0].number, buckets[-1].number + 1)]
 
 
 def _bursts(rates: Rates) -> WalPattern | None:
-    """Return the cycle that repeats in the last half hour; None if there is none, or the load has risen."""
+    """Detect a repeating pattern in the last half hour of WAL writes.
+
+    Returns None if there is no pattern, or if the recent load is well above it.
+    """
     period = period_of(rates.lately)
     if period is None:
         return None
@@ -117,8 +124,11 @@ def _bursts(rates: Rates) -> WalPattern | None:
 
 
 def _day(rates: Rates) -> list[float]:
-    """Return the WAL of each five minutes of a day, from midnight UTC on; gaps get the mean."""
-    # The present five minutes are there twice; yesterday's are complete, and so come last.
+    """Return the WAL bytes per five-minute interval of a day, starting at midnight UTC.
+
+    Intervals without data are filled with the mean.
+    """
+    # The current interval also has a bucket from yesterday. Sorting lets the more complete bucket win.
     watched = sorted(rates.buckets, key=lambda bucket: bucket.seconds)
     known = {b.number % BUCKETS: b.bytes / b.seconds * BUCKET_SECONDS for b in watched}
     mean = sum(known.values()) / len(known)
@@ -128,7 +138,7 @@ def _day(rates: Rates) -> list[float]:
 def _pattern(rates: Rates, now: float, headroom: float) -> tuple[WalPattern, bool]:
     """Choose the pattern for forecasting the next `headroom` bytes of WAL.
 
-    The second value tells whether current WAL writes follow that pattern.
+    Returns the pattern and a flag that is true if current WAL writes match it.
     """
     bursts = _bursts(rates)
     if not rates.whole_day:
@@ -149,7 +159,7 @@ def _pattern(rates: Rates, now: float, headroom: float) -> tuple[WalPattern, boo
 
 
 def expected_seconds(rates: Rates, now: float, headroom: float) -> float | None:
-    """Return in how many seconds `headroom` bytes will probably be written.
+    """Return the expected number of seconds until `headroom` more bytes of WAL have been written.
 
     None if that cannot be estimated or is more than HORIZON_DAYS away.
     """
@@ -180,7 +190,7 @@ def earliest_seconds(rates: Rates, now: float, headroom: float) -> float | None:
 def _worst(profile: Sequence[float], headroom: float) -> float:
     """Return the length of the shortest window in which `headroom` bytes were written.
 
-    It is counted in steps of the profile, which is treated as a cycle.
+    `profile` holds the bytes written per interval and is treated as cyclic. The result is in intervals.
     """
     day = sum(profile)
     if day <= 0:
@@ -206,7 +216,7 @@ def _worst(profile: Sequence[float], headroom: float) -> float:
 def forecasts(
     buckets: Sequence[Bucket], points: Sequence[Point], sample: Sample, slot: Slot
 ) -> tuple[SecondsLeft, ...]:
-    """Forecast when this slot is invalidated and when the disk is full if nothing is consumed from now on."""
+    """Forecast the time until slot invalidation and until a full disk, assuming consumption stops now."""
     if not isinstance(sample.postgres, PostgresSample) or slot.lost or slot.wal_status is None:
         return ()
     server = sample.postgres.server
@@ -232,7 +242,9 @@ def forecasts(
 
 
 def _invalidation(rates: Rates, points: Sequence[Point], server: ServerSample, safe: int) -> SecondsLeft:
-    """Forecast the end of the first checkpoint after max_slot_wal_keep_size is exceeded.
+    """Forecast when the slot will be invalidated for exceeding max_slot_wal_keep_size.
+
+    This happens at the end of the first checkpoint after the limit is exceeded.
 
     Until a checkpoint's duration has been observed, assumes that a running checkpoint may end at any moment.
     Does not account for CHECKPOINT commands or restarts.
@@ -255,7 +267,10 @@ def _invalidation(rates: Rates, points: Sequence[Point], server: ServerSample, s
 
 
 def _idle_timeout(server: ServerSample, slot: Slot, rates: Rates) -> SecondsLeft | None:
-    """Forecast the checkpoint that invalidates a slot nobody uses (PostgreSQL 18, off by default)."""
+    """Forecast when idle_replication_slot_timeout will invalidate an inactive slot.
+
+    The setting exists from PostgreSQL 18 on and is off by default. Returns None if it does not apply.
+    """
     timeout = server.settings.idle_slot_timeout
     if timeout <= 0 or slot.active or slot.synced or slot.inactive_seconds is None:
         return None

@@ -1,9 +1,8 @@
-"""Decide from WAL positions whether WAL piles up behind a slot, and which transaction causes that.
+"""Detect whether a slot is accumulating WAL, and which open transaction is responsible.
 
-`restart_lsn` advances in steps: whenever the consumer has confirmed a list of running transactions, which the
-server logs about every 15 seconds (bgwriter.c, LOG_SNAPSHOT_INTERVAL_MS) and at checkpoints. So a slot is not
-in danger because its `restart_lsn` has not moved for a moment. How long a pause is acceptable depends on the
-time that is left.
+`restart_lsn` advances in steps, each time the consumer confirms a running-transactions record. The server
+logs such a record about every 15 seconds (bgwriter.c, LOG_SNAPSHOT_INTERVAL_MS) and at checkpoints, so short
+pauses are normal. The closer the slot is to invalidation or a full disk, the shorter the tolerated pause.
 """
 
 from __future__ import annotations
@@ -19,10 +18,10 @@ from outbox_pipeline.watch.thresholds import Thresholds
 from outbox_pipeline.watch.verdict import SecondsLeft
 
 SNAPSHOT_SECONDS = 20.0  # a transaction that is open for longer is in a list of running transactions
-STANDS_SECONDS = 30.0  # restart_lsn may stand still for this long, however short its steps are
-FIRST_STEP_SECONDS = 90.0  # the same if no step was seen yet: Connect stores offsets every minute by default
+STANDS_SECONDS = 30.0  # restart_lsn can stall for this long, even if it usually advances more often
+FIRST_STEP_SECONDS = 90.0  # used until an advance is observed: Connect stores offsets every minute by default
 PART = 3.0  # never wait for longer than a third of the time left
-STEPS = 1.25  # a restart_lsn that stands still for this many usual steps is stuck
+STEPS = 1.25  # restart_lsn counts as stuck after this multiple of its usual interval between advances
 
 
 @dataclass(frozen=True, slots=True)
@@ -34,7 +33,7 @@ class Pin:
 
 
 def nearest(ends: Sequence[SecondsLeft]) -> SecondsLeft | None:
-    """Return the forecast with the earliest possible time."""
+    """Return the forecast with the least time left in the worst case, or None if `ends` is empty."""
     return min(ends, key=lambda end: (end.earliest is None, end.earliest or 0.0), default=None)
 
 
@@ -48,7 +47,7 @@ def oldest_writer(postgres: PostgresSample) -> Holder | None:
 
 
 def restart_age(points: Sequence[Point], slot: Slot, retained: int, wal_rate: float | None) -> float:
-    """Return the minimum age of the WAL at restart_lsn, in seconds."""
+    """Return a lower bound on the age of the WAL at restart_lsn, in seconds."""
     restart, now = slot.restart_lsn, points[-1].at
     if restart is None:
         return 0.0
@@ -81,20 +80,20 @@ def pin_of(
     ends: Sequence[SecondsLeft],
     thresholds: Thresholds,
 ) -> Pin | None:
-    """Find the transaction that has held back a slot for long enough to be reported. Pure."""
+    """Find the transaction that has held back a slot's restart_lsn for long enough to be reported."""
     writer = oldest_writer(postgres)
     if writer is None or slot.lost:
         return None
     limit = young_limit(nearest(ends), thresholds)
     kept = restart_age(points, slot, retained, wal_rate)
     if limit >= thresholds.pinned:
-        kept = max(kept, thresholds.pinned)  # the rule decides by the bytes that it keeps
+        kept = max(kept, thresholds.pinned)  # not urgent, so the rule goes by retained bytes instead
     seconds = kept if writer.seconds is None else min(kept, writer.seconds)
     return Pin(writer, seconds) if seconds >= limit else None
 
 
 def usual_step(points: Sequence[Point]) -> float | None:
-    """Return the usual time between two moves of restart_lsn; None if fewer than two moves were seen."""
+    """Return the median seconds between advances of restart_lsn, or None if it advanced less than twice."""
     known = [point for point in points if point.restart is not None]
     moves = [after.at for before, after in pairwise(known) if after.restart != before.restart]
     steps = [after - before for before, after in pairwise(moves)]
@@ -102,9 +101,10 @@ def usual_step(points: Sequence[Point]) -> float | None:
 
 
 def standing_limit(points: Sequence[Point], standing: float, left: SecondsLeft | None) -> float:
-    """Return how many seconds the restart_lsn of a slot in use may stay the same before that is reported.
+    """Return how many seconds an active slot's restart_lsn can stall before the stall is reported.
 
-    At most half of the time that was left when it stopped moving.
+    `standing` is the length of the stall so far. The limit is at most half the time from the start of the
+    stall to the forecast slot invalidation or full disk (`left`).
     """
     step, earliest = usual_step(points), left.earliest if left else None
     least = FIRST_STEP_SECONDS if step is None else STANDS_SECONDS
@@ -116,7 +116,10 @@ def standing_limit(points: Sequence[Point], standing: float, left: SecondsLeft |
 
 
 def standing_seconds(points: Sequence[Point], slot: Slot, retained: int, wal_rate: float | None) -> float:
-    """Return how long restart_lsn has not moved; if no move was ever seen, the minimum age of its WAL."""
+    """Return the seconds since restart_lsn last advanced.
+
+    If no advance was observed, returns a lower bound on the age of the WAL at restart_lsn.
+    """
     present = points[-1]
     moved = [point for point in points if point.restart not in (None, present.restart)]
     if moved:
@@ -133,10 +136,10 @@ def left_of(
     standing: float,
     thresholds: Thresholds,
 ) -> SecondsLeft | None:
-    """Return the nearest forecast if WAL piles up, else None.
+    """Return the most urgent forecast in `ends` if the slot is accumulating WAL, otherwise None.
 
-    WAL piles up if the slot is not in use, is held back by a transaction, or keeps much WAL and does not
-    move.
+    A slot accumulates WAL if it is inactive, if a transaction holds it back, or if it has stalled while
+    retaining a significant amount.
     """
     end = nearest(ends)
     if slot is None or end is None:
@@ -154,10 +157,10 @@ def left_of(
 def other_slot(
     points: Sequence[Point], postgres: PostgresSample, ours: Slot | None, thresholds: Thresholds
 ) -> Slot | None:
-    """Find a slot that is not ours, keeps much more WAL than ours and does not advance.
+    """Find another slot that is stalled and retains much more WAL than this pipeline's slot.
 
-    A slot that keeps about as much WAL as ours is not returned: the same cause, such as an open transaction,
-    holds back both.
+    A slot that retains a similar amount is ignored, because both slots are then held back by the same cause,
+    such as an open transaction.
     """
     others = [
         slot

@@ -1,4 +1,4 @@
-"""The WAL that will be written from now on, as a pattern that repeats. Pure."""
+"""Model future WAL writes as a repeating pattern. Performs no I/O."""
 
 from __future__ import annotations
 
@@ -32,11 +32,11 @@ class WalPattern:
         return cls((0.0, *accumulate(steps)), step_seconds, elapsed)
 
     def bytes_after(self, seconds: float) -> float:
-        """Return how much is written in the next `seconds`."""
+        """Return the bytes of WAL that the pattern predicts for the next `seconds`."""
         return self._written(self.elapsed + seconds) - self._written(self.elapsed)
 
     def seconds_until(self, amount: float) -> float:
-        """Return in how many seconds `amount` bytes will have been written; infinite if nothing is."""
+        """Return the seconds until `amount` more bytes are written, or infinity if the rate is zero."""
         if amount <= 0:
             return 0.0
         if self.totals[-1] <= 0:
@@ -55,13 +55,16 @@ class WalPattern:
 
 
 def interpolated(xs: Sequence[float], ys: Sequence[float], x: float) -> float:
-    """Return the y at `x` on the line through the two nearest points. `xs` ascend; there are at least two."""
+    """Return the value at `x` by linear interpolation, or by extrapolation if `x` is out of range.
+
+    `xs` must be in ascending order and have at least two elements.
+    """
     right = min(max(bisect_right(xs, x), 1), len(xs) - 1)
     width = xs[right] - xs[right - 1]
     return ys[right - 1] + (x - xs[right - 1]) / width * (ys[right] - ys[right - 1]) if width else ys[right]
 
 
-@lru_cache(maxsize=1)  # `slots` asks for each slot of a server
+@lru_cache(maxsize=1)  # `outboxctl slots` repeats the same call for every slot
 def period_of(steps: tuple[float, ...]) -> int | None:
     """Return the period of a series in steps; None unless the series contains at least two cycles."""
     smooth = [before + after for before, after in pairwise(steps)]  # a burst may be split between two steps
@@ -70,7 +73,7 @@ def period_of(steps: tuple[float, ...]) -> int | None:
     best, period, diverged = CORRELATION, None, False
     for lag in range(1, min(len(steps) // 2, len(swings) - SHORTEST_OVERLAP) + 1):
         found = _correlation(swings[lag:], swings[:-lag])
-        diverged = diverged or found < 0  # before that, it only resembles itself because the lag is small
+        diverged = diverged or found < 0  # ignore the trivially high correlation at small lags
         if diverged and found > best:
             best, period = found, lag
     return period

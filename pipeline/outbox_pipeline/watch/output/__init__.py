@@ -1,1 +1,1 @@
-"""Present the assessment: terminal, JSON, HTTP, metrics, notifications and alert rules."""
+"""Output formats of the watch: terminal, JSON, HTTP, metrics, notifications and alert rules."""

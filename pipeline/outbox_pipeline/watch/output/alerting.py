@@ -1,4 +1,4 @@
-"""Fill the alert rules with a pipeline's names and limits."""
+"""Render the Prometheus alert rule templates with a pipeline's names and thresholds."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Draw a chart as SVG. Pure.
+"""Pure functions that render a chart as SVG.
 
 Every position is a percentage: the lines stretch with the page, while the labels keep their size.
 """
@@ -13,16 +13,16 @@ from datetime import UTC, datetime
 from outbox_pipeline.watch.output.charts import Chart, ChartForecast, Segment
 from outbox_pipeline.watch.rules.formatting import duration, size
 
-# The forecast has the time scale of the past, unless it would then take less or more of the width than this.
+# Minimum and maximum width of the forecast area. Within these bounds it uses the time scale of the history.
 FORECAST_PERCENT = (35.0, 45.0)
 TICK_MINUTES = (1, 2, 5, 10, 15, 30, 60)
-TICK_PERCENT = 9.0  # the least distance between two times on the axis; a narrow chart shows every second one
+TICK_PERCENT = 9.0  # minimum distance between time labels; a narrow chart shows every other label
 HEADROOM = 1.15
 
 
 @dataclass(frozen=True, slots=True)
 class _Plot:
-    """Converts times and values to percentages from the left and from the top."""
+    """Converts times and values to x and y coordinates, in percent from the top left corner."""
 
     chart: Chart
     now_x: float
@@ -36,7 +36,10 @@ class _Plot:
 
 
 def drawn(chart: Chart) -> str:
-    """Draw axes, lines, limit and forecast. The result contains no names, so nothing needs escaping."""
+    """Render a chart as an SVG element with its axes, lines, limit and forecast.
+
+    The markup contains no user-supplied names, so nothing needs escaping.
+    """
     plot = _Plot(chart, 100 - _forecast_percent(chart), HEADROOM * max(chart.peak, 2))
     shapes = [*_forecast(plot, chart.forecast)] if chart.forecast else []
     for index, series in enumerate(chart.series):
@@ -49,7 +52,7 @@ def drawn(chart: Chart) -> str:
 
 
 def legend_line(index: int) -> str:
-    """Draw a short piece of a chart's line. Lines differ in their dashes as well as in colour."""
+    """Return the SVG legend swatch for series `index`, in that series' colour and dash pattern."""
     return f'<svg class="swatch series{index}" aria-hidden="true"><path class="line" d="M1 5H23"/></svg>'
 
 
@@ -64,11 +67,15 @@ def _forecast_percent(chart: Chart) -> float:
 def _line(plot: _Plot, segment: Segment, index: int) -> str:
     path = "M" + "L".join(f"{plot.x(at)} {plot.y(value)}" for at, value in segment)
     area = "" if index else f'<path class="area" d="{path}V100H{plot.x(segment[0][0])}Z"/>'
-    return f'<g class="series{index}">{area}<path class="line" d="{path}h0"/></g>'  # h0: one point is a dot
+    return f'<g class="series{index}">{area}<path class="line" d="{path}h0"/></g>'  # h0 draws lone points
 
 
 def _forecast(plot: _Plot, forecast: ChartForecast) -> Iterator[str]:
-    """Draw the range from the present value to the limit, between the earliest and the expected time."""
+    """Yield the SVG paths of the forecast area.
+
+    The forecast is a wedge from the current WAL size to the limit, which it meets between the earliest and
+    the expected time. If there is no growth towards a limit to show, a vertical band marks that time range.
+    """
     share = min(1.0, forecast.earliest / forecast.expected) if forecast.expected else 0.0
     earliest_x = round(plot.now_x + (100 - plot.now_x) * share, 2)
     yield f'<path class="future" d="M{plot.now_x} 0H100V100H{plot.now_x}Z"/>'

@@ -1,4 +1,7 @@
-"""What the charts show, for the page and the terminal: WAL kept, events per second, lag. Pure."""
+"""Pure functions that compute chart data: retained WAL, events per second and consumer lag.
+
+The status page and the terminal view both use this data.
+"""
 
 from __future__ import annotations
 
@@ -19,16 +22,16 @@ from outbox_pipeline.watch.rules.relay import relayed
 from outbox_pipeline.watch.verdict import End
 
 GROUPS_SHOWN = 4
-SHORTEST_SECONDS = 60.0  # of the time axis
+SHORTEST_SECONDS = 60.0  # minimum span of the time axis
 RATE_SECONDS = 10.0  # statistics lag by up to a second, which distorts a rate over a shorter time
-GAP_STEPS = 4  # points that are this many usual steps apart are not joined: the watch did not run
+GAP_STEPS = 4  # a line breaks where points are more than this many typical sample intervals apart
 
 Segment: TypeAlias = Sequence[tuple[float, float]]  # times and values without a gap
 
 
 @dataclass(frozen=True, slots=True)
 class ChartSeries:
-    """One line of a chart, and its present value as text."""
+    """One line of a chart, and its current value as text."""
 
     name: str
     present: str
@@ -42,19 +45,19 @@ class ChartSeries:
 
 @dataclass(frozen=True, slots=True)
 class ChartLimit:
-    """The WAL at which the slot is lost or the disk is full."""
+    """The amount of retained WAL at which the slot is invalidated or the disk is full."""
 
     label: str
     bytes: int
-    used: float | None  # the share of it that is kept now
+    used: float | None  # retained WAL as a fraction of the limit
 
 
 @dataclass(frozen=True, slots=True)
 class ChartForecast:
-    """In how many seconds the slot is lost or the disk is full."""
+    """An estimate of the seconds left until the slot is invalidated or the disk is full."""
 
     sentence: str
-    piling_up: bool  # False: it applies only if the connector stops
+    piling_up: bool  # if False, the forecast applies only if the connector stops
     end: End
     earliest: float
     expected: float
@@ -64,7 +67,7 @@ class ChartForecast:
 
 @dataclass(frozen=True, slots=True)
 class Chart:
-    """Lines over the time from `start` to `now`, in epoch seconds."""
+    """A time series chart that covers `start` to `now`, both in epoch seconds."""
 
     title: str
     start: float
@@ -82,7 +85,7 @@ class Chart:
 
 
 def charts_of(answer: Assessment, period: TrendPeriod = HOURS) -> list[Chart]:
-    """List the charts that apply to a pipeline. They begin with the first sample within the period."""
+    """Build the charts for a pipeline, starting at the first sample within `period`."""
     facts, now = answer.facts, answer.facts.sample.at
     points = [point for point in answer.trend if point.at >= now - period.seconds]
     start = min([now - SHORTEST_SECONDS, *(point.at for point in points)])
@@ -164,7 +167,7 @@ def _rate_series(name: str, present: float | None, counters: Sequence[Segment]) 
 
 
 def _per_second(counter: Segment) -> Iterator[tuple[float, float]]:
-    """Turn a counter into rates. There is no rate across a reset of the counter."""
+    """Yield (time, rate per second) pairs from counter readings, skipping counter resets."""
     base = 0
     for index, (at, value) in enumerate(counter):
         if index and value < counter[index - 1][1]:
@@ -176,7 +179,7 @@ def _per_second(counter: Segment) -> Iterator[tuple[float, float]]:
 
 
 def _lags(facts: Facts, points: Sequence[TrendPoint]) -> list[ChartSeries]:
-    """Return a line for each group, the highest first."""
+    """Return a lag series for each consumer group, sorted by peak lag in descending order."""
     present = {group.group.name: count(group.lag, "record") for group in facts.groups}
 
     def series(name: str) -> ChartSeries:
@@ -186,7 +189,7 @@ def _lags(facts: Facts, points: Sequence[TrendPoint]) -> list[ChartSeries]:
 
 
 def _segments(points: Sequence[TrendPoint], value: Callable[[TrendPoint], int | None]) -> list[Segment]:
-    """Split the values wherever a server was not seen or the watch did not run."""
+    """Split a series into continuous segments, breaking at missing values and pauses in sampling."""
     usual = median_low([after.at - before.at for before, after in pairwise(points)] or [0.0])
     longest = GAP_STEPS * max(usual, MINUTES.step_seconds)
     segments: list[list[tuple[float, float]]] = [[]]

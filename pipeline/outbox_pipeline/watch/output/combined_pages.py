@@ -1,4 +1,7 @@
-"""Serve several pipelines on one port: an index, the metrics of all, and each one below /pipelines/NAME/."""
+"""Serve the status of several pipelines on one HTTP port.
+
+The index page and /metrics cover all pipelines. Each pipeline's own pages are under /pipelines/NAME/.
+"""
 
 from __future__ import annotations
 
@@ -20,13 +23,19 @@ _PATHS = b"try / /metrics /healthz /readyz /status.json /pipelines/NAME/\n"
 
 @dataclass(frozen=True, slots=True)
 class CombinedPages:
-    """The status pages keyed by pipeline name, and the error for each definition file that is not watched."""
+    """The HTTP request handler for a watch that monitors several pipelines.
+
+    `sites` maps pipeline names to their pages. `errors` maps each unwatched definition file to its error.
+    """
 
     sites: Mapping[str, StatusPages]
     errors: Mapping[str, OutboxError]
 
     def reply(self, path: str) -> Reply:
-        """Build the response for a path. A probe passes if it passes for at least one pipeline."""
+        """Build the response for a path.
+
+        /healthz and /readyz succeed if they succeed for at least one pipeline.
+        """
         if (found := _OF_ONE.fullmatch(path)) and found[1] in self.sites:
             return self.sites[found[1]].reply(found[2])
         match path:

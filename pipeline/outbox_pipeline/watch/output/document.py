@@ -1,4 +1,7 @@
-"""The status as a JSON document. Users build on it, so fields may be added but never renamed."""
+"""Build the JSON status document.
+
+The format is a public interface: fields can be added but must never be renamed.
+"""
 
 from __future__ import annotations
 
@@ -17,7 +20,7 @@ from outbox_pipeline.watch.verdict import SecondsLeft, Verdict
 
 
 def status(facts: Facts, verdict: Verdict) -> dict[str, Any]:
-    """Build the whole document: the verdict first, then the stages in the order an event passes them."""
+    """Build the status document: the verdict, followed by the state of each pipeline stage."""
     return {
         "pipeline": facts.names.pipeline,
         "at": facts.sample.at,
@@ -59,7 +62,11 @@ def _shard(number: int, verdict: Verdict) -> dict[str, Any]:
 
 
 def _arrival(facts: Facts) -> dict[str, Any] | None:
-    """Return what is proven about events by their ids, and what was counted; times are epoch seconds."""
+    """Build the `arrival` section, which shows whether events are reaching Kafka.
+
+    The section contains the results of looking up event ids in Kafka, and the counts of inserted rows and
+    arrived records. Timestamps are epoch seconds. Returns None if the sample has no lookup results.
+    """
     proof, counted = facts.sample.proof, balance(facts)
     if proof is None:
         return None
@@ -83,7 +90,10 @@ def _webhooks(facts: Facts) -> list[dict[str, Any]] | None:
 
 
 def _tick(facts: Facts) -> dict[str, Any]:
-    """Return whether ticks are wanted, whether they may be sent (None: not known), and if not, why."""
+    """Build the `tick` section, which shows whether heartbeat messages are configured and allowed.
+
+    `allowed` is None if unknown. If it is False, `why_not` gives the reason.
+    """
     reason = facts.sample.no_tick
     return {
         "wanted": bool(facts.names.ticker),
@@ -93,7 +103,7 @@ def _tick(facts: Facts) -> dict[str, Any]:
 
 
 def finding(found: Finding) -> dict[str, Any]:
-    """Return the JSON of a finding that is less urgent than the verdict."""
+    """Convert a finding to an entry of the status document's `findings` list."""
     return {
         "key": found.code,
         "severity": found.severity.value,
@@ -104,7 +114,7 @@ def finding(found: Finding) -> dict[str, Any]:
 
 
 def left(seconds: SecondsLeft | None) -> dict[str, Any] | None:
-    """Return the JSON of a forecast: how long until the slot is invalidated or the disk is full."""
+    """Convert a forecast of the time until slot invalidation or a full disk to a JSON object."""
     if seconds is None:
         return None
     return {
@@ -178,7 +188,7 @@ def _connector(facts: Facts) -> dict[str, Any] | None:
 
 
 def _publisher(facts: Facts) -> str | None:
-    """Return who publishes; None if PostgreSQL has never been seen."""
+    """Return the current publisher, "relay" or "connector", or None if PostgreSQL was never sampled."""
     if facts.postgres is None and all(point.relayed is None for point in facts.sample_past):
         return None
     return "relay" if relayed(facts) else "connector"
@@ -201,7 +211,7 @@ def _relay(facts: Facts) -> dict[str, Any] | None:
 
 
 def _rabbitmq(facts: Facts) -> dict[str, Any] | None:
-    """Return the state of the exchange; None if events go to Kafka or the broker was not seen."""
+    """Return the state of the exchange; None if events go to Kafka or the broker could not be sampled."""
     broker, relay = facts.rabbitmq, facts.postgres.relay if facts.postgres else None
     if broker is None:
         return None
@@ -270,7 +280,10 @@ def _server(facts: Facts) -> dict[str, Any] | None:
 def slot_row(
     postgres: PostgresSample, slot: Slot, ours: bool, ends: Mapping[str, Any] | None
 ) -> dict[str, Any]:
-    """Return the JSON of one slot of the server: its state, and how much WAL and which xids it holds back."""
+    """Describe a replication slot as a JSON object, including its retained WAL and xmin ages.
+
+    `ours` is True if the slot belongs to this pipeline. `ends` is its forecast, as returned by `left`.
+    """
     holder = next((s for s in postgres.senders if s.pid == slot.active_pid), None)
     return {
         "name": slot.name,

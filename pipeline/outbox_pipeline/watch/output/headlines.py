@@ -1,4 +1,4 @@
-"""Each verdict as a sentence, and the kind of stage that it is about."""
+"""Map each verdict to a one-sentence headline and to the pipeline stage it concerns."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ _BY_STAGE: dict[str, dict[str, str]] = {
         VerdictKey.POSTGRES_UNREACHABLE: "PostgreSQL cannot be reached",
     },
     "slot": {
-        VerdictKey.SHARDS_DIFFER: "The live shards are not those of the definition",
+        VerdictKey.SHARDS_DIFFER: "The live shards differ from the definition",
         VerdictKey.RESHARD_UNFINISHED: "A change of the number of shards is unfinished",
         VerdictKey.SLOT_LOST: "The replication slot is lost",
         VerdictKey.SLOT_MISSING: "The replication slot does not exist",
@@ -43,7 +43,7 @@ _BY_STAGE: dict[str, dict[str, str]] = {
     },
     "exchange": {
         VerdictKey.RABBITMQ_UNREACHABLE: "RabbitMQ cannot be reached",
-        VerdictKey.RABBITMQ_BLOCKED: "An alarm of RabbitMQ blocks the relay",
+        VerdictKey.RABBITMQ_BLOCKED: "A RabbitMQ alarm blocks the relay",
         VerdictKey.EXCHANGE_UNWRITABLE: "The relay cannot publish to the exchange",
         VerdictKey.EVENTS_UNROUTABLE: "Some events have reached no queue",
     },

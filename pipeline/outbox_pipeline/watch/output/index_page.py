@@ -1,4 +1,4 @@
-"""The page that lists several pipelines, the worst first, and leads to the page of each. Pure."""
+"""Pure functions that render the index page, which links to each pipeline, most severe first."""
 
 from __future__ import annotations
 
@@ -13,12 +13,12 @@ from outbox_pipeline.watch.output.page import badge, html_document, html_text
 
 
 def page(answers: Sequence[Assessment], errors: Mapping[str, OutboxError]) -> str:
-    """Write the whole page."""
+    """Render the index page as a complete HTML document."""
     return html_document(overview.summary(answers, len(errors)), fragment(answers, errors))
 
 
 def fragment(answers: Sequence[Assessment], errors: Mapping[str, OutboxError]) -> str:
-    """Write the part of the page that is updated."""
+    """Render the HTML fragment that the index page refreshes periodically."""
     title = overview.summary(answers, len(errors))
     rows = [_not_watched(error.in_file(file)) for file, error in errors.items()]
     rows += map(_pipeline, overview.worst_first(answers))

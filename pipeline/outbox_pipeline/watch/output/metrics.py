@@ -1,7 +1,8 @@
-"""The last assessment as Prometheus metrics. A scrape reads memory and sends no request to any server.
+"""Expose the latest assessment of a pipeline as Prometheus metrics.
 
-Every series that an alert rule uses exists from the first sample on and never disappears: a metric that
-vanished with a lost slot would resolve its own alert.
+Scrapes are served from memory and do not query any server. Every series used by an alert rule is exported
+continuously from the first sample on. Otherwise, a series that disappeared when the slot was lost would
+wrongly resolve its alert.
 """
 
 from __future__ import annotations
@@ -24,7 +25,7 @@ from outbox_pipeline.watch.verdict import End, VerdictKey, rank
 
 SOURCES = ("postgres", "connect", "kafka")
 BOUNDS = ("earliest", "expected")
-# With several shards, the metrics whose names begin like this have the label `shard`.
+# With several shards, metrics with these name prefixes get a `shard` label.
 PER_SHARD = re.compile(
     r"outbox_(verdict|finding|time_left|reserve|slot|events|oldest_event|connector|commit)"
 )
@@ -43,7 +44,7 @@ def combined_exposition(watches: Iterable[tuple[Assessment | None, WatchCounts]]
 
 
 class _MergingCollector(Collector):
-    """Joins the metrics of the same name, because the text format allows each name only once."""
+    """Merges metric families that share a name, because the text format allows each name only once."""
 
     def __init__(self, collectors: Iterable[Collector]) -> None:
         self._collectors = collectors
@@ -58,7 +59,7 @@ class _MergingCollector(Collector):
 
 
 class _AssessmentCollector(Collector):
-    """Gives the metrics of one assessment to a Prometheus registry."""
+    """A Prometheus collector for one pipeline's assessment and watch counters."""
 
     def __init__(self, answer: Assessment | None, counts: WatchCounts) -> None:
         self._answer, self._counts = answer, counts
@@ -96,7 +97,7 @@ PIPELINE = ("pipeline",)
 
 
 def _gauges(pipeline: str, *gauges: tuple[str, str, Number]) -> Iterator[Metric]:
-    """Yield one gauge with one series for each value; a value of None is left out."""
+    """Yield a gauge for each (name, help text, value) tuple whose value is not None."""
     for name, text, value in gauges:
         if value is not None:
             family = GaugeMetricFamily(name, text, labels=PIPELINE)
@@ -160,14 +161,17 @@ def _verdict(answer: Assessment) -> Iterator[Metric]:
     unseen = {source.source for source in verdict.unseen}
     for source in ("postgres", "rabbitmq") if answer.facts.names.exchange else SOURCES:
         if source in unseen or not any(gone.source == source for gone in answer.facts.sample.unseen):
-            up.add_metric([pipeline, source], float(source not in unseen))  # none for a server not needed now
+            up.add_metric([pipeline, source], float(source not in unseen))  # omitted for unneeded servers
     if answer.facts.sample.webhooks is not None:
         up.add_metric([pipeline, "webhooks"], float("webhooks" not in unseen))
     yield up
 
 
 def _time_left(facts: Facts) -> Iterator[Metric]:
-    """Yield the seconds until the slot is lost or the disk is full; +Inf if neither can be foreseen."""
+    """Yield gauges for the seconds left until the slot is lost or the disk is full.
+
+    The value is +Inf if there is no forecast.
+    """
     left = GaugeMetricFamily(
         "outbox_time_left_seconds",
         "Time until events may be lost at the present rate.",
@@ -206,7 +210,7 @@ def _slot(facts: Facts) -> Iterator[Metric]:
         ("outbox_slot_unconfirmed_bytes", "WAL that the consumer has not confirmed.", facts.unconfirmed),
         (
             "outbox_slot_safe_wal_bytes",
-            "safe_wal_size: WAL that may be written until the slot may be lost.",
+            "safe_wal_size: WAL that can be written before the slot is at risk of being lost.",
             kept.safe_wal_bytes if kept else None,
         ),
         ("outbox_slot_standing_seconds", "Time since confirmed_flush_lsn moved.", facts.confirmed_still),
@@ -249,20 +253,20 @@ def _outbox(facts: Facts) -> Iterator[Metric]:
 
 
 def _events(facts: Facts) -> Iterator[Metric]:
-    """Yield what the search for events in Kafka by their ids has shown."""
+    """Yield metrics for the events looked up in Kafka by id: found, missing and pending."""
     proof, pipeline = facts.sample.proof, facts.names.pipeline
     if proof is None:
         return
     for name, text, count in (
         ("proven", "Events that were looked for in Kafka and found.", proof.proven),
-        ("missed", "Events that the slot had confirmed but that were in no topic.", proof.missed),
+        ("missed", "Events that the slot had confirmed but that were not found in Kafka.", proof.missed),
     ):
         family = CounterMetricFamily(f"outbox_events_{name}", text, labels=PIPELINE)
         family.add_metric([pipeline], count)
         yield family
     yield from _gauges(
         pipeline,
-        ("outbox_events_missing", "Events looked for that are in no topic now.", float(proof.missing)),
+        ("outbox_events_missing", "Checked events currently missing from Kafka.", float(proof.missing)),
         ("outbox_events_pending", "Events that are still being looked for.", float(proof.pending)),
         (
             "outbox_events_last_proven_timestamp_seconds",

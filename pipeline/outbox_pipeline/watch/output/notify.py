@@ -20,8 +20,8 @@ from outbox_pipeline.watch.verdict import Verdict, VerdictKey
 
 SETTLE_SECONDS = 10.0  # a verdict must last this long before it is reported
 REPEAT_SECONDS = 4 * 3600.0  # a fault that persists is reported again after this time
-STORM_SECONDS = 60.0  # between two messages, unless it gets worse
-NOTICE_SHARE = 0.1  # another critical verdict does not wait for longer than this part of the time left
+STORM_SECONDS = 60.0  # minimum time between notifications, unless the severity rises to critical
+NOTICE_SHARE = 0.1  # a new critical verdict is delayed by at most this fraction of its time left
 COMMAND_SECONDS = 30.0
 WEBHOOK_SECONDS = 10.0
 
@@ -39,7 +39,7 @@ class NotificationState:
 
 @dataclass(frozen=True, slots=True)
 class Notice:
-    """A notification: the present verdict, and the one reported before."""
+    """A notification to send, with the current verdict and the previously reported verdict."""
 
     now: Verdict
     before: VerdictKey | None
@@ -49,7 +49,9 @@ class Notice:
 def decide(
     state: NotificationState, at: float, verdict: Verdict, *, repeat_seconds: float = REPEAT_SECONDS
 ) -> tuple[NotificationState, Notice | None]:
-    """Decide whether to send a notification. Pure; call it with every verdict.
+    """Return the updated state and the notification to send, which is None if none is due.
+
+    Call this function with every verdict. It has no side effects.
 
     A verdict is reported once it has lasted SETTLE_SECONDS, and no sooner than STORM_SECONDS after the last
     notification. A critical verdict skips both waits if it is worse than the last one reported, or if little
@@ -77,7 +79,11 @@ def decide(
 
 
 def _cannot_wait(verdict: Verdict, quiet_seconds: float) -> bool:
-    """Tell whether the time since the last notification is at least a tenth of the verdict's time left."""
+    """Return whether a verdict is too urgent to delay its notification any longer.
+
+    It is too urgent once `quiet_seconds`, the time since the last notification, reaches a tenth of the time
+    left until events may be lost.
+    """
     left = verdict.seconds_left.earliest if verdict.seconds_left else None
     return left is not None and quiet_seconds >= left * NOTICE_SHARE
 
@@ -104,7 +110,7 @@ def document(notice: Notice, status: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def text(notice: Notice, pipeline: str) -> str:
-    """Write the notification for people, in one or two lines."""
+    """Format a notification as one or two lines of human-readable text."""
     verdict = notice.now
     again = "still " if notice.repeated else ""
     first = f"[{verdict.severity.value}] pipeline {pipeline}: {again}{verdict.key.value}: "
@@ -113,9 +119,9 @@ def text(notice: Notice, pipeline: str) -> str:
 
 
 def run_command(command: str, content: Mapping[str, Any]) -> None:
-    """Run a shell command with the document on its standard input.
+    """Run a shell command, passing `content` as JSON on its standard input.
 
-    Raises Failed if it fails or takes longer than 30 s; then it is ended.
+    Raises Failed if the command exits with a non-zero status or is killed after the 30 s timeout.
     """
     try:
         done = subprocess.run(
@@ -134,13 +140,16 @@ def run_command(command: str, content: Mapping[str, Any]) -> None:
 
 
 def check_webhook(url: str) -> str:
-    """Return the URL if it is valid. The UsageError does not contain the URL, which may hold a token."""
+    """Validate a webhook URL and return it unchanged.
+
+    Raises UsageError if the URL is invalid. The message omits the URL, which may contain a token.
+    """
     try:
         split = urlsplit(url)
         usable = split.scheme in ("http", "https") and bool(split.hostname) and split.port != 0
     except ValueError:
         usable = False
-    # urllib can use none of these, and would repeat the token or the password in its error.
+    # urllib would reject these URLs too, but its error message would leak the token or password.
     if not usable or not re.fullmatch("[!-~]+", url) or "@" in split.netloc:
         remedy = "write it in ASCII, without spaces and without user:password@"
         raise UsageError("this is not an http:// or https:// address", where="--notify", remedy=remedy)

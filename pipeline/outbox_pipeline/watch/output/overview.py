@@ -1,4 +1,4 @@
-"""Several pipelines at a glance, the worst first: table rows, a summary and a JSON document. Pure."""
+"""Pure functions that summarize several pipelines as table rows, one line of text or JSON."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ HEADER = ("PIPELINE", "SEVERITY", "VERDICT", "WAL KEPT", "TIME LEFT", "CAUSE")
 
 
 def worst_first(answers: Iterable[Assessment]) -> list[Assessment]:
-    """Order by severity, then by the time until events may be lost, then by name."""
+    """Sort assessments by descending severity, then by the time until events may be lost, then by name."""
     return sorted(
         answers, key=lambda one: (-rank(one.verdict.severity), _seconds_left(one), one.facts.names.pipeline)
     )
@@ -30,7 +30,10 @@ def _seconds_left(answer: Assessment) -> float:
 
 
 def row(answer: Assessment) -> tuple[str, ...]:
-    """Return the cells under HEADER. A pipeline that needs no attention has no cause."""
+    """Return a pipeline's table row, with the columns in HEADER.
+
+    The cause column is empty if the severity is ok.
+    """
     facts, verdict, left = answer.facts, answer.verdict, _seconds_left(answer)
     return (
         facts.names.pipeline,
@@ -51,7 +54,7 @@ def summary(answers: Sequence[Assessment], unknown: int) -> str:
 
 
 def statuses(answers: Iterable[Assessment], errors: Mapping[str, OutboxError]) -> dict[str, Any]:
-    """Build the JSON document: the status of each pipeline, and why other files have none."""
+    """Build a JSON document with each pipeline's status and the error of each failed definition file."""
     return {
         "pipelines": [document.status(answer.facts, answer.verdict) for answer in worst_first(answers)],
         "errors": error_documents(errors),

@@ -1,7 +1,7 @@
-"""The status page: the verdict, charts of the last hours, and the stages. Pure: an assessment in, HTML out.
+"""Pure functions that render the HTML status page: verdict, history charts and pipeline stages.
 
-The page needs no script to be readable and loads nothing from elsewhere. With scripts it updates itself in
-place; without them the browser reloads it. Its links are relative, so it can be served under any prefix.
+The page loads no external resources. With JavaScript it updates in place. Without JavaScript the browser
+reloads it periodically. Links are relative, so the page can be served under any path prefix.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ CHANGES_SHOWN = 10
 _STYLE = resources.files(__package__).joinpath("page.css").read_text("utf-8")
 _SCRIPT = resources.files(__package__).joinpath("page.js").read_text("utf-8")
 
-# The outline and the sign of each icon. They tell severities apart without colour.
+# SVG paths for each icon's outline and inner symbol. The shapes distinguish severities without colour.
 _CIRCLE = "M10 1a9 9 0 1 0 0 18a9 9 0 1 0 0-18Z"
 _ICONS = {
     Severity.OK: (_CIRCLE, "M6 10.3l2.8 2.8l5.2-5.6"),
@@ -55,13 +55,16 @@ ALLOWS = (
 
 
 def page(answer: Assessment | None, changes: Sequence[VerdictChange], *, recent: bool = False) -> str:
-    """Write the whole page. With `recent` its charts show the last minutes instead of the last hours."""
+    """Render the status page as a complete HTML document.
+
+    If `recent` is set, the charts cover the last few minutes instead of the last few hours.
+    """
     body = fragment(answer, changes, recent=recent)
     return html_document(_title(answer), body, source="recent-fragment" if recent else "fragment")
 
 
 def html_document(title: str, body: str, *, source: str = "fragment") -> str:
-    """Wrap HTML in a document that replaces it regularly with what the relative URL `source` returns."""
+    """Wrap `body` in an HTML document that periodically reloads it from the relative URL `source`."""
     return (
         '<!doctype html><html lang="en"><head><meta charset="utf-8">'
         '<meta name="viewport" content="width=device-width,initial-scale=1">'
@@ -74,7 +77,7 @@ def html_document(title: str, body: str, *, source: str = "fragment") -> str:
 
 
 def fragment(answer: Assessment | None, changes: Sequence[VerdictChange], *, recent: bool = False) -> str:
-    """Write the part of the page that is updated."""
+    """Render the HTML fragment that the status page refreshes periodically."""
     if answer is None:
         return '<section class="card verdict unseen"><h1>The watch is waiting for a sample</h1></section>'
     charts = "".join(map(_chart, charts_of(answer, MINUTES if recent else HOURS)))
@@ -86,12 +89,12 @@ def fragment(answer: Assessment | None, changes: Sequence[VerdictChange], *, rec
 
 
 def badge(severity: Severity) -> str:
-    """Write a severity as an icon and a word."""
+    """Render a severity as an HTML badge with an icon and a label."""
     return f'<span class="badge {severity.value}">{_icon(severity)}{severity.value}</span>'
 
 
 def html_text(text: str) -> str:
-    """Escape a text for an element or a quoted attribute."""
+    """Escape text for use in HTML content or a quoted attribute value."""
     return html.escape(escaped(text))
 
 
@@ -161,7 +164,7 @@ def _chart(chart: Chart) -> str:
 
 
 def _stages(answer: Assessment) -> str:
-    """Draw the stages from top to bottom; each group branches off the topic that it reads."""
+    """Render the pipeline stages as an HTML list, with consumer groups nested under their topics."""
     items = []
     for stage in stages.judged(answer):
         if stage.depth < stages.READER_DEPTH:

@@ -1,4 +1,7 @@
-"""Metrics about the relay. Once a relay has been set up they exist, whoever publishes at present."""
+"""Prometheus metrics for the relay.
+
+Once the relay is set up, its metrics are exported even while the connector is the publisher.
+"""
 
 from __future__ import annotations
 
@@ -13,7 +16,10 @@ LABELS = ("pipeline",)
 
 
 def collected(facts: Facts) -> Iterator[Metric]:
-    """Yield who publishes, and what is known about the relay; unknown values are left out."""
+    """Yield gauges for the relay's state, including whether it is the current publisher.
+
+    Gauges with unknown values are omitted.
+    """
     relay = facts.postgres.relay if facts.postgres else None
     known = [("outbox_relay_publishes", "1 if the relay publishes the outbox.", float(relayed(facts)))]
     if relay is not None and relay.set_up:
@@ -38,7 +44,7 @@ def collected(facts: Facts) -> Iterator[Metric]:
 
 
 def of_queues(facts: Facts) -> Iterator[Metric]:
-    """Yield the depth and the consumers of the queues that are bound to the exchange, if they are known."""
+    """Yield message and consumer counts, where known, for the queues bound to the RabbitMQ exchange."""
     if facts.rabbitmq is None or facts.rabbitmq.queues is None:
         return
     labels = (*LABELS, "queue")

@@ -1,4 +1,7 @@
-"""Serve the last assessment over HTTP: metrics, health, JSON and a page. A request samples no server."""
+"""Serve the latest assessment over HTTP as metrics, health probes, JSON and an HTML page.
+
+Requests are answered from memory and do not query the monitored servers.
+"""
 
 from __future__ import annotations
 
@@ -19,7 +22,10 @@ METRICS = "text/plain; version=0.0.4; charset=utf-8"
 
 @dataclass(frozen=True, slots=True)
 class StatusPages:
-    """The paths that are served. An assessment older than `stale_seconds` means that the watch is stuck."""
+    """The HTTP request handler for one pipeline's status endpoints.
+
+    /healthz fails if the latest assessment is older than `stale_seconds`, which indicates a stuck watch.
+    """
 
     state: AssessmentLog
     counts: Callable[[], WatchCounts]
@@ -50,7 +56,7 @@ class StatusPages:
 
 
 def health_reply(good: bool, word: str) -> Reply:
-    """Build the response to a probe: 200 and the word, or 503."""
+    """Build a health probe response: 200 with the body `word` if `good`, otherwise 503."""
     status = HTTPStatus.OK if good else HTTPStatus.SERVICE_UNAVAILABLE
     return Reply(status, PLAIN, f"{word}\n".encode() if good else f"not {word}\n".encode())
 
@@ -60,13 +66,16 @@ def _json(content: object) -> bytes:
 
 
 class ServedPaths(Protocol):
-    """The pages of one pipeline, or of several."""
+    """The request handler interface of StatusServer, implemented by StatusPages and CombinedPages."""
 
     def reply(self, path: str) -> Reply: ...
 
 
 class StatusServer(HttpPort):
-    """The HTTP port of the watch. Raises Failed if it cannot listen."""
+    """The HTTP server behind `outboxctl watch --serve`.
+
+    The constructor raises Failed if it cannot listen on the address.
+    """
 
     def __init__(self, site: ServedPaths, host: str, port: int) -> None:
         try:
@@ -75,5 +84,5 @@ class StatusServer(HttpPort):
             raise Failed(
                 f"cannot listen on {host}:{port}: {error.strerror or error}",
                 where="--serve",
-                remedy="take another port, or stop what listens there",
+                remedy="use another port, or stop the process that is listening on this one",
             ) from error

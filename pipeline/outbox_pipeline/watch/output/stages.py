@@ -1,4 +1,4 @@
-"""The stages that an event passes, drawn as a tree of text: table, slot, connector, topics, groups."""
+"""Build the pipeline's stages (table, slot, connector, topics, groups) and render them as a text tree."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ from outbox_pipeline.watch.verdict import Unseen, rank
 TOPICS_SHOWN = 12
 TOPIC_DEPTH = 3
 READER_DEPTH = 4
-HARD_SPACE = "\xa0"  # at which a line must not be broken
+HARD_SPACE = "\xa0"  # non-breaking space
 
 
 @dataclass(frozen=True, slots=True)
@@ -38,7 +38,7 @@ class Stage:
     name: str
     state: str
     numbers: str
-    severity: Severity | None = Severity.OK  # of its own state; None: not seen
+    severity: Severity | None = Severity.OK  # of this stage alone; None if it could not be sampled
 
 
 def stages_of(facts: Facts) -> list[Stage]:
@@ -47,9 +47,10 @@ def stages_of(facts: Facts) -> list[Stage]:
 
 
 def tree(facts: Facts) -> list[Stage]:
-    """List the stages as a tree: a group comes below each topic it reads, with its lag there.
+    """List the stages in tree order, with consumer groups nested under the topics they read.
 
-    A group that has read nothing yet comes after the topics, at their level, since it may read any of them.
+    Each nested entry shows the group's lag on that topic. A group that has not read anything yet is listed
+    after the topics, at the same depth, because its topics are unknown.
     """
     groups = _groups(facts)
     found = [_table(facts), *_publishers(facts)]
@@ -70,7 +71,7 @@ def judged(answer: Assessment) -> list[Stage]:
 
     def raised(stage: Stage) -> Stage:
         about = [severity for key, severity in findings if STAGE_KINDS.get(key) == stage.kind]
-        if not about or stage.kind == "group":  # each group has been judged by itself
+        if not about or stage.kind == "group":  # each group already has its own severity
             return stage
         return replace(stage, severity=max(stage.severity or Severity.OK, *about, key=rank))
 
@@ -78,7 +79,7 @@ def judged(answer: Assessment) -> list[Stage]:
 
 
 def omitted(facts: Facts) -> str:
-    """Say how many topics are not among the stages; empty if all are."""
+    """Return "and N more topics" if there are more than TOPICS_SHOWN, otherwise an empty string."""
     topics = {topic for topic, _ in facts.kafka.ends} if facts.kafka else facts.names.topics
     more = len(topics) - TOPICS_SHOWN
     return f"and {count(more, 'more topic')}" if more > 0 else ""
@@ -91,7 +92,11 @@ def lines(facts: Facts, width: int | None = None) -> list[str]:
 
 
 def blocks(found: list[Stage], width: int | None) -> list[list[str]]:
-    """Draw each stage as one line of aligned columns, or as several lines if that is wider than `width`."""
+    """Render the stages and return a list of text lines for each stage.
+
+    Each stage is one line of aligned columns. If any line would exceed `width`, all stages use a multi-line
+    layout instead.
+    """
     labels = [f"{_branch(found, place)}{s.kind} {escaped(s.name)}" for place, s in enumerate(found)]
     names = max(map(cell_len, labels))
     states = max(cell_len(stage.state) for stage in found)
@@ -105,7 +110,7 @@ def blocks(found: list[Stage], width: int | None) -> list[list[str]]:
 
 
 def _branch(found: list[Stage], place: int) -> str:
-    """Draw the branches in front of a stage's name."""
+    """Return the tree-drawing prefix for the stage at index `place`."""
     depth = found[place].depth
     if depth == 0:
         return ""
@@ -114,7 +119,7 @@ def _branch(found: list[Stage], place: int) -> str:
 
 
 def _goes_on(found: list[Stage], place: int, level: int) -> bool:
-    """Whether a later stage belongs to the same branch at this level."""
+    """Return whether the tree's vertical line at depth `level` continues below the stage at `place`."""
     for later in found[place + 1 :]:
         if later.depth <= level:
             return later.depth == level
@@ -192,7 +197,10 @@ def _exchange(facts: Facts) -> Iterator[Stage]:
 
 
 def _absent(depth: int, kind: str, name: str, sample: object) -> Stage:
-    """Return the stage of an object that is not in the sample of its server."""
+    """Return a placeholder stage for an object that was not found.
+
+    Its state is "not seen" if the server could not be sampled, and "missing" otherwise.
+    """
     if isinstance(sample, Unseen) or sample is None:
         return Stage(depth, kind, name, "not seen", "", None)
     return Stage(depth, kind, name, "missing", "", Severity.CRITICAL)
@@ -284,7 +292,7 @@ def _reads(group: GroupFacts, topic: str) -> bool:
 
 
 def _reader(facts: Facts, group: GroupFacts, topic: str) -> Stage:
-    """Return the stage of a group with its lag in one topic only."""
+    """Return the stage for a consumer group, counting only its lag on `topic`."""
     kafka = facts.kafka
     assert kafka is not None
     behind = 0

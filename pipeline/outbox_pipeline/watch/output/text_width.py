@@ -6,12 +6,12 @@ from rich.cells import cell_len, chop_cells
 
 
 def padded(text: str, width: int) -> str:
-    """Fill a text with spaces up to `width` columns."""
+    """Pad text with trailing spaces to `width` columns."""
     return text + " " * (width - cell_len(text))
 
 
 def shortened(text: str, width: int) -> str:
-    """Leave out the middle of a text that is wider than `width` columns."""
+    """Shorten text that exceeds `width` columns by replacing its middle with an ellipsis."""
     if cell_len(text) <= width:
         return text
     start = chop_cells(text, max(2, width // 2))[0]
@@ -20,7 +20,10 @@ def shortened(text: str, width: int) -> str:
 
 
 def wrapped(text: str, width: int | None, indent: str = "") -> list[str]:
-    """Break a text at spaces, and indent all lines but the first. A word is never split. None: one line."""
+    """Wrap text at spaces to `width` columns, indenting every line but the first.
+
+    Words are never split. If `width` is None, the text is returned as a single line.
+    """
     first, *words = text.split(" ")
     lines = [first]
     for word in words:

@@ -1,4 +1,4 @@
-"""The watch on a terminal: verdict, stages, charts, recent changes. Pure: data in, text out."""
+"""Pure functions that render the watch's terminal view: verdict, stages, charts and recent changes."""
 
 from __future__ import annotations
 
@@ -47,7 +47,10 @@ def bar(part: float, width: int) -> str:
 
 
 def screen(answer: Assessment, changes: Sequence[VerdictChange], width: int) -> RenderableType:
-    """Draw the whole screen. It is meant for 80 columns and still works at 40."""
+    """Render the full terminal view.
+
+    The layout is designed for 80 columns and remains usable at 40.
+    """
     verdict = answer.verdict
     parts: list[RenderableType] = [_verdict(verdict)]
     parts += [
@@ -120,7 +123,7 @@ def _change(change: VerdictChange) -> Text:
 
 
 def log_line(change: VerdictChange) -> str:
-    """Write a change of verdict as one line of a log."""
+    """Format a verdict change as a log line."""
     at = datetime.fromtimestamp(change.at).astimezone().isoformat(timespec="seconds")
     step = f"; do: {change.verdict.next_step}" if change.verdict.next_step else ""
     verdict = change.verdict
@@ -128,7 +131,7 @@ def log_line(change: VerdictChange) -> str:
 
 
 def status_line(answer: Assessment) -> str:
-    """Write the present status as one line of a log."""
+    """Format the current status as a log line."""
     facts = answer.facts
     at = datetime.fromtimestamp(facts.sample.at).astimezone().isoformat(timespec="seconds")
     parts = [f"{size(facts.unconfirmed)} unconfirmed"] if facts.unconfirmed is not None else []

@@ -1,7 +1,8 @@
-"""Remember earlier samples: a bounded set of numbers, in memory or in a small file.
+"""Keep a bounded history of earlier samples, in memory or in a small file.
 
-*Points* (at most POINTS) show since when a position has not moved. *Buckets* hold the WAL written in each
-five minutes of the last day: the pattern that a forecast replays. The *trend* is what the charts show.
+The history has three parts. *Points* (at most POINTS) hold the measurements of single samples and show how
+long a position has been stalled. *Buckets* hold the WAL written per five-minute interval of the last day, for
+forecasts. The *trend* holds the data for the charts.
 """
 
 from __future__ import annotations
@@ -25,8 +26,8 @@ BUCKET_SECONDS = 300
 DAY_SECONDS = 86_400
 BUCKETS = DAY_SECONDS // BUCKET_SECONDS
 POINTS = 240
-RECENT_SECONDS = 120.0  # every point of this last time is kept
-COARSE_SECONDS = 10.0  # of older points, one in this many seconds is kept
+RECENT_SECONDS = 120.0  # all points younger than this are kept
+COARSE_SECONDS = 10.0  # older points are downsampled to this interval
 KEPT_SECONDS = 1800.0  # points that are older than this are dropped, except the newest
 FORMAT = 1
 RESTART_TOLERANCE = 2.0
@@ -43,7 +44,10 @@ class Bucket:
 
 @dataclass(frozen=True, slots=True)
 class History:
-    """The points and buckets, oldest first. Call `remember` with a sample before computing its facts."""
+    """The measurements of earlier samples, oldest first.
+
+    Add a sample with `remember` before computing its facts.
+    """
 
     points: tuple[Point, ...] = ()
     buckets: tuple[Bucket, ...] = ()
@@ -51,7 +55,7 @@ class History:
 
 
 def remember(history: History, sample: Sample) -> History:
-    """Add a sample to the history and drop what is too old."""
+    """Return the history with the sample added and expired entries removed."""
     point = point_of(sample)
     comparables, _ = comparable([p for p in history.points if p.at < point.at], point)
     point = undelivered.carried(comparables)
@@ -60,7 +64,7 @@ def remember(history: History, sample: Sample) -> History:
 
 
 def _thinned(points: Sequence[Point]) -> tuple[Point, ...]:
-    """Keep every recent point, and the first older point of each ten seconds."""
+    """Downsample the history, keeping all recent points but only one older point per ten seconds."""
     now = points[-1].at
     kept: list[Point] = []
     for point in points:
@@ -103,10 +107,10 @@ def _shares(start: float, end: float) -> list[tuple[int, float]]:
 
 
 def comparable(past: Sequence[Point], present: Point) -> tuple[tuple[Point, ...], tuple[str, ...]]:
-    """Return the points that are comparable with the present one, and notes that say why others are not.
+    """Return the points since the last discontinuity, and notes describing it and any server restarts.
 
-    Points from before a failover, a restore or the creation of a new slot would give negative rates and wrong
-    durations. Points without values of PostgreSQL are kept: they record that it did not answer.
+    A discontinuity is an event such as a failover, a restore or a new slot. Earlier points would give
+    negative rates and wrong durations. Points without PostgreSQL data are kept as a record of the outage.
     """
     kept = [present]
     notes = []
@@ -163,7 +167,7 @@ def file_of(environ: Mapping[str, str], pipeline: str, source: str) -> Path:
 
 
 def of_shard(file: Path | None, shard: CaptureShard | None) -> Path | None:
-    """Return the history file of a shard, given that of its pipeline."""
+    """Derive the path of a shard's history file from the path of the pipeline's history file."""
     return file.with_stem(f"{file.stem}-{shard.suffix}") if file and shard else file
 
 
@@ -195,9 +199,9 @@ def _point(raw: Mapping[str, Any]) -> Point:
 
 
 def save(path: Path, history: History) -> None:
-    """Save the history for the next command: of bounded size, replaced atomically.
+    """Write the history to `path`, replacing the file atomically.
 
-    Raises OSError if the folder cannot be written.
+    The file's size is bounded. Raises OSError if the directory is not writable.
     """
     document = {
         "format": FORMAT,

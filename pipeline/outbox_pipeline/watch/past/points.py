@@ -1,4 +1,4 @@
-"""The numbers of one sample that later samples are compared with. Pure."""
+"""Reduce a sample to a `Point`, the measurements that are kept in the history. Performs no I/O."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ class GroupPoint:
 
 @dataclass(frozen=True, slots=True)
 class Point:
-    """The numbers of one sample that later samples are compared with. None: the sample did not contain it."""
+    """The measurements of one sample, kept for comparison with later samples. Missing values are None."""
 
     at: float
     cluster: str | None = None  # system identifier and timeline
@@ -57,7 +57,10 @@ class Point:
 
 
 def lags(kafka: KafkaSample) -> dict[str, GroupPoint]:
-    """Sum each group's committed offsets and lag. Without a commit a partition counts from its start."""
+    """Return each consumer group's committed offsets and lag, summed over its partitions.
+
+    For a partition without a committed offset, the start offset is used.
+    """
     result = {}
     for group in kafka.groups:
         read = [key for key in kafka.ends if group.reads(key[0])]
@@ -74,7 +77,7 @@ def lags(kafka: KafkaSample) -> dict[str, GroupPoint]:
 
 
 def point_of(sample: Sample) -> Point:
-    """Reduce a sample to the numbers that later samples are compared with."""
+    """Extract the measurements that are kept in the history from a sample."""
     point = Point(at=sample.at, unseen=tuple(unseen.source for unseen in sample.unseen))
     if isinstance(sample.postgres, PostgresSample):
         point = _with_postgres(point, sample.postgres, sample.names.slot)

@@ -1,4 +1,4 @@
-"""Count the recent sessions on the slot, to tell a single restart from endless restarts."""
+"""Count recent connections to the slot, to distinguish a single restart from a restart loop."""
 
 from __future__ import annotations
 
@@ -13,18 +13,17 @@ CALM = 2.0  # the restarts are over when a session lasts this many times longer 
 
 @dataclass(frozen=True, slots=True)
 class Restarts:
-    """How many sessions began one after another, and within how many seconds."""
+    """A restart loop: the slot's consumer reconnected `sessions` times within `seconds`."""
 
     sessions: int
     seconds: float
 
 
 def restarts_of(points: Sequence[Point], at_least: int) -> Restarts | None:
-    """Return the sessions of an incident that is going on; None if fewer than `at_least` began. Pure.
+    """Return the ongoing restart loop of the slot's consumer, or None if there is none.
 
-    A session begins where a sample sees a different process on the slot. Sessions that began more than
-    LATELY_SECONDS ago belong to an earlier incident. A session that lasts much longer than those before it
-    ends the incident.
+    A loop is `at_least` new sessions within the last LATELY_SECONDS. A new session is counted whenever the
+    slot's process id changes. The loop is over once a session lasts much longer than the earlier ones.
     """
     now = points[-1].at
     began: list[float] = []

@@ -1,4 +1,4 @@
-"""The numbers of the last six hours that the charts show. No verdict depends on them. Pure."""
+"""Keep six hours of measurements for the charts. They do not affect any verdict. Performs no I/O."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ GROUPS_KEPT = 8  # those with the largest lag
 
 @dataclass(frozen=True, slots=True)
 class TrendPeriod:
-    """How far back a chart reaches, and the time that one of its points stands for."""
+    """A chart's time range and the interval between its points."""
 
     seconds: int
     step_seconds: int
@@ -36,7 +36,7 @@ class TrendPoint:
 
 
 def extended(trend: Sequence[TrendPoint], point: TrendPoint) -> tuple[TrendPoint, ...]:
-    """Add a point, merge older ones and drop the oldest, so that the length is bounded."""
+    """Return the trend with `point` appended, merging and dropping old points to bound its length."""
     first, border = point.at - HOURS.seconds, point.at - MINUTES.seconds
     older = [earlier for earlier in trend if first <= earlier.at < border]
     newer = [earlier for earlier in trend if border <= earlier.at < point.at]
@@ -45,7 +45,7 @@ def extended(trend: Sequence[TrendPoint], point: TrendPoint) -> tuple[TrendPoint
 
 
 def merged(points: Iterable[TrendPoint], step_seconds: int) -> list[TrendPoint]:
-    """Reduce the points of each step to one. Peaks are kept."""
+    """Downsample to one point per `step_seconds`, preserving peak values."""
     steps: dict[float, TrendPoint] = {}
     for point in points:
         step = point.at // step_seconds
@@ -64,7 +64,7 @@ def _largest(lags: Mapping[str, int]) -> dict[str, int]:
 
 
 def restored(row: Sequence[Any]) -> TrendPoint:
-    """Read a point from the values of its fields, as the history file holds them."""
+    """Deserialize a `TrendPoint` from its row in the history file."""
     at, *numbers, lags = row
     retained, inserted, produced = (None if number is None else int(number) for number in numbers)
     return TrendPoint(float(at), retained, inserted, produced, {name: int(lag) for name, lag in lags.items()})

@@ -15,15 +15,15 @@ from itertools import pairwise
 
 from outbox_pipeline.watch.past.points import Point
 
-# Both counts must stand still for this long: rows are counted late, and records may be on their way.
+# Both counts must be unchanged for this long: rows are counted late, and records may be on their way.
 QUIET_SECONDS = 5.0
 
 
 def carried(points: Sequence[Point]) -> Point:
-    """Return the newest point, updated with what is known about undelivered events.
+    """Return the newest point with its `delivered_*` and `waiting_from` fields filled in.
 
-    `points` are ordered oldest first and must be comparable with the newest point. If the slot already had a
-    backlog when it was first sampled, nothing is known until it passes the WAL position of the first point.
+    `points` must be ordered oldest first, with no discontinuity such as a failover. If the slot already had a
+    backlog at the first point, the fields stay None until that backlog has been delivered.
     """
     *past, present = points
     if present.wal is None:
@@ -65,16 +65,16 @@ def _with_state_of(present: Point, before: Point, waiting_from: float | None = N
 
 
 def _first_growth(points: Sequence[Point]) -> float | None:
-    """Return the time after which the first row was inserted; None if no row was inserted."""
+    """Return the time of the last point before the insert counter first grew, or None if it never did."""
     counted = [point for point in points if point.inserted is not None]
     return next((a.at for a, b in pairwise(counted) if (b.inserted or 0) > (a.inserted or 0)), None)
 
 
 def oldest_seconds(points: Sequence[Point]) -> float | None:
-    """Return the maximum age of the oldest event that the connector has not delivered.
+    """Return an upper bound, in seconds, on the age of the oldest undelivered event.
 
-    0 if there is no such event, None if that is not known. The event may be younger, because samples and
-    confirmations show its age only roughly.
+    Returns 0 if all events are delivered, and None if unknown. The precision is limited by how often samples
+    are taken and positions are confirmed.
     """
     present = points[-1]
     if present.delivered_at is None:
@@ -85,10 +85,10 @@ def oldest_seconds(points: Sequence[Point]) -> float | None:
 
 
 def _all_arrived(points: Sequence[Point]) -> bool:
-    """Whether as many records have arrived as rows were inserted, and both counts stand still.
+    """Return whether Kafka's record count has caught up with the insert count and both are stable.
 
-    The position alone does not show it: after the last event the connector does not confirm the end of the
-    WAL until the next tick.
+    The confirmed position cannot show that everything was delivered. After the last event, the connector does
+    not confirm the end of the WAL until the next tick.
     """
     present = points[-1]
     inserted, produced = present.inserted, present.produced

@@ -1,1 +1,1 @@
-"""Prove by id that events arrive in Kafka."""
+"""Verify delivery by looking up the ids of recent outbox rows in Kafka."""

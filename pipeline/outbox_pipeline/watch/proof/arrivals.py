@@ -1,4 +1,4 @@
-"""Search for a few rows at the end of their topics, with limits on time, records and bytes."""
+"""Search the ends of Kafka topics for selected outbox rows, within limits on time, records and bytes."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from outbox_pipeline.servers.kafka import REFUSED_SETTINGS, client_settings, log
 from outbox_pipeline.watch.proof.proof import Offsets, Partition, Probe, Searched
 from outbox_pipeline.watch.sources.client_pool import ClientPool, PerCluster
 
-GROUP = "outboxctl-watch"  # the group is never joined, but a consumer has to name one
+GROUP = "outboxctl-watch"  # the group is never joined, but a consumer requires a group.id
 SECONDS = 1.0
 FIRST_SECONDS = 0.5  # the newest rows of the first search may still be on their way
 RECORDS = 20_000
@@ -32,7 +32,7 @@ _CONSUMERS = PerCluster(ClientPool[Consumer])
 
 @dataclass(slots=True)
 class _Read:
-    """A partition in which a search is running, and how far it has been read."""
+    """The progress of a search within one partition."""
 
     start: int
     probes: list[Probe]
@@ -48,11 +48,12 @@ class _Read:
 
 
 class ArrivalReader:
-    """A consumer that reads only the partitions of the probes. Not thread-safe.
+    """Searches Kafka for selected outbox rows ("probes"), reading only the relevant partitions.
 
-    It joins no group, commits nothing, and fetches nothing between two searches. One search takes at most
-    SECONDS, RECORDS and BYTES; the next continues where it stopped. Measured with eight probes, 1,000
-    events/s and a search every 2 s on two busy cores: 10 to 50 ms.
+    It never joins a group, commits offsets or fetches between searches. Each search is limited by SECONDS,
+    RECORDS and BYTES, and the next search resumes from there. Not thread-safe.
+
+    A search took 10 to 50 ms with eight probes, 1,000 events/s and a search every 2 s on two busy cores.
     """
 
     def __init__(
@@ -60,16 +61,17 @@ class ArrivalReader:
     ) -> None:
         """Create a reader.
 
-        If `plain_keys` is false, the aggregate id does not determine the partition, so all are read.
+        If `plain_keys` is false, a row's partition cannot be computed from its aggregate id, so every
+        partition is searched.
         """
         self._kafka, self._plain_keys, self._clock = kafka, plain_keys, clock
         self._consumers = _CONSUMERS.of(kafka)
 
     def search(self, probes: Sequence[Probe], ends: Offsets, starts: Offsets, names: HeaderNames) -> Searched:
-        """Search for probes. `ends` and `starts` are the topics' present offsets.
+        """Search Kafka for the records of the outbox rows in `probes`.
 
-        Raises AccessDenied if this user may not read a topic, KafkaException, and DefinitionError for a
-        property that librdkafka refuses.
+        `ends` and `starts` are the partitions' current end and start offsets. Raises AccessDenied if a topic
+        is not readable, DefinitionError if librdkafka rejects a property, and KafkaException otherwise.
         """
         if not probes:
             return Searched()
@@ -83,7 +85,7 @@ class ArrivalReader:
         return _result(probes, parts, reads, found, untraceable, self._plain_keys)
 
     def close(self) -> None:
-        """Drop the clients; a search that is still running keeps its own until it ends. Commits nothing."""
+        """Release the pooled consumers without committing offsets. A search in progress can still finish."""
         self._consumers.clear()
 
     def _connect(self) -> Consumer:
@@ -108,7 +110,7 @@ class ArrivalReader:
             raise refused_settings(error) from error
 
     def _fresh_counts(self, consumer: Consumer, probes: Sequence[Probe]) -> dict[str, int]:
-        """Count the partitions of each topic that is searched completely; some may be new."""
+        """Fetch the current partition count of each topic in which all partitions must be searched."""
         topics = {probe.topic for probe in probes if probe.everywhere}
         found = {}
         for topic in sorted(topics):
@@ -143,7 +145,7 @@ class ArrivalReader:
 def _messages(consumer: Consumer) -> list[Message]:
     """Return the messages fetched so far, or wait briefly for the first.
 
-    consume() alone would wait until a whole batch is there.
+    consume() alone would wait for a full batch.
     """
     message = consumer.poll(WAIT_SECONDS)
     return [] if message is None else [message, *consumer.consume(BATCH - 1, 0)]
@@ -152,7 +154,10 @@ def _messages(consumer: Consumer) -> list[Message]:
 def _take(
     consumer: Consumer, message: Message, reads: Mapping[Partition, _Read], names: HeaderNames
 ) -> tuple[str, bytes] | None:
-    """Record the progress in a partition; return topic and id if the message is an event."""
+    """Advance the read position of a message's partition, and return its (topic, event id).
+
+    Returns None if the message is not an event.
+    """
     topic, offset = message.topic() or "", message.offset() or 0
     read = reads.get((topic, message.partition() or 0))
     error = message.error()
@@ -177,7 +182,7 @@ def _take(
 def _partitions(
     probes: Sequence[Probe], ends: Offsets, fresh: Mapping[str, int], plain_keys: bool
 ) -> dict[bytes, tuple[int, ...]]:
-    """Return the partitions in which to search for each probe; none if its topic does not exist."""
+    """Map each probe's id to the partitions to search, which are empty if its topic does not exist."""
     counts: dict[str, int] = {}
     for topic, _ in ends:
         counts[topic] = counts.get(topic, 0) + 1
@@ -190,7 +195,7 @@ def _partitions(
 
 
 def _removed(probe: Probe, parts: Sequence[int], ends: Offsets, starts: Offsets) -> bool:
-    """Whether records after the noted offset were removed: by retention, or with a deleted topic."""
+    """Return whether retention or topic deletion removed records that the probe had yet to search."""
     return not probe.concluded and any(_begins_behind(probe, number, ends, starts) for number in parts)
 
 
@@ -200,7 +205,10 @@ def _begins_behind(probe: Probe, number: int, ends: Offsets, starts: Offsets) ->
 
 
 def _start(probe: Probe, number: int, ends: Offsets, starts: Offsets) -> int:
-    """Return the offset to continue from; in a topic that was recreated, its first offset."""
+    """Return the offset at which to resume searching partition `number` for a probe.
+
+    If the saved offset is out of range, as in a recreated topic, returns the partition's first offset.
+    """
     behind = _begins_behind(probe, number, ends, starts)
     return starts.get((probe.topic, number), 0) if behind else probe.start(number)
 
@@ -239,7 +247,7 @@ def _result(
         mine = {number: reads.get((probe.topic, number)) for number in parts[probe.id]}
         if all(read is None or read.ended for read in mine.values()):
             complete.add(probe.id)
-        # A later record of the key, and offsets without a record: compaction may have removed ours.
+        # If offsets were skipped and another record has the same key, ours may have been compacted away.
         if any(read and read.gaps and (probe.key in read.keys or not plain_keys) for read in mine.values()):
             overtaken.add(probe.id)
         read_to[probe.id] = {

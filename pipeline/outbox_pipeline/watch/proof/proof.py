@@ -1,10 +1,10 @@
-"""Prove by id that events arrive: choose rows to search for in Kafka, and judge the result. Pure.
+"""Choose outbox rows to look up in Kafka, and decide whether they were delivered. Performs no I/O.
 
-Each sample notes a few rows that have just become visible, with a WAL position after their commits. Once the
+Each sample picks a few rows that have just become visible, with a WAL position after their commits. Once the
 slot and the stored offset have passed that position, Kafka has acknowledged every record of these rows to
 Kafka Connect (`lsn.flush.mode=connector`), so the records are in the topics, whatever was retried. The search
 starts at the offsets that the topics had before anybody could see the rows. A row that is found proves that
-events arrive; a row that is not found although it must be there is missing.
+events arrive. A row that was acknowledged but is not found is missing.
 
 A row counts as missing only if that is certain. Nothing is concluded from rows
 
@@ -16,8 +16,8 @@ A row counts as missing only if that is certain. Nothing is concluded from rows
 - of a connector that `apply` did not create, whose records may carry their ids elsewhere.
 
 If ids are UUIDv7, the primary key gives the newest rows. Otherwise it gives the rows with the largest ids,
-which are rarely new. Then only the numbers of rows and records can be compared (`rules.arrival`), as if rows
-cannot be read or are deleted at once.
+which are rarely new. In that case only row and record counts can be compared (`rules.arrival`). The same
+applies if rows cannot be read or are deleted immediately.
 """
 
 from __future__ import annotations
@@ -28,10 +28,10 @@ from dataclasses import dataclass, field, replace
 from outbox_pipeline.watch.sources.recent import RecentEvent, RecentEvents
 from outbox_pipeline.watch.sources.sample import ArrivalProof, KafkaSample, PostgresSample, Slot
 
-PROBES = 8  # rows noted in one sample
+PROBES = 8  # maximum number of rows selected per sample
 PENDING = 32
 KEPT_MISSING = 32
-PROBE_SECONDS = 10.0  # between two samples that note rows while others are still searched for
+PROBE_SECONDS = 10.0  # minimum interval between selecting new rows while others are still pending
 TAIL = 500  # records at the end of a partition to search for rows that may have arrived earlier
 CERTAIN_SECONDS = 3.0  # after a row was not found, it is searched for in every partition for this long
 NOTES = 4
@@ -42,18 +42,21 @@ Offsets = Mapping[Partition, int]
 
 @dataclass(frozen=True, slots=True)
 class Probe:
-    """A row that is searched for. `starts` and `read_to` are offsets by partition of its topic."""
+    """An outbox row whose record is being searched for in Kafka.
+
+    `starts` maps each partition to the offset where the search began, and `read_to` to the offset reached.
+    """
 
     id: bytes
     aggregate_type: str
     key: bytes
     topic: str
     seen_at: float  # the sampler's wall clock
-    log_end: int  # the WAL position of its COMMIT record is lower
-    exact: bool  # it became visible after `starts` were noted
+    log_end: int  # a WAL position after the row's COMMIT record
+    exact: bool  # the row became visible after `starts` was recorded, so it can be proven missing
     starts: Mapping[int, int]
     read_to: Mapping[int, int] = field(default_factory=dict)
-    absent_since: float | None = None  # since then it must be in the topic but is not
+    absent_since: float | None = None  # when a search first failed to find the acknowledged row
     concluded: bool = False  # it counts as missing until it is published again
 
     @property
@@ -62,13 +65,13 @@ class Probe:
         return self.absent_since is not None
 
     def start(self, partition: int) -> int:
-        """Return the offset from which a partition is to be read."""
+        """Return the offset at which the search of `partition` starts or resumes."""
         return self.read_to.get(partition, self.starts.get(partition, 0))
 
 
 @dataclass(frozen=True, slots=True)
 class Searched:
-    """The result of a search in Kafka, by id."""
+    """The result of one search in Kafka, with the event ids grouped by outcome."""
 
     found: frozenset[bytes] = frozenset()
     complete: frozenset[bytes] = frozenset()  # not found although everything up to the end was read
@@ -78,9 +81,9 @@ class Searched:
 
 @dataclass(frozen=True, slots=True)
 class ProofState:
-    """What is known so far. A new watch starts with an empty state."""
+    """The state that the delivery check carries from one sample to the next. It starts out empty."""
 
-    history: tuple[object, ...] = ()  # identifies server, timeline and start; changes with each of them
+    history: tuple[object, ...] = ()  # the server's system identifier, timeline and start time
     slot: bool = False
     seen: RecentEvents | None = None  # of the previous sample
     noted: tuple[tuple[float, Offsets], ...] = ()  # (monotonic time, ends), oldest first
@@ -93,7 +96,7 @@ class ProofState:
     found_types: frozenset[str] = frozenset()  # aggregate types of which a row was found
     unfound_types: frozenset[str] = (
         frozenset()
-    )  # whose newest row was confirmed but is not among the latest records
+    )  # aggregate types whose newest row was confirmed but is not among the latest records
 
 
 def watch_for(
@@ -106,9 +109,10 @@ def watch_for(
     topic_of: Callable[[str], str],
     exact: bool,
 ) -> ProofState:
-    """Note rows that became visible since the previous sample, and drop what no longer proves anything.
+    """Return the state with probes added for rows that became visible since the previous sample.
 
-    If `exact` is False, no conclusion is drawn from rows that are not found.
+    Probes invalidated by a failover, a restart, a dropped slot or a deleted topic are removed. If `exact` is
+    False, the new rows are never reported as missing.
     """
     state = _of_these_topics(_of_this_history(state, postgres, slot), kafka.ends)
     recent = postgres.recent
@@ -150,7 +154,7 @@ def deleted_topics(state: ProofState, ends: Offsets) -> set[str]:
 def _of_these_topics(state: ProofState, ends: Offsets) -> ProofState:
     """Forget the offsets of topics that were deleted, even if they have been recreated.
 
-    The new records begin at offset 0 and soon pass the offsets that were noted for the deleted topic.
+    A recreated topic starts again at offset 0, so searching from the old offsets would skip records.
     """
     deleted = deleted_topics(state, ends)
     if not deleted:
@@ -174,7 +178,10 @@ def _fresh(
     topic_of: Callable[[str], str],
     exact: bool,
 ) -> list[Probe]:
-    """Choose rows to search for: those not visible in the previous sample or, at first, the newest."""
+    """Create probes for a few rows that became visible since the previous sample.
+
+    If there is no previous sample, the newest rows are used.
+    """
     room = min(PROBES, PENDING - len(state.pending))
     waited = state.probed_at is None or at - state.probed_at >= PROBE_SECONDS
     if room <= 0 or (state.pending and not waited):
@@ -219,14 +226,18 @@ def diverse(events: Sequence[RecentEvent], room: int) -> list[RecentEvent]:
 
 
 def wanted(state: ProofState) -> tuple[Probe, ...]:
-    """Return the rows to search for: pending ones, and missing ones, which may have been published again."""
+    """Return the probes for all pending and missing rows.
+
+    Missing rows are included because they may have been republished.
+    """
     return (*state.pending, *state.missing)
 
 
 def conclude(state: ProofState, searched: Searched, confirmed: int | None, at: float) -> ProofState:
     """Update the state with the result of a search.
 
-    Everything before the position `confirmed` was acknowledged before the search; None: not known.
+    `confirmed` is the WAL position up to which Kafka had acknowledged all records before the search began, or
+    None if unknown.
     """
     pending, missing, found = [], [], 0
     found_types, unfound_types = set(state.found_types), set(state.unfound_types)
@@ -291,7 +302,7 @@ def _read_on(probe: Probe, searched: Searched) -> Probe:
 
 
 def summary(state: ProofState, topics: Collection[str], *, readable: bool) -> ArrivalProof:
-    """Summarize for the rules what is proven. `topics` are the topics that exist."""
+    """Summarize the delivery check as an `ArrivalProof`. `topics` lists the topics that exist."""
     late = [probe for probe in state.pending if probe.exact or state.proven_at is None]
     first = {probe.aggregate_type for probe in state.pending if not probe.exact}
     return ArrivalProof(
@@ -312,5 +323,5 @@ def summary(state: ProofState, topics: Collection[str], *, readable: bool) -> Ar
 
 
 def _ordered(seen: RecentEvents | None) -> bool:
-    """Whether the newest ids belong to the newest rows."""
+    """Return whether the sampled rows have ids that sort by creation time."""
     return seen is not None and seen.ordered

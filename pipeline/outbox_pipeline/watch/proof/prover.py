@@ -1,4 +1,4 @@
-"""Keep the proof that events arrive up to date: each sample notes rows and searches for earlier ones."""
+"""Run the delivery check on each sample: select new outbox rows and search Kafka for their records."""
 
 from __future__ import annotations
 
@@ -30,7 +30,10 @@ ANY_MAJOR = 14  # the names of headers are the same on every server
 
 
 class Prover:
-    """Holds the state of the proof and the reader. One thread calls `step`; any thread may read `proof`."""
+    """Verifies that outbox rows arrive in Kafka, and exposes the latest result as `proof`.
+
+    Only one thread may call `step`. Reading `proof` is safe from any thread.
+    """
 
     def __init__(self, definition: Definition, reader: ArrivalReader) -> None:
         self._definition, self._reader = definition, reader
@@ -40,9 +43,10 @@ class Prover:
         self.proof: ArrivalProof | None = None
 
     def step(self, sample: Sample) -> None:
-        """Update the proof from a new sample. Without PostgreSQL or Kafka in it, the proof stays as it was.
+        """Search Kafka for recent outbox rows and update `proof`.
 
-        Does not raise Kafka's errors: rows that could not be searched for are searched for next time.
+        Does nothing if the sample lacks PostgreSQL or Kafka data. Kafka errors are not raised, and the search
+        is retried on the next call.
         """
         postgres, kafka = sample.postgres, sample.kafka
         if not isinstance(postgres, PostgresSample) or not isinstance(kafka, KafkaSample):
@@ -75,7 +79,10 @@ class Prover:
     def _searched(
         self, state: ProofState, sample: Sample, kafka: KafkaSample, settled: int | None
     ) -> ProofState:
-        """Search Kafka for the wanted rows, and check earlier offsets before declaring a row missing."""
+        """Search Kafka for the pending and missing rows, and return the updated state.
+
+        Before a row is declared missing, the records preceding its start offsets are searched too.
+        """
         search = partial(self._reader.search, ends=kafka.ends, starts=kafka.starts, names=self._names(sample))
         searched = search(proof.wanted(state))
         earlier = search(proof.earlier_places(state, proof.conclude(state, searched, settled, sample.at)))
@@ -101,11 +108,11 @@ class Prover:
 
 
 def _settled(sample: Sample, slot: Slot | None) -> int | None:
-    """Return the position before which every record is acknowledged; None if it is not known.
+    """Return the WAL position up to which Kafka has acknowledged every record, or None if unknown.
 
-    Kafka Connect stores an offset once all records before it are acknowledged. Debezium confirms to the slot
-    what was acknowledged last, while an earlier record in a slow partition may still be on its way. So the
-    lower of the two positions is returned (according to the source of Connect 4.3 and Debezium 3.7).
+    This is the lower of the stored offset and the slot's confirmed position. Connect stores an offset only
+    after all earlier records are acknowledged. Debezium confirms the most recently acknowledged record, even
+    if an earlier one is still in flight (see the source of Connect 4.3 and Debezium 3.7).
     """
     if slot is None or slot.confirmed_lsn is None or not isinstance(sample.connect, ConnectSample):
         return None

@@ -1,4 +1,4 @@
-"""One function per fault: it takes `Facts` and returns a `Finding` or None."""
+"""The rules that detect faults. Each is a function that takes `Facts` and returns a `Finding` or None."""
 
 from __future__ import annotations
 
@@ -18,14 +18,17 @@ Rule: TypeAlias = Callable[[Facts], Finding | None]
 
 
 def urgency(facts: Facts, base: Severity, standing: float = 0.0) -> Severity:
-    """Return a higher severity than `base` if events may soon be lost, or if delivery stopped long ago."""
+    """Return the severity `base`, escalated if events may soon be lost or delivery has stalled too long.
+
+    `standing` is the length of the stall in seconds.
+    """
     if base is Severity.WARNING and standing >= facts.thresholds.stalled_critical:
         return Severity.CRITICAL
     return severity_by_time(facts.left, base, facts.thresholds)
 
 
 def severity_by_time(left: SecondsLeft | None, base: Severity, limits: Thresholds) -> Severity:
-    """Return a higher severity than `base` if the slot or the disk has little time left."""
+    """Return the severity `base`, escalated if the slot will soon be invalidated or the disk will be full."""
     if left is None or left.earliest is None:
         return base
     # A few seconds of history say little about the next hour: checkpoints and vacuum write in bursts.
@@ -37,12 +40,18 @@ def severity_by_time(left: SecondsLeft | None, base: Severity, limits: Threshold
 
 
 def time_left(facts: Facts) -> str:
-    """Return `; the slot is invalidated in ...` or `; the disk is full in ...`; empty if far off."""
+    """Format the current forecast as a message suffix, such as `; the disk is full in ...`.
+
+    Returns an empty string if there is no forecast or it is more than FAR_SECONDS away.
+    """
     return worded(facts.left)
 
 
 def worded(left: SecondsLeft | None) -> str:
-    """Return when the slot is invalidated or the disk is full, as text; empty if not known or far off."""
+    """Format a forecast as a message suffix, such as `; the slot is invalidated in ...`.
+
+    Returns an empty string if there is no forecast or it is more than FAR_SECONDS away.
+    """
     if left is None or (left.earliest is None and left.expected is None):
         return ""
     if min(seconds for seconds in (left.earliest, left.expected) if seconds is not None) > FAR_SECONDS:
@@ -68,12 +77,12 @@ def waiting(facts: Facts) -> str:
 
 
 def kept_by(slot: Slot, postgres: PostgresSample) -> int:
-    """Return how much WAL a slot keeps."""
+    """Return the bytes of WAL that a slot retains."""
     return max(0, postgres.server.wal_position - (slot.restart_lsn or postgres.server.wal_position))
 
 
 def slot_title(slot: Slot, postgres: PostgresSample) -> str:
-    """Describe a slot that is not ours and who uses it, so that an operator can find them."""
+    """Describe a slot and the process using it, so that an operator can identify its owner."""
     sender = next((found for found in postgres.senders if found.pid == slot.active_pid), None)
     whose = f"of database {slot.database}" if slot.database else "of a standby or a backup"
     if slot.active_pid is None:

@@ -1,4 +1,4 @@
-"""Rules about what arrives in Kafka: a changed configuration of the connector, and events proven missing."""
+"""Rules that detect events missing from Kafka and drift in the connector's configuration."""
 
 from __future__ import annotations
 
@@ -18,16 +18,19 @@ DELIVERY_SECONDS = 10.0  # rows written more recently than this are not compared
 
 
 def events_not_arriving(facts: Facts) -> Finding | None:
-    """Report events that the slot has confirmed but that are in no topic, proven by id (`watch.proof`)."""
+    """Report events that were confirmed to the slot but whose ids were not found in Kafka.
+
+    The search is done by `watch.proof`.
+    """
     proof = facts.sample.proof
     if proof is None or not proof.missing or proof.missing_since is None:
         return None
     ago = duration(facts.sample.at - proof.missing_since)
     types = ", ".join(proof.missing_types)
     cause = (
-        f"{proof.missing} of the {count(proof.missed + proof.proven, 'event')} looked for are "
-        f"in no topic though slot {facts.names.slot} has confirmed them, the first written {ago} ago "
-        f"(aggregate type {types}){_visible_cause(facts, proof)}{_again(proof)}"
+        f"{proof.missing} of the {count(proof.missed + proof.proven, 'event')} checked are "
+        f"missing from Kafka although slot {facts.names.slot} has confirmed them; the first was "
+        f"written {ago} ago (aggregate type {types}){_visible_cause(facts, proof)}{_again(proof)}"
     )
     return Finding(
         VerdictKey.EVENTS_NOT_ARRIVING,
@@ -66,7 +69,7 @@ def _bring_back(facts: Facts, proof: ArrivalProof) -> str:
 
 
 def configuration_drift(facts: Facts) -> Finding | None:
-    """Report connector properties that protect against event loss and differ from what `apply` sets.
+    """Report safety-related connector properties that differ from the values `outboxctl apply` sets.
 
     The finding is critical if the live value keeps events from reaching their topics, and a warning if it
     only removes a safeguard.
@@ -79,7 +82,7 @@ def configuration_drift(facts: Facts) -> Finding | None:
     others = f" (and {count(len(found) - 1, 'more property', 'more properties')})" if len(found) > 1 else ""
     effect = "events written now do not arrive in their topics"
     if not routes:
-        effect = f"the definition's value has a reason: {first.why}"
+        effect = f"why the setting matters: {first.why}"
     return Finding(
         VerdictKey.CONFIGURATION_DRIFT,
         Severity.CRITICAL if routes else Severity.WARNING,
@@ -90,9 +93,10 @@ def configuration_drift(facts: Facts) -> Finding | None:
 
 
 def restore(facts: Facts, *, lost: bool) -> str:
-    """Return the commands that restore the connector's configuration and, if `lost`, the lost events.
+    """Return the commands that restore the connector's configuration.
 
-    `apply` does not change a connector with another source, because it could be somebody else's.
+    If `lost` is true, they also republish the lost events. A connector that reads from a different source
+    needs `register --force`, because `apply` assumes that it may belong to someone else.
     """
     name = facts.names.connector
     guarded = facts.sample.drift_guarded
@@ -102,10 +106,11 @@ def restore(facts: Facts, *, lost: bool) -> str:
 
 @dataclass(frozen=True, slots=True)
 class Balance:
-    """Rows inserted and records arrived in the same period.
+    """The number of outbox rows inserted and Kafka records produced during the same period.
 
-    Neither number is exact. Inserted rows include those that were rolled back and may lack those of the last
-    second; records include repeats and the transaction markers of other producers. The proof by id decides.
+    Both numbers are approximate, so the lookup by event id takes precedence. `rows` includes rolled-back
+    inserts and may omit the last second. `records` includes duplicates and other producers' transaction
+    markers.
     """
 
     seconds: float
@@ -114,11 +119,13 @@ class Balance:
 
 
 def balance(facts: Facts, *, until: float | None = None) -> Balance | None:
-    """Count rows and records over the whole comparable history.
+    """Count the outbox rows inserted and the Kafka records produced over the sample history.
 
-    None without two samples that saw both servers, and if the number of records went down because topics have
-    disappeared. With `until`, only rows counted by that time are included. PostgreSQL's counters restart
-    after a failover, a crash or a reset, and the history is cut there.
+    The period starts no earlier than the last reset of PostgreSQL's counters, for example by a failover or a
+    crash. With `until`, only rows counted by that time are included.
+
+    Returns None if fewer than two samples cover both servers, or if a count decreased, as it does when a
+    topic is deleted.
     """
     seen = [point for point in facts.points if point.inserted is not None and point.produced is not None]
     if len(seen) < 2:
@@ -131,7 +138,7 @@ def balance(facts: Facts, *, until: float | None = None) -> Balance | None:
 
 
 def closed(facts: Facts, proof: ArrivalProof) -> bool:
-    """Whether it is proven that recently written events have arrived."""
+    """Return whether recently written events are verified to have reached Kafka."""
     at = facts.sample.at
     if proof.pending_since is not None and at - proof.pending_since > OVERDUE_SECONDS:
         return False
@@ -145,7 +152,7 @@ def closed(facts: Facts, proof: ArrivalProof) -> bool:
 
 
 def _written_since(points: tuple[Point, ...], proven_at: float, at: float) -> bool:
-    """Whether rows were inserted after the last proof, but long enough ago to be proven by now."""
+    """Return whether rows inserted after `proven_at` are now overdue for verification in Kafka."""
     known = [p for p in points if p.at >= proven_at + STATISTICS_SECONDS and p.inserted is not None]
     return any(p.inserted != known[0].inserted for p in known if at - p.at > OVERDUE_SECONDS)
 
@@ -156,7 +163,7 @@ def _counts_agree(facts: Facts) -> bool:
 
 
 def arrived(facts: Facts, proof: ArrivalProof) -> str:
-    """Return what is proven, as text: `12,403 events in, 12,403 on Kafka, last proven 4 s ago`."""
+    """Summarize verified delivery, as in `12,403 events in, 12,403 on Kafka, last proven 4 s ago`."""
     found = balance(facts)
     counts = f"{found.rows:,} events in, {found.records:,} on Kafka" if found else "events arrive on Kafka"
     if proof.proven_at is None:
@@ -165,7 +172,7 @@ def arrived(facts: Facts, proof: ArrivalProof) -> str:
 
 
 def lacking(facts: Facts, proof: ArrivalProof | None) -> str:
-    """Return why it is not proven that events arrive, as text."""
+    """Return a message that explains why delivery to Kafka has not been verified."""
     if proof is None:
         return "no event was searched for in Kafka yet"
     if proof.proven_at is not None and proof.unfound_types:
@@ -189,6 +196,6 @@ def lacking(facts: Facts, proof: ArrivalProof | None) -> str:
     if not proof.ordered:
         return f"table {facts.names.table} holds no event that can be searched for in Kafka"
     return (
-        "the newest events are older than what was searched of their topics; the next event will show "
+        "the newest events are older than the records searched in Kafka; the next event will show "
         "whether events arrive"
     )

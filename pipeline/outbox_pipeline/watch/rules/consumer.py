@@ -1,4 +1,4 @@
-"""Rules about the consumer of the slot: another process, a failed task, a hang, nothing confirmed."""
+"""Rules that detect a failed, stopped, hung or unexpected consumer of the replication slot."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from outbox_pipeline.watch.verdict import VerdictKey
 
 
 def down_seconds(facts: Facts) -> float:
-    """Return for how long the slot is known not to have been in use."""
+    """Return a lower bound on how many seconds the slot has been inactive, or 0 if it is active."""
     if facts.slot is None or facts.slot.active:
         return 0.0
     since = standing_since(facts.points, lambda p: 0 if p.pid is None and p.confirmed is not None else p.pid)
@@ -53,7 +53,10 @@ def slot_taken(facts: Facts) -> Finding | None:
 
 
 def unknown_holder(facts: Facts) -> str:
-    """Return a note if Debezium holds the slot but may not be this pipeline's connector."""
+    """Return a note if the Debezium process on the slot cannot be identified as this pipeline's connector.
+
+    Otherwise returns an empty string.
+    """
     sender = facts.sender
     found = (
         None if sender is None else SlotHolder(process_of(sender), holder(facts), task_runs(facts.connect))
@@ -70,7 +73,7 @@ def unknown_holder(facts: Facts) -> str:
 
 
 def message_too_large(facts: Facts) -> Finding | None:
-    """Report a task that fails at every start: something is too large for a record or for memory."""
+    """Report a task that keeps failing because a row or logical message exceeds a size or memory limit."""
     connect, names = facts.connect, facts.names
     if connect is None:
         return None
@@ -94,7 +97,7 @@ def message_too_large(facts: Facts) -> Finding | None:
 
 
 def task_failed(facts: Facts) -> Finding | None:
-    """Report a failed connector or task, with the next step for the cause that its trace shows."""
+    """Report a failed connector or task, and suggest a fix based on its stack trace."""
     connect, names = facts.connect, facts.names
     if connect is None:
         return None
@@ -118,7 +121,7 @@ def task_failed(facts: Facts) -> Finding | None:
 
 
 def explained(facts: Facts, exceptions: tuple[str, ...]) -> task_failures.ExplainedFailure:
-    """Explain what a trace means for this pipeline, and what to do about it."""
+    """Return the cause and suggested fix for the exceptions of a failed task."""
     return task_failures.explain(
         exceptions,
         task_failures.FailureContext(
@@ -178,18 +181,18 @@ def consumer_frozen(facts: Facts) -> Finding | None:
         f"the consumer of slot {slot.name} (process {sender.pid}, {sender.application or 'unknown'}, "
         f"from {sender.client or 'this host'}) has not answered for {duration(silent)}: its process "
         f"hangs or the network is cut{ending}{waiting(facts)}{time_left(facts)}",
-        "outboxctl connectors status  # no answer: restart the worker; an answer: look at the network",
+        "outboxctl connectors status  # if it does not answer, restart the worker; else check the network",
         evidence={"reply_seconds": silent, "wait_event": sender.wait_event, "flush_lag": sender.flush_lag},
     )
 
 
 def silent_seconds(facts: Facts, postgres: PostgresSample) -> float:
-    """Return for how long the client has sent no status.
+    """Return the seconds since the replication client last sent a status update.
 
-    `reply_time` is taken from the client's clock (PostgreSQL docs), so its age is wrong by the difference
-    between the two clocks. We estimate this skew as the smallest age seen while replies arrived. The estimate
-    is at most one status interval too high (10 s in pgjdbc). If only one reply was seen, an age far above
-    wal_sender_timeout can only come from the clocks, because the server would have ended the connection.
+    `reply_time` comes from the client's clock (PostgreSQL docs), so its age must be corrected for clock skew.
+    The skew is estimated as the smallest reply age observed, which is at most one status interval too high
+    (10 s in pgjdbc). If only one reply was observed, an age far above wal_sender_timeout is attributed to
+    skew, because the server would otherwise have closed the connection.
     """
     present = facts.present
     if present.reply_at is None or present.reply_age is None:
@@ -207,10 +210,10 @@ def silent_seconds(facts: Facts, postgres: PostgresSample) -> float:
 
 
 def decode_loop(facts: Facts) -> Finding | None:
-    """Report a transaction that is decoded again and again because each session ends before it is finished.
+    """Report a transaction that is decoded repeatedly because the connection keeps dropping midway.
 
-    Spill counters count every decoding again (measured on 14 and 18), so they grow in more than one session
-    while the position does not move.
+    Every attempt adds to the slot's spill counters (measured on PostgreSQL 14 and 18). The rule therefore
+    looks for counters that grow across several sessions while the confirmed position stays the same.
     """
     slot = facts.slot
     if slot is None or slot.lost or slot.confirmed_lsn is None:
@@ -238,7 +241,7 @@ def decode_loop(facts: Facts) -> Finding | None:
 
 
 def consumer_flapping(facts: Facts) -> Finding | None:
-    """Report a consumer that ends and restarts again and again, even if it is connected right now."""
+    """Report a consumer that keeps disconnecting and reconnecting, even if it is connected right now."""
     slot = facts.slot
     if slot is None or slot.lost or facts.is_copy:
         return None
@@ -259,7 +262,7 @@ def consumer_flapping(facts: Facts) -> Finding | None:
 
 
 def connect_unreachable(facts: Facts) -> Finding | None:
-    """Report that Kafka Connect does not answer, which also explains a slot that nobody uses."""
+    """Report that Kafka Connect does not respond, and whether the slot is still active."""
     unseen = facts.unreachable("connect")
     if unseen is None:
         return None
@@ -328,7 +331,7 @@ def sink_not_acking(facts: Facts) -> Finding | None:
     elif standing < facts.thresholds.stuck or not pending or not facts.undelivered:
         return None
     reason = kafka.reason if kafka is not None and unreachable else _why_not_taken(facts)
-    rows = f" and {count(facts.inserted_since, 'row')} written since" if facts.inserted_since else ""
+    rows = f" ({count(facts.inserted_since, 'row')} written since)" if facts.inserted_since else ""
     return Finding(
         VerdictKey.SINK_NOT_ACKING,
         urgency(facts, Severity.WARNING, standing),
@@ -344,7 +347,10 @@ def sink_not_acking(facts: Facts) -> Finding | None:
 
 
 def _rows_waiting(facts: Facts) -> int | None:
-    """Count the rows inserted since the slot last moved; 0 if the proof shows that other shards got them."""
+    """Count the rows inserted since the slot last advanced.
+
+    Returns 0 if the delivery check shows that the new rows all belong to other shards.
+    """
     proof, recent = facts.sample.proof, facts.postgres.recent if facts.postgres else None
     if facts.names.shard is None or proof is None or recent is None or facts.kafka is None:
         return facts.inserted_since
@@ -353,10 +359,10 @@ def _rows_waiting(facts: Facts) -> int | None:
 
 
 def _topic_missing(facts: Facts) -> Finding | None:
-    """Report a missing topic that Connect will not create, even before an event waits for it.
+    """Report a missing topic that Connect will not create, even if no event is blocked yet.
 
-    With `topic.creation.*` Connect creates a topic for its first event, but not one that was deleted while
-    the task runs: its producer keeps waiting for that topic (measured on Connect 4.3.1).
+    With `topic.creation.*`, Connect creates a topic on its first event. It does not recreate a topic that is
+    deleted while the task is running, and the producer then waits forever (measured on Connect 4.3.1).
     """
     config = facts.connect.config if facts.connect else None
     created_by_connect = config is None or any(key.startswith("topic.creation.") for key in config)
@@ -389,7 +395,7 @@ def _why_not_taken(facts: Facts) -> str:
 
 
 def unacknowledged_seconds(facts: Facts) -> float:
-    """Return for how long the present consumer has had events to deliver but had none acknowledged."""
+    """Return how many seconds the slot's consumer has had pending events without any acknowledgement."""
     ticked = min(facts.confirmed_still, facts.ticking_seconds)
     waited = max(ticked, facts.pending_seconds)
     lag = facts.flush_lag if facts.inserted_since else None
@@ -404,12 +410,12 @@ def silent(facts: Facts) -> bool:
 
 
 def ticking(facts: Facts) -> bool:
-    """Whether a ticker gives the connector something to confirm even without events."""
+    """Return whether a ticker is connected, in which case the slot should advance even without events."""
     return bool(facts.postgres and facts.postgres.tickers)
 
 
 def heartbeat_missing(facts: Facts) -> Finding | None:
-    """Report that WAL grows while the outbox is quiet and no tick lets the connector confirm a position."""
+    """Report that WAL is accumulating because the outbox is idle and no ticks advance the slot."""
     slot = facts.slot
     if slot is None or not slot.active or facts.unconfirmed is None or silent(facts):
         return None

@@ -1,8 +1,8 @@
-"""Detect a stored offset from before a restore or a failover of the server. Pure.
+"""Detect a stored offset that predates a restore or failover of PostgreSQL. Performs no I/O.
 
-After a restore, or a failover that lost the end of the WAL, the server writes the same positions again with
-other content. Until its WAL has passed the stored offset, this is easy to see (`offset_ahead_of_slot`).
-Afterwards only earlier samples can show it.
+After a restore, or a failover that lost the end of the WAL, the server reuses WAL positions for different
+data. At first the stored offset is beyond the end of the WAL, which `offset_ahead_of_slot` detects. Once the
+new WAL has passed the offset, the problem can only be detected from earlier samples.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ SAMPLE_SECONDS = 5.0
 
 
 def diverged(facts: Facts) -> bool:
-    """Tell whether earlier samples or stored gaps prove that the offset predates a restore or failover."""
+    """Return whether earlier samples or recorded gaps show that the offset predates a restore or failover."""
     offset = facts.present.offset
     if offset is None:
         return False
@@ -38,7 +38,7 @@ def diverged(facts: Facts) -> bool:
 
 
 def remembered(facts: Facts) -> tuple[Gap, ...]:
-    """Return the known open gaps: those that this process has remembered, or those in the table."""
+    """Return the open gaps tracked by this process, falling back to those read from the gap table."""
     if facts.sample.gaps is not None:
         return facts.sample.gaps
     table = facts.postgres.gap_table if facts.postgres else None

@@ -1,4 +1,4 @@
-"""Format sizes, durations, counts and rates for people."""
+"""Format sizes, durations, counts and rates as human-readable text."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def count(number: int, one: str, many: str = "") -> str:
 
 
 def number(value: float) -> str:
-    """Format the number of a rate with two significant digits."""
+    """Format a rate without its unit, using fewer decimals for larger values: `1,200`, `3.4`, `0.056`."""
     return f"{value:,.0f}" if value >= 10 else f"{value:.1f}" if value >= 0.1 else f"{value:.2g}"
 
 

@@ -14,7 +14,7 @@ from outbox_pipeline.watch.verdict import VerdictKey
 
 
 def events_missing(facts: Facts) -> Finding | None:
-    """Report gaps that no audit has closed yet: rows written in them may be in no topic."""
+    """Report periods whose rows may be missing from Kafka and that no audit has cleared yet."""
     gaps = [gap for gap in (_counted(facts, gap) for gap in remembered(facts)) if not gap.empty]
     if not gaps:
         return None
@@ -29,7 +29,7 @@ def events_missing(facts: Facts) -> Finding | None:
 
 
 def _counted(facts: Facts, gap: Gap) -> Gap:
-    """Count the rows written so far in a gap that has not ended."""
+    """Return an ongoing gap with `events` set to the rows written so far. Other gaps are unchanged."""
     now = facts.present.inserted
     if gap.ended_at is not None or gap.inserted_before is None or now is None or now < gap.inserted_before:
         return gap
@@ -37,10 +37,10 @@ def _counted(facts: Facts, gap: Gap) -> Gap:
 
 
 def _step(facts: Facts, gaps: list[Gap]) -> str:
-    """Return the next step.
+    """Return the commands that recover the events missed during the gaps.
 
-    If the cause of a gap still exists, it has to be repaired first, because recover publishes only the events
-    that were missed until then.
+    Any remaining cause is fixed first, because `outboxctl recover` republishes only the events missed before
+    it runs.
     """
     causes = {gap.code for gap in gaps if gap.ended_at is None}
     if GapCode.PUBLICATION_MISSING in causes:

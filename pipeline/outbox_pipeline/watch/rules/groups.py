@@ -1,4 +1,4 @@
-"""Rules about consumer groups. As in Burrow, they judge the committed offsets over time, not only the lag."""
+"""Rules about consumer groups. Like Burrow, they evaluate committed offsets over time, not just the lag."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ GONE = frozenset({"EMPTY", "DEAD", "UNKNOWN"})
 
 
 def group_stopped(facts: Facts) -> Finding | None:
-    """Report a group that has records to read, and no member or only members that commit nothing."""
+    """Report a group with unread records that either has no members or has stopped committing."""
     worst: tuple[GroupFacts, str] | None = None
     for group in facts.groups:
         problem = _stopped(facts, group)
@@ -54,9 +54,9 @@ def _stopped(facts: Facts, group: GroupFacts) -> str:
 
 
 def _blocked(facts: Facts, behind: list[GroupFacts]) -> Finding | None:
-    """Report a group that is stuck at one record of a partition, where more consumers cannot help.
+    """Report a group that is stuck on a single record, which adding consumers cannot fix.
 
-    A group that is far behind is reported after a quarter of the usual time.
+    The groups in `behind` already have a large lag, and are reported after a quarter of the usual time.
     """
     found = [
         (group, group.stuck)
@@ -73,7 +73,7 @@ def _blocked(facts: Facts, behind: list[GroupFacts]) -> Finding | None:
     return Finding(
         VerdictKey.GROUP_LAGGING,
         Severity.WARNING,
-        f"consumer group {group.group.name} has stood at offset {stuck.committed} of partition "
+        f"consumer group {group.group.name} has been stuck at offset {stuck.committed} of partition "
         f"{stuck.number} of {stuck.topic} for {duration(stuck.seconds)}{others}: it does not get past "
         f"that record, and {count(stuck.end - stuck.committed, 'record')} wait there; "
         "more consumers cannot help",
@@ -90,7 +90,10 @@ def _blocked(facts: Facts, behind: list[GroupFacts]) -> Finding | None:
 
 
 def _look_at_record(facts: Facts, stuck: StuckPartition) -> str:
-    """Return a command that shows the record. It only reads, and joins none of the application's groups."""
+    """Return a command that prints the record on which a consumer group is stuck.
+
+    The command is read-only and does not join any of the application's groups.
+    """
     servers = shell_word(facts.names.kafka_servers or "localhost:9092")
     return (
         f"kafka-console-consumer.sh --bootstrap-server {servers} "

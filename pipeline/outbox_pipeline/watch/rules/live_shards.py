@@ -11,12 +11,15 @@ from outbox_pipeline.watch.verdict import VerdictKey
 
 
 def others_are_live(facts: Facts) -> bool:
-    """Whether rows go to slots that are not watched. Findings about the watched slot would then mislead."""
+    """Return whether the live pipeline uses different slots than the definition's shard count implies.
+
+    In that case, findings about the definition's slots would be misleading.
+    """
     return facts.postgres is not None and not facts.postgres.layout.serves(facts.names.shard_count)
 
 
 def shards_differ(facts: Facts) -> Finding | None:
-    """Report that the live pipeline has another number of shards than the definition."""
+    """Report that the live pipeline's shard count differs from the definition's."""
     return _found(facts, VerdictKey.SHARDS_DIFFER)
 
 

@@ -14,10 +14,10 @@ _SLOT: Final = "SELECT * FROM pg_replication_slots WHERE slot_name = $1"
 
 
 def look_at(holder: Holder) -> str:
-    """Return a command that shows who owns an open transaction, with a comment on what ends it.
+    """Return a command that shows who owns an open transaction, with advice on how to terminate it.
 
-    The command only reads. Whether to end the transaction is left to the operator: a rollback loses the work
-    of a session, and a prepared transaction may be part of a distributed commit that is already decided.
+    The command is read-only, and the decision is left to the operator. A rollback loses the session's work,
+    and a prepared transaction may belong to a distributed transaction that has committed elsewhere.
     """
     if holder.kind == "prepared":
         return (
@@ -26,16 +26,17 @@ def look_at(holder: Holder) -> str:
             "distributed transaction whose other parts are committed"
         )
     return (
-        f"{psql(_SESSION.replace('$1', str(holder.pid)))}  # whose transaction it is; it ends when that "
-        f"program commits, rolls back or disconnects. pg_terminate_backend({holder.pid}) rolls it back and "
-        "ends the session: agree on it with its owner first"
+        f"{psql(_SESSION.replace('$1', str(holder.pid)))}  # shows which program owns the transaction, "
+        "which ends when that program commits, rolls back or disconnects. "
+        f"pg_terminate_backend({holder.pid}) rolls it back and "
+        "ends the session: check with its owner first"
     )
 
 
 def look_at_slot(slot: Slot) -> str:
-    """Return a command that shows somebody else's slot, with a comment on what makes it release WAL.
+    """Return a command that shows another application's slot, with advice on how to release its WAL.
 
-    The command only reads.
+    The command is read-only.
     """
     return (
         psql(_SLOT.replace("$1", quoted(slot.name)))

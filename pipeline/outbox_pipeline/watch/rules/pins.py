@@ -1,4 +1,4 @@
-"""Rules about WAL that is kept although the consumer works, and about the time that is left."""
+"""Rules about WAL retained by open transactions or other slots, and about imminent slot or disk limits."""
 
 from __future__ import annotations
 
@@ -46,9 +46,9 @@ EXPLAINED = frozenset(
 def pinned_by_transaction(facts: Facts) -> Finding | None:
     """Report an open transaction that holds back restart_lsn, so that WAL piles up although events flow.
 
-    Any transaction on the server that has written can do so, also a prepared one (measured on 13 to 18).
-    Restarting the connector does not help. How long a transaction may be open depends on the time that is
-    left (`pins.young_limit`).
+    Any transaction on the server that has written data can cause this, including a prepared transaction
+    (measured on PostgreSQL 13 to 18). Restarting the connector does not help. `pins.young_limit` determines
+    how old the transaction must be before it is reported.
     """
     slot, pin = facts.slot, facts.pin
     if slot is None or pin is None or facts.retained is None or facts.unconfirmed is None:
@@ -78,14 +78,17 @@ def pinned_by_transaction(facts: Facts) -> Finding | None:
 
 
 def _many(facts: Facts) -> int:
-    """Return the minimum bytes of WAL that a transaction must hold back to be reported when time is ample."""
+    """Return how many bytes of WAL a transaction must hold back before it is reported.
+
+    This threshold applies only while neither the slot nor the disk is close to its limit.
+    """
     cap = facts.postgres.server.settings.slot_cap_bytes if facts.postgres else None
     limit = facts.thresholds.pinned_bytes
     return min(limit, cap // 10) if cap else limit
 
 
 def wal_kept_by_other_slot(facts: Facts) -> Finding | None:
-    """Report a slot that is not ours but keeps so much WAL that the disk will be full."""
+    """Report another application's slot that retains enough WAL to fill the disk soon."""
     other, postgres = facts.other, facts.postgres
     end = next((found for found in facts.reserve if found.end is End.DISK), None)
     if other is None or postgres is None or end is None:
@@ -104,7 +107,7 @@ def wal_kept_by_other_slot(facts: Facts) -> Finding | None:
 
 
 def time_running_out(facts: Facts) -> Finding | None:
-    """Report that the slot or the disk has little time left, what keeps the WAL, and how to release it."""
+    """Report that the slot will soon be invalidated or the disk will be full, with the cause and a fix."""
     slot, left = facts.slot, facts.left
     if slot is None or left is None or facts.will_be_gone:
         return None

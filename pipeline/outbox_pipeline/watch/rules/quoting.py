@@ -14,7 +14,7 @@ def quoted(text: str) -> str:
 
 
 def identifier(name: str) -> str:
-    """Quote a name for a SQL statement that a person will paste, if it needs it."""
+    """Quote an SQL identifier unless it is a plain lowercase name."""
     plain = (
         name.isascii() and name.replace("_", "a").isalnum() and name == name.lower() and not name[0].isdigit()
     )

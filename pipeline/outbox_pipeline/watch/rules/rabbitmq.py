@@ -27,7 +27,7 @@ def rabbitmq_blocked(facts: Facts) -> Finding | None:
         facts,
         VerdictKey.RABBITMQ_BLOCKED,
         "a memory or disk alarm of RabbitMQ blocks all publishers",
-        "rabbitmq-diagnostics alarms  # names node and resource; free it, and the relay continues",
+        "rabbitmq-diagnostics alarms  # shows the node and resource; the relay resumes once the alarm clears",
     )
 
 
@@ -40,7 +40,7 @@ def exchange_unwritable(facts: Facts) -> Finding | None:
 
 
 def events_unroutable(facts: Facts) -> Finding | None:
-    """Report dead letters whose messages the broker has returned."""
+    """Report events that became dead letters because RabbitMQ could not route them to any queue."""
     found = relay.seen(facts)
     if found is None or not found.unroutable or not facts.names.exchange:
         return None
@@ -50,7 +50,7 @@ def events_unroutable(facts: Facts) -> Finding | None:
         Severity.WARNING,
         f"RabbitMQ returned {more}{count(found.unroutable, 'event')}: no queue was bound to exchange "
         f"{facts.names.exchange} for the routing key",
-        "outboxctl dead-letters outbox list  # names the routing keys; bind a queue, then requeue them",
+        "outboxctl dead-letters outbox list  # shows the routing keys; bind a queue, then requeue the events",
         evidence={"unroutable": found.unroutable},
     )
 

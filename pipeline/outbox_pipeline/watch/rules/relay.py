@@ -13,7 +13,7 @@ from outbox_pipeline.watch.verdict import VerdictKey
 
 START = "outboxctl relay  # keep it running, as a service"
 SETTLED_BY_A_SWITCH = frozenset({VerdictKey.SWITCH_UNFINISHED, VerdictKey.TWO_PUBLISHERS})
-# These belong to a switch that is planned, under way or interrupted: their next steps would do harm.
+# Suppressed during a planned, running or interrupted switch, because following their advice would do harm.
 STEPS_OF_A_SWITCH = frozenset(
     {
         VerdictKey.SLOT_MISSING,
@@ -26,9 +26,9 @@ STEPS_OF_A_SWITCH = frozenset(
 
 
 def relayed(facts: Facts) -> bool:
-    """Tell whether the relay publishes the outbox.
+    """Return whether the relay publishes the outbox.
 
-    If PostgreSQL did not answer, uses the last sample in which it did.
+    If PostgreSQL is unreachable, the last successful sample is used.
     """
     if facts.names.exchange:
         return True
@@ -38,7 +38,10 @@ def relayed(facts: Facts) -> bool:
 
 
 def oldest_event_seconds(facts: Facts) -> float | None:
-    """Return the age of the oldest event that is not on Kafka, whoever publishes; None if not known."""
+    """Return the age in seconds of the oldest unpublished event, or None if unknown.
+
+    Works for both the connector and the relay.
+    """
     if not relayed(facts):
         return undelivered.oldest_seconds(facts.points)
     relay = facts.postgres.relay if facts.postgres else None
@@ -48,7 +51,7 @@ def oldest_event_seconds(facts: Facts) -> float | None:
 
 
 def seen(facts: Facts) -> RelaySample | None:
-    """Return the relay's sample; None if there is none, and on a standby, where no worker can run."""
+    """Return the relay's sampled state, or None if it is unavailable or the server is a standby."""
     if facts.postgres is None or facts.postgres.server.in_recovery:
         return None
     return facts.postgres.relay
@@ -83,7 +86,7 @@ def switch_unfinished(facts: Facts) -> Finding | None:
 
 
 def two_publishers(facts: Facts) -> Finding | None:
-    """Report that both relay and connector may publish the outbox, so that events could be repeated."""
+    """Report that the relay and the connector could both publish the outbox and duplicate events."""
     relay, connect, names = seen(facts), facts.connect, facts.names
     if relay is None or relay.switching or relay.switch_begun:
         return None
@@ -125,7 +128,10 @@ def relay_not_running(facts: Facts) -> Finding | None:
 
 
 def _confirmed(facts: Facts) -> bool:
-    """Whether the previous sample saw no worker either: a restarted worker is absent for a moment."""
+    """Return False if the previous sample still had relay workers, as they may just be restarting.
+
+    A previous sample older than SECOND_LOOK_SECONDS is ignored.
+    """
     before = facts.sample_past[-1] if facts.sample_past else None
     if before is None or facts.sample.at - before.at > SECOND_LOOK_SECONDS:
         return True
@@ -133,13 +139,13 @@ def _confirmed(facts: Facts) -> bool:
 
 
 def severity_by_wait(facts: Facts, relay: RelaySample) -> Severity:
-    """Return warning, or critical if a row has waited for a long time."""
+    """Return CRITICAL if a publishable row has waited `stalled_critical` seconds or more, else WARNING."""
     waited = relay.oldest_free_seconds or 0.0
     return Severity.CRITICAL if waited >= facts.thresholds.stalled_critical else Severity.WARNING
 
 
 def relay_shard_unowned(facts: Facts) -> Finding | None:
-    """Report a shard without a worker although workers run: the events of its aggregates wait."""
+    """Report relay shards that no running worker has claimed, so that their events are not published."""
     relay, limit = seen(facts), facts.thresholds.relay_unowned
     if relay is None or not relayed(facts) or not relay.workers or not relay.unowned:
         return None
@@ -153,16 +159,16 @@ def relay_shard_unowned(facts: Facts) -> Finding | None:
         severity_by_wait(facts, relay),
         f"{count(relay.unowned, 'shard')} of {relay.shards} have no worker{since(lasted)}, though "
         f"{count(relay.workers, 'worker')} run: the events of their aggregates wait{longest_wait(relay)}",
-        "outboxctl relay  # one more; it takes the free shards. Then end the old ones: SIGTERM, and look at "
-        "their log",
+        "outboxctl relay  # starts another worker, which takes the free shards. Then stop the old workers "
+        "with SIGTERM and check their logs",
         evidence={"shards": relay.shards, "held": sorted(relay.held), "workers": relay.workers},
     )
 
 
 def relay_behind(facts: Facts) -> Finding | None:
-    """Report rows that wait too long for running workers.
+    """Report that the relay is running but rows wait too long to be published.
 
-    Either Kafka refuses them, or they are written faster than they are published.
+    Either the broker rejects the rows, or they are written faster than the relay can publish them.
     """
     relay = seen(facts)
     if relay is None or not relayed(facts) or not relay.workers:
@@ -174,7 +180,7 @@ def relay_behind(facts: Facts) -> Finding | None:
     return Finding(
         VerdictKey.RELAY_BEHIND,
         severity_by_wait(facts, relay),
-        f"the relay runs, but the oldest event that it may publish is {duration(oldest)} old: {why}",
+        f"the relay runs, but the oldest publishable event is {duration(oldest)} old: {why}",
         step,
         evidence={"oldest_free_seconds": oldest, "workers": relay.workers, "shards": relay.shards},
     )
@@ -184,7 +190,7 @@ def _why_behind(facts: Facts) -> tuple[str, str]:
     if facts.names.exchange:
         return (
             "RabbitMQ does not confirm events as fast as they are written",
-            "look at the relay's log: it names a full queue (nack) or another problem; if not, add a worker",
+            "look at the relay's log for a full queue (nack) or another error; if it has none, add a worker",
         )
     arriving = rate(facts.points, lambda point: point.produced)
     unseen = facts.unreachable("kafka")
@@ -204,12 +210,12 @@ def _why_behind(facts: Facts) -> tuple[str, str]:
         )
     return (
         "nothing arrives on Kafka",
-        "look at the relay's log: it names the topic or the right that is missing, then goes on by itself",
+        "look at the relay's log for a missing topic or permission; the relay resumes once that is fixed",
     )
 
 
 def relay_dead_letters(facts: Facts) -> Finding | None:
-    """Report rows that could not be published. They are in no topic until a person decides about them."""
+    """Report rows that the relay could not publish and that an operator must requeue or discard."""
     relay = seen(facts)
     if relay is None or not relay.dead_letters:
         return None
@@ -254,7 +260,7 @@ def longest_wait(relay: RelaySample) -> str:
 
 
 def in_order(facts: Facts) -> Finding:
-    """Return the finding that nothing is wrong with the relay: healthy, or idle if nothing was written."""
+    """Return the fallback finding for a relay without faults: healthy, or idle if nothing was written."""
     relay = seen(facts)
     if relay is None:
         return Finding(
@@ -272,14 +278,14 @@ def in_order(facts: Facts) -> Finding:
         else f"the oldest event has waited {duration(relay.oldest_seconds)}"
     )
     if relay.shards is None:
-        waits = "what waits cannot be seen by this role"
+        waits = "the backlog cannot be seen by this role"
     return Finding(
         VerdictKey.HEALTHY, Severity.OK, f"the relay publishes: {flow}{waits} ({workers})", evidence=evidence
     )
 
 
 def _quiet(facts: Facts) -> bool:
-    """Whether nothing has been written for a long time, as far as the samples go back."""
+    """Return whether the samples show no outbox inserts for at least `thresholds.idle` seconds."""
     counted = [p for p in facts.points if p.inserted is not None]
     same = [p.at for p in counted if p.inserted == counted[-1].inserted]
     return bool(same) and facts.sample.at - min(same) >= facts.thresholds.idle

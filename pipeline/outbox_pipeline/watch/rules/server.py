@@ -1,4 +1,4 @@
-"""Rules about the servers: whether they answer, limit WAL, can vacuum, and are ready for a failover."""
+"""Rules about server health: reachability, WAL limits, vacuum and failover readiness."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def kafka_unreachable(facts: Facts) -> Finding | None:
         return None
     gone = facts.unseen_seconds("kafka")
     if unseen.refused:
-        effect = "whether events arrive and are read is not known"
+        effect = "it is not known whether events arrive and are read"
     elif still_delivers(facts):
         effect = "but the connector still delivers, so only this command cannot reach it"
     elif isinstance(facts.sample.connect, Unseen):
@@ -56,7 +56,7 @@ def kafka_unreachable(facts: Facts) -> Finding | None:
 
 
 def still_delivers(facts: Facts) -> bool:
-    """Whether the slot's position has moved since Kafka became unreachable from here."""
+    """Return whether the slot has advanced since this process lost contact with Kafka."""
     return facts.confirmed_still + ACKNOWLEDGED_SECONDS < facts.unseen_seconds("kafka")
 
 
@@ -87,7 +87,7 @@ def wal_unbounded(facts: Facts) -> Finding | None:
 
 
 def _kept_most(facts: Facts) -> str:
-    """Name the slot that keeps the most WAL, if it is not ours."""
+    """Return a message suffix that identifies another slot if it retains the most WAL, or an empty string."""
     if facts.other is None or facts.postgres is None:
         return ""
     other, postgres = facts.other, facts.postgres
@@ -95,10 +95,10 @@ def _kept_most(facts: Facts) -> str:
 
 
 def unexplained_wal(facts: Facts) -> Finding | None:
-    """Report that pg_wal is larger than the slots and settings explain.
+    """Report that pg_wal is larger than the slots and settings can account for.
 
-    That happens if archiving fails, or on an idle server on which only non-transactional messages are written
-    (no slot shows it, measured on 14, 15 and 18).
+    This happens if archiving fails, or if an otherwise idle server writes only non-transactional messages.
+    That WAL does not show up as retained by any slot (measured on PostgreSQL 14, 15 and 18).
     """
     postgres = facts.postgres
     if postgres is None or postgres.server.in_recovery:
@@ -114,9 +114,9 @@ def unexplained_wal(facts: Facts) -> Finding | None:
         Severity.WARNING,
         f"pg_wal holds {size(found)}, {size(excess)} more than slots, wal_keep_size and max_wal_size "
         + (
-            "explain: archive_command fails"
+            "account for: archive_command fails"
             if failing
-            else "explain: a base backup, slow archiving, or a server "
+            else "account for: the cause may be a base backup, slow archiving, or a server "
             "so idle that only a transaction frees its WAL"
         ),
         psql("SELECT * FROM pg_stat_archiver")
@@ -127,7 +127,7 @@ def unexplained_wal(facts: Facts) -> Finding | None:
 
 
 def explained_bytes(postgres: PostgresSample) -> int:
-    """Return how large pg_wal may be: what must be kept, and what the settings let PostgreSQL recycle."""
+    """Return the largest expected size of pg_wal in bytes: retained WAL plus segments kept for recycling."""
     server = postgres.server
     starts = [s.restart_lsn for s in postgres.slots if s.restart_lsn is not None and not s.lost]
     retained = max((server.wal_position - start for start in starts), default=0)
@@ -163,7 +163,9 @@ def outbox_not_vacuumable(facts: Facts) -> Finding | None:
 
 
 def _vacuum_holder(facts: Facts, postgres: PostgresSample) -> tuple[str, str, dict[str, object]] | None:
-    """Find what keeps vacuum from removing the outbox's dead rows.
+    """Find the oldest transaction or slot that prevents vacuum from removing the outbox's dead rows.
+
+    Returns (description, next step, evidence), or None if there is none.
 
     An open or prepared transaction in the same database blocks vacuum, as does a physical slot's xmin
     (hot_standby_feedback). A session in another database does not (measured), nor does a logical slot's
@@ -180,7 +182,7 @@ def _vacuum_holder(facts: Facts, postgres: PostgresSample) -> tuple[str, str, di
         return None
     age, oldest = max(found, key=lambda pair: pair[0])
     if isinstance(oldest, Slot):
-        title = f"a query on the standby behind slot {oldest.name} (hot_standby_feedback)"
+        title = f"a query on the standby that uses slot {oldest.name} (hot_standby_feedback)"
         step = "end the long query on that standby, or drop the slot if the standby is gone"
         return title, step, {"slot": oldest.name, "xmin_age": age}
     title = oldest.title + (f", open for {duration(oldest.seconds)}," if oldest.seconds is not None else "")
@@ -189,10 +191,10 @@ def _vacuum_holder(facts: Facts, postgres: PostgresSample) -> tuple[str, str, di
 
 
 def catalog_xmin_old(facts: Facts) -> Finding | None:
-    """Report that the slot keeps old catalog rows.
+    """Report that the slot's catalog_xmin is too old.
 
-    The catalogs bloat, autovacuum cannot remove the rows, and in the end PostgreSQL stops to avoid
-    wraparound.
+    Autovacuum cannot remove dead catalog rows, so the catalogs bloat. Eventually PostgreSQL stops to avoid
+    transaction id wraparound.
     """
     slot, limits = facts.slot, facts.thresholds
     if slot is None or slot.lost or slot.catalog_xmin_age is None:
@@ -233,7 +235,7 @@ def slots_nearly_full(facts: Facts) -> Finding | None:
 def failover_not_ready(facts: Facts) -> Finding | None:
     """Report that the slot would be missing or unusable after a failover.
 
-    PostgreSQL 17 and later can prevent that.
+    Failover slots require PostgreSQL 17 or later.
     """
     postgres, slot = facts.postgres, facts.slot
     if postgres is None:
@@ -249,7 +251,7 @@ def failover_not_ready(facts: Facts) -> Finding | None:
         return Finding(
             VerdictKey.FAILOVER_NOT_READY,
             urgency(facts, Severity.WARNING, facts.confirmed_still),
-            f"synchronized_standby_slots names {', '.join(absent)}, which no standby uses: every "
+            f"synchronized_standby_slots lists {', '.join(absent)}, which no standby uses: every "
             f"failover slot, "
             f"{slot.name} included, waits for it and sends nothing{time_left(facts)}",
             "start the standby, or take it out of synchronized_standby_slots and reload",

@@ -23,7 +23,7 @@ _REASONS = {
 
 
 def slot_lost(facts: Facts) -> Finding | None:
-    """Report that the slot can never be read again: undelivered events must be sent from the table."""
+    """Report that the slot is invalidated, so undelivered events must be republished from the outbox."""
     slot, found = facts.slot, position(facts, PositionCode.SLOT_LOST)
     if slot is None or found is None:
         return None
@@ -47,7 +47,7 @@ def _conflicts(slot: Slot) -> bool:
 def slot_missing(facts: Facts) -> Finding | None:
     """Report that the slot does not exist.
 
-    Nothing keeps the WAL, and a connector that starts creates a slot at the present position.
+    No WAL is being retained. If the connector starts, it creates a new slot at the current WAL position.
     """
     postgres, found = facts.postgres, position(facts, PositionCode.SLOT_MISSING)
     if postgres is None or found is None:
@@ -104,13 +104,19 @@ def rescue_window(facts: Facts) -> Finding | None:
 
 
 def _limit(settings: ServerSettings) -> tuple[str, int]:
-    """Return the setting that limits a slot's WAL: the larger of the two (slotfuncs.c), and its bytes."""
+    """Return the name and size in bytes of the setting that limits how much WAL a slot can retain.
+
+    This is the larger of wal_keep_size and max_slot_wal_keep_size (see slotfuncs.c).
+    """
     cap, keep = settings.slot_cap_bytes or 0, settings.wal_keep_bytes
     return ("wal_keep_size", keep) if keep > cap else ("max_slot_wal_keep_size", cap)
 
 
 def _beyond(slot: Slot) -> str:
-    """Return by how much the slot exceeds its limit, as text. The server counts whole WAL segments."""
+    """Format the amount by which the slot exceeds its WAL limit, or return an empty string if it is zero.
+
+    The server calculates the limit in whole WAL segments.
+    """
     past = -(slot.safe_wal_bytes or 0)
     return f"{size(past)} " if past > 0 else ""
 
@@ -186,8 +192,8 @@ def table_not_published(facts: Facts) -> Finding | None:
 def offset_ahead_of_slot(facts: Facts) -> Finding | None:
     """Report that Connect's offset lies beyond the end of the WAL.
 
-    That happens after a restore, or a failover to a standby that was behind. Debezium then silently skips
-    what is written below the stored position.
+    This happens after a restore, or a failover to a lagging standby. Debezium then silently skips all changes
+    until the WAL reaches the stored offset.
     """
     postgres, connect = facts.postgres, facts.connect
     found = position(facts, PositionCode.OFFSET_AHEAD_OF_SLOT)
@@ -207,7 +213,7 @@ def offset_ahead_of_slot(facts: Facts) -> Finding | None:
 
 
 def history_diverged(facts: Facts) -> Finding | None:
-    """Report an offset that was stored before a restore or failover, and that the new WAL has passed."""
+    """Report a stored offset that predates a restore or failover and now points into unrelated WAL."""
     found = position(facts, PositionCode.HISTORY_DIVERGED)
     if found is None or facts.connect is None or facts.postgres is None:
         return None
@@ -224,9 +230,9 @@ def history_diverged(facts: Facts) -> Finding | None:
 
 
 def offset_behind_slot(facts: Facts) -> Finding | None:
-    """Report that Connect's offset lies before the WAL that the slot keeps.
+    """Report that Connect's stored offset is older than the WAL available from the slot.
 
-    The slot was advanced without Connect.
+    This means that something other than the connector advanced the slot.
     """
     slot, connect = facts.slot, facts.connect
     found = position(facts, PositionCode.OFFSET_BEHIND_SLOT)

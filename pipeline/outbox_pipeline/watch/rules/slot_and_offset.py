@@ -1,8 +1,10 @@
-"""Apply the rules about slot and stored offset (`servers.positions`) to a sample.
+"""Check a sample's slot against the stored offset, using the rules in `servers.positions`.
 
-PostgreSQL and Connect answer at different moments, so one may report a newer position than the other. The
-slot's position is therefore taken from the previous sample, if there is one. A standby's slots are copies or
-not yet in use, so on a standby only SLOT_LOST and SLOT_TAKEN are reported, and never for a copy.
+PostgreSQL and Connect respond at different moments, so one may report a newer position than the other. The
+slot's position is therefore taken from the previous sample, if there is one.
+
+On a standby, only SLOT_LOST and SLOT_TAKEN are reported. Nothing is reported for a standby's synchronized
+copy of a failover slot.
 """
 
 from __future__ import annotations
@@ -24,7 +26,7 @@ from outbox_pipeline.watch.sources.sample import ConnectSample, PostgresSample, 
 
 
 def position(facts: Facts, code: PositionCode) -> Finding | None:
-    """Return the rules' finding with this code; None if there is none or the rules do not apply."""
+    """Run the slot and offset checks, and return the finding with `code`, or None if there is none."""
     if facts.postgres is None or facts.is_copy:
         return None
     if facts.postgres.server.in_recovery and code not in (PositionCode.SLOT_LOST, PositionCode.SLOT_TAKEN):
@@ -33,7 +35,7 @@ def position(facts: Facts, code: PositionCode) -> Finding | None:
 
 
 def state_of(facts: Facts, postgres: PostgresSample) -> SlotAndOffset:
-    """Build the input of `judge` from positions that were read at comparable times."""
+    """Collect the slot and offset state for `positions.judge`, allowing for their different read times."""
     config = facts.connect.config if facts.connect else None
     return SlotAndOffset(
         facts.names.slot,
@@ -48,18 +50,21 @@ def state_of(facts: Facts, postgres: PostgresSample) -> SlotAndOffset:
 
 
 def seen_before(facts: Facts) -> bool:
-    """Tell whether an earlier sample has seen the slot."""
+    """Return whether the slot existed in any earlier sample."""
     return any(point.confirmed is not None for point in facts.sample_past)
 
 
 def confirmed_before(facts: Facts) -> int | None:
-    """Return the slot's position in the previous sample: the present one may be newer than the offset."""
+    """Return the slot's confirmed position in the previous sample, or None if unknown.
+
+    Unlike the current position, it is certain to have been read before the current stored offset.
+    """
     before = [point.confirmed for point in facts.past if point.confirmed is not None]
     return before[-1] if before else None
 
 
 def holder(facts: Facts) -> HolderKind:
-    """Determine whose process holds the slot, by the user that the live connector logs in as."""
+    """Determine whether the slot is held by this pipeline's connector, based on the database user."""
     sender, connect = facts.sender, facts.connect
     if sender is None:
         return HolderKind.UNKNOWN
@@ -75,7 +80,7 @@ def holder(facts: Facts) -> HolderKind:
 
 
 def offset_moved(facts: Facts, pid: int) -> bool:
-    """Tell whether the stored offset has changed since this process acquired the slot."""
+    """Return whether the stored offset has changed since process `pid` acquired the slot."""
     session = [p.offset for p in facts.sample_past if p.pid == pid and p.offset is not None]
     present = facts.connect.offset_lsn if facts.connect else None
     return present is not None and any(offset != present for offset in session)
@@ -87,7 +92,7 @@ def process_of(sender: Sender) -> Process:
 
 
 def task_runs(connect: ConnectSample | None) -> bool:
-    """Tell whether a task of the connector is running."""
+    """Return whether any task of the connector is running."""
     return connect is not None and any(task.state == "RUNNING" for task in connect.tasks)
 
 
@@ -120,10 +125,10 @@ def _offset(connect: ConnectSample | None) -> StoredOffset | None:
 
 
 def _log_end(facts: Facts, postgres: PostgresSample) -> int:
-    """Return the end of the WAL with which the present offset is compared.
+    """Return the highest WAL position that a valid stored offset could have.
 
-    The offset may have been stored after PostgreSQL answered. If an earlier sample already had it, the
-    comparison is exact. Otherwise it allows for the WAL written in between.
+    This is the end of the WAL plus a margin, because the offset may have been stored after PostgreSQL was
+    sampled. No margin is added if the offset in the previous sample was already beyond the current end.
     """
     end = postgres.server.wal_position
     stored = [point.offset for point in facts.sample_past if point.offset is not None]

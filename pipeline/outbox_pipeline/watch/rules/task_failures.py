@@ -1,10 +1,9 @@
-"""Determine from the trace of a failed task how to end the failure. Pure.
+"""Identify the cause of a task failure from its stack trace, and suggest a fix. Performs no I/O.
 
-A Java trace is a chain of exceptions. Each cause here is recognized by the class of one exception and by
-words of its message. Both come from the source of Kafka and Debezium, which is in English whatever language
-the servers use. PostgreSQL's own messages are in the language of lc_messages and have no SQLSTATE in the
-trace, so these causes are recognized by the exception that Debezium wraps around them. Each pattern is tested
-with the trace of a real failure (Debezium 3.7.0.Final, Kafka Connect 4.3.1, PostgreSQL 18).
+Each cause is recognized by the class and message of one exception in the chain. Kafka's and Debezium's
+messages are always in English. PostgreSQL's messages depend on lc_messages and have no SQLSTATE in the trace,
+so they are recognized by the Debezium exception that wraps them. Each pattern is tested with the trace of a
+real failure (Debezium 3.7.0.Final, Kafka Connect 4.3.1, PostgreSQL 18).
 """
 
 from __future__ import annotations
@@ -51,7 +50,10 @@ class FailureCause(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class FailurePattern:
-    """A cause, a pattern for an exception's class name, and one for its message; empty: any message."""
+    """Regular expressions for the exception class and message that identify a failure cause.
+
+    An empty `message` matches any message.
+    """
 
     cause: FailureCause
     exception: str
@@ -101,10 +103,10 @@ PATTERNS = (
 
 @dataclass(frozen=True, slots=True)
 class FailureContext:
-    """What is needed besides the trace to choose a next step.
+    """The pipeline details needed to suggest a fix for a failed task.
 
-    `column_list`: the publication has a column list. `foreign`: apply did not create the connector. `config`:
-    its live configuration; None if not known.
+    `column_list` is true if the publication has a column list. `foreign` is true if `outboxctl apply` did not
+    create the connector. `config` is the connector's live configuration, or None if unknown.
     """
 
     names: WatchedNames
@@ -115,7 +117,10 @@ class FailureContext:
 
 @dataclass(frozen=True, slots=True)
 class ExplainedFailure:
-    """A cause, its meaning in words (empty if the trace is clear enough), and the next step."""
+    """The cause of a task failure, with an explanation and a suggested fix.
+
+    `meaning` is empty if the stack trace needs no explanation.
+    """
 
     cause: FailureCause
     meaning: str
@@ -123,7 +128,7 @@ class ExplainedFailure:
 
 
 def cause_of(exceptions: Sequence[str]) -> FailureCause:
-    """Classify a trace, given as `package.Class: message` of each exception."""
+    """Return the failure cause for a chain of exceptions, each given as `package.Class: message`."""
     taken_apart = [_parts(one) for one in exceptions]
     for pattern in PATTERNS:
         for name, message in taken_apart:
@@ -133,7 +138,10 @@ def cause_of(exceptions: Sequence[str]) -> FailureCause:
 
 
 def explain(exceptions: Sequence[str], context: FailureContext) -> ExplainedFailure:
-    """Classify a trace and return the next step; for an unknown cause that is `restart --failed`."""
+    """Return the cause, explanation and suggested fix for a chain of exceptions.
+
+    If the cause is unknown, the suggestion is to restart the failed task.
+    """
     cause = cause_of(exceptions)
     meaning, step = _MEANINGS.get(cause, ("", RESTART))
     if cause is FailureCause.COLUMN_MISSING and context.column_list:
@@ -154,7 +162,7 @@ def explain(exceptions: Sequence[str], context: FailureContext) -> ExplainedFail
 
 
 _CONFIGURATION = (
-    "its configuration is not what the definition asks for, or a row is one that outbox.add would refuse"
+    "its configuration is not what the definition asks for, or a row breaks the rules of outbox.add"
 )
 _MEANINGS: Mapping[FailureCause, tuple[str, str]] = {
     FailureCause.LOGIN: ("PostgreSQL refuses the connector's login", APPLY),
@@ -205,9 +213,10 @@ def _set_password(context: FailureContext) -> str:
 
 
 def _topic_right(exceptions: Sequence[str], context: FailureContext) -> tuple[str, str]:
-    """Name the topic that the producer may not write to.
+    """Return the explanation and the ACL command for a TopicAuthorizationException.
 
-    If the trace does not name it, all topics of the pipeline are given, never a wildcard.
+    If the trace does not identify the topic, the command lists all of the pipeline's topics. It never uses a
+    wildcard.
     """
     refused = next((one for one in exceptions if "TopicAuthorizationException" in one), "")
     found = _NAMES.search(refused)
@@ -223,7 +232,10 @@ def _topic_right(exceptions: Sequence[str], context: FailureContext) -> tuple[st
 
 
 def _grant(context: FailureContext, right: str) -> str:
-    """Return the command that grants a right. The user is a shell variable, as only the broker knows it."""
+    """Return the command that grants an ACL to the connector's producer and restarts the task.
+
+    The principal is left as a shell variable, because only the broker knows its name.
+    """
     user = (
         '"User:${CONNECT_USER:?set it to the user that the producer logs in as, see the log of the broker}"'
     )

@@ -1,4 +1,4 @@
-"""Rules about webhook endpoints. They only warn: undelivered events stay in their table."""
+"""Rules about webhook endpoints. All findings are warnings, since undelivered events stay in the database."""
 
 from __future__ import annotations
 
@@ -12,12 +12,12 @@ from outbox_pipeline.watch.rules.formatting import count, duration
 from outbox_pipeline.watch.sources.sample import EndpointSample, WebhooksSample
 from outbox_pipeline.watch.verdict import VerdictKey
 
-_STOPPED = {"suspended": "is suspended because it only failed", "gone": "is gone and collects no events"}
+_STOPPED = {"suspended": "is suspended after repeated failures", "gone": "is gone and collects no events"}
 _ERROR_BYTES = 200
 
 
 def webhook_failing(facts: Facts) -> Finding | None:
-    """Report endpoints that the workers have stopped; if there are none, endpoints with dead letters."""
+    """Report endpoints in state `suspended` or `gone` or, if there are none, endpoints with dead letters."""
     sample = facts.sample.webhooks
     if not isinstance(sample, WebhooksSample):
         return None
@@ -33,7 +33,7 @@ def webhook_failing(facts: Facts) -> Finding | None:
 
 
 def webhook_lagging(facts: Facts) -> Finding | None:
-    """Report the endpoint whose oldest delivery has waited longest, if that is too long."""
+    """Report endpoints whose oldest pending delivery has waited longer than watch.webhooks.max_wait."""
     sample = facts.sample.webhooks
     if not isinstance(sample, WebhooksSample):
         return None

@@ -1,1 +1,1 @@
-"""Sources of samples, one module per server. All I/O of sampling is here."""
+"""Read the current state of each server, one module per server. All sampling I/O happens here."""

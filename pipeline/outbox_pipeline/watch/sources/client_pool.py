@@ -14,7 +14,10 @@ Shared = TypeVar("Shared")
 
 
 class PerCluster(Generic[Shared]):
-    """Keeps one object for each value of kafka.client, login included, while anybody refers to it."""
+    """A cache that holds one shared object per distinct kafka.client configuration.
+
+    Credentials are part of the cache key. An object is evicted once nothing else references it.
+    """
 
     def __init__(self, create: Callable[[], Shared]) -> None:
         self._create, self._lock = create, threading.Lock()
@@ -27,14 +30,17 @@ class PerCluster(Generic[Shared]):
 
 
 class ClientPool(Generic[Shared]):
-    """Clients that are used by one thread at a time. Nobody waits for one: the pool grows as needed."""
+    """A pool that lends each client to one thread at a time. It grows on demand and never blocks."""
 
     def __init__(self) -> None:
         self._idle: list[Shared] = []
 
     @contextmanager
     def borrowed(self, create: Callable[[], Shared]) -> Iterator[Shared]:
-        """Lend a client for a block. After an exception it is dropped, with the errors it may still hold."""
+        """Lend a client for the duration of a `with` block.
+
+        If the block raises, the client is discarded so that its pending errors do not reach the next user.
+        """
         idle = self._idle
         try:
             client = idle.pop()

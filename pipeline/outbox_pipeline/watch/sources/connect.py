@@ -10,7 +10,7 @@ from outbox_pipeline.watch.sources.sample import ConnectSample, TaskSample
 
 
 class ConnectSource:
-    """A session with Connect. Not thread-safe."""
+    """Samples a connector through the Kafka Connect REST API. Not thread-safe."""
 
     def __init__(self, connect: Connect) -> None:
         self._client = ConnectClient(
@@ -19,7 +19,7 @@ class ConnectSource:
         self._name = connect.connector
 
     def look(self) -> ConnectSample:
-        """Take one sample. Raises Unreachable or Failed."""
+        """Read the connector's status, stored offset and configuration. Raises Unreachable or Failed."""
         status = self._client.status(self._name)
         if status is None:
             return ConnectSample(state=None)
@@ -41,5 +41,5 @@ class ConnectSource:
         )
 
     def close(self) -> None:
-        """End the session."""
+        """Close the HTTP session."""
         self._client.close()

@@ -1,4 +1,4 @@
-"""Sample Kafka: where the outbox topics end, and how far the groups have read them."""
+"""Sample Kafka: the end offsets of the outbox topics and the committed offsets of the consumer groups."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from outbox_pipeline.watch.sources.client_pool import ClientPool, PerCluster
 from outbox_pipeline.watch.sources.sample import GroupSample, KafkaSample
 
 TOPICS_SECONDS = 5.0  # new topics and partitions may be noticed this late
-NO_GROUP = "outboxctl-watch"  # a consumer has to name a group, even if no group is watched
+NO_GROUP = "outboxctl-watch"  # a consumer requires a group.id, even if no group is watched
 NO_SUCH_GROUP = frozenset({KafkaError.GROUP_ID_NOT_FOUND, KafkaError.COORDINATOR_NOT_AVAILABLE})
 
 Offsets = dict[Partition, int]
@@ -29,7 +29,7 @@ _ADMINS = PerCluster(ClientPool[Administrator])
 
 @dataclass(frozen=True, slots=True)
 class _Clients:
-    """The clients of a source: a reader for the topics, one for each group, and shared administrators."""
+    """The clients of a `KafkaSource`: offset readers for topics and groups, and shared admin clients."""
 
     topics: OffsetReader
     groups: dict[str, OffsetReader]
@@ -37,7 +37,7 @@ class _Clients:
 
 
 class KafkaSource:
-    """Clients that only read and join no group. Not thread-safe."""
+    """Samples Kafka with read-only clients that never join a consumer group. Not thread-safe."""
 
     def __init__(
         self,
@@ -58,7 +58,7 @@ class KafkaSource:
         self._listed_at = -TOPICS_SECONDS
 
     def look(self) -> KafkaSample:
-        """Take one sample. Raises Unreachable and KafkaException."""
+        """Read the topic offsets and consumer group states. Raises Unreachable or KafkaException."""
         if self._clients is None:
             self._clients = self._connect()
         clients = self._clients
@@ -78,9 +78,9 @@ class KafkaSource:
         )
 
     def close(self) -> None:
-        """Drop the clients; a sample that is still running keeps them until it ends.
+        """Release the Kafka clients.
 
-        The next sample creates new ones.
+        A sample in progress can still finish with them. The next sample creates new clients.
         """
         self._clients = None
 
@@ -93,7 +93,7 @@ class KafkaSource:
         return tuple(spec.name for spec in self._kafka.aggregates.values())
 
     def _list(self, reader: OffsetReader) -> None:
-        """List the partitions of every topic that the definition's template matches."""
+        """Refresh the cached partition list of all topics that match the definition's topic template."""
         before, _, after = self._kafka.topic.partition("{aggregate_type}")
         pattern = re.compile(f"{re.escape(before)}.+{re.escape(after)}")
         topics = reader.partitions(self._named())
@@ -159,6 +159,6 @@ class KafkaSource:
 
 
 def _forget_reasons(clients: _Clients) -> None:
-    """Drop the errors that the clients had before this sample, as they do not explain its failure."""
+    """Clear the clients' recorded errors, so that an old error is not blamed for a new failure."""
     for reader in (clients.topics, *clients.groups.values()):
         reader.forget_reasons()

@@ -64,10 +64,10 @@ _UNITS = {"B": 1, "kB": 1024, "8kB": 8192, "MB": 1024**2, "ms": 0.001, "s": 1, "
 
 
 class PostgresSource:
-    """A session that takes samples. It is opened when first needed, and again after it was lost.
+    """Samples PostgreSQL over one connection, which is opened lazily and reopened if it is lost.
 
-    Not thread-safe. What `look` cannot see is None in the sample; a server that does not answer raises
-    Unreachable.
+    Values that cannot be read are None in the sample. `look` raises Unreachable if the server does not
+    respond. Not thread-safe.
     """
 
     def __init__(
@@ -107,7 +107,7 @@ class PostgresSource:
         self._has_events = True  # until a statement shows that the table lacks the columns
 
     def look(self) -> PostgresSample:
-        """Take one sample. Raises Unreachable."""
+        """Read the state of the server, its slots and the outbox. Raises Unreachable or AccessDenied."""
         try:
             if self._conn is None or self._conn.closed:
                 self._conn = self._open()
@@ -125,7 +125,7 @@ class PostgresSource:
             raise kind(f"PostgreSQL did not answer the sample: {problem}") from error
 
     def close(self) -> None:
-        """End the session. The next sample opens a new one."""
+        """Close the connection. The next sample opens a new one."""
         if self._conn is not None:
             self._conn.close()
         self._conn = None
@@ -144,7 +144,7 @@ class PostgresSource:
         return conn
 
     def _read_shape(self, conn: psycopg.Connection[Any]) -> bool:
-        """Find out which columns the outbox has, and whether events can be read from them."""
+        """Load the outbox's column layout, and return whether it has the columns needed to read events."""
         try:
             self._shape = outbox_shape.read_table(conn, self._table, self._columns)
             self._shape.places()
@@ -153,11 +153,10 @@ class PostgresSource:
         return True
 
     def _look(self, conn: psycopg.Connection[Any]) -> PostgresSample:
-        """Send a sample's statements in one round trip, omitting those that this role may not run.
+        """Run the sampling queries in one round trip, skipping any for which the role lacks privileges.
 
-        Each statement is prepared on first use, because psycopg (3.3) then notices if the pipeline is aborted
-        before the statement is prepared. It does not notice this for a statement that it prepares later, as
-        it does automatically after five uses.
+        Each statement is prepared on first use. By default psycopg (3.3) prepares a statement after five
+        uses, and then fails to notice if an aborted pipeline has prevented the preparation.
         """
         major = conn.info.server_version // 10000
         main, publication, found, wal, gaps, oldest, recent = (psycopg.Cursor(conn) for _ in range(7))
@@ -236,7 +235,8 @@ class PostgresSource:
     def _gaps(self, conn: psycopg.Connection[Any], found: Any, gaps: Any) -> GapTable:
         """Return the state of the gap table.
 
-        Its rows are read only after an earlier sample has found the table and verified that it is trusted.
+        Its rows are read only after an earlier sample has found the table and checked it with
+        `trust.find_untrusted`.
         """
         name = gap_table.name_of(self._table).as_string(None)
         if found is None:
@@ -268,7 +268,7 @@ def _completed(sample: PostgresSample, wal: Any, oldest: Any) -> PostgresSample:
 
 
 def read(document: Mapping[str, Any], publication: Mapping[str, Any] | None) -> PostgresSample:
-    """Turn the statements' JSON documents into a sample."""
+    """Build a `PostgresSample` from the JSON results of the sampling queries."""
     outbox = document["outbox"]
     return PostgresSample(
         server=_server(document["server"], _settings(document["settings"])),
@@ -322,7 +322,7 @@ def _server(raw: Mapping[str, Any], settings: ServerSettings) -> ServerSample:
 
 
 def _slot(raw: Mapping[str, Any], clock: float) -> Slot:
-    """Read a slot. Columns that the server's version lacks are absent from its row."""
+    """Build a `Slot` from a pg_replication_slots row, allowing for columns that older versions lack."""
     row = raw["row"]
     return Slot(
         name=row["slot_name"],

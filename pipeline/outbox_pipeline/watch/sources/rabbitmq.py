@@ -1,4 +1,4 @@
-"""Sample RabbitMQ: the exchange over AMQP, and its queues through the management API if that is given."""
+"""Sample RabbitMQ: the exchange over AMQP, and its queues through the management API if configured."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from outbox_pipeline.watch.sources.rabbitmq_sample import BoundQueue, RabbitMQSa
 
 
 class RabbitMQSource:
-    """Takes samples of one broker, and keeps its connections between them."""
+    """Samples one RabbitMQ broker, reusing its connections across samples."""
 
     def __init__(self, broker: RabbitMQ) -> None:
         self._broker = broker
@@ -27,7 +27,10 @@ class RabbitMQSource:
         self._management = TimedSession()
 
     def look(self) -> RabbitMQSample:
-        """Take a sample. Raises Unreachable, but a failure of the management API is only noted."""
+        """Read the state of the exchange and its queues.
+
+        Raises Unreachable if the AMQP connection fails. A management API error is recorded in `queues_note`.
+        """
         try:
             found = RabbitMQSample(blocked=self._exchange.is_blocked())
         except (ExchangeMissing, AccessDenied) as error:
@@ -78,7 +81,7 @@ class RabbitMQSource:
 
 
 def _as_utf8(text: str) -> str:
-    """Prepare a text for requests, which encodes a login as Latin-1."""
+    """Re-encode a credential so that `requests`, which encodes it as Latin-1, sends UTF-8 bytes."""
     return text.encode().decode("latin-1")
 
 

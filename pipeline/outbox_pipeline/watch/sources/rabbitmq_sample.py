@@ -1,4 +1,4 @@
-"""What a sample holds about RabbitMQ: whether the exchange accepts messages, and its queues."""
+"""Data classes for the sampled state of the RabbitMQ exchange and its queues."""
 
 from __future__ import annotations
 
@@ -7,7 +7,10 @@ from dataclasses import dataclass
 
 @dataclass(frozen=True, slots=True)
 class BoundQueue:
-    """A queue that is bound to the exchange. The counts lag by some seconds; None: not reported yet."""
+    """A queue that is bound to the exchange.
+
+    The counts lag by a few seconds, and are None until RabbitMQ first reports them.
+    """
 
     name: str
     messages: int | None  # ready or unacknowledged
@@ -20,6 +23,6 @@ class RabbitMQSample:
 
     blocked: bool = False  # by a memory or disk alarm
     unwritable: str = ""  # why messages are refused: the exchange or a permission is missing
-    remedy: str = ""  # for that
+    remedy: str = ""  # how to fix `unwritable`
     queues: tuple[BoundQueue, ...] | None = None  # None: the management API was not read
     queues_note: str = ""  # why it could not be read

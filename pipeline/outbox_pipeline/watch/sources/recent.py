@@ -1,8 +1,7 @@
-"""The newest rows of the outbox, as one snapshot of PostgreSQL saw them. Pure.
+"""Data classes for the newest outbox rows and the PostgreSQL snapshot in which they were read.
 
-Reading them took 0.16 ms and three cached pages (PostgreSQL 18, an outbox of 30,000 rows). They are read in
-the single round trip of the sample, which takes 4.1 ms with them and 3.8 ms without on a server with 50
-slots.
+The query took 0.16 ms and read three cached pages (PostgreSQL 18, an outbox of 30,000 rows). It is part of
+the sample's single round trip, which it lengthens from 3.8 ms to 4.1 ms on a server with 50 slots.
 """
 
 from __future__ import annotations
@@ -19,7 +18,10 @@ _WRAP = 2**32  # xmin has 32 bits, a snapshot 64
 
 @dataclass(frozen=True, slots=True)
 class Visibility:
-    """A snapshot: which transactions it saw as finished. Subtransactions in progress are not listed in it."""
+    """A PostgreSQL snapshot, used to check which transactions had finished when it was taken.
+
+    `running` does not include subtransactions.
+    """
 
     oldest: int  # every transaction before this one had finished
     next: int  # neither this transaction nor a later one had begun
@@ -32,11 +34,14 @@ class Visibility:
         return cls(int(oldest), int(following), frozenset(int(xid) for xid in running.split(",") if xid))
 
     def saw(self, xid: int) -> bool:
-        """Whether a transaction had finished. Also true for a running subtransaction older than `next`."""
+        """Return whether transaction `xid` had finished when the snapshot was taken.
+
+        Also returns True for a running subtransaction older than `next`, because snapshots do not list those.
+        """
         return xid < self.next and xid not in self.running
 
     def whole(self, xid: int) -> int:
-        """Extend a visible row's 32-bit xmin to 64 bits. The row was written before the snapshot."""
+        """Extend a row's 32-bit xmin to a 64-bit transaction id. The row must predate the snapshot."""
         return self.next - (self.next - xid) % _WRAP
 
 
@@ -52,11 +57,10 @@ class RecentEvent:
 
 @dataclass(frozen=True, slots=True)
 class RecentEvents:
-    """The newest rows, and a WAL position after the commits of all of them.
+    """The newest outbox rows, with a WAL position (`log_end`) that follows all their commits.
 
-    The COMMIT record of a visible row lies before the position at which the server inserts next. With
-    synchronous_commit=off that is true as well, although the record may not have been written to the file
-    yet.
+    `log_end` is the server's WAL insert position, which is always past the COMMIT record of a visible row.
+    This holds even with synchronous_commit=off, where the record may not have been written to disk yet.
     """
 
     asked_at: float  # monotonic, before the statement was sent
@@ -67,14 +71,17 @@ class RecentEvents:
 
     @property
     def ordered(self) -> bool:
-        """Whether the largest ids belong to the newest rows: all are numbers, or UUIDs of version 7."""
+        """Whether the ids sort by creation time, which is true of numeric ids and UUIDv7."""
         if self.id_kind is IdKind.UUID:
             return bool(self.events) and all(one.id[6] >> 4 == 7 for one in self.events)
         return bool(self.events) and self.id_kind is IdKind.NUMBER
 
 
 def read(document: Mapping[str, Any], asked_at: float, id_kind: IdKind = IdKind.UUID) -> RecentEvents | None:
-    """Turn the statement's document into events; None on a standby, or if an id is not a UUID."""
+    """Parse the JSON result of the query for recent events.
+
+    Returns None on a standby, or if an id is not a UUID.
+    """
     if document["log_end"] is None:
         return None
     seen = Visibility.parse(document["snapshot"])

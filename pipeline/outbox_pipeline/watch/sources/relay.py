@@ -16,11 +16,11 @@ from outbox_pipeline.watch.sources.relay_sample import DEAD_LETTERS_COUNTED, Rel
 
 
 class RelaySource:
-    """Sends the statements about the relay, and reads their results.
+    """Queries the relay's state in PostgreSQL and parses the results.
 
-    A statement fails if it names a table that does not exist, so contents are only read from tables that the
-    previous sample has found. After a relay was set up, or a switch has stored a publisher, a second sample
-    is needed.
+    A query on a missing table would fail, so only tables found by the previous sample are read. A newly
+    created table therefore takes two samples to read, for example after the relay is set up or after a
+    switch.
     """
 
     def __init__(self, names: RelayNames) -> None:
@@ -40,11 +40,14 @@ class RelaySource:
         self._contents: dict[str, psycopg.Cursor[Any]] = {}
 
     def forget(self) -> None:
-        """Send only the first statement next time, because a table or a right may be gone."""
+        """Forget which relay tables are readable, so that the next sample checks again before reading them.
+
+        Call this when a table may have been dropped or a privilege revoked.
+        """
         self._known = ()
 
     def send_objects(self, conn: psycopg.Connection[Any]) -> None:
-        """Send the query for objects and locks, which cannot fail."""
+        """Send the catalog query for the relay's tables and locks. It succeeds even if none exist."""
         self._objects = psycopg.Cursor(conn)
         self._objects.execute(sql.get("watch_relay_objects"), self._parameters, prepare=True)
 
@@ -83,7 +86,10 @@ class RelaySource:
         return oldest, {"shards": self._shards}
 
     def read(self, *, trusted: bool, readable: bool) -> tuple[RelaySample | None, bool]:
-        """Read the results; the second value tells whether another sample would show more."""
+        """Parse the query results and return (relay sample, sample again).
+
+        The flag is true if the set of readable tables has changed, so the caller should take another sample.
+        """
         objects = first(self._objects)
         if objects is None:
             return None, False
@@ -134,7 +140,7 @@ def _age(seconds: float | None) -> float | None:
 
 
 def first(cursor: psycopg.Cursor[Any] | None) -> Any:
-    """Return the first value of a result; None if there is no result."""
+    """Return the first column of the cursor's first row, or None if there is no row."""
     if cursor is None or cursor.description is None:
         return None
     row: Sequence[Any] | None = cursor.fetchone()

@@ -1,4 +1,4 @@
-"""What a sample holds about the relay: the stored publisher, workers and shards, and waiting rows."""
+"""Data classes for the sampled state of the relay: recorded publisher, workers, shards and backlog."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ DEAD_LETTERS_COUNTED = 10_000  # count no more than this: the table may have gro
 
 @dataclass(frozen=True, slots=True)
 class StoredPublisher:
-    """The last publisher of the outbox, as `ids.publisher` stores it."""
+    """The outbox's most recent publisher, as recorded in the database by `ids.publisher`."""
 
     publisher: str  # cdc or relay
     why: str
@@ -18,7 +18,10 @@ class StoredPublisher:
 
 @dataclass(frozen=True, slots=True)
 class RelaySample:
-    """The state of an outbox's relay in PostgreSQL. None: not readable, or no relay is set up."""
+    """The state of an outbox's relay in PostgreSQL.
+
+    A field is None if it cannot be read or if no relay is set up.
+    """
 
     stored: StoredPublisher | None = None  # None also if no publisher was ever stored
     set_up: bool = False
@@ -30,10 +33,10 @@ class RelaySample:
     switching: bool = False  # a switch to the connector is locking out the workers at this moment
     switch_begun: bool = False  # a switch to the connector has begun and has not ended
     dead_letters: int | None = None  # rows that can never be published; at most DEAD_LETTERS_COUNTED
-    blocking: int | None = None  # dead letters behind which later rows of the same aggregate wait
+    blocking: int | None = None  # dead letters that block later rows of the same aggregate
     unroutable: int | None = None  # dead letters that RabbitMQ has returned
     oldest_seconds: float | None = None  # age of the oldest row; None also if there is none
-    oldest_free_seconds: float | None = None  # age of the oldest row that does not wait behind a dead letter
+    oldest_free_seconds: float | None = None  # age of the oldest row that is not blocked by a dead letter
 
     @property
     def unowned(self) -> int:

@@ -1,7 +1,7 @@
-"""The state of the servers at one moment. Values only: sources fill them in, rules read them.
+"""Data classes for the state of the servers at one moment, filled in by the sources and read by the rules.
 
-Positions in the WAL are integers (bytes since the start of the WAL), times are in seconds. None always means
-"not known" or "does not apply"; the comment of each field says which.
+WAL positions are integers (bytes since the start of the WAL), and times are in seconds. None means either
+"unknown" or "not applicable", as noted on each field.
 """
 
 from __future__ import annotations
@@ -65,7 +65,7 @@ class ServerSettings:
 
 @dataclass(frozen=True, slots=True)
 class ServerSample:
-    """The PostgreSQL server as a whole."""
+    """The server-wide state of PostgreSQL: version, WAL positions and settings."""
 
     version: int  # as in server_version_num
     system_identifier: str
@@ -199,7 +199,7 @@ class Publication:
 
 @dataclass(frozen=True, slots=True)
 class GapTable:
-    """The table of remembered gaps and its content. If `there` is False, the table does not exist."""
+    """The state of the table that records delivery gaps. `there` is False if the table does not exist."""
 
     name: str
     there: bool
@@ -262,7 +262,10 @@ class GroupSample:
     assigned: frozenset[str] = frozenset()  # topics that its members read
 
     def reads(self, topic: str) -> bool:
-        """Whether the group reads a topic; a group without assignments and commits may read any topic."""
+        """Return whether the group consumes `topic`.
+
+        A group with no assignments and no committed offsets is assumed to consume every topic.
+        """
         known = self.assigned | {name for name, _ in self.committed}
         return not known or topic in known
 
@@ -293,7 +296,7 @@ class EndpointSample:
 
 @dataclass(frozen=True, slots=True)
 class WebhooksSample:
-    """The webhook endpoints of an inbox. `conninfo` names its host, port and database, and no login."""
+    """The webhook endpoints of an inbox. `conninfo` has the host, port and database, but no credentials."""
 
     inbox: str
     conninfo: str
@@ -302,9 +305,9 @@ class WebhooksSample:
 
 @dataclass(frozen=True, slots=True)
 class ArrivalProof:
-    """What the search for rows in Kafka by their ids has shown since the sampler began.
+    """The cumulative result of the delivery check, which looks up outbox rows in Kafka by id.
 
-    Times are by the sampler's wall clock.
+    Counts start when the sampler is created. Timestamps come from the sampler's wall clock.
     """
 
     readable: bool  # rows can be read; otherwise only counts can be compared
@@ -314,7 +317,7 @@ class ArrivalProof:
     pending: int = 0  # rows that are being searched for
     pending_since: float | None = None  # when the first of them was seen
     unfound_types: tuple[str, ...] = ()  # types whose newest rows in the first sample were not found
-    missing: int = 0  # of the rows searched for, those that the slot has confirmed but no topic holds
+    missing: int = 0  # checked rows that were confirmed to the slot but are not in Kafka
     missed: int = 0  # rows that were ever missing, including those published again since
     missing_since: float | None = None  # when the first of them was seen
     missing_until: float | None = None  # when the last of them was seen
@@ -325,7 +328,10 @@ class ArrivalProof:
 
 @dataclass(frozen=True, slots=True)
 class Sample:
-    """The state of all servers at the time `at` (epoch seconds). A server that was not asked is None."""
+    """The state of all servers at time `at` (epoch seconds).
+
+    A server's field is None if it was not queried, and `Unseen` if the query failed.
+    """
 
     at: float
     names: WatchedNames
@@ -339,9 +345,9 @@ class Sample:
         None  # why no tick may be sent; empty: ticks may be sent; None: not known or not wanted
     )
     foreign: str | None = (
-        None  # why the connector is not one that apply made; empty: it is one; None: not known
+        None  # evidence that apply did not create the connector; empty: apply created it; None: unknown
     )
-    drift: tuple[Drift, ...] = ()  # changed properties that keep events safe
+    drift: tuple[Drift, ...] = ()  # safety-related properties that differ from the definition
     proof: ArrivalProof | None = None  # None: rows are not looked for
     drift_guarded: bool = False  # apply does not change the connector, as it could be somebody else's
 

@@ -1,4 +1,4 @@
-"""Sample the webhook endpoints of an inbox, which may be in another database than the outbox."""
+"""Sample the webhook endpoints of an inbox, which need not be in the outbox's database."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from outbox_pipeline.watch.sources.sample import EndpointSample, WebhooksSample
 
 
 class WebhooksSource:
-    """Keeps one session, and opens another after an error."""
+    """Samples webhook endpoints over one database connection, reconnecting after an error."""
 
     def __init__(self, definition: Definition) -> None:
         self._watched = watched = definition.watch.webhooks
@@ -25,7 +25,7 @@ class WebhooksSource:
         self._conn: psycopg.Connection[TupleRow] | None = None
 
     def look(self) -> WebhooksSample:
-        """Read every endpoint. Raises an OutboxError that says why it cannot."""
+        """Read the state of every webhook endpoint. Raises OutboxError on failure."""
         try:
             return self._read()
         except psycopg.errors.UndefinedTable:
@@ -48,7 +48,7 @@ class WebhooksSource:
         return WebhooksSample(self._watched.inbox, conninfo, tuple(EndpointSample(*row) for row in rows))
 
     def close(self) -> None:
-        """End the session."""
+        """Close the database connection."""
         if self._conn is not None:
             self._conn.close()
             self._conn = None
