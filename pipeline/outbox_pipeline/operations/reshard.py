@@ -321,7 +321,7 @@ def _shards_in(conn: Connection, definition: Definition, phase: ShardPhase) -> l
 
 
 def _store_phase(conn: Connection, shard: Definition, phase: ShardPhase) -> None:
-    _run(conn, shard, "reshard_store_phase", comment=sql.Literal(phase.comment))
+    _run(conn, shard, "comment_on_publication", comment=sql.Literal(phase.comment))
 
 
 def _run(conn: Connection, shard: Definition, name: LiteralString, **parts: sql.Composable) -> None:

@@ -392,6 +392,7 @@ def _make_slot(
     if planned.state is State.DIFFERENT:
         slots.set_failover(definition)
         return
+    slots.record_publication_first(conn, definition)
     open_ones = slots.open_writers(conn)
     if open_ones:
         say(

@@ -204,9 +204,30 @@ def publication_newer_than_slot(conn: psycopg.Connection[TupleRow], definition: 
     PostgreSQL 18 silently skips rows written before the publication existed. The check relies on the slot's
     catalog_xmin, and returns False if that value may have been inherited from another slot.
     """
-    names = {"slot": definition.postgres.slot, "publication": definition.postgres.publication}
-    row = conn.execute(statements.get("read_publication_after_slot"), names).fetchone()
+    row = conn.execute(statements.get("read_publication_after_slot"), _order_values(definition)).fetchone()
     return row is not None and row[0] is True
+
+
+def record_publication_first(conn: psycopg.Connection[TupleRow], definition: Definition) -> None:
+    """Record in the publication's comment that it is older than the slot that is about to be created.
+
+    A new slot inherits the oldest catalog_xmin of the existing slots. Without the comment,
+    `publication_newer_than_slot` would mistake that for the slot's age. Does nothing if another role owns the
+    publication or if it already has an unrelated comment.
+    """
+    values = _order_values(definition)
+    if row := conn.execute(statements.get("read_publication_version"), values).fetchone():
+        conn.execute(
+            sql.SQL(statements.get("comment_on_publication")).format(
+                publication=sql.Identifier(values["publication"]), comment=values["comment"] + row[0]
+            )
+        )
+
+
+def _order_values(definition: Definition) -> dict[str, str]:
+    slot, publication = definition.postgres.slot, definition.postgres.publication
+    comment = f"outboxctl: slot {slot} was created after transaction "
+    return {"slot": slot, "publication": publication, "comment": comment}
 
 
 def drop(

@@ -1,0 +1,2 @@
+-- Set the comment on a publication. Needs ownership of it.
+COMMENT ON PUBLICATION {publication} IS {comment}
