@@ -18,7 +18,7 @@ from outbox_consumers.durable.jobs import missing
 from outbox_consumers.durable.lease import Lease, LeaseRenewal
 from outbox_consumers.durable.queue import JobQueue
 from outbox_consumers.errors import ReadOnlyDatabase
-from outbox_consumers.handlers.retry import TRANSIENT, RetryStrategy
+from outbox_consumers.handlers.retry import TRANSIENT, RetryStrategy, is_transient
 from outbox_consumers.handlers.session import Database
 from outbox_consumers.inbox import job_tables
 from outbox_consumers.inbox.claims import cursor_of
@@ -128,7 +128,11 @@ class RegisteredWorker(ABC):
             )
             self._session.rollback()
 
-    def _wait_for_database(self, error: Exception) -> None:
+    def _back_off_or_raise(self, error: Exception) -> None:
+        """Roll back, then wait before the next attempt if the error is transient; otherwise raise it."""
+        self._session.rollback()
+        if not is_transient(error):
+            raise error
         self._outages += 1
         delay = TRANSIENT.delay(self._outages, self._time.random())
         log.warning("no database connection, trying again in %.1f s: %s", delay, " ".join(str(error).split()))

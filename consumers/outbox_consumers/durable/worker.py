@@ -66,10 +66,7 @@ class JobWorker(RegisteredWorker):
             self._ensure_registered()
             jobs = self._take()
         except DATABASE_ERRORS as error:
-            self._session.rollback()
-            if not is_transient(error):
-                raise
-            self._wait_for_database(error)
+            self._back_off_or_raise(error)
             return
         self._outages = 0
         if not jobs:

@@ -23,7 +23,6 @@ from outbox_consumers.durable.registered_worker import (
     WorkerSettings,
 )
 from outbox_consumers.event import about
-from outbox_consumers.handlers.retry import is_transient
 from outbox_consumers.loop.outage import Clock
 from outbox_consumers.processes.garbage_collection import rare_collections
 from outbox_consumers.webhooks.delivery_metrics import DeliveryCounts
@@ -83,10 +82,7 @@ class DeliveryWorker(RegisteredWorker):
             self._prune()
             more = self._round(take=True)
         except DATABASE_ERRORS as error:
-            self._session.rollback()
-            if not is_transient(error):
-                raise
-            self._wait_for_database(error)
+            self._back_off_or_raise(error)
             return
         self._outages = 0
         if not more:
