@@ -112,6 +112,14 @@ def test_a_slot_that_a_reshard_replaces_is_not_reported_missing(old: dict[str, s
     assert not gap_detection.changes(answer.facts, ())
 
 
+def test_an_unfinished_reshard_shows_the_time_left() -> None:
+    live = {"slots": ["a_1of2", "a_2of2"], "publications": {"a": ShardPhase.DRAINING.comment}}
+    layout = shard_layout.parse(live, "a", "a")
+    found = verdict(*(with_postgres(down(one), layout=layout) for one in growing(300)))
+    assert found.key == "reshard_unfinished"
+    assert "the slot is invalidated" in found.cause
+
+
 def test_metrics_of_a_slot_are_labelled_and_the_others_appear_once() -> None:
     lines = metrics.exposition(assessed(HEALTHY, down()), WatchCounts()).decode().splitlines()
     assert 'outbox_slot_active{pipeline="shop",shard="2"} 0.0' in lines

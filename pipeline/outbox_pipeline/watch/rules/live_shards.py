@@ -7,6 +7,7 @@ from dataclasses import replace
 from outbox_connectors.findings import Finding, Severity
 from outbox_pipeline.servers import shard_layout
 from outbox_pipeline.watch.facts import Facts
+from outbox_pipeline.watch.rules import time_left
 from outbox_pipeline.watch.verdict import VerdictKey
 
 
@@ -34,4 +35,6 @@ def _found(facts: Facts, key: VerdictKey) -> Finding | None:
     found = shard_layout.judge(facts.postgres.layout, facts.names.shard_count)
     if found is None or found.code != key:
         return None
-    return replace(found, severity=Severity.CRITICAL) if others_are_live(facts) else found
+    if not others_are_live(facts):
+        return found
+    return replace(found, severity=Severity.CRITICAL, cause=found.cause + time_left(facts))
