@@ -143,9 +143,9 @@ def add_late_publication(conn: Connection, definition: Definition) -> None:
     """
     if postgres.server_major(conn) < 18 or not usable(conn, definition):
         return
-    if not slots.publication_newer_than_slot(conn, definition):
-        return
     publication = definition.postgres.publication
+    if not slots.publication_newer_than_slot(conn, publication, definition.postgres.slot):
+        return
     cause = f"publication {publication} was created or changed after rows that its slot still had to read"
     _run(conn, definition, "gap_add_late", publication=publication, cause=cause)
 

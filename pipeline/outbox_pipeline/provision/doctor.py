@@ -169,7 +169,9 @@ def _slot_findings(conn: psycopg.Connection[TupleRow], definition: Definition) -
     if not live.active:
         cause = f"no client reads slot {name}, and the server keeps WAL for it"
         yield Finding("slot-idle", Severity.WARNING, cause, "outboxctl connectors status", source)
-    if server_major(conn) >= 18 and slots.publication_newer_than_slot(conn, definition):
+    if server_major(conn) >= 18 and slots.publication_newer_than_slot(
+        conn, definition.postgres.publication, name
+    ):
         yield Finding(
             "publication-late",
             Severity.WARNING,

@@ -198,13 +198,14 @@ def has_ticker(conn: psycopg.Connection[TupleRow]) -> bool:
     return row is not None and row[0] > 0
 
 
-def publication_newer_than_slot(conn: psycopg.Connection[TupleRow], definition: Definition) -> bool:
+def publication_newer_than_slot(conn: psycopg.Connection[TupleRow], publication: str, slot: str) -> bool:
     """Return whether the publication is known to have been created or changed after the slot's position.
 
     PostgreSQL 18 silently skips rows written before the publication existed. The check relies on the slot's
     catalog_xmin, and returns False if that value may have been inherited from another slot.
     """
-    row = conn.execute(statements.get("read_publication_after_slot"), _order_values(definition)).fetchone()
+    values = _order_values(publication, slot)
+    row = conn.execute(statements.get("read_publication_after_slot"), values).fetchone()
     return row is not None and row[0] is True
 
 
@@ -215,7 +216,7 @@ def record_publication_first(conn: psycopg.Connection[TupleRow], definition: Def
     `publication_newer_than_slot` would mistake that for the slot's age. Does nothing if another role owns the
     publication or if it already has an unrelated comment.
     """
-    values = _order_values(definition)
+    values = _order_values(definition.postgres.publication, definition.postgres.slot)
     if row := conn.execute(statements.get("read_publication_version"), values).fetchone():
         conn.execute(
             sql.SQL(statements.get("comment_on_publication")).format(
@@ -224,8 +225,7 @@ def record_publication_first(conn: psycopg.Connection[TupleRow], definition: Def
         )
 
 
-def _order_values(definition: Definition) -> dict[str, str]:
-    slot, publication = definition.postgres.slot, definition.postgres.publication
+def _order_values(publication: str, slot: str) -> dict[str, str]:
     comment = f"outboxctl: slot {slot} was created after transaction "
     return {"slot": slot, "publication": publication, "comment": comment}
 

@@ -1,20 +1,30 @@
 -- Read the watch's sample: one JSON document, all of it from one snapshot. Catalogs and statistics only (AccessShare);
 -- any role may run it, pg_monitor sees more. Ages are in seconds, positions in bytes, times as epoch seconds.
 WITH RECURSIVE outbox AS (
-    SELECT c.oid, c.relkind, c.reltuples
+    SELECT c.oid, c.relkind, c.relpages, c.reltuples
     FROM pg_class AS c
     JOIN pg_namespace AS n ON n.oid = c.relnamespace
     WHERE n.nspname = %(schema)s AND c.relname = %(table)s AND c.relkind IN ('r', 'p')
 ),
 tree AS (
-    SELECT oid, relkind FROM outbox
+    SELECT * FROM outbox
     UNION
-    SELECT c.oid, c.relkind
+    SELECT c.oid, c.relkind, c.relpages, c.reltuples
     FROM tree AS t
     JOIN pg_inherits AS i ON i.inhparent = t.oid
     JOIN pg_class AS c ON c.oid = i.inhrelid
 ),
-parts AS (SELECT oid FROM tree WHERE relkind = 'r'),
+-- The functions behind pg_stat_all_tables. Joining that view would compute it for every table of the database.
+totals AS (
+    SELECT
+        sum(pg_stat_get_tuples_inserted(oid)) AS inserted, sum(pg_stat_get_tuples_deleted(oid)) AS deleted,
+        sum(pg_stat_get_live_tuples(oid)) AS live, sum(pg_stat_get_dead_tuples(oid)) AS dead,
+        max(pg_stat_get_last_autovacuum_time(oid)) AS autovacuum_at,
+        sum(relpages) AS pages, sum(greatest(reltuples, 0)) AS tuples
+    FROM tree
+    WHERE relkind = 'r'
+),
+activity AS (SELECT * FROM pg_stat_activity),
 position AS (
     SELECT CASE
         WHEN NOT pg_is_in_recovery() THEN pg_current_wal_lsn()
@@ -70,7 +80,7 @@ SELECT jsonb_build_object(
             'reply_at', extract(epoch FROM r.reply_time),
             'wait_event', a.wait_event
         )), '[]')
-        FROM pg_stat_activity AS a
+        FROM activity AS a
         LEFT JOIN pg_stat_replication AS r ON r.pid = a.pid
         WHERE r.pid IS NOT NULL OR a.pid IN (SELECT active_pid FROM pg_replication_slots)
     ),
@@ -84,7 +94,7 @@ SELECT jsonb_build_object(
                     CAST(CAST(a.backend_xid AS text) AS bigint) AS xid,
                     age(a.backend_xid) AS xid_age, age(a.backend_xmin) AS xmin_age,
                     extract(epoch FROM clock_timestamp() - a.xact_start) AS seconds
-                FROM pg_stat_activity AS a
+                FROM activity AS a
                 WHERE
                     (a.backend_xid IS NOT NULL OR a.backend_xmin IS NOT NULL)
                     AND a.pid <> pg_backend_pid()
@@ -102,26 +112,24 @@ SELECT jsonb_build_object(
     ),
     'outbox', (
         SELECT jsonb_build_object(
-            'inserted', (SELECT sum(t.n_tup_ins) FROM pg_stat_all_tables AS t WHERE t.relid IN (SELECT oid FROM parts)),
-            'deleted', (SELECT sum(t.n_tup_del) FROM pg_stat_all_tables AS t WHERE t.relid IN (SELECT oid FROM parts)),
-            'live', (SELECT sum(t.n_live_tup) FROM pg_stat_all_tables AS t WHERE t.relid IN (SELECT oid FROM parts)),
-            'dead', (SELECT sum(t.n_dead_tup) FROM pg_stat_all_tables AS t WHERE t.relid IN (SELECT oid FROM parts)),
-            'autovacuum_seconds', (
-                SELECT extract(epoch FROM clock_timestamp() - max(t.last_autovacuum))
-                FROM pg_stat_all_tables AS t WHERE t.relid IN (SELECT oid FROM parts)
-            ),
-            'pages', (SELECT sum(c.relpages) FROM pg_class AS c WHERE c.oid IN (SELECT oid FROM parts)),
-            'rows', (SELECT sum(greatest(c.reltuples, 0)) FROM pg_class AS c WHERE c.oid IN (SELECT oid FROM parts)),
+            'inserted', t.inserted,
+            'deleted', t.deleted,
+            'live', t.live,
+            'dead', t.dead,
+            'autovacuum_seconds', extract(epoch FROM clock_timestamp() - t.autovacuum_at),
+            'pages', t.pages,
+            'rows', t.tuples,
             'readable', has_table_privilege(o.oid, 'SELECT')
                 AND has_schema_privilege(CAST(%(schema)s AS text), 'USAGE'),
             'stats_reset_at', (
-                SELECT extract(epoch FROM stats_reset) FROM pg_stat_database WHERE datname = current_database()
+                SELECT extract(epoch FROM pg_stat_get_db_stat_reset_time(oid))
+                FROM pg_database WHERE datname = current_database()
             )
         )
-        FROM outbox AS o
+        FROM outbox AS o, totals AS t
     ),
     'tickers', (
-        SELECT count(*) FROM pg_stat_activity
+        SELECT count(*) FROM activity
         WHERE application_name = %(ticker)s AND %(ticker)s <> '' AND datname = current_database()
     )
 ) AS sample

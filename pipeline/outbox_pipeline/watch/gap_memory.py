@@ -81,6 +81,7 @@ class GapMemory:
         stored = table.open if table else ()
         found = changes(facts, (*stored, *self._kept))
         why = self._why_not(facts, table)
+        self._look_back = self._look_back and facts.postgres.late_publication
         due = bool(found or self._kept or self._look_back) and self._clock() >= self._again_at
         if self._store is not None and due and not why and self._may_store(facts, table):
             written = self._write(self._store, found, facts.postgres.server.clock)

@@ -252,7 +252,9 @@ def test_an_inherited_catalog_xmin_does_not_make_the_publication_late(site: Site
         conn.execute("SELECT pg_create_logical_replication_slot(%s, 'pgoutput')", (other,))
         provision.apply_postgres(conn, definition)
         conn.execute("SELECT pg_drop_replication_slot(%s)", (other,))
-        assert not slots.publication_newer_than_slot(conn, definition)
+        assert not slots.publication_newer_than_slot(
+            conn, definition.postgres.publication, definition.postgres.slot
+        )
 
 
 def test_a_comment_on_the_publication_is_kept(site: Site) -> None:

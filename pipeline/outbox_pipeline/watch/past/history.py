@@ -12,7 +12,7 @@ import json
 import os
 import tempfile
 from collections.abc import Mapping, Sequence
-from dataclasses import asdict, astuple, dataclass, replace
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
@@ -31,6 +31,7 @@ COARSE_SECONDS = 10.0  # older points are downsampled to this interval
 KEPT_SECONDS = 1800.0  # points that are older than this are dropped, except the newest
 FORMAT = 1
 RESTART_TOLERANCE = 2.0
+_EMPTY: tuple[object, ...] = (None, (), {})
 
 
 @dataclass(frozen=True, slots=True)
@@ -205,20 +206,21 @@ def save(path: Path, history: History) -> None:
     """
     document = {
         "format": FORMAT,
-        "points": [_small(asdict(point)) for point in history.points],
+        "points": history.points,
         "buckets": [[b.number, round(b.seconds, 1), round(b.bytes)] for b in history.buckets],
-        "trend": [astuple(point) for point in history.trend],
+        "trend": [[p.at, p.retained, p.inserted, p.produced, p.lags] for p in history.trend],
     }
     path.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
     descriptor, temporary = tempfile.mkstemp(dir=path.parent, prefix=path.name)
     try:
         with os.fdopen(descriptor, "w", encoding="utf-8") as file:
-            json.dump(document, file, separators=(",", ":"))
+            file.write(json.dumps(document, separators=(",", ":"), default=_nonempty_fields))
         os.replace(temporary, path)
     except OSError:
         Path(temporary).unlink(missing_ok=True)
         raise
 
 
-def _small(raw: dict[str, Any]) -> dict[str, Any]:
-    return {name: value for name, value in raw.items() if value not in (None, (), {})}
+def _nonempty_fields(point: Point | GroupPoint) -> dict[str, Any]:
+    # dataclasses.asdict would copy every value, which takes ten times as long.
+    return {name: value for name in point.__slots__ if (value := getattr(point, name)) not in _EMPTY}

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import re
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from concurrent.futures import Future
 from dataclasses import dataclass, replace
+from math import inf
 from typing import Any
 
 from confluent_kafka import OFFSET_BEGINNING, OFFSET_END, KafkaError, KafkaException
@@ -19,12 +20,21 @@ from outbox_pipeline.watch.sources.client_pool import ClientPool, PerCluster
 from outbox_pipeline.watch.sources.sample import GroupSample, KafkaSample
 
 TOPICS_SECONDS = 5.0  # new topics and partitions may be noticed this late
+SHARED_SECONDS = 1.0  # how long other pipelines may reuse a list of topics
 NO_GROUP = "outboxctl-watch"  # a consumer requires a group.id, even if no group is watched
 NO_SUCH_GROUP = frozenset({KafkaError.GROUP_ID_NOT_FOUND, KafkaError.COORDINATOR_NOT_AVAILABLE})
 
 Offsets = dict[Partition, int]
 
+
+class _TopicListing:
+    """The latest list of a cluster's topics and their partitions, shared by all pipelines of the process."""
+
+    latest: tuple[float, Mapping[str, Sequence[int]]] = (-inf, {})  # with the time at which it was requested
+
+
 _ADMINS = PerCluster(ClientPool[Administrator])
+_LISTINGS = PerCluster(_TopicListing)
 
 
 @dataclass(frozen=True, slots=True)
@@ -34,6 +44,7 @@ class _Clients:
     topics: OffsetReader
     groups: dict[str, OffsetReader]
     admins: ClientPool[Administrator]
+    listing: _TopicListing
 
 
 class KafkaSource:
@@ -55,7 +66,7 @@ class KafkaSource:
         self._clock = clock
         self._clients: _Clients | None = None
         self._partitions: tuple[Partition, ...] = ()
-        self._listed_at = -TOPICS_SECONDS
+        self._listed_at = -inf
 
     def look(self) -> KafkaSample:
         """Read the topic offsets and consumer group states. Raises Unreachable or KafkaException."""
@@ -64,8 +75,8 @@ class KafkaSource:
         clients = self._clients
         _forget_reasons(clients)
         if self._clock() - self._listed_at >= TOPICS_SECONDS or not self._partitions:
-            self._list(clients.topics)
-        ends, starts = self._ends_and_starts(clients.topics)
+            self._list(clients)
+        ends, starts = self._ends_and_starts(clients)
         ends_at = self._clock()
         missing = [name for name in self._named() if name not in {topic for topic, _ in self._partitions}]
         return KafkaSample(
@@ -87,36 +98,49 @@ class KafkaSource:
     def _connect(self) -> _Clients:
         groups = {group: OffsetReader(self._kafka, group) for group in self._groups}
         topics = next(iter(groups.values())) if groups else OffsetReader(self._kafka, NO_GROUP)
-        return _Clients(topics, groups, _ADMINS.of(self._kafka))
+        return _Clients(topics, groups, _ADMINS.of(self._kafka), _LISTINGS.of(self._kafka))
 
     def _named(self) -> tuple[str, ...]:
         return tuple(spec.name for spec in self._kafka.aggregates.values())
 
-    def _list(self, reader: OffsetReader) -> None:
+    def _topics(self, clients: _Clients) -> Mapping[str, Sequence[int]]:
+        """List the cluster's topics, reusing another pipeline's recent list if it has all expected topics."""
+        at, topics = clients.listing.latest
+        expected = filter(None, (*self._named(), self._message_topic))
+        recent = at > max(self._listed_at, self._clock() - SHARED_SECONDS)
+        if not (recent and all(name in topics for name in expected)):
+            at, topics = clients.listing.latest = self._clock(), clients.topics.partitions(self._named())
+        self._listed_at = at
+        return topics
+
+    def _forget_topics(self, clients: _Clients) -> None:
+        self._listed_at, clients.listing.latest = -inf, (-inf, {})
+
+    def _list(self, clients: _Clients) -> None:
         """Refresh the cached partition list of all topics that match the definition's topic template."""
         before, _, after = self._kafka.topic.partition("{aggregate_type}")
         pattern = re.compile(f"{re.escape(before)}.+{re.escape(after)}")
-        topics = reader.partitions(self._named())
+        topics = self._topics(clients)
         if self._message_topic:
             listed = self._message_topic in topics
-            hidden = not listed and reader.is_forbidden(self._message_topic)
+            hidden = not listed and clients.topics.is_forbidden(self._message_topic)
             self._message_topic_exists = None if hidden else listed
         wanted = {name for name in topics if pattern.fullmatch(name)} | (set(self._named()) & set(topics))
         self._partitions = tuple((name, number) for name in sorted(wanted) for number in topics[name])
-        self._listed_at = self._clock()
 
-    def _ends_and_starts(self, reader: OffsetReader) -> tuple[Offsets, Offsets]:
+    def _ends_and_starts(self, clients: _Clients) -> tuple[Offsets, Offsets]:
         """Read the end offsets and the start offsets, omitting partitions deleted since they were listed."""
+        reader = clients.topics
         try:
             ends, starts = self._offsets(reader, OFFSET_END), self._offsets(reader, OFFSET_BEGINNING)
         except KafkaException as error:
-            self._listed_at = -TOPICS_SECONDS
+            self._forget_topics(clients)
             if error.args[0].code() not in GONE:
                 raise
-            self._list(reader)
+            self._list(clients)
             ends, starts = self._offsets(reader, OFFSET_END), self._offsets(reader, OFFSET_BEGINNING)
         if len(ends) < len(self._partitions):
-            self._listed_at = -TOPICS_SECONDS
+            self._forget_topics(clients)
         return ends, starts
 
     def _offsets(self, reader: OffsetReader, where: int) -> Offsets:

@@ -18,7 +18,7 @@ from outbox_pipeline.errors import AccessDenied, Refused, Unreachable
 from outbox_pipeline.ids import gap_table
 from outbox_pipeline.ids.gaps import read_gap
 from outbox_pipeline.ids.relay_names import RelayNames
-from outbox_pipeline.servers import outbox_shape, shard_filter, shard_layout, trust
+from outbox_pipeline.servers import outbox_shape, shard_filter, shard_layout, slots, trust
 from outbox_pipeline.servers.outbox_shape import OutboxShape
 from outbox_pipeline.watch.sources import recent as recent_events
 from outbox_pipeline.watch.sources.relay import RelaySource, first
@@ -96,7 +96,8 @@ class PostgresSource:
             "base_slot": names.slot.removesuffix(suffix),
             "base_publication": names.publication.removesuffix(suffix),
         }
-        self._wrong_filter = False
+        self._names = names
+        self._wrong_filter = self._late_publication = False
         self._relay = RelaySource(RelayNames(table.schema, table.name, names.pipeline))
         self._look_again = False
         self._conn: psycopg.Connection[Any] | None = None
@@ -117,7 +118,7 @@ class PostgresSource:
                 self._has_events = self._read_shape(self._conn)  # `relay --init` may have added a column
                 self._trusted = not trust.find_untrusted_of_outbox(self._conn, self._table, self._owner)
                 sample = self._look(self._conn)
-            return sample
+            return replace(sample, late_publication=self._late_publication)
         except psycopg.Error as error:
             self.close()
             problem = " ".join(str(error).split()) or type(error).__name__
@@ -136,6 +137,10 @@ class PostgresSource:
         try:
             psycopg.Cursor(conn).execute(sql.get("watch_session"), timeouts)
             self._has_events = self._read_shape(conn)
+            self._late_publication = slots.publication_newer_than_slot(
+                conn, self._names.publication, self._names.slot
+            )
+            conn.prepare_threshold = 0  # the trust check runs again for the gap table, and is slow to plan
             # Reading a view, or a table with a policy, runs code of its owner.
             self._trusted = not trust.find_untrusted_of_outbox(conn, self._table, self._owner)
         except BaseException:
@@ -191,7 +196,8 @@ class PostgresSource:
         except HARMLESS as error:
             self._may_list_wal = self._readable = False
             self._relay.forget()
-            self._gap_oid = None
+            if gaps.description is None:  # otherwise the gaps were read before another statement failed
+                self._gap_oid = None
             self._has_events = self._has_events and not isinstance(error, errors.UndefinedColumn)
         document = first(main)
         if document is None:

@@ -223,6 +223,7 @@ class PostgresSample:
     recent: RecentEvents | None = None  # None: not readable, or a table with other columns
     relay: RelaySample | None = None  # None: not looked for
     layout: ShardLayout = field(default_factory=ShardLayout)
+    late_publication: bool = False  # when the session began, the publication was newer than the slot
 
 
 @dataclass(frozen=True, slots=True)
