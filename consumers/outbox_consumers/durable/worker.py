@@ -97,6 +97,7 @@ class JobWorker(RegisteredWorker):
         """Handle one job and record its outcome."""
         route = self._routes.find(job.event.raw_type)
         if route is None:
+            self._flush_group()
             self._defer_unknown(job)
             return
         quick = route.seconds <= QUICK_CALL_SECONDS and not job.suspect
@@ -310,6 +311,7 @@ class JobWorker(RegisteredWorker):
         self._give_back([job], UNKNOWN_SECONDS)
 
     def _give_back(self, jobs: Sequence[LeasedJob], delay: float = 0) -> None:
+        """Release jobs and commit. Must not be called in the shared transaction."""
         if not jobs or not self._worker_id:
             return
         try:

@@ -113,6 +113,24 @@ def test_quick_handlers_share_transactions_until_one_fails(jobs_db: JobDatabase)
     assert transactions < 400
 
 
+def test_a_job_without_a_handler_does_not_commit_unfinished_jobs(jobs_db: JobDatabase) -> None:
+    durable = new_inbox(jobs_db.dsn, lease=3600)
+    durable._time = Clock(lambda: 1.0, time.sleep, random.random)
+
+    @durable.handler("Work", together=True)
+    def work(conn: psycopg.Connection[Any], event: Event) -> None:
+        if event.data["n"] == 5 and event.attempt == 1:
+            raise RuntimeError("the shared transaction is repeated")
+        write_effect(conn, event)
+
+    for kind in ["Work"] * 4 + ["Unknown", "Work"]:  # the last three are taken at once
+        jobs_db.add_jobs(1, kind=kind)
+    del jobs_db.job_ids[4]
+    with running_workers(durable):
+        until(lambda: jobs_db.left() == 1)
+    jobs_db.assert_applied_once_in_order()
+
+
 def test_a_handler_that_only_waits_holds_no_transaction(jobs_db: JobDatabase) -> None:
     durable, states = new_inbox(jobs_db.dsn), []
 
