@@ -147,7 +147,7 @@ class JobWorker(RegisteredWorker):
         try:
             with self._in_progress(job, route) as conn, suppress(Skip):
                 self._call_handler(conn, job, route)
-            failed = self._session.status() == Status.INERROR
+            failed = self._session.status() not in (Status.IDLE, Status.INTRANS)
         except Exception as error:
             log.info("%r failed in a shared transaction: %s", job.event, describe(error))
         except BaseException:

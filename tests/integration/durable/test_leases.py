@@ -131,6 +131,23 @@ def test_a_job_without_a_handler_does_not_commit_unfinished_jobs(jobs_db: JobDat
     jobs_db.assert_applied_once_in_order()
 
 
+def test_a_shared_transaction_is_repeated_if_a_handler_hides_a_lost_connection(jobs_db: JobDatabase) -> None:
+    durable, lost = new_inbox(jobs_db.dsn, lease=3600), threading.Event()
+    durable._time = Clock(lambda: 1.0, time.sleep, random.random)
+
+    @durable.handler("Work", together=True)
+    def work(conn: psycopg.Connection[Any], event: Event) -> None:
+        write_effect(conn, event)
+        if event.data["n"] == 2 and not lost.is_set():
+            lost.set()
+            with suppress(psycopg.Error):
+                conn.execute("SELECT pg_terminate_backend(pg_backend_pid())")
+
+    jobs_db.add_jobs(3)
+    finish(jobs_db, durable)
+    jobs_db.assert_applied_once_in_order()
+
+
 def test_a_handler_that_only_waits_holds_no_transaction(jobs_db: JobDatabase) -> None:
     durable, states = new_inbox(jobs_db.dsn), []
 
