@@ -49,12 +49,19 @@ class ProcessCrashes:
         self._consumer = consumer
         self._member = member
         self._batch_size = batch_size
+        self._uncleared: set[UUID] = set()  # events whose attempts this process has counted
         self._statements = {name: sql.compose(name, **parts) for name in _STATEMENTS}
 
     def join(self, conn: psycopg.Connection[Any]) -> None:
-        """Register this process. To be called on every new connection, in autocommit mode."""
+        """Register this process. To be called on every new connection, in autocommit mode.
+
+        Also deletes the attempt counts that were left behind when the previous connection was lost.
+        """
         if not self._disabled:
             self._run(conn, "join_members", member=self._member)
+        if self._uncleared:
+            self._run(conn, "clear_attempts", ids=list(self._uncleared))
+            self._uncleared.clear()
 
     def find_crashed(self, conn: psycopg.Connection[Any]) -> None:
         """Delete the rows of crashed processes and, if any exist, mark the next batch as suspect."""
@@ -81,6 +88,7 @@ class ProcessCrashes:
 
     def count_attempt(self, conn: psycopg.Connection[Any], event: Event) -> int:
         """Durably record an attempt before it starts, and return the event's new attempt count."""
+        self._uncleared.add(event.id)
         row = self._run(conn, "count_attempt", event_id=event.id).fetchone()
         assert row is not None
         return int(row[0])
@@ -88,6 +96,7 @@ class ProcessCrashes:
     def clear_attempts(self, conn: psycopg.Connection[Any], events: Sequence[Event]) -> None:
         """Delete the attempt counts of events that were tried without crashing the process."""
         self._run(conn, "clear_attempts", ids=[event.id for event in events])
+        self._uncleared.difference_update(event.id for event in events)
         self.suspects = max(0, self.suspects - len(events))
 
     def _run(self, conn: psycopg.Connection[Any], name: str, **values: object) -> psycopg.Cursor[Any]:

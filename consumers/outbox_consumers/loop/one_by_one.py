@@ -89,7 +89,7 @@ class OneByOne:
             else:
                 self._transaction.apply_one(event, history)
         finally:
-            # Whatever was raised, the process has not crashed.
+            # Whatever was raised, the process has not crashed. After a lost connection, `join` clears up.
             if self._session.usable():
                 self._crashes.clear_attempts(self._session.connection(), [event])
 

@@ -7,8 +7,12 @@ import signal
 import subprocess
 import sys
 from pathlib import Path
+from typing import Any
 
-from fixtures.consumer import Bench, running
+import psycopg
+
+from fixtures.consumer import Bench, running, write_effect
+from outbox_consumers import Event
 from outbox_consumers.failures import dead_letter
 from support.waiting import PATIENCE_SECONDS, until
 
@@ -73,3 +77,21 @@ def test_regular_ends_and_running_members_are_no_crashes(bench: Bench) -> None:
         bench.send_many(30)
         until(lambda: heir.counters.processed == 30)
     assert app.counters.singles == other.counters.singles == heir.counters.singles == 0
+
+
+def test_a_lost_connection_is_not_counted_as_a_crash(bench: Bench) -> None:
+    bench.send_many(1)
+    bench.run("INSERT INTO inbox_member (member, consumer) VALUES (gen_random_uuid(), 'billing')")
+    app, counts = bench.app(), []
+
+    @app.handler("Placed")
+    def placed(conn: psycopg.Connection[Any], event: Event) -> None:
+        counts.append(bench.query("SELECT attempts FROM inbox_attempt"))
+        if len(counts) == 1:
+            conn.execute("SELECT pg_terminate_backend(pg_backend_pid())")
+        write_effect(conn, event)
+
+    with running(app):
+        until(bench.effects)
+    assert counts == [[(1,)], [(1,)]]
+    bench.applied_once()
