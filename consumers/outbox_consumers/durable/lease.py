@@ -139,16 +139,20 @@ class LeaseRenewal:
 
     def _run_session(self, conn: psycopg.Connection[Any]) -> None:
         tick = min(0.2, self._lease.interval / 2)
+        purging = False
         while not self._stopped.is_set():
-            for _ in conn.notifies(timeout=tick, stop_after=1):
+            for _ in conn.notifies(timeout=0 if purging else tick, stop_after=1):
                 self._woken.set()
             self._check_running(conn)
             if self._clock() >= self._extend_at:
                 self._extend(conn)
                 self._extend_at = self._clock() + self._lease.interval
             if self._clock() >= self._check_at:
-                self._clean_up(conn)
+                self._rescue_jobs(conn)
                 self._check_at = self._clock() + CHECK_SECONDS
+                purging = True
+            if purging:  # one batch at a time, so that a large purge does not delay the renewal
+                purging = self._queue.purge(conn) == PURGE_AT_ONCE
 
     def _extend(self, conn: psycopg.Connection[Any]) -> None:
         """Extend the lease, unless the worker was removed."""
@@ -163,12 +167,10 @@ class LeaseRenewal:
                     log.warning("the lease of worker %d has expired; its jobs go to other workers", worker)
                     self.set_worker(None)
 
-    def _clean_up(self, conn: psycopg.Connection[Any]) -> None:
-        """Release the jobs of dead workers and delete finished jobs that are past their retention period."""
+    def _rescue_jobs(self, conn: psycopg.Connection[Any]) -> None:
+        """Release the jobs of dead workers."""
         dead = conn.execute(self._remove_expired, {"consumer": self._consumer}).fetchall()
         rescued = conn.execute(self._requeue, {"consumer": self._consumer}, prepare=False).rowcount
-        while self._queue.purge(conn) == PURGE_AT_ONCE and not self._stopped.is_set():
-            pass
         for name, ended in dead:
             log.warning(
                 "the lease of worker %s has expired%s", name, ", its session was terminated" if ended else ""

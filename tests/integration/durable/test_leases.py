@@ -15,7 +15,7 @@ import psycopg
 import pytest
 
 from outbox_consumers import Event, Skip
-from outbox_consumers.durable import worker
+from outbox_consumers.durable import lease, worker
 from outbox_consumers.durable.queue import JobQueue
 from outbox_consumers.loop.outage import Clock
 from support.durable_workers import JobDatabase, finish, new_inbox, running_workers, write_effect
@@ -237,6 +237,23 @@ def test_done_jobs_are_kept_for_the_configured_time(jobs_db: JobDatabase) -> Non
         jobs_db.run("UPDATE inbox_job SET ended_at = ended_at - interval '2 hours' WHERE position % 2 = 0")
         until(lambda: jobs_db.states() == {"done": 15})
     jobs_db.assert_applied_once_in_order()
+
+
+def test_the_lease_is_renewed_during_a_purge(jobs_db: JobDatabase, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("outbox_consumers.durable.queue.PURGE_AT_ONCE", 1)
+    monkeypatch.setattr(lease, "PURGE_AT_ONCE", 1)
+    jobs_db.add_jobs(10)
+    finish(jobs_db, jobs_db.inbox(keep=3600))
+    jobs_db.run(
+        "UPDATE inbox_job SET ended_at = ended_at - interval '2 hours';"
+        "CREATE TABLE seen (alive_until timestamptz);"
+        "CREATE FUNCTION slow() RETURNS trigger LANGUAGE plpgsql AS"
+        " 'BEGIN INSERT INTO seen SELECT alive_until FROM inbox_worker, pg_sleep(0.1); RETURN NULL; END';"
+        "CREATE TRIGGER slow AFTER DELETE ON inbox_job FOR EACH ROW EXECUTE FUNCTION slow()"
+    )
+    with running_workers(jobs_db.inbox(keep=3600, lease=2)):
+        until(lambda: jobs_db.states() == {})
+    assert len(jobs_db.query("SELECT DISTINCT alive_until FROM seen")) > 1
 
 
 def test_queues_whose_head_was_deleted_are_repaired(jobs_db: JobDatabase) -> None:
