@@ -12,7 +12,7 @@ from psycopg.abc import Params
 
 from outbox_consumers.errors import TransactionEndedByHandler
 
-_PREFIX_LENGTH: Final = 40  # characters; enough for the first two words of a statement
+_PREFIX_LENGTH: Final = 40  # characters; enough for the first three words of a statement
 
 
 class HandlerCursor(psycopg.Cursor[Any]):
@@ -135,25 +135,26 @@ def transaction_ended() -> TransactionEndedByHandler:
 def ends_transaction(query: object) -> bool:
     """Return whether the statement would commit, roll back or restart the transaction.
 
-    Only the first two words are checked. A COMMIT after a comment or a semicolon is detected afterwards by
+    Only the first three words are checked. A COMMIT after a comment or a semicolon is detected afterwards by
     the state of the transaction.
     """
     if isinstance(query, psycopg.sql.SQL):
         query = query.as_string(None)
     if isinstance(query, bytes):
-        query = query[:_PREFIX_LENGTH].decode(errors="replace")
-    return isinstance(query, str) and _ends_transaction(query[:_PREFIX_LENGTH])
+        query = query.lstrip()[:_PREFIX_LENGTH].decode(errors="replace")
+    return isinstance(query, str) and _ends_transaction(query.lstrip()[:_PREFIX_LENGTH])
 
 
 @lru_cache(maxsize=1024)  # called for every statement of every event: 0.3 instead of 3 us
 def _ends_transaction(beginning: str) -> bool:
-    words = beginning.split(None, 2)
+    words = beginning.split(None, 3)
     if not words:
         return False
     first = words[0].rstrip(";").lower()
     second = words[1].lower() if len(words) > 1 else ""
     if first == "rollback":
-        return second != "to"
+        third = words[2].lower() if len(words) > 2 else ""
+        return (third if second in ("work", "transaction") else second) != "to"
     if first == "prepare":
         return second == "transaction"
     return first in ("commit", "abort", "end")
