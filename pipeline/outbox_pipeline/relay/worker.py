@@ -304,6 +304,8 @@ class RelayWorker:
                 owned.rows = session.noted_rows(owned.shard)
                 self.counters.sent_again += bool(owned.rows)
                 self._check_and_send(session, owned)
+            else:
+                owned.attempts = 0
             return
         self.counters.published += len(owned.rows)
         self.counters.batches += 1
@@ -319,13 +321,16 @@ class RelayWorker:
     def _replace_producer(self, session: RelaySession, owned: ShardPublisher, error: Fenced) -> None:
         """Create a new producer if this session still holds the shard's lock.
 
-        Without this check, a worker that has lost the shard would fence the new owner.
+        Without this check, a worker that has lost the shard would fence the new owner. The backoff and the
+        search for a bad row continue with the new producer.
         """
         self.counters.fenced += 1
         self._say(f"shard {owned.shard}: {error.problem}")
         del self._mine[owned.shard]
         if owned.shard in session.workers().mine:
             self._take_over(owned.shard)
+            new = self._mine[owned.shard]
+            new.search, new.attempts, new.resume_at = owned.search, owned.attempts, owned.resume_at
 
     def _refused(
         self, session: RelaySession, owned: ShardPublisher, error: RefusedBatch | TopicUnavailable
@@ -349,12 +354,12 @@ class RelayWorker:
         if decision.rows is not None:
             owned.rows = list(decision.rows)
         owned.search = decision.search
+        if decision.wait:
+            owned.pause(self._clock())
         # A plain producer cannot be used again after a refusal.
         if isinstance(owned.producer, PlainProducer) or (isinstance(error, RefusedBatch) and error.spent):
             self._replace_producer(session, owned, Fenced(error.problem))
-        elif decision.wait:
-            owned.pause(self._clock())
-        else:
+        elif not decision.wait:
             self._send(session, owned)
 
     # -- batches -------------------------------------------------------------------------------------
@@ -439,6 +444,8 @@ class RelayWorker:
         broken = refusals.broken(owned.rows, contract=self._definition.follows_contract)
         if broken:
             self._refused(session, owned, broken)
+        elif owned.rows and self._clock() < owned.resume_at:
+            owned.phase = Phase.PAUSING  # the previous producer's backoff has not ended
         else:
             self._send(session, owned)
 

@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import json
 import random
+import threading
+import time
 
 import pytest
 
 from fixtures.relay import NewRelayed, Relayed
 from outbox_connectors.record import Event
-from outbox_pipeline import outbox
+from outbox_pipeline import outbox, relay
 from outbox_pipeline.servers import topics
 
 SMALL = {"defaults": {"config": {"max.message.bytes": "2000"}}}
@@ -88,6 +90,31 @@ def test_without_transactions_a_refused_row_goes_aside_too(new_relayed: NewRelay
     ledger = relayed.ledger()
     assert ledger.missing == 0
     assert ledger.unexpected == 0
+
+
+def test_a_new_producer_continues_the_search(new_relayed: NewRelayed) -> None:
+    relayed = new_relayed(1, kafka={**SMALL, "client": {"compression.type": "lz4"}})
+    relayed.write(7)
+    insert(relayed, large("last"))
+    counters = relayed.until_empty("--transactions", "off")
+    assert (counters["refused"], counters["dead_letters"]) == (2, 1)  # the whole batch, then the row alone
+
+
+def test_a_new_producer_continues_the_backoff(new_relayed: NewRelayed) -> None:
+    relayed = new_relayed(1, kafka={"client": {"queue.buffering.max.messages": "1"}})
+    relayed.write(10)
+    refused_at: list[float] = []
+
+    def say(line: str) -> None:
+        if "queue is full" in line:
+            refused_at.append(time.monotonic())
+        if len(refused_at) == 5:
+            with relayed.connect() as conn:
+                conn.execute("DELETE FROM outbox")
+
+    settings = relay.RelaySettings(transactions=False, until_empty=True)
+    relay.run(relayed.definition, settings, say=say, stop=threading.Event())
+    assert refused_at[4] - refused_at[0] > 0.6  # the pauses are 0.05, 0.1, 0.2 and 0.4 s
 
 
 def test_a_row_without_a_key_that_slipped_in(relayed: Relayed) -> None:
