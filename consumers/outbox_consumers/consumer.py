@@ -334,7 +334,7 @@ class Consumer:
             yield Batches(
                 source,
                 session,
-                self._claims(database, reader),
+                self._stores(database, reader),
                 reader,
                 self.counters,
                 max_size=max_size,
@@ -359,9 +359,7 @@ class Consumer:
         inbox = Inbox(self.name, database.table, database.begin)
         return ScopedClaims(inbox, self.name, database.table, self._unscoped_ids, reader.seen)
 
-    def _loop(
-        self, source: GroupMember, session: ConsumerSession, crashes: ProcessCrashes, database: Database
-    ) -> Loop:
+    def _stores(self, database: Database, reader: EventReader) -> Stores:
         name, table = self.name, database.table
         copies = None
         if self._dead_letter_topic:
@@ -370,11 +368,16 @@ class Consumer:
             )
         letters = DeadLetters(name, table, DeadLetterLimiter(self._limit), copies, self.counters)
         window = functools.partial(retention.window_start, table=table)
+        parked = Parked(name, table, self._naming, self._layout)
+        return Stores(self._claims(database, reader), letters, parked, window)
+
+    def _loop(
+        self, source: GroupMember, session: ConsumerSession, crashes: ProcessCrashes, database: Database
+    ) -> Loop:
         counters, clock = self.counters, self._clock
         routes = self._traced_routes()
         reader = self._reader(routes)
-        parked = Parked(name, table, self._naming, self._layout)
-        stores = Stores(self._claims(database, reader), letters, parked, window)
+        stores = self._stores(database, reader)
         transaction = EventTransaction(session, stores, reader, counters)
         unparker = Unparker(session, stores, routes, counters, self._loop_settings.retry, clock.random)
         return Loop(

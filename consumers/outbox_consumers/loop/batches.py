@@ -10,12 +10,15 @@ from typing import Any, Final
 import psycopg
 from confluent_kafka import Message
 
-from outbox_consumers.errors import BatchNotCommitted, Failed
+from outbox_consumers.errors import BatchNotCommitted, Failed, Reject
 from outbox_consumers.event import Event
+from outbox_consumers.failures.dead_letter import FailureHistory
+from outbox_consumers.handlers.routes import STALE_REASON
 from outbox_consumers.handlers.session import ConsumerSession
-from outbox_consumers.inbox.claims import Claims
 from outbox_consumers.loop.event_reader import EventReader
 from outbox_consumers.loop.group_member import POLL_SECONDS, GroupMember, partition_of
+from outbox_consumers.loop.loop import WINDOW_SECONDS
+from outbox_consumers.loop.transaction import EventTransaction, Stores
 from outbox_consumers.processes.counters import ConsumerCounters
 
 MAX_YIELDS: Final = 3  # maximum number of times that the same batch is yielded
@@ -25,13 +28,20 @@ class Batch:
     """A batch of events. `transaction` yields those that have not been handled yet."""
 
     def __init__(
-        self, events: Sequence[Event], session: ConsumerSession, claims: Claims, counters: ConsumerCounters
+        self,
+        events: Sequence[Event],
+        session: ConsumerSession,
+        stores: Stores,
+        counters: ConsumerCounters,
+        remove_stale: Callable[[Sequence[Event]], tuple[Sequence[Event], int]],
     ) -> None:
         self.events = events
         self.done = False
         self._session = session
-        self._claims = claims
+        self._claims = stores.claims
+        self._dead_letters = stores.dead_letters
         self._counters = counters
+        self._remove_stale = remove_stale
 
     def __len__(self) -> int:
         return len(self.events)
@@ -43,9 +53,14 @@ class Batch:
         Yields the connection and the events to handle, in order. Raises SwallowedDatabaseError,
         TransactionEndedByHandler or UnprovenTransaction when the commit cannot be confirmed. The batch is
         then yielded again.
+
+        Events older than the inbox's retention window follow the consumer's `stale` policy. Their dead
+        letters are committed before the block begins, which can raise TooManyDeadLetters or NotDelivered.
         """
         try:
-            fresh = self._claims.claim(self._session.begin(), self.events)
+            current, skipped = self._remove_stale(self.events)
+            cursor = self._session.begin()
+            fresh = self._claims.claim(cursor, current) if current else current
             yield self._session.connection(), fresh
             self._session.commit()
         except BaseException:
@@ -56,7 +71,9 @@ class Batch:
         self._counters.batches += 1
         self._counters.processed += len(fresh)
         self._counters.latencies.note(fresh, time.time())
-        self._counters.duplicates += len(self.events) - len(fresh)
+        self._counters.duplicates += len(current) - len(fresh)
+        self._counters.skipped += skipped
+        self._dead_letters.note_handled(len(fresh))
 
     def skip(self) -> None:
         """Skip the batch: its offsets are stored, its events are not claimed."""
@@ -76,7 +93,7 @@ class Batches:
         self,
         source: GroupMember,
         session: ConsumerSession,
-        claims: Claims,
+        stores: Stores,
         reader: EventReader,
         counters: ConsumerCounters,
         *,
@@ -87,7 +104,8 @@ class Batches:
     ) -> None:
         self._source = source
         self._session = session
-        self._claims = claims
+        self._stores = stores
+        self._transaction = EventTransaction(session, stores, reader, counters)
         self._reader = reader
         self._counters = counters
         self._max_size = max_size
@@ -95,6 +113,7 @@ class Batches:
         self._clock = clock
         self._stopping = stopping
         self._broken = False
+        self._window_at = 0.0
 
     def __iter__(self) -> Iterator[Batch]:
         while not self._stopping():
@@ -103,7 +122,7 @@ class Batches:
                 continue
             events = self._events(messages)
             for _ in range(MAX_YIELDS):
-                batch = Batch(events, self._session, self._claims, self._counters)
+                batch = Batch(events, self._session, self._stores, self._counters, self._remove_stale)
                 yield batch
                 if batch.done or self._stopping():
                     break
@@ -121,6 +140,17 @@ class Batches:
         except BaseException:  # a decoder failed, and another fetch would skip these records
             self._broken = True
             raise
+
+    def _remove_stale(self, events: Sequence[Event]) -> tuple[Sequence[Event], int]:
+        """Skip or dead-letter stale events, and return the other events and the number skipped."""
+        if self._clock() >= self._window_at:
+            self._transaction.read_window()
+            self._window_at = self._clock() + WINDOW_SECONDS
+        current, rejected = self._reader.split_stale(events)
+        for event in rejected:
+            self._counters.rejected += 1
+            self._transaction.add_dead_letter(event, FailureHistory(1, 0, None), Reject(STALE_REASON))
+        return current, len(events) - len(current) - len(rejected)
 
     def _gather(self) -> list[Message]:
         """Fetch a batch of records, waiting up to the configured `wait` seconds for it to fill."""
@@ -142,5 +172,5 @@ class Batches:
         messages = self._source.fetch(limit, timeout)
         self._changed = self._source.changed_partitions()
         if self._changed:
-            self._claims.careful = True
+            self._transaction.expect_duplicates()
         return messages

@@ -146,6 +146,16 @@ class EventReader:
         headers = read_headers(message)
         return headers is not None and type_of(headers, self._naming) is None
 
+    def split_stale(self, events: Sequence[Event]) -> tuple[list[Event], list[Event]]:
+        """Apply the `stale` policy, and return the events to handle and the events to reject."""
+        current, rejected = [], []
+        for event in events:
+            if self._routes.trusts_stale or not is_stale(event.packed_id, self._window):
+                current.append(event)
+            elif self._keep_stale(event):
+                rejected.append(event)
+        return current, rejected
+
     def _keep_stale(self, event: Event) -> bool:
         """Apply the `stale` policy to an event and return False if the event must be skipped.
 

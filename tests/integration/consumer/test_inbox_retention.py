@@ -13,7 +13,7 @@ import pytest
 from confluent_kafka.admin import AlterConfigOpType, ConfigEntry, ConfigResource, ResourceType
 from uuid_utils.compat import uuid7
 
-from fixtures.consumer import Bench, running
+from fixtures.consumer import Bench, running, write_effect
 from fixtures.stack import Database
 from outbox_consumers import claim
 from outbox_consumers.failures import dead_letter
@@ -119,6 +119,28 @@ def test_events_from_before_the_window_go_where_the_consumer_wants_them(bench: B
     with bench.database.connect() as conn:
         letters = dead_letter.find(conn, dead_letter.DeadLetterFilter(), "inbox")
     assert [letter["event_id"] for letter in letters] == ([old] if stale == "dead_letter" else [])
+
+
+@pytest.mark.parametrize("stale", ["dead_letter", "process", "skip"])
+def test_batches_follow_the_stale_policy(bench: Bench, stale: Any) -> None:
+    with bench.database.connect() as conn:
+        conn.execute(retention.create_day("inbox", (NOW - 20 * DAY).date()))
+        retention.maintain(conn, "inbox", retention.plan(retention.partitions(conn, "inbox"), NOW, 10 * DAY))
+    old = bench.send({"n": 1}, id=id_of(NOW - 30 * DAY))
+    bench.send({"n": 1}, id=old)
+    last = bench.send({"n": 2})
+    bench.flush()
+    app = bench.app(stale=stale)
+    with app.batches() as batches:
+        for batch in batches:
+            with batch.transaction() as (conn, events):
+                for event in events:
+                    write_effect(conn, event)
+            if batch.events[-1].id == last:
+                app.stop()
+    assert bench.effects() == ([1, 2] if stale == "process" else [2])
+    letters = bench.query("SELECT event_id FROM inbox_dead_letter")
+    assert letters == ([(old,)] if stale == "dead_letter" else [])
 
 
 def test_forgetting_on_purpose_lets_events_be_handled_again_and_keeps_the_reason(
