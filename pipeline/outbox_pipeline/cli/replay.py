@@ -53,7 +53,7 @@ def replay_(
     with postgres.as_admin(definition, "outboxctl replay") as conn:
         shape = outbox_shape.read(conn, definition.outbox)
         named = [*map(shape.parse_id, ids), *(_ids(ids_from, shape) if ids_from else ())]
-        selection = replay.Selection(named or None, start, kind, key)
+        selection = replay.Selection(named if ids or ids_from else None, start, kind, key)
         count = replay.replay(
             conn, definition, selection, reason, rate=rate, dry_run=dry_run, say=output.progress
         )

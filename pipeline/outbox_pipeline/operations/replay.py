@@ -81,6 +81,8 @@ def replay(
     from the definition's, and Unreachable if a server does not respond. Raises Failed if Kafka rejects an
     event, in which case earlier events remain published.
     """
+    if selection.ids is not None and not selection.ids:
+        raise UsageError("no events are selected: the list of ids is empty", remedy="give at least one id")
     if not str(selection):
         raise UsageError("no events are selected", remedy="give --id, --since or --aggregate")
     if not reason.strip():
