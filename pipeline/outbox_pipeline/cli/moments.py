@@ -8,12 +8,12 @@ from outbox_connectors.errors import UsageError
 
 
 def moment(text: str, option: str = "--since") -> datetime:
-    """Parse an ISO 8601 time, assuming UTC if it has no offset.
+    """Parse an ISO 8601 time and convert it to UTC. A time without an offset is assumed to be in UTC.
 
     Raises UsageError if `text` is invalid. `option` is the option name shown in the error.
     """
     try:
         found = datetime.fromisoformat(text)
-    except ValueError:
+        return found.astimezone(UTC) if found.tzinfo else found.replace(tzinfo=UTC)
+    except (ValueError, OverflowError):
         raise UsageError(f"{option} {text}: not an ISO 8601 time", remedy="write 2026-01-31T12:00Z") from None
-    return found if found.tzinfo else found.replace(tzinfo=UTC)

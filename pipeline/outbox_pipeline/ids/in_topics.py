@@ -22,7 +22,7 @@ from outbox_connectors.clients.kafka_refusals import missing_acl
 from outbox_connectors.clients.record_headers import Headers, read_headers
 from outbox_connectors.definition import Definition
 from outbox_connectors.profile import render_for_oldest
-from outbox_connectors.record import HEADERS
+from outbox_connectors.record import HEADERS, time_text
 from outbox_pipeline.ids.in_inbox import ExpectedEvents
 from outbox_pipeline.ids.own_topics import OwnTopics
 from outbox_pipeline.ids.record_id import HeaderNames, occurred_before, packed_id
@@ -64,7 +64,7 @@ class Topics:
         self._own, self._expected = own, expected
         self._assigned = False
         self._servers = f"Kafka at {definition.kafka.client.get('bootstrap.servers', '')}"
-        self._since = b"" if since is None else since.strftime("%Y-%m-%dT%H:%M:%S.%fZ").encode()
+        self._since = b"" if since is None else time_text(since).encode()
         self._names = HeaderNames.of(render_for_oldest(definition), shape)
         self._contract = shape.is_ours  # whether records may be read as those of the contract
         self._reasons: list[KafkaError] = []

@@ -51,7 +51,7 @@ def test_clocks_that_are_wrong_hide_nothing(new_relayed: NewRelayed) -> None:
     relayed = new_relayed(archive=True)
     relayed.write(60)
     with relayed.connect() as conn:
-        for remainder, moment in enumerate(("1999-01-01", "2087-01-01", "2026-01-01")):
+        for remainder, moment in enumerate(("1999-01-01", "2087-01-01T00:00Z", "2026-01-01")):
             conn.execute(
                 "UPDATE outbox SET occurred_at = %s WHERE mod(position, 3) = %s", (moment, remainder)
             )
@@ -65,6 +65,9 @@ def test_clocks_that_are_wrong_hide_nothing(new_relayed: NewRelayed) -> None:
         books = audited(relayed, since=begin)
         assert (books.written, books.delivered, books.missing) == (expected, expected, 0)
         assert books.unexpected == 0
+    for text, expected in (("2087-01-01T01:00+02:00", 20), ("2086-12-31T23:00-02:00", 0)):
+        books = audited(relayed, since=datetime.fromisoformat(text))
+        assert (books.written, books.missing, books.unexpected) == (expected, 0, 0)
     with relayed.connect() as conn:
         conn.execute("UPDATE outbox_history SET id = gen_random_uuid() WHERE occurred_at > '2080-01-01'")
     books = audited(relayed, since=datetime(2050, 1, 1, tzinfo=UTC))
