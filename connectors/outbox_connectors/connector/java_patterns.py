@@ -28,7 +28,7 @@ def matches(pattern: str, text: str) -> bool | None:
     heavily run in a child process with a time limit. All other patterns run in this process.
     """
     # Java writes named groups without the P; the other syntax that is used for names is the same.
-    pattern = pattern.replace("(?<", "(?P<")
+    pattern = re.sub(r"\(\?<(?![=!])", "(?P<", pattern)
     if not _is_cheap(pattern, len(text)):
         return _matches_in_child(pattern, text)
     try:

@@ -1,0 +1,20 @@
+"""Java's regular expressions keep their meaning in Python."""
+
+from __future__ import annotations
+
+import pytest
+
+from outbox_connectors.connector.java_patterns import matches
+
+
+@pytest.mark.parametrize(
+    ("pattern", "text", "expected"),
+    [
+        ("(?<routedByValue>.*)", "order", True),
+        (".*(?<!_history)", "outbox", True),
+        (".*(?<!_history)", "outbox_history", False),
+        ("(?<name>.*)(?<=box)", "outbox", True),
+    ],
+)
+def test_named_groups_and_lookbehinds(pattern: str, text: str, expected: bool) -> None:
+    assert matches(pattern, text) is expected
