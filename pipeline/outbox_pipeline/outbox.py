@@ -272,7 +272,7 @@ def _statement(event: Event, table: str | TableName | OutboxTable) -> tuple[str,
         return " ".join(_COMMENT.sub("", insertion(table)).split()), parameters(event, table)
     payload, values = _parameters(event)
     text = " ".join(_COMMENT.sub("", inserts.add_event(payload)).split())
-    text = text.replace("{table}", _identifier(table).as_string(None).replace("%", "%%"))
+    text = text.replace("{table}", _quoted(table))
     return text, {**values, "id": str(event.id)}
 
 
@@ -348,11 +348,12 @@ def _columns(part: list[tuple[Event, Encoded]]) -> dict[str, Any]:
 @lru_cache(maxsize=64)
 def _composed(text: LiteralString, table: str | TableName) -> sql.SQL:
     # As one SQL object: psycopg would join the parts of a Composed at every execution.
-    return sql.SQL(sql.SQL(text).format(table=_identifier(table)).as_string(None))
+    return sql.SQL(sql.SQL(text).format(table=sql.SQL(_quoted(table))).as_string(None))
 
 
-def _identifier(table: str | TableName) -> sql.Identifier:
-    return sql.Identifier(*_parts(table))
+def _quoted(table: str | TableName) -> str:
+    """Quote a table name, doubling percent signs so that the driver does not treat them as placeholders."""
+    return sql.Identifier(*_parts(table)).as_string(None).replace("%", "%%")
 
 
 def _parts(table: str | TableName) -> tuple[str, ...]:

@@ -378,3 +378,13 @@ def test_not_keeping_works_on_an_asynchronous_connection(
 
     asyncio.run(write())
     assert rows(conn) == []
+
+
+def test_a_table_name_may_contain_a_percent_sign(conn: psycopg.Connection) -> None:
+    table = TableName("public", "100% outbox")
+    conn.execute('ALTER TABLE outbox RENAME TO "100% outbox"')
+    add = partial(outbox.add, conn, aggregate_type="order", aggregate_id="1", event_type="Placed", payload={})
+    add(table=table)
+    add(table=table, keep=False)
+    outbox.add_many(conn, [placed(2)], table=table)
+    assert [row["aggregate_id"] for row in rows(conn, table)] == ["1", "2"]
