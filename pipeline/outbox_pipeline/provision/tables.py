@@ -387,12 +387,12 @@ def _trigger(live: LiveTable, outbox: Outbox) -> Iterator[tuple[FieldChange, sql
 def _options(options: Sequence[str], table: TableName) -> Iterator[tuple[FieldChange, sql.Composed]]:
     have = dict(option.split("=", 1) for option in options)
     want = expected_options()
-    if not all(name in have for name in want):  # a different value is assumed to be deliberate
-        missing = [name for name in want if name not in have]
-        change = FieldChange(
-            f"parameters of {table.name}", "not set", ", ".join(f"{name} = {want[name]}" for name in missing)
+    # A different value is assumed to be deliberate.
+    if missing := ", ".join(f"{name} = {value}" for name, value in want.items() if name not in have):
+        statement = sql.SQL(statements.get("set_table_parameters")).format(
+            table=identifier(table), parameters=sql.SQL(missing)
         )
-        yield change, _autovacuum(table)
+        yield FieldChange(f"parameters of {table.name}", "not set", missing), statement
 
 
 # -- the structure of the definition -----------------------------------------------------------------

@@ -165,6 +165,11 @@ def test_an_operator_s_own_autovacuum_settings_stay(place: Site) -> None:
     apply(place)
     run(place, "ALTER TABLE outbox SET (autovacuum_vacuum_scale_factor = 0.5)")
     assert planned(place, "table").state is State.PRESENT
+    run(place, "ALTER TABLE outbox RESET (autovacuum_vacuum_cost_delay)")
+    apply(place)
+    with place.admin() as conn:
+        options = conn.execute("SELECT unnest(reloptions) FROM pg_class WHERE relname = 'outbox'").fetchall()
+    assert {("autovacuum_vacuum_scale_factor=0.5",), ("autovacuum_vacuum_cost_delay=0",)} <= set(options)
 
 
 # -- roles -------------------------------------------------------------------------------------------
