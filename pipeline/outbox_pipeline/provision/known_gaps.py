@@ -7,7 +7,6 @@ therefore records the period in the gap table.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
-from contextlib import suppress
 from dataclasses import replace
 
 import psycopg
@@ -94,10 +93,27 @@ def warned(conn: Connection, definition: Definition, planned: ObjectPlan) -> Obj
 def findings(conn: Connection, definition: Definition) -> tuple[Finding, ...]:
     """Return the open gaps as a finding for `doctor`.
 
-    First stores a gap if the publication is newer than WAL that the slot still has to read.
+    First stores a gap if the publication is newer than WAL that the slot still has to read. A read-only
+    session reports that as a warning instead.
     """
-    with suppress(psycopg.errors.InsufficientPrivilege):  # a separate finding reports that
+    try:
         gap_table.add_late_publication(conn, definition)
+    except psycopg.errors.InsufficientPrivilege:
+        pass  # a separate finding reports that
+    except psycopg.errors.ReadOnlySqlTransaction:
+        cause = (
+            f"events may have been skipped: publication {definition.postgres.publication} is newer than WAL "
+            "that its slot still has to read, and this read-only session cannot record that"
+        )
+        remedy = "run outboxctl doctor on the primary, in a session that can write"
+        return (
+            *_recorded(conn, definition),
+            Finding(EVENTS_MISSING, Severity.WARNING, cause, remedy, SOURCE),
+        )
+    return _recorded(conn, definition)
+
+
+def _recorded(conn: Connection, definition: Definition) -> tuple[Finding, ...]:
     gaps = _open(conn, definition)
     if not gaps:
         return ()
