@@ -70,7 +70,7 @@ def inspect(
     descriptions = _describe(admin, list(dict.fromkeys(names)), timeout_seconds)
     configs = _configs(admin, [name for name, found in descriptions.items() if found], timeout_seconds)
     return {
-        name: _state(found, configs[name]) if found else None  # a topic deleted in between has no config
+        name: _state(found, configs[name]) if found and name in configs else None
         for name, found in descriptions.items()
     }
 
@@ -194,7 +194,7 @@ def _shows(
     configs: Mapping[str, Mapping[str, ConfigEntry]], changes: Mapping[str, Mapping[str, str | None]]
 ) -> bool:
     return all(
-        configs[name][key].value == value
+        name in configs and configs[name][key].value == value
         for name, properties in changes.items()
         for key, value in properties.items()
         if value is not None
@@ -242,6 +242,7 @@ def _described(
 def _configs(
     admin: Administrator, names: Sequence[str], timeout_seconds: float
 ) -> dict[str, Mapping[str, ConfigEntry]]:
+    """Return the properties of each topic, leaving out topics that have been deleted in the meantime."""
     if not names:
         return {}
     resources = [ConfigResource(ResourceType.TOPIC, name) for name in names]
@@ -253,7 +254,8 @@ def _configs(
                 future, timeout_seconds, "DESCRIBE_CONFIGS", f"topic {resource.name}"
             )
         except KafkaException as error:
-            raise _failed(error, f"topic {resource.name} cannot be described", admin.servers) from error
+            if error.args[0].code() != KafkaError.UNKNOWN_TOPIC_OR_PART:
+                raise _failed(error, f"topic {resource.name} cannot be described", admin.servers) from error
     return configs
 
 

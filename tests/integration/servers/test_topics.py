@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import socket
+import time
 from collections.abc import Mapping
 from dataclasses import replace
 from typing import Any
@@ -13,6 +14,8 @@ from fixtures.stack import Stack
 from outbox_connectors.definition import Kafka, TopicSpec
 from outbox_pipeline.errors import DefinitionError, Failed, Unreachable
 from outbox_pipeline.servers import topics
+from support.kafka_admin import administrator
+from support.waiting import PATIENCE_SECONDS, until
 
 
 def kafka(bootstrap: str, **client: str) -> Kafka:
@@ -135,3 +138,21 @@ def test_a_password_towards_a_listener_without_one_shows_no_password(stack: Stac
 def test_a_property_that_librdkafka_does_not_know_is_the_definitions_fault() -> None:
     with pytest.raises(DefinitionError, match=r"bootstrap\.serverz"):
         topics.inspect(kafka("localhost:1", bootstrap_serverz="x"), ["any"])
+
+
+def test_a_topic_that_is_deleted_during_inspection_is_missing(stack: Stack, pipeline_name: str) -> None:
+    broker = kafka(stack.kafka)
+    topics.create(broker, [spec(pipeline_name, 1)])
+
+    def exists() -> bool:
+        return pipeline_name in admin.list_topics(timeout=PATIENCE_SECONDS).topics
+
+    def deleting_clock() -> float:
+        """Delete the topic on the first call, which comes between the two requests of `inspect`."""
+        if exists():
+            admin.delete_topics([pipeline_name])[pipeline_name].result(PATIENCE_SECONDS)
+            until(lambda: not exists(), "the topic's deletion")
+        return time.monotonic()
+
+    admin = administrator(broker.client)
+    assert topics.inspect(broker, [pipeline_name], clock=deleting_clock) == {pipeline_name: None}
