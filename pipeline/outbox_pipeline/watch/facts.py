@@ -403,14 +403,11 @@ def _groups(sample: Sample, points: Sequence[Point]) -> tuple[GroupFacts, ...]:
 
 
 def _group(group: GroupSample, now: GroupPoint, points: Sequence[Point]) -> GroupFacts:
-    def committed(point: Point) -> int | None:
-        return point.groups[group.name].committed if group.name in point.groups else None
-
     seen = [p.groups[group.name].lag for p in points if group.name in p.groups]
     return GroupFacts(
         group=group,
         lag=now.lag,
-        lag_seconds=_lag_seconds(points, now),
+        lag_seconds=_lag_seconds(group.name, points, now),
         still_seconds=_waiting(group.name, points),
         growing=len(seen) > 2 and seen == sorted(seen) and seen[-1] > seen[0],
         stuck=_stuck(group.name, points),
@@ -453,12 +450,12 @@ def _waiting(name: str, points: Sequence[Point]) -> float:
     return points[-1].at - since
 
 
-def _lag_seconds(points: Sequence[Point], now: GroupPoint) -> float | None:
+def _lag_seconds(name: str, points: Sequence[Point], now: GroupPoint) -> float | None:
     """Return the age in seconds of the group's next unread record, or None if the history is too short."""
     if now.lag == 0:
         return 0.0
-    produced = [(p.at, p.produced) for p in points if p.produced is not None]
-    reached = [at for at, end in produced if end <= now.committed]
+    ends = [(p.at, seen.committed + seen.lag) for p in points if (seen := p.groups.get(name))]
+    reached = [at for at, end in ends if end <= now.committed]
     if reached:
         return points[-1].at - reached[-1]
     return None

@@ -7,6 +7,7 @@ from dataclasses import replace
 import pytest
 
 from outbox_pipeline.watch.sources.sample import GroupSample, KafkaSample, Sample
+from outbox_pipeline.watch.thresholds import Thresholds
 from outbox_pipeline.watch.verdict import Verdict, VerdictKey
 from support.watch_samples import HEALTHY, later, verdict, with_connect
 
@@ -84,3 +85,14 @@ def test_a_topic_that_connect_creates_with_its_first_event_is_not_missed() -> No
     )
     steps = [replace(later(creating, seconds), names=names, kafka=kafka) for seconds in (0, 2)]
     assert verdict(*steps).key is VerdictKey.HEALTHY
+
+
+def test_the_age_of_a_lag_ignores_topics_that_the_group_does_not_read() -> None:
+    steps = []
+    for second in range(0, 50, 5):
+        sample = with_group(second, (second * 10_000, 0), ((second + 10) * 10_000, 0))
+        assert isinstance(sample.kafka, KafkaSample)
+        ends = {**sample.kafka.ends, ("shop.event.invoice", 0): 200_000}
+        steps.append(replace(sample, kafka=replace(sample.kafka, ends=ends)))
+    [said] = lagging(verdict(*steps, thresholds=Thresholds(group_lag_seconds=5)))
+    assert "the oldest 10 s old" in said
