@@ -20,6 +20,7 @@ from outbox_pipeline.operations.maintenance import create_partitions
 from outbox_pipeline.provision import known_gaps, publications, tables
 from outbox_pipeline.servers import admin_rights, slots
 from outbox_pipeline.servers.plan import State, text_of
+from outbox_pipeline.watch.rules import quoting
 
 pytestmark = pytest.mark.matrix
 
@@ -278,3 +279,9 @@ def test_a_read_only_session_reports_a_gap_that_it_cannot_record(applied: Site) 
         found = known_gaps.findings(conn, definition)
         skips_rows = conn.info.server_version >= 180_000
     assert any("read-only" in finding.cause for finding in found) is skips_rows
+
+
+def test_printed_sql_quotes_every_reserved_word(server: Stack) -> None:
+    with psycopg.connect(server.conninfo()) as conn:
+        words = conn.execute("SELECT word FROM pg_get_keywords() WHERE catcode IN ('R', 'T')").fetchall()
+    assert [word for (word,) in words if quoting.identifier(word) != f'"{word}"'] == []
