@@ -154,11 +154,13 @@ def relay_shard_unowned(facts: Facts) -> Finding | None:
     lasted = facts.sample.at - max(owned, default=points[0].at)
     if lasted < limit and (relay.oldest_free_seconds or 0.0) < limit:
         return None
+    have, their = ("has", "its") if relay.unowned == 1 else ("have", "their")
     return Finding(
         VerdictKey.RELAY_SHARD_UNOWNED,
         severity_by_wait(facts, relay),
-        f"{count(relay.unowned, 'shard')} of {relay.shards} have no worker{since(lasted)}, though "
-        f"{count(relay.workers, 'worker')} run: the events of their aggregates wait{longest_wait(relay)}",
+        f"{count(relay.unowned, 'shard')} of {relay.shards} {have} no worker{since(lasted)}, though "
+        f"{count(relay.workers, 'worker runs', 'workers run')}: "
+        f"the events of {their} aggregates wait{longest_wait(relay)}",
         "outboxctl relay  # starts another worker, which takes the free shards. Then stop the old workers "
         "with SIGTERM and check their logs",
         evidence={"shards": relay.shards, "held": sorted(relay.held), "workers": relay.workers},
