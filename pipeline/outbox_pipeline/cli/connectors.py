@@ -243,7 +243,8 @@ def register(
             output.progress(f"the previous configuration is saved in {kept}; to restore it: {back}")
         had_failed = plan.exists and target.status().failed
         target.client.put_config(target.name, config)
-        output.progress(f"{target.name}: {plan.action}d, watching its task for {wait_seconds:g} s")
+        say = output.progress if invocation.json else output.line
+        say(f"{target.name}: {plan.action}d, watching its task for {wait_seconds:g} s")
         if had_failed:
             registration.await_restart(target.client, target.name, wait_seconds)
         found = registration.watch_start(target.client, target.name, wait_seconds)
@@ -341,9 +342,9 @@ def _captured(connect: ConnectTarget, target: Target, config: dict[str, str]) ->
 
 
 def _show_plan(plan: Registration, dry_run: bool) -> None:
-    would = "would be " if dry_run else ""
-    done = {"create": f"{would}created", "update": f"{would}updated", "none": "nothing to change"}
-    output.line(f"{plan.name}: {done[plan.action]}")
+    be = "would be" if dry_run else "to be"
+    planned = {"create": f"{be} created", "update": f"{be} updated", "none": "nothing to change"}
+    output.line(f"{plan.name}: {planned[plan.action]}")
     for change in plan.changes:
         if change.have is None:
             output.line(f"  + {change.field} = {change.want}")

@@ -265,6 +265,7 @@ def test_a_connector_that_works_is_not_replaced_by_what_may_not(pipeline: Pipeli
     refused = pipeline.outboxctl("register")
     assert refused.code == 7, refused.text
     assert "works, and the new configuration may not: plan: table" in refused.err
+    assert f"{pipeline.connector}: updated" not in refused.text
     assert pipeline.client.config(pipeline.connector) == before
     assert pipeline.outboxctl("register", "--dry-run").code == 7
     forced = pipeline.outboxctl("register", "--force", "--wait", "0", "--backup-dir", str(tmp_path))
