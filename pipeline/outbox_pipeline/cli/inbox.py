@@ -261,15 +261,17 @@ def forget(
     When Kafka delivers these events again, for example after outboxctl replay, the consumer handles them
     again.
     """
-    if bool(ids) == bool(since or until):
+    if ids and (since or until):
+        raise UsageError("--id cannot be combined with --since or --until", remedy="give either ids or times")
+    if not (ids or since or until):
         raise UsageError("no events are selected", remedy="give --id, or --since and --until")
-    question = f"Let {consumer} handle these events again?"
-    if not yes and not dry_run and not confirm(invocation, question, "inbox forget"):
-        raise click.Abort
     limits = {
         "since": moment(since, "--since") if since else None,
         "until": moment(until, "--until") if until else None,
     }
+    question = f"Let {consumer} handle these events again?"
+    if not yes and not dry_run and not confirm(invocation, question, "inbox forget"):
+        raise click.Abort
     with (
         _session(dsn, "forget", table) as conn,
         _explained(conn, table),

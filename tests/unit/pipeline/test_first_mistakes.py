@@ -55,3 +55,16 @@ def test_a_finding_has_one_severity(capsys: Capture) -> None:
     said = capsys.readouterr().err
     assert any(line.startswith("critical") for line in said.splitlines())
     assert "warning: critical" not in said
+
+
+@pytest.mark.parametrize(
+    ("options", "problem"),
+    [
+        ("", "no events are selected"),
+        (f"--id {'0' * 32} --since 2026-01-01", "--id cannot be combined"),
+        ("--since yesterday", "not an ISO 8601 time"),
+    ],
+)
+def test_forget_checks_the_selection_before_it_asks(options: str, problem: str, capsys: Capture) -> None:
+    assert outboxctl(f"inbox forget --dsn dbname=shop --consumer billing --reason test {options}") == 2
+    assert problem in capsys.readouterr().err
