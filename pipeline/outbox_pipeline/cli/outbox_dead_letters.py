@@ -104,13 +104,18 @@ def discard(
     invocation: Invocation, event_id: str | None, key: str | None, every: bool, dry_run: bool, yes: bool
 ) -> None:
     """Delete dead letters permanently, unblocking later events of the same aggregates."""
-    if not (yes or dry_run) and not confirm(invocation, "Delete them permanently?", "discard"):
-        raise click.Abort
-    _change(invocation, event_id, key, every, dry_run, verb="discarded")
+    _change(invocation, event_id, key, every, dry_run, verb="discarded", ask=not yes)
 
 
 def _change(
-    invocation: Invocation, event_id: str | None, key: str | None, every: bool, dry_run: bool, *, verb: str
+    invocation: Invocation,
+    event_id: str | None,
+    key: str | None,
+    every: bool,
+    dry_run: bool,
+    *,
+    verb: str,
+    ask: bool = False,
 ) -> None:
     if not (event_id or key or every):
         raise UsageError("no dead letters are selected", remedy="give --id, --key or --all")
@@ -119,6 +124,9 @@ def _change(
         found = dead_letters.find(conn, definition, event_id=event_id, aggregate_id=key)
         ids = [letter["id"] for letter in found]
         if not dry_run:
+            question = f"Delete {len(ids):,} dead letter{'' if len(ids) == 1 else 's'} permanently?"
+            if ask and ids and not confirm(invocation, question, "discard"):
+                raise click.Abort
             change = dead_letters.requeue if verb == "requeued" else dead_letters.discard
             change(conn, definition, ids)
     if invocation.json:

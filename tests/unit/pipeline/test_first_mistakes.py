@@ -68,3 +68,8 @@ def test_a_finding_has_one_severity(capsys: Capture) -> None:
 def test_forget_checks_the_selection_before_it_asks(options: str, problem: str, capsys: Capture) -> None:
     assert outboxctl(f"inbox forget --dsn dbname=shop --consumer billing --reason test {options}") == 2
     assert problem in capsys.readouterr().err
+
+
+def test_discard_checks_the_selection_before_it_asks(capsys: Capture) -> None:
+    assert outboxctl("dead-letters outbox discard") == 2
+    assert "no dead letters are selected" in capsys.readouterr().err
