@@ -137,7 +137,10 @@ def _prove_unpublished(
 
 
 def _with_kafka(definition: Definition, remedy: str) -> str:
-    return f"with the connector's definition file, {remedy}" if definition.rabbitmq else remedy
+    if definition.rabbitmq is None:
+        return remedy
+    # A switch needs the history table, which `apply` does not create for RabbitMQ.
+    return f"with the connector's definition file, run outboxctl relay --init --archive, then {remedy}"
 
 
 def refuse_relay_while_connected(conn: Connection, definition: Definition) -> None:

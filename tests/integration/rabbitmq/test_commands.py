@@ -3,19 +3,22 @@
 from __future__ import annotations
 
 import os
+import re
 import subprocess
 from contextlib import closing
 from dataclasses import replace
+from functools import partial
 from ipaddress import ip_address
 from pathlib import Path
 
 import psutil
 import requests
 
-from fixtures.provision import PROGRAM
+from fixtures.provision import PROGRAM, Pipeline
 from fixtures.rabbitmq import EXCHANGE, NEEDS_RABBITMQ, QUEUE, ToRabbitMQ, processes_of
 from fixtures.stack import Stack
 from outbox_connectors.errors import ExitCode
+from outbox_pipeline import outbox
 from outbox_pipeline.ids import gap_table, publisher
 from outbox_pipeline.ids.relay_names import relay_names
 from outbox_pipeline.relay import Mode
@@ -186,3 +189,29 @@ def test_rows_that_belong_to_kafka_are_left_alone(to_rabbitmq: ToRabbitMQ) -> No
         assert "another relay publishes to Kafka" in refused.err
     until(lambda: to_rabbitmq.run(*relay_once).code == ExitCode.OK, "a relay that is admitted")
     assert len(to_rabbitmq.take_ids()) == 1
+
+
+def test_a_switch_admits_the_relay_to_the_outbox_of_a_former_connector(
+    own_pipeline: Pipeline, to_rabbitmq: ToRabbitMQ
+) -> None:
+    connector, database = own_pipeline, own_pipeline.site.database
+    relayed = partial(to_rabbitmq.run, postgres={"admin": database.conninfo, "database": database.name})
+    assert connector.run("apply").code == ExitCode.OK
+    connector.run("send", "order", "1", "InKafka", "{}")
+    until(lambda: connector.run("audit").code == ExitCode.OK, "the event in Kafka")
+    assert connector.run("destroy", "--yes").code == ExitCode.OK
+    with database.connect() as conn:
+        publisher.drop_stored(conn, connector.site.definition)
+        with conn.transaction():
+            waiting = outbox.add(conn, aggregate_type="order", aggregate_id="2", event_type="New", payload={})
+    assert relayed("apply").code == ExitCode.OK
+    refused = relayed("relay", "--until-empty").err
+    assert "a connector was set up" in refused
+
+    assert "with the connector's definition file" in refused
+    for command in re.findall(r"outboxctl ([^,:]+)", refused):
+        answer = connector.run(*command.split())
+        assert answer.code == ExitCode.OK, answer.err
+    admitted = relayed("relay", "--until-empty")
+    assert admitted.code == ExitCode.OK, admitted.err
+    assert to_rabbitmq.take_ids() == [str(waiting)]
