@@ -84,13 +84,18 @@ class ArrivalReader:
             found = self._read(consumer, reads, names) if reads else set()
         return _result(probes, parts, reads, found, untraceable, self._plain_keys)
 
-    def close(self) -> None:
-        """Release the pooled consumers without committing offsets. A search in progress can still finish."""
+    def reconnect(self) -> None:
+        """Discard the pooled consumers, so that the next search of any pipeline creates a new one."""
         self._consumers.clear()
+
+    def close(self) -> None:
+        """Leave the consumer pool. Its consumers are closed once no other pipeline uses it."""
+        self._consumers = ClientPool()
 
     def _connect(self) -> Consumer:
         settings: dict[str, Any] = {
             "log_level": 2,
+            "enable.metrics.push": False,  # saves memory, as in OffsetReader
             **client_settings(self._kafka),
             "group.id": GROUP,
             "enable.auto.commit": False,

@@ -54,7 +54,7 @@ class Prover:
         slot = next((one for one in postgres.slots if one.name == sample.names.slot), None)
         if proof.deleted_topics(self._state, kafka.ends):
             # librdkafka keeps fetching a deleted topic by its id, even after the topic was recreated.
-            self._reader.close()
+            self._reader.reconnect()
         state = proof.watch_for(
             self._state,
             postgres,
@@ -70,7 +70,7 @@ class Prover:
         except AccessDenied as error:
             refused, state = f"{error.problem}; {error.remedy}", replace(state, pending=())
         except (OutboxError, KafkaException):
-            self._reader.close()
+            self._reader.reconnect()
         self._state = state
         topics = {topic for topic, _ in kafka.ends}
         found = proof.summary(state, topics, readable=postgres.recent is not None)
@@ -85,7 +85,10 @@ class Prover:
         """
         search = partial(self._reader.search, ends=kafka.ends, starts=kafka.starts, names=self._names(sample))
         searched = search(proof.wanted(state))
-        earlier = search(proof.earlier_places(state, proof.conclude(state, searched, settled, sample.at)))
+        concluded = proof.conclude(state, searched, settled, sample.at)
+        earlier = search(proof.earlier_places(state, concluded))
+        if not earlier.found:
+            return concluded
         return proof.conclude(
             state, replace(searched, found=searched.found | earlier.found), settled, sample.at
         )
