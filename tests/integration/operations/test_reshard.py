@@ -11,6 +11,7 @@ import os
 import signal
 import subprocess
 import sys
+import time
 import urllib.request
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -67,11 +68,13 @@ def under_load(pipeline: Pipeline, *, may_repeat: bool = False) -> Iterator[Load
     site = LoadedPipeline(pipeline, sized(20, 300))
     with site.consuming():
         site.writer.start()
+        began = time.monotonic()
         try:
             yield site
         finally:
             site.writer.stop.set()
             site.writer.join()
+        print(f"{site.writer.written / (time.monotonic() - began):.0f} events/s were written")
         check(site, may_repeat=may_repeat)
 
 
@@ -193,6 +196,20 @@ def test_gaps_survive_a_reshard_and_an_interrupted_recovery(own_pipeline: Pipeli
         assert "a recovery was unfinished" in refusal(two, "reshard", "2")
         done(two, "recover")
         assert not gap_table.open_gaps(conn, new)
+
+
+def test_prune_deletes_what_all_shards_have_delivered(own_pipeline: Pipeline) -> None:
+    pipeline = own_pipeline.changed(postgres={"shards": 2}, outbox={"keep": "1s"})
+    done(pipeline, "apply", "--no-wait")
+    for number in range(10):
+        done(pipeline, "send", "order", str(number), "Placed", "{}")
+
+    def pruned() -> bool:
+        done(pipeline, "watch", "--tick-only", "--once")
+        print(pipeline.run("prune"))
+        return pipeline.sql("SELECT count(*) FROM outbox") == [(0,)]
+
+    until(pruned, "an empty outbox", pause_seconds=1)
 
 
 def test_retention_is_judged_by_the_records_of_all_shards(own_pipeline: Pipeline) -> None:
