@@ -36,6 +36,7 @@ SERVERS = [f"hundred{number}" for number in range(10)]  # the first also runs Ka
 NAMES = [f"service{number:02}" for number in range(100)]
 PAUSED, DOWN = NAMES[42], NAMES[90:]
 MOST_MEGABYTES = 200
+MOST_SECONDS = 2.0
 
 pytestmark = [pytest.mark.postgres, pytest.mark.kafka, pytest.mark.connect, pytest.mark.timeout(2400)]
 
@@ -85,17 +86,18 @@ def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
         yield tmp_path
 
 
-def measured_status(folder: Path, title: str) -> list[str]:
-    began = time.monotonic()
-    with subprocess.Popen([PROGRAM, "-f", folder, "status"], stdout=subprocess.PIPE, text=True) as process:
+def measured_status(folder: Path, title: str, *options: str) -> tuple[float, list[str]]:
+    """Run `status`, and return how long it took and the rows of its table."""
+    began, command = time.monotonic(), [str(PROGRAM), "-f", str(folder), "status", *options]
+    with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as process:
         assert process.stdout is not None
         lines = process.stdout.read().splitlines()
         _, ending, used = os.wait4(process.pid, 0)
-    cpu, megabytes = used.ru_utime + used.ru_stime, used.ru_maxrss / 1024
-    print(f"{title}: {time.monotonic() - began:.1f} s, {cpu:.1f} s of CPU, {megabytes:.0f} MB; {lines[-1]}")
+    seconds, cpu, megabytes = time.monotonic() - began, used.ru_utime + used.ru_stime, used.ru_maxrss / 1024
+    print(f"{title}: {seconds:.1f} s, {cpu:.1f} s of CPU, {megabytes:.0f} MB; {lines[-1]}")
     assert os.waitstatus_to_exitcode(ending) in (ExitCode.WARNING, ExitCode.CRITICAL)
     assert megabytes < MOST_MEGABYTES
-    return lines
+    return seconds, lines[1:-1]
 
 
 def peak_megabytes(pid: int) -> float:
@@ -113,15 +115,18 @@ def test_the_sick_ones_come_first(folder: Path) -> None:
         assert run_outboxctl(["-f", str(folder / f"{PAUSED}.yaml"), "connectors", "pause"], ()).code == 0
         run(SERVERS[-1], "kill", "postgres")
         until(lambda: wanted.items() <= watch.verdicts().items(), "the verdicts", pause_seconds=5)
-        seconds = watch.metric("outbox_watch_sample_duration_seconds").values()
+        samples = watch.metric("outbox_watch_sample_duration_seconds").values()
+        reused = [measured_status(folder, "status --from-watch", "--from-watch", watch.url) for _ in range(3)]
         megabytes = peak_megabytes(watch.process.pid)
-        print(f"\nwatch: a sample {median(seconds):.3f} s, at most {max(seconds):.2f} s; {megabytes:.0f} MB")
-        measured_status(folder, "status, two samples 2 s apart")
-        time.sleep(2)  # from then on the history replaces the first sample
-        header, *rows, _ = measured_status(folder, "status, one sample")
+        print(f"watch: a sample {median(samples):.3f} s, at most {max(samples):.2f} s; {megabytes:.0f} MB")
         assert watch.stop() == ExitCode.OK
-    print(*(line[:140] for line in (header, *rows[:13])), sep="\n")
-    cells = [row.split() for row in rows]
-    assert {row[0]: row[2] for row in cells[: len(wanted)]} == wanted
-    assert [row[1] for row in cells[len(wanted) :]] == ["ok"] * (len(NAMES) - len(wanted))
+    measured_status(folder, "status, two samples 2 s apart")
+    time.sleep(2)  # from then on the history replaces the first sample
+    direct = measured_status(folder, "status, one sample")
+    print(*(line[:140] for line in direct[1][:13]), sep="\n")
+    for _, rows in (*reused, direct):
+        cells = [row.split() for row in rows]
+        assert {row[0]: row[2] for row in cells[: len(wanted)]} == wanted
+        assert [row[1] for row in cells[len(wanted) :]] == ["ok"] * (len(NAMES) - len(wanted))
+    assert max(*samples, median(seconds for seconds, _ in reused)) < MOST_SECONDS
     assert megabytes < MOST_MEGABYTES

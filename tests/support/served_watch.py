@@ -24,8 +24,12 @@ class ServedWatch:
     port: int
     log: Path
 
+    @property
+    def url(self) -> str:
+        return f"http://127.0.0.1:{self.port}"
+
     def get(self, path: str) -> str:
-        with urllib.request.urlopen(f"http://127.0.0.1:{self.port}{path}", timeout=PATIENCE_SECONDS) as reply:
+        with urllib.request.urlopen(self.url + path, timeout=PATIENCE_SECONDS) as reply:
             return str(reply.read().decode())
 
     def verdicts(self) -> dict[str, str]:

@@ -12,11 +12,12 @@ from typing import Any
 import click
 
 from outbox_connectors.definition import Definition
-from outbox_connectors.errors import ExitCode, UsageError
+from outbox_connectors.errors import ExitCode, Unreachable, UsageError
 from outbox_connectors.findings import Severity
 from outbox_connectors.text.escaping import escaped, excerpt
 from outbox_pipeline.cli import Invocation, output, pass_invocation, several_pipelines
 from outbox_pipeline.cli.finite_range import FiniteRange
+from outbox_pipeline.watch import served_status
 from outbox_pipeline.watch.across_shards import assess_all
 from outbox_pipeline.watch.assess import Assessment
 from outbox_pipeline.watch.gap_memory import GapMemory, StoredGaps
@@ -45,8 +46,21 @@ NAGIOS = {Severity.OK: (0, "OK"), Severity.WARNING: (1, "WARNING"), Severity.CRI
     "--nagios", is_flag=True, help="Print one line with performance data for Nagios; exits 0, 1, 2 or 3."
 )
 @click.option("--no-history", is_flag=True, help="Neither read nor write the file with earlier samples.")
+@click.option(
+    "--from-watch",
+    metavar="URL",
+    help="With several pipelines, reuse the verdicts of the watch that serves this URL. Pipelines that it "
+    "has not sampled in the last 30 seconds are sampled directly.",
+)
 @pass_invocation
-def status(invocation: Invocation, interval: float, evidence: bool, nagios: bool, no_history: bool) -> int:
+def status(
+    invocation: Invocation,
+    interval: float,
+    evidence: bool,
+    nagios: bool,
+    no_history: bool,
+    from_watch: str | None,
+) -> int:
     """Show the state of the pipeline: the verdict first, then each stage that an event passes.
 
     Changes nothing on the servers, with one exception: periods in which events may have been skipped are
@@ -59,7 +73,9 @@ def status(invocation: Invocation, interval: float, evidence: bool, nagios: bool
         raise UsageError("--nagios and --json cannot be used together")
     invocation.refuse_for_several({"--nagios": nagios, "--evidence": evidence})
     if invocation.several:
-        return _status_of_several(invocation, interval, no_history)
+        return _status_of_several(invocation, interval, no_history, from_watch)
+    if from_watch is not None:
+        raise UsageError("--from-watch works on several pipelines", remedy="name a folder with -f")
     answer = _look(invocation.definition(), interval, no_history)
     if nagios:
         return _nagios(answer)
@@ -67,7 +83,7 @@ def status(invocation: Invocation, interval: float, evidence: bool, nagios: bool
         output.json_document(_document(answer, evidence))
     else:
         _print(answer, evidence)
-    return _exit_code(answer)
+    return _exit_code(answer.verdict.severity, answer.nothing_seen)
 
 
 def _look(
@@ -97,22 +113,38 @@ def _look_at_shard(
         )
 
 
-def _status_of_several(invocation: Invocation, interval: float, no_history: bool) -> int:
-    results, errors = several_pipelines.run_each(
-        invocation, lambda one, turns: _look(one, interval, no_history, turns)
-    )
+def _status_of_several(
+    invocation: Invocation, interval: float, no_history: bool, watch_url: str | None
+) -> int:
+    served = {} if watch_url is None else _served(watch_url)
+
+    def status_of(definition: Definition, turns: Turns) -> overview.PipelineStatus:
+        known = served.get(definition.pipeline)
+        return known or overview.PipelineStatus.of(_look(definition, interval, no_history, turns))
+
+    results, errors = several_pipelines.run_each(invocation, status_of)
     answers = overview.worst_first(answer for _, answer in results)
     if invocation.json:
         output.json_document(overview.statuses(answers, errors))
     elif answers:
-        output.table([overview.row(answer) for answer in answers], overview.HEADER)
+        output.table([answer.row for answer in answers], overview.HEADER)
         output.line(overview.summary(answers, len(errors)))
     several_pipelines.print_errors(errors)
-    return several_pipelines.exit_code(map(_exit_code, answers), errors)
+    return several_pipelines.exit_code(
+        (_exit_code(one.severity, one.nothing_seen) for one in answers), errors
+    )
 
 
-def _exit_code(answer: Assessment) -> int:
-    return ExitCode.UNREACHABLE if answer.nothing_seen else answer.verdict.severity.exit_code
+def _served(url: str) -> dict[str, overview.PipelineStatus]:
+    try:
+        return served_status.fetch(url)
+    except Unreachable as error:
+        output.warning(f"--from-watch: {error}; sampling all pipelines directly")
+        return {}
+
+
+def _exit_code(severity: Severity, nothing_seen: bool) -> int:
+    return ExitCode.UNREACHABLE if nothing_seen else severity.exit_code
 
 
 def _document(answer: Assessment, evidence: bool) -> dict[str, Any]:

@@ -13,7 +13,6 @@ from http import HTTPStatus
 from outbox_connectors.service.http_port import JSON, PLAIN, Reply
 from outbox_connectors.text.escaping import json_text
 from outbox_pipeline.errors import OutboxError
-from outbox_pipeline.watch.assess import Assessment
 from outbox_pipeline.watch.output import index_page, metrics, overview, page
 from outbox_pipeline.watch.output.serve import HTML, METRICS, StatusPages, health_reply
 
@@ -54,8 +53,9 @@ class CombinedPages:
                 return Reply(HTTPStatus.OK, HTML, write(self._answers(), self.errors).encode(), page.ALLOWS)
         return Reply(HTTPStatus.NOT_FOUND, PLAIN, _PATHS)
 
-    def _answers(self) -> list[Assessment]:
-        return [answer for site in self.sites.values() if (answer := site.state.answer) is not None]
+    def _answers(self) -> list[overview.PipelineStatus]:
+        answers = (site.state.answer for site in self.sites.values())
+        return [overview.PipelineStatus.of(answer) for answer in answers if answer is not None]
 
     def _passed(self, path: str) -> Iterator[bool]:
         return (site.reply(path).status is HTTPStatus.OK for site in self.sites.values())

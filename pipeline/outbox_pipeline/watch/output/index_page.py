@@ -6,18 +6,18 @@ from collections.abc import Mapping, Sequence
 
 from outbox_connectors.findings import Severity
 from outbox_pipeline.errors import OutboxError
-from outbox_pipeline.watch.assess import Assessment
 from outbox_pipeline.watch.output import overview
 from outbox_pipeline.watch.output.headlines import HEADLINES
+from outbox_pipeline.watch.output.overview import PipelineStatus
 from outbox_pipeline.watch.output.page import badge, html_document, html_text
 
 
-def page(answers: Sequence[Assessment], errors: Mapping[str, OutboxError]) -> str:
+def page(answers: Sequence[PipelineStatus], errors: Mapping[str, OutboxError]) -> str:
     """Render the index page as a complete HTML document."""
     return html_document(overview.summary(answers, len(errors)), fragment(answers, errors))
 
 
-def fragment(answers: Sequence[Assessment], errors: Mapping[str, OutboxError]) -> str:
+def fragment(answers: Sequence[PipelineStatus], errors: Mapping[str, OutboxError]) -> str:
     """Render the HTML fragment that the index page refreshes periodically."""
     title = overview.summary(answers, len(errors))
     rows = [_not_watched(error.in_file(file)) for file, error in errors.items()]
@@ -33,8 +33,8 @@ def _not_watched(reason: str) -> str:
     return f"<li>{badge(Severity.CRITICAL)}<b>Not watched</b><p>{html_text(reason)}</p></li>"
 
 
-def _pipeline(answer: Assessment) -> str:
-    name, verdict = html_text(answer.facts.names.pipeline), answer.verdict
-    cause = "" if verdict.severity is Severity.OK else f"<small>{html_text(verdict.cause)}</small>"
+def _pipeline(answer: PipelineStatus) -> str:
+    name, headline = html_text(answer.pipeline), HEADLINES[answer.content["verdict"]]
+    cause = "" if answer.severity is Severity.OK else f"<small>{html_text(answer.content['cause'])}</small>"
     link = f'<b><a href="pipelines/{name}/">{name}</a></b>'
-    return f"<li>{badge(verdict.severity)}{link}<p>{HEADLINES[verdict.key]}{cause}</p></li>"
+    return f"<li>{badge(answer.severity)}{link}<p>{headline}{cause}</p></li>"

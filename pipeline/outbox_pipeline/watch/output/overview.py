@@ -5,7 +5,8 @@ from __future__ import annotations
 import math
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
-from typing import Any
+from dataclasses import dataclass
+from typing import Any, Self
 
 from outbox_connectors.errors import OutboxError, error_documents
 from outbox_connectors.findings import Severity
@@ -17,45 +18,54 @@ from outbox_pipeline.watch.verdict import rank
 HEADER = ("PIPELINE", "SEVERITY", "VERDICT", "WAL KEPT", "TIME LEFT", "CAUSE")
 
 
-def worst_first(answers: Iterable[Assessment]) -> list[Assessment]:
-    """Sort assessments by descending severity, then by the time until events may be lost, then by name."""
-    return sorted(
-        answers, key=lambda one: (-rank(one.verdict.severity), _seconds_left(one), one.facts.names.pipeline)
-    )
+@dataclass(frozen=True, slots=True)
+class PipelineStatus:
+    """A pipeline's JSON status document, with the fields that the overview table needs."""
+
+    content: Mapping[str, Any]
+    pipeline: str
+    at: float  # when the sample was taken, in epoch seconds
+    severity: Severity
+    seconds_left: float  # until events may be lost; infinite if there is no forecast
+    nothing_seen: bool  # no server answered
+    row: tuple[str, ...]  # the columns in HEADER
+
+    @classmethod
+    def of(cls, answer: Assessment) -> Self:
+        """Build the status from an assessment made by this process."""
+        content = document.status(answer.facts, answer.verdict)
+        return cls.parse({**content, "nothing_seen": answer.nothing_seen})
+
+    @classmethod
+    def parse(cls, content: Mapping[str, Any]) -> Self:
+        """Build the status from one entry of the `pipelines` list in /status.json."""
+        name, severity, slot = str(content["pipeline"]), Severity(content["severity"]), content["slot"] or {}
+        retained, left = slot.get("retained_bytes"), (slot.get("seconds_left") or {}).get("earliest")
+        row = (
+            name,
+            severity.value,
+            str(content["verdict"]),
+            "-" if retained is None else size(retained),
+            "-" if left is None else duration(left),
+            "" if severity is Severity.OK else str(content["cause"]),
+        )
+        seconds = math.inf if left is None else float(left)
+        return cls(content, name, float(content["at"]), severity, seconds, bool(content["nothing_seen"]), row)
 
 
-def _seconds_left(answer: Assessment) -> float:
-    left = answer.facts.left
-    return math.inf if left is None or left.earliest is None else left.earliest
+def worst_first(found: Iterable[PipelineStatus]) -> list[PipelineStatus]:
+    """Sort pipelines by descending severity, then by the time until events may be lost, then by name."""
+    return sorted(found, key=lambda one: (-rank(one.severity), one.seconds_left, one.pipeline))
 
 
-def row(answer: Assessment) -> tuple[str, ...]:
-    """Return a pipeline's table row, with the columns in HEADER.
-
-    The cause column is empty if the severity is ok.
-    """
-    facts, verdict, left = answer.facts, answer.verdict, _seconds_left(answer)
-    return (
-        facts.names.pipeline,
-        verdict.severity.value,
-        verdict.key.value,
-        "-" if facts.retained is None else size(facts.retained),
-        "-" if math.isinf(left) else duration(left),
-        "" if verdict.severity is Severity.OK else verdict.cause,
-    )
-
-
-def summary(answers: Sequence[Assessment], unknown: int) -> str:
+def summary(found: Sequence[PipelineStatus], unknown: int) -> str:
     """Count the pipelines by severity, as in `3 pipelines: 1 critical, 2 ok`."""
-    counted = Counter(answer.verdict.severity.value for answer in worst_first(answers))
+    counted = Counter(one.severity.value for one in worst_first(found))
     counted["unknown"] = unknown
     parts = ", ".join(f"{number} {word}" for word, number in counted.items() if number)
     return f"{count(counted.total(), 'pipeline')}: {parts}".removesuffix(": ")
 
 
-def statuses(answers: Iterable[Assessment], errors: Mapping[str, OutboxError]) -> dict[str, Any]:
+def statuses(found: Iterable[PipelineStatus], errors: Mapping[str, OutboxError]) -> dict[str, Any]:
     """Build a JSON document with each pipeline's status and the error of each failed definition file."""
-    return {
-        "pipelines": [document.status(answer.facts, answer.verdict) for answer in worst_first(answers)],
-        "errors": error_documents(errors),
-    }
+    return {"pipelines": [one.content for one in worst_first(found)], "errors": error_documents(errors)}

@@ -1,0 +1,39 @@
+"""Fetch the current verdicts from a running `outboxctl watch --serve` that monitors several pipelines."""
+
+from __future__ import annotations
+
+import json
+import time
+from collections.abc import Callable
+from http import HTTPStatus
+from typing import Final
+
+from outbox_pipeline.connect.answer_limits import TimedSession, limited_content
+from outbox_pipeline.errors import Unreachable
+from outbox_pipeline.servers import time_limits
+from outbox_pipeline.watch.output.overview import PipelineStatus
+
+MAX_AGE_SECONDS: Final = 30.0
+_MALFORMED: Final = (ValueError, TypeError, LookupError, AttributeError, OverflowError, RecursionError)
+
+
+def fetch(url: str, clock: Callable[[], float] = time.time) -> dict[str, PipelineStatus]:
+    """Return the statuses that the watch at `url` has computed in the last 30 seconds, by pipeline name.
+
+    Raises Unreachable if the request fails or another service answers. The error never contains the URL,
+    which may include a password.
+    """
+    try:
+        with TimedSession() as session:
+            address = f"{url.rstrip('/')}/status.json"
+            response = session.get(address, timeout=time_limits.WATCH_ANSWER, stream=True)
+            content = limited_content(response)
+    except (OSError, ValueError) as error:
+        raise Unreachable(f"the request failed ({type(error).__name__})") from error
+    if response.status_code != HTTPStatus.OK:
+        raise Unreachable(f"the server answered with HTTP {response.status_code}")
+    try:
+        found = [PipelineStatus.parse(one) for one in json.loads(content or b"")["pipelines"]]
+    except _MALFORMED as error:
+        raise Unreachable("the server is not a watch of several pipelines") from error
+    return {one.pipeline: one for one in found if abs(clock() - one.at) <= MAX_AGE_SECONDS}
