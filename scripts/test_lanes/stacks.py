@@ -10,7 +10,9 @@ from __future__ import annotations
 import subprocess
 from pathlib import Path
 
-JAVA_FLAGS = {"OUTBOX_STACK_JAVA_FLAGS": "-XX:TieredStopAtLevel=1"}
+JAVA_FLAGS = dict.fromkeys(
+    ("OUTBOX_STACK_JAVA_FLAGS", "MAVEN_OPTS"), "-XX:TieredStopAtLevel=1 -XX:-UsePerfData"
+)
 
 
 class StackDidNotStart(Exception):

@@ -60,6 +60,7 @@ def test_wheel_installs_exactly_three_packages(tmp_path: Path) -> None:
         "wheel",
         "--quiet",
         "--no-deps",
+        "--no-build-isolation",
         "--wheel-dir",
         str(tmp_path),
         str(ROOT),

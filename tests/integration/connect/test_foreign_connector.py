@@ -91,7 +91,8 @@ class Foreign:
                 return []
             consumer.assign([TopicPartition(topic, 0, 0)])
             found = []
-            while (message := consumer.poll(2.0)) is not None:
+            _, end = consumer.get_watermark_offsets(TopicPartition(topic, 0), PATIENCE_SECONDS)
+            for message in consumer.consume(end, PATIENCE_SECONDS):
                 assert message.error() is None
                 value = message.value()
                 assert isinstance(value, bytes)

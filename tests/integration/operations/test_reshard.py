@@ -40,15 +40,6 @@ from support.waiting import PATIENCE_SECONDS, until
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(3600)]
 
 
-@pytest.fixture
-def untouched(untouched: Pipeline) -> Pipeline:
-    """Poll less often in the short test run.
-
-    At the profile's 10 ms, each idle connector uses 10 % of a core.
-    """
-    return untouched.changed(connect={"config": {"poll.interval.ms": sized(100, 10)}})
-
-
 def done(pipeline: Pipeline, *arguments: str) -> Answer:
     answer = pipeline.run(*arguments)
     assert answer.code == ExitCode.OK, answer.out + answer.err

@@ -5,6 +5,7 @@ from __future__ import annotations
 import copy
 import json
 from collections.abc import Iterator, Mapping
+from functools import cache
 from pathlib import Path
 from typing import Any
 
@@ -92,6 +93,7 @@ def places(document: Mapping[str, Any], path: tuple[str, ...] = ()) -> Iterator[
             yield from places(value, (*path, key))
 
 
+@cache
 def full_document() -> dict[str, Any]:
     document: dict[str, Any] = yaml.safe_load((ROOT / "connectors/outbox.yaml").read_text("utf-8"))
     document["connect"] |= {"connector": "c", "topic_prefix": "p", "auth": {"bearer": "b"}}
@@ -102,7 +104,7 @@ def full_document() -> dict[str, Any]:
 
 def refused(document: Mapping[str, Any]) -> bool:
     try:
-        loads(yaml.safe_dump(document), source="outbox.yaml", environ={})
+        loads(json.dumps(document), source="outbox.yaml", environ={})
     except DefinitionError:
         return True
     return False
@@ -126,7 +128,7 @@ def test_what_the_schema_refuses_the_loader_refuses(path: tuple[str, ...]) -> No
 
 def test_unknown_keys_are_refused_by_both() -> None:
     for path in [(), *[p for p in places(full_document()) if ".".join(p) in SECTIONS]]:
-        document = full_document()
+        document = copy.deepcopy(full_document())
         parent: Any = document
         for key in path:
             parent = parent[key]

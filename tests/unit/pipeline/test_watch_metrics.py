@@ -190,6 +190,7 @@ def test_every_key_has_an_alert_or_is_fine() -> None:
 def test_promtool_agrees_with_the_rules(file: str, monkeypatch: pytest.MonkeyPatch) -> None:
     # On a busy machine the threads of Go's garbage collector wait for each other at ten times the CPU time.
     monkeypatch.setenv("GOMAXPROCS", "1")
+    monkeypatch.setenv("GOGC", "1000")
     for command in (["check", "rules", file], ["test", "rules", file.replace(".yml", "_test.yml")]):
         done = subprocess.run(
             [str(PROMTOOL), *command], cwd=FOLDER, capture_output=True, text=True, check=False
