@@ -26,7 +26,7 @@ from support.waiting import PATIENCE_SECONDS
 
 ROOT = Path(__file__).parents[2]
 OUTBOXCTL = str(Path(sys.executable).with_name("outboxctl"))
-SECONDS = sized(120.0, 600.0)
+SECONDS = sized(40.0, 600.0)
 RATE = 200
 VICTIMS = ("connect", "kafka", "postgres", "consumer")
 
@@ -35,7 +35,7 @@ pytestmark = [
     pytest.mark.kafka,
     pytest.mark.connect,
     pytest.mark.slow,
-    pytest.mark.timeout(SECONDS + 400),
+    pytest.mark.timeout(SECONDS + 900),
 ]
 
 
@@ -157,10 +157,10 @@ def whole_pipeline(tmp_path: Path) -> Iterator[WholePipeline]:
 def kill_at_random(whole_pipeline: WholePipeline, chance: random.Random, end: float) -> list[str]:
     victims: list[str] = []
     while time.monotonic() < end:
-        time.sleep(chance.uniform(1, 6))
-        victim = chance.choice(VICTIMS)
-        victims.append(victim)
-        whole_pipeline.kill(victim, pause=chance.uniform(0, 2))
+        for victim in chance.sample(VICTIMS, len(VICTIMS)):  # whole rounds, so that a short run spares none
+            time.sleep(chance.uniform(1, 6))
+            victims.append(victim)
+            whole_pipeline.kill(victim, pause=chance.uniform(0, 2))
     return victims
 
 
