@@ -25,30 +25,25 @@ ALL_MAJORS = "14 15 16 17 18"
 # name. The lanes start in this order, the longest first.
 FIRST = "test"
 BESIDE = {
-    "test-connect": ("integration/connect", "integration/operations"),
-    "test-scenarios": (
-        "scenarios/test_random_faults.py",
-        "scenarios/test_verdicts_large_transaction.py",
-        "scenarios/test_verdicts_pipeline.py",
-    ),
-    "test-verdicts": (
-        "scenarios/test_restarts.py",
-        "scenarios/test_stuck_groups.py",
-        "scenarios/test_task_failures.py",
-        "scenarios/test_verdicts_arrival.py",
-        "scenarios/test_verdicts_relay.py",
-    ),
-    "test-relay": ("integration/durable", "integration/webhooks", "integration/relay"),
-    "test-watch": (
-        "integration/watch",
+    "test-operations": ("integration/operations",),
+    "test-scenarios": ("scenarios/test_verdicts_pipeline.py", "scenarios/test_verdicts_large_transaction.py"),
+    "test-verdicts": ("scenarios/test_verdicts_arrival.py", "scenarios/test_stuck_groups.py"),
+    "test-acceptance": ("acceptance", "integration/stack"),
+    "test-connect": ("integration/connect",),
+    "test-consumer": ("integration/consumer",),
+    "test-watch": ("integration/watch",),
+    "test-adopt": ("integration/adopt", "conformance", "integration/rabbitmq"),
+    "test-failures": ("scenarios/test_task_failures.py", "scenarios/test_verdicts_relay.py"),
+    "test-faults": ("scenarios/test_random_faults.py", "scenarios/test_restarts.py"),
+    "test-relay": ("integration/relay",),
+    "test-durable": ("integration/durable", "integration/webhooks"),
+    "test-hostile": ("integration/secured", "fuzz"),
+    "test-postgres": (
         "scenarios/test_verdicts_holders.py",
         "scenarios/test_verdicts_postgres.py",
         "scenarios/test_verdicts_standby.py",
     ),
-    "test-acceptance": ("acceptance", "integration/stack"),
-    "test-consumer": ("integration/consumer",),
-    "test-adopt": ("conformance", "integration/adopt", "integration/rabbitmq"),
-    "test-hostile": ("fuzz", "integration/secured"),
+    "test-unit": ("unit", "architecture"),
 }
 STARTED_EARLY = (FIRST, "test-connect")  # while lint runs; the others when their first test needs a server
 WHEEL = "scripts/try-pythons"
@@ -65,6 +60,8 @@ def main(arguments: list[str]) -> int:
     LOGS.mkdir(parents=True, exist_ok=True)
     signal.signal(signal.SIGINT, signal.default_int_handler)  # a shell's background job inherits it ignored
     signal.signal(signal.SIGTERM, _interrupt)
+    if signal.getsignal(signal.SIGHUP) is not signal.SIG_IGN:
+        signal.signal(signal.SIGHUP, _interrupt)  # a closed terminal does not reach the lanes' own sessions
     stacks = Stacks(ROOT, LOGS)
     if arguments[:1] == ["--matrix"]:
         os.environ["OUTBOX_TEST_MAJORS"] = ALL_MAJORS

@@ -19,7 +19,7 @@ LOOK_SECONDS = 0.5
 PROGRESS_SECONDS = 30.0
 END_SECONDS = 60.0
 # A lane waits most of the time, but its idle servers take a tenth of a core: more lanes make a run slower.
-AT_ONCE = max(6, 3 * (os.cpu_count() or 1))
+AT_ONCE = max(7, 3 * (os.cpu_count() or 1))
 
 
 @dataclass(frozen=True, slots=True)
@@ -79,6 +79,9 @@ class Running:
                 stdin=subprocess.DEVNULL,
                 stdout=log,
                 stderr=subprocess.STDOUT,
+                # Linux shares the CPU between sessions (sched(7), autogroup), and each server has its own.
+                # In a common session, all lanes together would get as much as one PostgreSQL backend.
+                start_new_session=True,
             )
 
     @property
