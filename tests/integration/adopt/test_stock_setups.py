@@ -9,6 +9,8 @@ from outbox_connectors.errors import ExitCode
 from outbox_connectors.record_format import BINARY_CONVERTERS, JSON_CONVERTER, STRING_CONVERTER
 from support.waiting import until
 
+pytestmark = pytest.mark.usefixtures("quick_apply")
+
 MIXED_CASE_AVRO = StockSetup(
     """CREATE TABLE "OutboxMessages" ("Id" bigserial PRIMARY KEY, "Topic" text NOT NULL, "Key" text NOT NULL,
        "Type" text NOT NULL, "Body" bytea NOT NULL, "CreatedAt" timestamp NOT NULL DEFAULT now())""",

@@ -19,6 +19,8 @@ from outbox_pipeline.connect import configuration
 from support.kafka_admin import administrator
 from support.waiting import PATIENCE_SECONDS, until
 
+pytestmark = pytest.mark.usefixtures("quick_apply")
+
 
 def test_looking_needs_only_name_and_address(
     existing: ExistingOutbox, monkeypatch: pytest.MonkeyPatch

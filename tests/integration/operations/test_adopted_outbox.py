@@ -10,6 +10,8 @@ import pytest
 from fixtures.provision import Pipeline
 from outbox_connectors.errors import ExitCode
 
+pytestmark = pytest.mark.usefixtures("quick_apply")
+
 
 @dataclass(frozen=True)
 class Adopted:

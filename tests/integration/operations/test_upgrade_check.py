@@ -5,10 +5,14 @@ from __future__ import annotations
 import json
 from pathlib import Path
 
+import pytest
+
 from fixtures.provision import Pipeline, run_outboxctl
 from fixtures.stack import Database
 from outbox_connectors.errors import ExitCode
 from support.waiting import until
+
+pytestmark = pytest.mark.usefixtures("quick_apply")
 
 
 def test_events_in_the_slot_are_counted_and_stay_there(own_pipeline: Pipeline) -> None:
