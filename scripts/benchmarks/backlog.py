@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import time
 from typing import Any
 
@@ -12,13 +13,20 @@ from benchmarks.connector_configs import DEFAULTS, OURS, TUNED
 from benchmarks.connectors import AGGREGATE_TYPE, BenchConnectors, wait_until
 from benchmarks.figures import Figure
 from benchmarks.rounds import Log, rotated
-from outbox_pipeline import outbox
 
 EVENTS_PER_TRANSACTION = 100
 SAMPLE_SECONDS = 0.05
 WARM_UP_SHARE = 3
 WORK = "delivery of a backlog"
 VARIANTS = (DEFAULTS, TUNED, OURS)
+# The server generates the rows, which is several times as fast as `outbox.add_many`.
+INSERT = """
+INSERT INTO public.outbox
+    (id, aggregate_type, aggregate_id, event_type, event_version, occurred_at, payload)
+SELECT uuidv7(), %s, 'order-' || mod(n, 5000), 'OrderPlaced', 1, now(), jsonb_build_object('order', n) || %s
+FROM generate_series(%s::int, %s::int) AS n
+"""
+LINES = json.dumps({"lines": [{"sku": "A-1", "count": 2}] * 4})
 
 
 def measure(connectors: BenchConnectors, bootstrap: str, rounds: int, events: int, log: Log) -> list[Figure]:
@@ -46,19 +54,7 @@ def measure(connectors: BenchConnectors, bootstrap: str, rounds: int, events: in
 def write_events(conn: psycopg.Connection[Any], events: int) -> None:
     """Commit `events` events, a hundred per transaction."""
     for start in range(0, events, EVENTS_PER_TRANSACTION):
-        with conn.transaction():
-            outbox.add_many(
-                conn,
-                [
-                    outbox.event(
-                        aggregate_type=AGGREGATE_TYPE,
-                        aggregate_id=f"order-{number % 5000}",
-                        event_type="OrderPlaced",
-                        payload={"order": number, "lines": [{"sku": "A-1", "count": 2}] * 4},
-                    )
-                    for number in range(start, start + EVENTS_PER_TRANSACTION)
-                ],
-            )
+        conn.execute(INSERT, (AGGREGATE_TYPE, LINES, start + 1, start + EVENTS_PER_TRANSACTION))
 
 
 def _delivery_rate(connectors: BenchConnectors, variant: str, bootstrap: str, events: int) -> float:

@@ -70,7 +70,8 @@ class BenchConnectors:
 def build(servers: Servers, conn: psycopg.Connection[Any]) -> BenchConnectors:
     """Create our connector with `outboxctl apply`, and the others by hand, as in most projects."""
     definition = loading.load(DEFINITION_FILE, servers.environ)
-    subprocess.run([str(OUTBOXCTL), "-f", str(DEFINITION_FILE), "apply"], check=True, stdout=sys.stderr)
+    for options in (["--no-wait"], []):  # with nothing to change, apply only waits for a canary
+        subprocess.run([OUTBOXCTL, "-f", DEFINITION_FILE, "apply", *options], check=True, stdout=sys.stderr)
     client = ConnectClient(definition.connect)
     ours = BenchConnector(
         OURS,

@@ -22,7 +22,7 @@ from local_stack.cluster import WORKERS
 from local_stack.instance import Instance, load
 from local_stack.layout import Layout
 
-SHARE = 0.25
+SHARE = 0.3
 WARM_UP_EVENTS = 10_000  # for each shard
 LIMITED = f"scale-out: workers with {SHARE:g} cores each"
 UNLIMITED = "backlog, one worker without a limit"

@@ -13,7 +13,7 @@ import psycopg
 from confluent_kafka import OFFSET_END
 from psycopg import sql
 
-from benchmarks.backlog import EVENTS_PER_TRANSACTION
+from benchmarks.backlog import EVENTS_PER_TRANSACTION, write_events
 from benchmarks.connectors import AGGREGATE_TYPE, wait_until
 from benchmarks.servers import Servers
 from outbox_connectors import loading
@@ -26,13 +26,6 @@ from outbox_pipeline.servers.offset_reader import OffsetReader
 
 PARTITIONS = 6
 DELIVERY_SECONDS = 600.0
-# The rows of `backlog.write_events`, made by the server, which is several times as fast.
-INSERT = """
-INSERT INTO outbox (id, aggregate_type, aggregate_id, event_type, event_version, occurred_at, payload)
-SELECT uuidv7(), %s, 'order-' || mod(n, 5000), 'OrderPlaced', 1, now(), jsonb_build_object('order', n) || %s
-FROM generate_series(%s::int, %s::int) AS n
-"""
-LINES = json.dumps({"lines": [{"sku": "A-1", "count": 2}] * 4})
 
 
 @dataclass(slots=True)
@@ -51,9 +44,8 @@ class TemporaryPipeline:
 
     def write(self, events: int) -> None:
         """Commit events, a hundred per transaction."""
-        for start in range(0, events, EVENTS_PER_TRANSACTION):
-            self.conn.execute(INSERT, (AGGREGATE_TYPE, LINES, start + 1, start + EVENTS_PER_TRANSACTION))
-            self.written += EVENTS_PER_TRANSACTION
+        write_events(self.conn, events)
+        self.written += events
 
     def await_delivery(self) -> None:
         """Wait until the topic has as many records as `write` has committed events."""
