@@ -70,7 +70,7 @@ def _filters(command: Callable[..., None]) -> Callable[..., None]:
             event_type,
             key,
             str(event_id) if event_id else None,
-            moment(since) if since else None,
+            None if since is None else moment(since),
             error,
             limit,
             dead_letter.ListCursor(*paging.cursor_numbers(after or "0-0-0", 3)),

@@ -266,8 +266,8 @@ def forget(
     if not (ids or since or until):
         raise UsageError("no events are selected", remedy="give --id, or --since and --until")
     limits = {
-        "since": moment(since, "--since") if since else None,
-        "until": moment(until, "--until") if until else None,
+        "since": None if since is None else moment(since, "--since"),
+        "until": None if until is None else moment(until, "--until"),
     }
     question = f"Let {consumer} handle these events again?"
     if not yes and not dry_run and not confirm(invocation, question, "inbox forget"):

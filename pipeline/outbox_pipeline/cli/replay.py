@@ -49,7 +49,7 @@ def replay_(
     """
     definition = invocation.definition()
     kind, key = aggregate or (None, None)
-    start = moment(since) if since else None
+    start = None if since is None else moment(since)
     with postgres.as_admin(definition, "outboxctl replay") as conn:
         shape = outbox_shape.read(conn, definition.outbox)
         named = [*map(shape.parse_id, ids), *(_ids(ids_from, shape) if ids_from else ())]

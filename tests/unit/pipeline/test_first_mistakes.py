@@ -63,6 +63,7 @@ def test_a_finding_has_one_severity(capsys: Capture) -> None:
         ("", "no events are selected"),
         (f"--id {'0' * 32} --since 2026-01-01", "--id cannot be combined"),
         ("--since yesterday", "not an ISO 8601 time"),
+        ("--since= --until 2026-01-01", "not an ISO 8601 time"),  # as an unset shell variable gives it
     ],
 )
 def test_forget_checks_the_selection_before_it_asks(options: str, problem: str, capsys: Capture) -> None:
