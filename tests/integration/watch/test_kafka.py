@@ -168,3 +168,15 @@ def test_a_coordinator_that_restarts_never_ends_the_process() -> None:
                 server.start("kafka")
                 if process.poll() is not None:
                     break
+
+
+def test_pipelines_share_a_recent_list_of_topics(stack: Stack, pipeline_name: str) -> None:
+    broker, now = kafka(stack.kafka, pipeline_name), time.monotonic()
+    older, newer = f"{pipeline_name}.older", f"{pipeline_name}.newer"
+    first, second = (KafkaSource(broker, (), clock=lambda: now) for _ in range(2))
+    make_topic(broker, older, 1)
+    until(lambda: first.look().ends, "the first topic")
+    make_topic(broker, newer, 1)
+    produce(stack.kafka, newer, 0, 1)
+    assert set(second.look().ends) == {(older, 0)}
+    assert KafkaSource(broker, (), message_topic=newer, clock=lambda: now).look().message_topic

@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import time
 from collections.abc import Callable, Iterator
-from contextlib import suppress
+from contextlib import closing, suppress
 from dataclasses import dataclass
 from typing import Any, LiteralString
 
@@ -228,6 +228,18 @@ def test_what_is_missing_is_none_and_a_locked_table_does_not_hang(place: Place) 
     source.close()
     assert (sample.outbox, sample.publication) == (None, None)
     assert place.names.slot not in [slot.name for slot in sample.slots]
+
+
+def test_open_gaps_are_seen_while_the_outbox_is_locked(place: Place) -> None:
+    place.admin.execute(composed.SQL(sql.get("gap_create")).format(gap=composed.Identifier("outbox_gap")))
+    place.admin.execute(
+        "INSERT INTO outbox_gap (slot, code, cause) VALUES (%s, 'slot_missing', 'test')", (place.names.slot,)
+    )
+    with place.database.connect() as locker, closing(place.source()) as source:
+        locker.execute("BEGIN; LOCK TABLE outbox IN ACCESS EXCLUSIVE MODE")
+        table = source.look().gap_table
+    assert table is not None
+    assert [gap.code for gap in table.open] == ["slot_missing"]
 
 
 @pytest.mark.parametrize("via_root", [True, False])
