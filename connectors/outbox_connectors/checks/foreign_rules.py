@@ -18,8 +18,8 @@ from outbox_connectors.record import COLUMNS, Place
 _READERS: Final = "leave it if consumers expect this format: a change would alter the records that they get"
 _KEYS: Final = f"{_READERS}; another key can move an aggregate to another partition"
 _OFFSETS: Final = (
-    "compare first (outboxctl connectors offsets show): a start with {} succeeds only if the stored offset "
-    "is not older than the slot's restart_lsn"
+    "compare offset and slot first (outboxctl connectors offsets show): with {}, the connector starts only "
+    "if the stored offset is not older than the slot's restart_lsn"
 )
 _PUBLICATION: Final = (
     "find out whether the publication exists and has the table (psql: \\dRp+): only then "
@@ -27,7 +27,7 @@ _PUBLICATION: Final = (
 )
 _NAME: Final = "do not change the name of an existing connector; choose another one only for a new connector"
 _HEARTBEAT: Final = (
-    "find out first whether the topic that its records go to ({}) exists and the value converter can "
+    "find out first whether the heartbeat topic ({}) exists and whether the value converter can "
     "write a Struct: the producer waits forever for a missing topic and delivers no later event"
 )
 _FAILING: Final = (

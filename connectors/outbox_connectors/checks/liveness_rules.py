@@ -20,7 +20,7 @@ def _bare_heartbeat(view: View) -> Iterator[Finding]:
     if not view.heartbeats or view.get(_QUERY):
         return
     if view.older_than(FIXES_COMMIT_OFFSETS):
-        cause = f"{_INTERVAL} without a query stores offsets after which 3.6 loses rows at a restart"
+        cause = f"{_INTERVAL} without a query stores unsafe offsets: Debezium 3.6 loses rows at a restart"
         remedy = f"set {_INTERVAL}=0 and run outboxctl watch, or set {_QUERY}"
         yield Finding("bare-heartbeat", C, cause, remedy, "Debezium dbz#76")
         return

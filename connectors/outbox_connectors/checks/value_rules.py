@@ -66,7 +66,7 @@ EXPECTATIONS: Final = (
     ),
     Expectation(
         "transaction-metadata", "provide.transaction.metadata", ("false",), "false", C,
-        "stores offsets after which rows of interleaved transactions are lost at a restart",
+        "stores unsafe offsets: rows of interleaved transactions are lost at a restart",
         "Debezium dbz#76",
     ),
     Expectation(

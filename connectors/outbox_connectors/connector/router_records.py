@@ -67,7 +67,10 @@ def obstacles(definition: Definition, columns: Mapping[str, TableColumn]) -> Ite
         if encoding is Encoding.JSON_WITH_SCHEMA and name in columns and columns[name].default:
             yield f"column {name} has a default, which becomes part of the schema in each record"
     if record.envelope and record.value is Encoding.JSON_WITH_SCHEMA:
-        yield "record.envelope with json_with_schema: the schema is named after the first row since a restart"
+        yield (
+            "record.envelope with json_with_schema: the schema's name depends on which row the connector "
+            "reads first after a restart"
+        )
 
 
 @dataclass(frozen=True, slots=True)

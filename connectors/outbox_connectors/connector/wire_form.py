@@ -245,9 +245,9 @@ def _routed(view: View, alias: str, definition: Definition) -> _Found:
 _VALUES: Final = {
     "topic.naming.strategy": (
         ("io.debezium.schema.SchemaTopicNamingStrategy",),
-        "the predicate and the router see other topics",
+        "the topic name that the predicate and the router see is different",
     ),
-    "topic.delimiter": ((".",), "the predicate and the router see other topics"),
+    "topic.delimiter": ((".",), "the topic name that the predicate and the router see is different"),
     "time.precision.mode": (("adaptive", "adaptive_time_microseconds"), "times may have another format"),
 }
 

@@ -180,7 +180,7 @@ KEYS: Final = (
         "Marks a pre-existing connector. It gets only the properties derived from this file, and none of "
         "our defaults. `outboxctl adopt` sets this."),
     Key("connect.keep", types.PROPERTIES, "",
-        "Properties of an adopted connector that stay as Connect stores them: absent (a default applies), "
+        "Properties of an adopted connector that apply leaves unchanged. Mark each as absent (not set), "
         "secret (a literal that is not in this file) or a ${provider:...} reference. The other keys of this "
         "file give their effective values."),
     Key("connect.managed_by", types.MANAGED_BY, "outboxctl",

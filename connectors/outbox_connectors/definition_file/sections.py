@@ -81,7 +81,7 @@ def _for_rabbitmq(root: Section, found: Definition) -> Definition:
         remedy = "remove it; the relay's shards are set by outboxctl relay --init --shards"
         raise root.section("postgres").fault("shards", "applies only to connectors", remedy)
     if not found.follows_contract:
-        problem = "publishes only the table that apply creates to RabbitMQ"
+        problem = "with RabbitMQ supports only the table that apply creates"
         raise root.fault("relay", problem, "remove outbox.columns and record")
     return replace(
         found,

@@ -264,8 +264,8 @@ class Inbox:
     def claim(self, cursor: psycopg.Cursor[Any], events: Sequence[Event]) -> Sequence[Event]:
         """Claim a batch of events and return the ones that are not duplicates.
 
-        This must be the first operation in the transaction, because an unexpected duplicate causes a rollback
-        and a new transaction.
+        This must be the first operation in the transaction. The fast path assumes that all events are new. If
+        one is not, this method rolls back and tries again in a new transaction.
         """
         values = self._values(events)
         if not self.careful:

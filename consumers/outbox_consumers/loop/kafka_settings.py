@@ -23,8 +23,8 @@ PATTERN_REFRESH_MS: Final = 2000
 _FIXED: Final = {
     "enable.auto.commit": (
         "true",
-        "the consumer only stores offsets; the client has to commit them, because it also flushes them when "
-        "partitions are revoked, and the broker then refuses offsets of reassigned partitions",
+        "the consumer only stores offsets; it relies on the Kafka client's auto-commit to commit them "
+        "before a partition is reassigned, because the broker refuses them afterwards",
     ),
     "enable.auto.offset.store": (
         "false",

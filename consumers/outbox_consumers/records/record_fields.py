@@ -85,7 +85,7 @@ class RecordFields:
         found = self._decoded[part]
         for name in members:
             if isinstance(found, str | bytes):
-                found = _parsed(found, f"the text in the {part} that should have the member {name}")
+                found = _parsed(found, f"the text in the {part} (parsed to find its member {name})")
             if found is None or isinstance(found, list | str | int | float):
                 return None
             found = found.get(name) if isinstance(found, Mapping) else getattr(found, name, None)

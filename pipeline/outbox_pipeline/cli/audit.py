@@ -54,7 +54,8 @@ SHOWN = 20
 @click.option(
     "--id-scope",
     metavar="NAME",
-    help="With --inbox: the scope of ids that are not UUIDs; '' for none.  [default: the topic]",
+    help="With --inbox: the consumer's id_scope, the namespace in which non-UUID ids are unique; "
+    "'' for none.  [default: the topic]",
 )
 @click.option(
     "--settle",

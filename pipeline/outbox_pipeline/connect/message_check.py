@@ -66,10 +66,9 @@ class MessageCheck:
         return self._seen and (self._live is None or not ownership.captures(self._live, prefix))
 
     def why_foreign(self) -> str:
-        """Return the reason to doubt that `apply` created the connector.
+        """Return a message if the connector was not created by `apply`, or could not be read.
 
-        The result gives the evidence, or reports that the connector could not be read. It is empty if `apply`
-        created the connector or if there is no connector.
+        Returns an empty string if `apply` created the connector or if there is no connector.
         """
         self._look()
         if not self._seen:

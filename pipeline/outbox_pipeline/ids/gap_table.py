@@ -146,7 +146,7 @@ def add_late_publication(conn: Connection, definition: Definition) -> None:
     publication = definition.postgres.publication
     if not slots.publication_newer_than_slot(conn, publication, definition.postgres.slot):
         return
-    cause = f"publication {publication} was created or changed after rows that its slot still had to read"
+    cause = f"publication {publication} was created or changed while its slot still had older rows to read"
     _run(conn, definition, "gap_add_late", publication=publication, cause=cause)
 
 

@@ -132,7 +132,7 @@ def _prove_unpublished(
     # Another relay may have been admitted and have published rows since this one started.
     began = not restored and read_stored(conn, definition) is Publisher.RELAY
     if count and not began:
-        why = "; the database is older than the batches in Kafka" if restored else ""
+        why = "; a restore or failover set the database back" if restored else ""
         raise Refused(f"{count:,} rows are in the topics already{why}", where=table, remedy=TO_RELAY)
 
 
@@ -154,9 +154,7 @@ def refuse_relay_while_connected(conn: Connection, definition: Definition) -> No
     name, slot = found
     store_connector(conn, definition, slot_seen(name))
     state = (
-        "is running"
-        if slot.active
-        else "has a slot, so it has published rows that are still in the outbox, or will publish them"
+        "is running" if slot.active else "has a slot, so a relay would publish the same rows as the connector"
     )
     raise Refused(
         f"the connector of pipeline {definition.pipeline} {state}",

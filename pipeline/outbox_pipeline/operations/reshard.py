@@ -86,8 +86,8 @@ class ReshardPlan:
             f"the oldest is {self.open_transactions[0]}" if self.open_transactions else "none is open now"
         )
         return (
-            f"writers wait for one commit and until open transactions with outbox rows have ended ({oldest}),"
-            f" for {int(cutover.LOCK_MILLISECONDS) // 1000} s at most"
+            f"writers wait for {int(cutover.LOCK_MILLISECONDS) // 1000} s at most, until open transactions "
+            f"with outbox rows have ended ({oldest}) and the cutover is committed"
         )
 
     def steps(self) -> Iterator[str]:

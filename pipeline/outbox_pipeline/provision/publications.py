@@ -164,7 +164,7 @@ def _missed_rows_warnings(
         return  # the slot does not decode this publication; its own plan says what is wrong with it
     window = (
         f"rows of {definition.outbox.table} written from the moment publication {planned.name} was dropped "
-        f"(or no longer contained them) until {now:%Y-%m-%d %H:%M:%S} UTC"
+        f"(or stopped publishing the table) until {now:%Y-%m-%d %H:%M:%S} UTC"
     )
     again = "outboxctl recover finds them by id and publishes them"
     if planned.state is State.MISSING and major <= 17:

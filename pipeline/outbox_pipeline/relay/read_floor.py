@@ -60,10 +60,10 @@ class ReadFloors:
             self._lowest.pop(shard, None)
 
     def settled(self, seen: Horizon, now: float) -> int | None:
-        """Record the horizon `seen`, and return the position up to which no new row can appear.
+        """Return the outbox position up to which no new row can appear, or None if it is not known yet.
 
-        The result is the position of an earlier horizon whose writers have all finished, or None if there is
-        no such horizon yet.
+        `seen` holds the current sequence value and the transactions that are writing now. A value saved by an
+        earlier call is returned once all transactions saved with it have ended. `seen` is then saved instead.
         """
         if now >= self._since + FORGET_SECONDS:
             self.forget()

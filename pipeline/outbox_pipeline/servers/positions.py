@@ -269,7 +269,7 @@ def _offset(state: SlotAndOffset, slot: SlotState | None) -> Iterator[Finding]:
             yield Finding(
                 PositionCode.OFFSET_UNREADABLE,
                 Severity.CRITICAL,
-                "the stored offset holds no position that is a number: the task fails at its start",
+                "the stored offset holds no numeric WAL position: the task fails at its start",
                 RECOVER,
             )
         return

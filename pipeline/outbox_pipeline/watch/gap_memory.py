@@ -38,8 +38,10 @@ class StoredGaps:
     def write(self, found: GapChanges, seen_at: float, *, look_back: bool) -> tuple[Gap, ...]:
         """Write the changes and return the gaps that are open afterwards.
 
-        With `look_back`, also records a gap that predates the first sample if the publication is newer than
-        the slot's unread WAL. Raises OutboxError or psycopg.Error.
+        With `look_back`, also checks for a gap from before the first sample: it records one if the slot still
+        has to read WAL that was written before the publication was created or changed.
+
+        Raises OutboxError or psycopg.Error.
         """
         definition = self._definition
         with gap_table.session(definition, APPLICATION_NAME) as conn:

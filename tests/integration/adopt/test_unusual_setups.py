@@ -95,7 +95,7 @@ def test_the_relay_does_not_replace_a_connector_that_does_more(existing: Existin
     def refusal() -> str:
         return existing.run("switch", "--to", "relay", exits=ExitCode.REFUSED).err
 
-    assert "a switch back needs" in refusal()
+    assert "needed to switch back" in refusal()
     existing.edit("key: plain", "key: json_with_schema")  # a wrong guess about the worker's converter
     assert "the key of the record at offset" in refusal()
     existing.sql("DELETE FROM outboxevent WHERE aggregateid = '1'")

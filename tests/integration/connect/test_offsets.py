@@ -125,7 +125,7 @@ def test_every_danger_of_a_start_is_named_and_refused(pipeline: Pipeline) -> Non
     patch(pipeline, lsn=8, lsn_proc=8, lsn_commit=8)
     refuses(pipeline, "offset_behind_slot", "the stored offset is older")
     patch(pipeline, lsn="nonsense")
-    refuses(pipeline, "offset_unreadable", "no position that is a number")
+    refuses(pipeline, "offset_unreadable", "no numeric WAL position")
     pipeline.conn.execute("SELECT pg_drop_replication_slot(%s)", (pipeline.definition.postgres.slot,))
     refuses(pipeline, "slot_missing", "does not exist")
     reset = pipeline.outboxctl("offsets", "reset", "--yes")

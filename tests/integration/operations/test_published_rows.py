@@ -149,7 +149,7 @@ def test_an_older_copy_of_the_database_is_recognised(new_relayed: NewRelayed) ->
     start(relayed)
     relayed.restored()
     with pytest.raises(
-        Refused, match="20 rows are in the topics already; the database is older than the batches in Kafka"
+        Refused, match="20 rows are in the topics already; a restore or failover set the database back"
     ):
         start(relayed)
     with relayed.connect() as conn:

@@ -19,7 +19,7 @@ _COMMENTS: Final = {
     "postgres.admin": "A libpq connection string. Empty: libpq's own PGHOST, PGUSER and so on.",
     "postgres.connector": "Found: how Kafka Connect reaches the database.",
     "postgres.restrict_messages": "Kept: every role may write logical messages. A very large one stops the "
-    "connector; true prevents that, but also revokes the privilege from other tools.",
+    "connector. Set this to true to revoke the privilege; other tools then lose it too.",
     "outbox.owner": "Found: the table's owner. A role listed here is trusted: its triggers may run with the "
     "rights of postgres.admin.",
     "outbox.columns": "Found in the router's options. event_type and occurred_at are guessed by name.",

@@ -148,5 +148,7 @@ def _limits(conn: Connection, survey: Survey, definition: Definition) -> tuple[i
             "prune, --since: no column with the event's time was found; set outbox.columns.occurred_at"
         )
     if reason := corrections.why_no_messages(survey, definition):
-        found.append(f"ticks, canaries, and usually switch and recover, which write messages: {reason}")
+        found.append(
+            f"ticks, canaries, and usually switch and recover (all write logical messages): {reason}"
+        )
     return equal, tuple(found)

@@ -33,9 +33,11 @@ def by_rows(
 ) -> float | None:
     """Estimate the seconds until the backlog is cleared, by comparing row and record counts.
 
-    `rows` is the number of rows written since the confirmed position stopped advancing. Returns None if they
-    are too few to account for the `unconfirmed` bytes of WAL. `fresh` means that the position stopped only
-    recently, so delivered records may still be awaiting confirmation.
+    `rows` is the number of rows written since the slot last advanced. Returns None if the backlog
+    (`unconfirmed` bytes of WAL) is too large to consist of these rows.
+
+    `fresh` means that the slot advanced recently. If no row is waiting, the result is then 0 instead of None,
+    because the connector may simply not have confirmed its latest records yet.
 
     PostgreSQL's statistics include rolled-back rows, which can lengthen the estimate but never shorten it.
     """

@@ -1,10 +1,14 @@
 """Compute the age of the oldest event that is not on Kafka, from the samples of the watch. Pure.
 
-The connector delivers in WAL order. Each point (the numbers of one sample) holds a time and the end of the
-WAL at that time. Once that position is confirmed, everything written before that time (`delivered_at`) is in
-Kafka. The oldest undelivered row was written no earlier than the last point before the insert counter next
-grew (`waiting_from`). Both times are copied from point to point, because an outage can last longer than
-points are kept.
+Each sample is kept as a `Point` with its time, the end of the WAL and the outbox's insert count. Two times
+are derived from the points:
+
+- `delivered_at`: the time of the newest point whose WAL position the connector has reached. The connector
+  delivers in WAL order, so everything written before this time is in Kafka.
+- `waiting_from`: the last time at which the insert count was still the same as at `delivered_at`. No
+  undelivered row was written before this time.
+
+Both times are copied to each new point, because an outage can last longer than points are kept.
 """
 
 from __future__ import annotations

@@ -196,6 +196,6 @@ def lacking(facts: Facts, proof: ArrivalProof | None) -> str:
     if not proof.ordered:
         return f"table {facts.names.table} holds no event that can be searched for in Kafka"
     return (
-        "the newest events are older than the records searched in Kafka; the next event will show "
+        "the search in Kafka does not reach back to the last events written; the next event will show "
         "whether events arrive"
     )

@@ -157,7 +157,7 @@ def explain(exceptions: Sequence[str], context: FailureContext) -> ExplainedFail
     elif cause is FailureCause.KAFKA_LOGIN and not _overridden(context):
         step = f"{RESTART}  # after correcting producer.sasl.* and producer.ssl.* of the worker"
     if context.foreign and step.startswith(APPLY):
-        step = "outboxctl plan  # apply did not create this connector: it would replace its configuration"
+        step = "outboxctl plan  # apply did not create this connector and would replace its configuration"
     return ExplainedFailure(cause, meaning, step)
 
 
@@ -172,7 +172,7 @@ _MEANINGS: Mapping[FailureCause, tuple[str, str]] = {
     ),
     FailureCause.PUBLICATION_MISSING: ("the publication was missing", APPLY),
     FailureCause.OFFSET_GONE: ("the slot no longer has the WAL from the stored offset on", RECOVER),
-    FailureCause.OFFSET_UNREADABLE: ("the stored offset holds no position that is a number", RECOVER),
+    FailureCause.OFFSET_UNREADABLE: ("the stored offset holds no numeric WAL position", RECOVER),
     FailureCause.COLUMN_MISSING: ("the connector asks for a column that the rows do not have", APPLY),
     FailureCause.RECORD_REFUSED: (f"a converter or transformation refuses a record: {_CONFIGURATION}", APPLY),
     FailureCause.CONFIGURATION: (_CONFIGURATION, APPLY),
