@@ -15,8 +15,8 @@ from typing import Final, TypeVar
 from outbox_connectors.definition import Definition
 from outbox_connectors.definition_set import DefinitionSet, load_all
 from outbox_connectors.errors import ExitCode, Failed, OutboxError
+from outbox_connectors.service import background_thread
 from outbox_pipeline.cli import Invocation, as_own_error, output
-from outbox_pipeline.provision import background_thread
 from outbox_pipeline.watch.turns import Turns
 
 MOST_SLOWDOWN: Final = 20.0

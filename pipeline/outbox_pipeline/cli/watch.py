@@ -18,11 +18,11 @@ from psycopg.rows import TupleRow
 
 from outbox_connectors.definition import Definition
 from outbox_connectors.errors import ExitCode, Failed, Refused, UsageError
+from outbox_connectors.service import background_thread
 from outbox_pipeline.cli import Invocation, output, pass_invocation
 from outbox_pipeline.cli.finite_range import FiniteRange
 from outbox_pipeline.cli.secret_options import notify_option
 from outbox_pipeline.connect.message_check import MessageCheck
-from outbox_pipeline.provision import background_thread
 from outbox_pipeline.servers import postgres
 from outbox_pipeline.watch.actions import ticker as heartbeat
 

@@ -11,12 +11,12 @@ import psycopg
 from psycopg.rows import TupleRow
 
 from outbox_connectors.definition import Definition
+from outbox_connectors.service import background_thread
 from outbox_pipeline import sql as statements
 from outbox_pipeline.connect.client import ConnectClient
 from outbox_pipeline.errors import AccessDenied, Failed, OutboxError, Refused, Unreachable
 from outbox_pipeline.ids import publisher
 from outbox_pipeline.provision import (
-    background_thread,
     debezium_connector,
     event_topics,
     known_gaps,

@@ -6,7 +6,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import replace
 
 from outbox_connectors.findings import Finding, Severity
-from outbox_pipeline.provision import background_thread
+from outbox_connectors.service import background_thread
 from outbox_pipeline.watch.assess import RULES, Assessment
 from outbox_pipeline.watch.verdict import Verdict, VerdictKey, rank
 

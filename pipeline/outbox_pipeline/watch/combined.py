@@ -12,9 +12,9 @@ from functools import partial
 
 from outbox_connectors.definition import Definition
 from outbox_connectors.definition_set import DefinitionSet
+from outbox_connectors.service import background_thread
 from outbox_connectors.service.http_port import Reply, listen_address
 from outbox_pipeline.errors import Failed, OutboxError
-from outbox_pipeline.provision import background_thread
 from outbox_pipeline.watch.assess import Assessment
 from outbox_pipeline.watch.live import RunningWatch
 from outbox_pipeline.watch.output.combined_pages import CombinedPages

@@ -21,9 +21,9 @@ from outbox_connectors import profile
 from outbox_connectors.connector import drift, ownership
 from outbox_connectors.definition import Definition, Encoding
 from outbox_connectors.errors import AccessDenied, LoginFailed, OutboxError, Refused
+from outbox_connectors.service import background_thread
 from outbox_pipeline.connect import registration
 from outbox_pipeline.connect.transport import NotKafkaConnect
-from outbox_pipeline.provision import background_thread
 from outbox_pipeline.servers import postgres, shard_filter, slots
 from outbox_pipeline.watch.proof.arrivals import ArrivalReader
 from outbox_pipeline.watch.proof.prover import Prover
