@@ -5,16 +5,21 @@ This module imports very little, so that Ctrl-C handling is in place before clic
 
 from __future__ import annotations
 
+import gc
 import sys
 
 from outbox_connectors.service.crash_trace import trace_crashes
 from outbox_pipeline.interruption import Interruption
 from outbox_pipeline.standard_output import outlive_readers
 
+# New objects between two garbage collections. With the default of 700, imports take a tenth longer.
+COLLECTION_OBJECTS = 10_000
+
 
 def main() -> None:
     """Run `outboxctl` and exit."""
     trace_crashes()
+    gc.set_threshold(COLLECTION_OBJECTS)
     interruption = Interruption()
     try:
         interruption.watch()

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import gc
 import os
 import resource
 import sys
@@ -22,7 +21,6 @@ from outbox_pipeline.watch.turns import Turns
 MOST_SLOWDOWN: Final = 20.0
 LEAST_CPU_SECONDS: Final = 0.05  # shorter measurements are unreliable
 SWITCH_SECONDS: Final = 0.1  # every thread that waits for the GIL wakes this often; the default is 5 ms
-COLLECTION_OBJECTS: Final = 10_000  # new objects between two garbage collections; the default is 700
 OPEN_FILES: Final = 65_536
 # The command exits with the first code in this list that any pipeline produced.
 PRECEDENCE: Final = (
@@ -54,7 +52,6 @@ def load(invocation: Invocation) -> tuple[DefinitionSet, float]:
 
 def _prepare_process() -> None:
     """Tune the interpreter and raise the open file limit to support hundreds of threads and connections."""
-    gc.set_threshold(COLLECTION_OBJECTS)
     sys.setswitchinterval(SWITCH_SECONDS)
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     allowed = OPEN_FILES if hard == resource.RLIM_INFINITY else min(hard, OPEN_FILES)

@@ -14,6 +14,7 @@ import click
 from outbox_connectors.definition import Definition
 from outbox_connectors.errors import ExitCode, Unreachable, UsageError
 from outbox_connectors.findings import Severity
+from outbox_connectors.service import background_thread
 from outbox_connectors.text.escaping import escaped, excerpt
 from outbox_pipeline.cli import Invocation, output, pass_invocation, several_pipelines
 from outbox_pipeline.cli.finite_range import FiniteRange
@@ -116,10 +117,11 @@ def _look_at_shard(
 def _status_of_several(
     invocation: Invocation, interval: float, no_history: bool, watch_url: str | None
 ) -> int:
-    served = {} if watch_url is None else _served(watch_url)
+    served = background_thread.start(partial(_served, watch_url))  # while the definitions are loaded
 
     def status_of(definition: Definition, turns: Turns) -> overview.PipelineStatus:
-        known = served.get(definition.pipeline)
+        with turns.released():
+            known = served.result().get(definition.pipeline)
         return known or overview.PipelineStatus.of(_look(definition, interval, no_history, turns))
 
     results, errors = several_pipelines.run_each(invocation, status_of)
@@ -135,9 +137,9 @@ def _status_of_several(
     )
 
 
-def _served(url: str) -> dict[str, overview.PipelineStatus]:
+def _served(url: str | None) -> dict[str, overview.PipelineStatus]:
     try:
-        return served_status.fetch(url)
+        return {} if url is None else served_status.fetch(url)
     except Unreachable as error:
         output.warning(f"--from-watch: {error}; sampling all pipelines directly")
         return {}

@@ -89,6 +89,11 @@ class Transport:
         self._session = TimedSession()
         self._session.auth = _authentication(connect.auth, split.username, split.password)
         self._verify: bool | str = _file("ca_file", connect.auth.ca_file) or True
+        # requests would scan the whole environment for these at each request, a fifth of its CPU time.
+        found = self._session.merge_environment_settings(self.url, {}, None, self._verify, None)
+        self._session.proxies, self._verify = dict(found["proxies"]), found["verify"] or True
+        self._session.auth = self._session.auth or requests.utils.get_netrc_auth(self.url)
+        self._session.trust_env = False
         certificate = _file("cert_file", connect.auth.cert_file)
         if certificate:
             key = _file("key_file", connect.auth.key_file)
@@ -135,7 +140,6 @@ class Transport:
                 timeout=(min(time_limits.CONNECT_TCP, timeout), timeout),
                 allow_redirects=False,
                 stream=True,
-                # Set for each request: REQUESTS_CA_BUNDLE overrides the session's value.
                 verify=self._verify,
                 headers={"Accept": "application/json"},
             )

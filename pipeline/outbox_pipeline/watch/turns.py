@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import threading
 import time
+from collections.abc import Iterator
+from contextlib import contextmanager
 from typing import Final
 
 AT_ONCE: Final = 8  # with more, pipelines spend their time limits waiting for this process
@@ -38,6 +40,14 @@ class Turns:
 
     def sleep(self, seconds: float) -> None:
         """Sleep for `seconds`, giving up this thread's turn first and reacquiring it afterwards."""
+        with self.released():
+            time.sleep(seconds)
+
+    @contextmanager
+    def released(self) -> Iterator[None]:
+        """Exempt this thread from the concurrency limit during a `with` block, then wait to be readmitted."""
         self.__exit__()
-        time.sleep(seconds)
-        self.__enter__()
+        try:
+            yield
+        finally:
+            self.__enter__()
