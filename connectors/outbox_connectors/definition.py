@@ -82,7 +82,10 @@ class Postgres:
 
 @dataclass(frozen=True, slots=True)
 class CaptureShard:
-    """One of `count` shards of an outbox, each with its own publication, slot and connector."""
+    """One of `count` shards of an outbox, each with its own publication, slot and connector.
+
+    Rows are assigned to shards by a hash of their aggregate id, so each aggregate keeps its order.
+    """
 
     number: int  # from 1
     count: int
@@ -229,9 +232,10 @@ class ManagedBy(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class KeptProperty:
-    """An entry of `connect.keep`: a property of an adopted connector whose stored form is preserved.
+    """An entry of `connect.keep`: a connector property that must be written back as it was found.
 
-    In Kafka Connect, the property is unset, a literal secret or a reference. See `kept_properties`.
+    A connector taken over with `outboxctl adopt` may leave a property unset, or hold a literal secret or a
+    `${provider:...}` reference in it. Updates of the connector preserve that.
     """
 
     stored: str  # `absent`, `secret` or a `${provider:...}` reference

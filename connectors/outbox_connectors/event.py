@@ -68,9 +68,10 @@ def validate(event: Event, payload: Payload | None = None) -> None:
 
 
 def encode(event: Event, payload: Payload | None = None) -> Encoded:
-    """Validate an event and return its encoded payload and headers, so that its JSON is encoded only once.
+    """Validate an event and return its payload and headers, encoded for the INSERT.
 
-    Raises EventError, see `validate`.
+    `payload` is the type of the outbox's payload column. If it is None, both JSON and bytes are accepted.
+    Raises EventError if the event could never be delivered.
     """
     _check_id(event.id)
     _check_aggregate_type(event.aggregate_type)
@@ -275,7 +276,10 @@ def _number(value: Decimal) -> str:
 
 
 def record_of(event: Event, topic: str, payload: Payload | None = None) -> Record:
-    """Build the record that an event becomes once its row is committed. Raises EventError."""
+    """Build the record that an event becomes once its row is committed. Raises EventError.
+
+    `payload` is the type of the outbox's payload column. If it is None, both JSON and bytes are accepted.
+    """
     encoded = encode(event, payload)
     body = encoded.payload
     printed = {

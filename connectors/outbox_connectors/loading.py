@@ -88,7 +88,11 @@ def loads(text: str, *, source: str, environ: Mapping[str, str]) -> Definition:
 
 
 def _with_kept_values(definition: Definition) -> Definition:
-    """Return the definition with the effective value filled in for each `connect.keep` property."""
+    """Return the definition with `value` set on each entry of `connect.keep`.
+
+    In the file, an entry says only how Kafka Connect stores a property, for example as a `${provider:...}`
+    reference. `value` is taken from the connector configuration that the definition renders.
+    """
     connect = definition.connect
     if not connect.keep:
         return definition

@@ -137,7 +137,7 @@ class Event:
 
     @property
     def has_own_id(self) -> bool:
-        """Whether the record carries an id, see `Event`."""
+        """Whether the record carries an id. If not, `id` is derived from topic, partition and offset."""
         return self.packed_id != position_id(*self.position)
 
     @property

@@ -92,7 +92,12 @@ def identify(headers: Headers, position: tuple[str, int, int], naming: IdentityR
 
 
 def identity_of(text: bytes | None, scope: str, headers: Headers, position: tuple[str, int, int]) -> Identity:
-    """Derive a record's inbox id from `text`, the raw value of its id field. Never raises."""
+    """Derive a record's inbox id from `text`, the raw value of its id field. Never raises.
+
+    A UUID is used as is, and other text is hashed with `scope`. If the id is missing or a placeholder such as
+    "null", one is derived from `position` (topic, partition, offset). A record copied from the dead letter
+    topic has its original inbox id in `headers`; that id is used instead of deriving one.
+    """
     packed = packed_uuid(text or b"")
     if packed and packed != NIL:
         return Identity(packed, own=True)
@@ -114,8 +119,8 @@ def unless_blank(text: bytes | None) -> bytes | None:
 def packed_uuid(text: bytes) -> bytes:
     """Convert a UUID string to 16 bytes, or return empty bytes if the text is not a UUID.
 
-    Case is ignored. A text without hyphens must have a version and the variant of RFC 9562, because 32
-    hexadecimal digits may also be a number with leading zeros.
+    Case is ignored. 32 hexadecimal digits without hyphens could also be a zero-padded number. They count as a
+    UUID only if their version and variant bits are valid (RFC 9562), or if all of them are zero.
     """
     try:
         packed = unhexlify(text.replace(b"-", b""))

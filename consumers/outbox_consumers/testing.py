@@ -145,7 +145,11 @@ def _died(child: subprocess.Popen[bytes], patience: float) -> bool:
 
 
 def _kill_at(place: tuple[type, str, str], nth: int) -> None:
-    """Replace a step's method in this process so that its nth call kills the process."""
+    """Patch a method so that its `nth` call kills this process with SIGKILL.
+
+    `place` is (class, method name, "before" or "after" the call). For the methods in _MAY_BE_EMPTY, a call
+    with an empty result does not count.
+    """
     owner, name, when = place
     original = getattr(owner, name)
     calls = 0

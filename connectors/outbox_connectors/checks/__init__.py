@@ -142,8 +142,8 @@ def releases(*, debezium: Version | None, postgres_major: int | None) -> list[Fi
 def retention(definition: Definition) -> list[Finding]:
     """Return a warning for each topic whose retention is not longer than `outbox.keep`.
 
-    A row is pruned only while its record is still in the topic (see outbox_pipeline.operations.prune). Topics
-    that use the broker's default retention.ms are not checked.
+    Pruning deletes a row only after finding its record in the topic. If the record expires first, the row is
+    never deleted. Topics that use the broker's default retention.ms are not checked.
     """
     found = []
     for spec in (definition.kafka.defaults, *definition.kafka.aggregates.values()):

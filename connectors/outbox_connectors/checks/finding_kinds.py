@@ -102,10 +102,13 @@ def with_kind(finding: Finding) -> Finding:
 
 
 def as_difference(finding: Finding) -> Finding:
-    """Return the finding, with its severity lowered to `ok` if its kind is `differs`."""
+    """Return the finding, with severity `ok` if it is only a harmless difference from our own settings."""
     return replace(finding, severity=Severity.OK) if finding.kind is FindingKind.DIFFERS else finding
 
 
 def mentioned(findings: Iterable[Finding], *, everything: bool = False) -> tuple[Finding, ...]:
-    """Return the findings to print, omitting the kind `differs` unless `everything` is true."""
+    """Return the findings to print.
+
+    Harmless differences from this project's settings are included only if `everything` is true.
+    """
     return tuple(found for found in findings if everything or found.kind is not FindingKind.DIFFERS)

@@ -243,7 +243,7 @@ def _limits(view: View) -> Iterator[Finding]:
 
 
 def _slow(value: int, default: int) -> FindingKind:
-    """Return the finding kind for a delay setting: SLOW if it exceeds Debezium's default, else DIFFERS."""
+    """Classify a delay setting as slow if it exceeds Debezium's `default`, else as a harmless difference."""
     return FindingKind.SLOW if value > default else FindingKind.DIFFERS
 
 
@@ -316,7 +316,10 @@ def _misspelt(view: View) -> Iterator[Finding]:
 
 
 def _letters(key: str) -> str:
-    """Normalize a property name for typo detection: lower-case it and drop non-letters and every "s"."""
+    """Reduce a property name to a form that ignores case, punctuation and plurals, to detect typos.
+
+    Only letters other than "s" are kept: `Table_Fields` and `table.field` both become `tablefield`.
+    """
     return re.sub(r"[^a-z]", "", key.lower()).replace("s", "")
 
 

@@ -78,7 +78,9 @@ def drift(definition: Definition, live: Mapping[str, str], postgres_major: int) 
 def _protecting(definition: Definition, wanted: Mapping[str, str]) -> dict[str, Property]:
     """Return the safety-critical properties to compare with the live connector, keyed by name.
 
-    For an adopted connector or a custom record format, this includes properties that `wanted` does not set.
+    Normally only properties that `wanted` sets are returned. If the connector was taken over with `outboxctl
+    adopt`, or uses custom columns or a custom record format, all of them are returned, because such a
+    connector may rely on a default.
     """
     router = f"transforms.{router_alias(wanted)}."
     known = {p.key.replace("transforms.outbox.", router): p for p in profile.properties() if p.protects}

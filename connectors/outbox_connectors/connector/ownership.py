@@ -43,9 +43,10 @@ _DELEGATING: Final = (
 
 
 def foreign_properties(definition: Definition, live: Mapping[str, str]) -> tuple[str, ...]:
-    """Return the names of the IDENTIFYING properties whose live value differs from the definition.
+    """Return the names of the properties that show that `apply` did not create the live connector.
 
-    An empty result means that `apply` created the connector.
+    The connector class, database, topic prefix, slot, publication, tables and logical message prefixes are
+    compared with the definition. If all match, the result is empty.
     """
     wanted = _rendered(definition)
     return tuple(key for key in IDENTIFYING if live.get(key, "") != wanted.get(key, ""))
@@ -85,7 +86,8 @@ def why_no_message(
 def takes_canaries(definition: Definition) -> bool:
     """Return whether the connector captures canaries, the logical messages that test end-to-end delivery.
 
-    The result can be False only for an adopted connector.
+    Always True for a connector that `apply` created. A connector taken over with `outboxctl adopt` keeps its
+    own settings, which may filter out canaries or fail on them.
     """
     return not definition.connect.adopted or not why_no_message(
         definition, _rendered(definition), definition.canary_prefix, topic_exists=True

@@ -101,7 +101,11 @@ def placements(view: View, alias: str) -> Iterator[tuple[str, str, str]]:
 
 
 def placed_in(view: View, alias: str, place: str) -> tuple[Placement, ...]:
-    """Return the columns that a router puts into one place: `header`, `envelope` or `partition`."""
+    """Return the extra columns that the EventRouter named `alias` copies to one part of the record.
+
+    `place` is `header`, `envelope` or `partition`. For example, the entry `type:header:eventType` in
+    `table.fields.additional.placement` gives `Placement("type", "eventType")` for `header`.
+    """
     return tuple(Placement(column, name) for column, where, name in placements(view, alias) if where == place)
 
 

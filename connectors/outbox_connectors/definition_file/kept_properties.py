@@ -18,10 +18,12 @@ SECRET: Final = "secret"
 
 
 def effective(stored: Mapping[str, str], keep: Mapping[str, KeptProperty]) -> dict[str, str]:
-    """Convert the configuration that Connect stores to the configuration in effect.
+    """Convert the configuration that Connect stores to one that can be compared with the definition.
 
-    Each property in `keep` is replaced by its effective value, and the secrets in `keep` are omitted. A
-    property whose stored value no longer matches `keep` is left unchanged, so that the change is noticed.
+    `keep` lists the properties that Connect stores as a reference, as a secret, or not at all. Each gets its
+    value from the definition, or is omitted if it has none there. For example, `${env:DB_HOST}` becomes
+    `db.internal`. If someone has since changed a reference or set an absent property, the stored value stays,
+    so that the comparison shows the change.
     """
     config = dict(stored)
     for key, kept in keep.items():
@@ -37,8 +39,9 @@ def to_store(
 ) -> dict[str, str]:
     """Convert a rendered configuration to the form that Connect has to store.
 
-    The secrets listed in `keep` are taken from `secrets`. Raises Failed if a secret is missing from
-    `secrets`, which happens after the connector has been deleted.
+    Each property in `keep` gets its original form back: unset, a `${provider:...}` reference, or the literal
+    secret from `secrets`. A property to which `wanted` gives a new value keeps that value. Raises Failed if a
+    secret is missing from `secrets`, which happens after the connector has been deleted.
     """
     config = dict(wanted)
     for key, kept in keep.items():

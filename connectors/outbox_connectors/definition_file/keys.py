@@ -19,9 +19,10 @@ from outbox_connectors.definition_file.value_types import ValueType
 class Key:
     """The specification of one key in the definition file.
 
-    `*` in `path` is a placeholder for a name chosen by the user. `default` uses the file's syntax, and is
-    None if the key is required. `<name>` in a default refers to the value of the key `name`. A required key
-    becomes optional when the key given in `unless` is set.
+    `path` is the dotted name. A `*` in it stands for a name that the user chooses, as in
+    `kafka.aggregates.*`. `default` is written as it would be in the file, and is None if the key is required.
+    It can refer to another key: `<pipeline>_outbox` is `shop_outbox` if `pipeline` is `shop`. A required key
+    may be left out if the key named in `unless` is set.
     """
 
     path: str

@@ -25,7 +25,10 @@ LONG_RUN_SECONDS: Final = 60.0
 
 @dataclass(frozen=True, slots=True)
 class ProcessExit:
-    """The exit status of the child process named `place`. `pause` is the restart delay in seconds."""
+    """How a child process ended.
+
+    `place` is the process's name. `pause` is the delay in seconds before it would be restarted.
+    """
 
     place: str
     code: int  # negative: the signal that ended it
@@ -37,7 +40,10 @@ class Work(Protocol):
     """The callbacks that a Supervisor uses to start and stop children and handle their messages and exits."""
 
     def target(self, place: str, channel: Connection) -> tuple[Callable[..., object], tuple[object, ...]]:
-        """Return the function that a new process runs, and its arguments. Called before each start."""
+        """Return the function that a new process runs, and its arguments. Called before each start.
+
+        `place` is the process's name. `channel` is the child's end of its pipe to the supervisor.
+        """
 
     def ask_to_stop(self, process: BaseProcess, channel: Connection | None) -> None:
         """Ask a process to finish its current work and exit.
@@ -68,7 +74,7 @@ class Wakeup(Protocol):
 
 @dataclass(slots=True)
 class _Member:
-    """The state of one supervised process, kept across restarts under the name `place`."""
+    """The state of one supervised process, kept across its restarts. `place` is the process's name."""
 
     place: str
     process: BaseProcess | None = None

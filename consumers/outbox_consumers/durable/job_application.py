@@ -86,9 +86,10 @@ class JobApplication(ABC):
             self._receiver.stop()
 
     def window(self, keep: timedelta | None = None) -> timedelta | None:
-        """Return how long the inbox must keep event ids (see `Consumer.window`).
+        """Return how long the inbox must keep event ids, or None if it must keep them forever.
 
-        An application without topics returns `keep` unchanged.
+        The ids must outlive the records in the topics. `keep` asks for a longer time; one that is too short
+        raises RefusedWindow. An application without topics returns `keep` unchanged.
         """
         return keep if self._receiver is None else self._receiver.window(keep)
 

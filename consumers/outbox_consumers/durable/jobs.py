@@ -122,7 +122,8 @@ class JobWriter:
     ) -> None:
         """Insert events as jobs, in order, and notify the workers on commit.
 
-        Raises InboxUnusable if the job table is missing.
+        `jobs`, if given, has one Job per event and supplies its priority and `run_at`. Raises InboxUnusable
+        if the job table is missing.
         """
         cursor = cursor_of(conn)
         try:
@@ -143,7 +144,11 @@ def missing(table: str) -> InboxUnusable:
 
 
 def columns(consumer: str, events: Sequence[Event], jobs: Sequence[Job] | None = None) -> dict[str, object]:
-    """Return the parameters of `durable_enqueue`: one list for each column."""
+    """Return the parameters of the statement that inserts events as jobs: one list for each column.
+
+    `jobs`, if given, has one Job per event and supplies its priority and `run_at`. Otherwise every job has
+    priority 0 and is due at once.
+    """
     rows = [row(consumer, event, _NO_FAILURES, "") for event in events]
     return {
         "consumer": consumer,

@@ -29,9 +29,10 @@ SORT_AT_ONCE: Final = 2000
 
 @dataclass(frozen=True, slots=True)
 class JobPlacement:
-    """The positions of new jobs that become the head of their key's queue, and of those that must wait.
+    """Which new jobs are first in their key's queue (`heads`), and which must wait (`behind`).
 
-    Jobs in neither list stay in the state `new`.
+    Both lists hold values of the job table's `position` column. A job in neither list stays in the state
+    `new` and is examined again later.
     """
 
     heads: list[int]
@@ -44,6 +45,9 @@ def place_jobs(new: Sequence[tuple[int, bytes]], heads: dict[bytes, int], locked
     `new` holds (position, queue) pairs sorted by position. `heads` maps each queue to the position of its
     current head. `locked` holds the heads that this transaction has locked, which no worker can finish before
     it commits.
+
+    If a queue's head is not in `locked`, its new jobs are left out of the result. A worker may be finishing
+    that head right now, and would not see that they wait for it.
     """
     made: dict[bytes, int] = {}
     behind: list[int] = []

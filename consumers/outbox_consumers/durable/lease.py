@@ -197,7 +197,10 @@ class LeaseRenewal:
             raise
 
     def _release_others(self, conn: psycopg.Connection[Any], worker: int) -> None:
-        """Return the worker's unstarted jobs to the queue and mark its handled jobs as done."""
+        """Return the worker's unstarted jobs to the queue and mark its handled jobs as done.
+
+        This is called while a slow handler keeps the worker busy, so that these jobs need not wait for it.
+        """
         waiting, handled = self._jobs.take_waiting(), self._jobs.take_handled()
         with conn.transaction():
             if waiting:

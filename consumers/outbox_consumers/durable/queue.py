@@ -1,11 +1,12 @@
 """A worker's operations on the job queue.
 
-No method commits. Changes to a leased job require the worker's lease and the job's fencing token.
+No method commits. A leased job is changed only if its row still has the worker's id and the same fencing
+token, a number that grows each time the job is taken. So a worker cannot change a job that it has lost.
 
 States of a job:
 
-ready      may be taken                      waiting    behind the head of its queue
-leased     taken by a worker                 new        has a key, not yet sorted into its queue
+ready      may be taken                      waiting    behind an earlier job with the same key
+leased     taken by a worker                 new        has a key, not yet placed in that key's queue
 later      not due yet                       done/dead  finished, but kept
 """
 

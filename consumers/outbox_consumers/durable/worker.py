@@ -188,7 +188,10 @@ class JobWorker(RegisteredWorker):
         self._redo_alone()
 
     def _flush_handled(self) -> None:
-        """Mark jobs whose handlers wrote nothing as done. Must not be called in the shared transaction."""
+        """Mark the jobs whose handlers wrote nothing as done, and commit.
+
+        Do not call this while `together=True` handlers have uncommitted writes: it would commit them too.
+        """
         jobs, self._handled_count = self._jobs.take_handled(), 0
         if not jobs:
             return
@@ -213,10 +216,10 @@ class JobWorker(RegisteredWorker):
             self._flush_handled()
 
     def _redo_alone(self) -> None:
-        """Roll back the shared transaction and handle its jobs again, one by one.
+        """Roll back the transaction that several jobs share, and handle each job again in its own.
 
-        This is safe even if the shared transaction did commit: the jobs are then already marked as done, so
-        the repeated writes are rolled back.
+        This is safe even if a COMMIT that seemed to fail took effect. The jobs are then already done. Marking
+        one as done again matches no row, so the worker rolls back the repeated writes.
         """
         self._session.rollback()
         self._group, jobs = [], self._group
@@ -288,9 +291,10 @@ class JobWorker(RegisteredWorker):
         return dead
 
     def _record_outcome(self, job: LeasedJob, record: Callable[[LazyConnection], bool]) -> None:
-        """Record a job's outcome in a transaction of its own.
+        """Call `record` to write a job's outcome, and commit.
 
-        If the database fails, the job stays leased until its lease expires.
+        `record` returns whether this worker still held the job. A database error is logged, not raised. The
+        job then stays leased until this worker's lease ends.
         """
         try:
             still_held = record(self._session.connection())
@@ -311,7 +315,10 @@ class JobWorker(RegisteredWorker):
         self._give_back([job], UNKNOWN_SECONDS)
 
     def _give_back(self, jobs: Sequence[LeasedJob], delay: float = 0) -> None:
-        """Release jobs and commit. Must not be called in the shared transaction."""
+        """Release jobs so that any worker can take them after `delay` seconds, and commit.
+
+        Do not call this while `together=True` handlers have uncommitted writes: it would commit them too.
+        """
         if not jobs or not self._worker_id:
             return
         try:
@@ -330,7 +337,11 @@ class JobWorker(RegisteredWorker):
             self._counters.fenced += jobs
 
     def _adapt_take_size(self, jobs: int, seconds: float) -> None:
-        """Adapt how many jobs to take at once, so that jobs do not wait long in a busy worker."""
+        """Choose how many jobs to take next, given that the last `jobs` jobs took `seconds`.
+
+        A job that is taken cannot go to an idle worker. So the number shrinks if the jobs took longer than
+        TAKE_SECONDS. It doubles, up to MAX_TAKE, if a full batch was finished in time.
+        """
         if seconds > TAKE_SECONDS:
             self._take_size = max(1, int(jobs * TAKE_SECONDS / (2 * seconds)))
         elif jobs >= self._take_size:

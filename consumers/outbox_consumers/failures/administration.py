@@ -76,6 +76,6 @@ def discard(conn: psycopg.Connection[Any], found: Sequence[dict[str, Any]], tabl
 
 
 def _positions(found: Sequence[dict[str, Any]]) -> tuple[list[int], list[int]]:
-    """Return the positions of the dead letters and of the dead jobs."""
+    """Split entries into dead letters and dead jobs, and return the row ids (`position`) of each kind."""
     letters = [one["position"] for one in found if one["kind"] == EVENT]
     return letters, [one["position"] for one in found if one["kind"] == JOB]

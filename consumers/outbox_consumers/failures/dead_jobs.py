@@ -46,7 +46,10 @@ def dead_job(found: dict[str, Any], layout: RecordLayout | None) -> DeadJob:
 def find(
     conn: psycopg.Connection[Any], wanted: DeadLetterFilter, table: str, *, whole: bool = True
 ) -> list[dict[str, Any]]:
-    """Read dead jobs in the order in which they died, with the same columns as dead letters."""
+    """Read dead jobs in the order in which they died, with the same columns as dead letters.
+
+    If `whole` is false, payloads and headers are left out, and very long keys and types are truncated.
+    """
     cursor = psycopg.Cursor(conn, row_factory=dict_row)
     after_time = EPOCH + timedelta(microseconds=wanted.after.job_microseconds)
     values = values_of(wanted) | {"whole": whole, "after": wanted.after.job, "after_time": after_time}

@@ -232,7 +232,12 @@ def _bytes(value: object) -> bytes | None:
 
 @dataclass(frozen=True, slots=True)
 class ListCursor:
-    """A pagination cursor: the last dead letter listed, the last dead job, and the time that job died."""
+    """Where the next page of a listing of dead letters and dead jobs begins.
+
+    They are in two tables, so the cursor marks a place in each. `letter` and `job` are the row ids
+    (`position`) of the last ones listed. Jobs are sorted by the time they died, so `job_microseconds` holds
+    that time for `job`.
+    """
 
     letter: int = 0
     job: int = 0

@@ -43,9 +43,10 @@ class ParkedEvent:
 
 
 def queue_of(event: Event) -> bytes:
-    """Return an event's queue name, built from its topic and key.
+    """Return the name of the queue in which a parked event waits. There is one queue per topic and key.
 
-    An event without a key has a queue to itself. `redrive_dead_letters.sql` builds the same names.
+    An event without a key has a queue to itself. Keep this in step with `redrive_dead_letters.sql`, which
+    builds the same names in SQL.
     """
     key = event.raw_key
     if key is None:
@@ -78,8 +79,9 @@ class Parked:
     def read_queues(self, cursor: psycopg.Cursor[Any]) -> None:
         """Reload `queues`, the names of the per-aggregate queues that contain parked events.
 
-        After a rebalance or a failure, claim the events first and then call this method. The partition's
-        previous owner may have parked earlier events while the claim was waiting for its transaction.
+        After a rebalance or a failure, call this after claiming the events, not before. The partition's
+        previous owner may still be parking some of them. The claim waits for that transaction to end, so only
+        a later read is sure to see what it parked.
         """
         self.queues = {queue for (queue,) in cursor.execute(self._queues, {"consumer": self._consumer})}
 

@@ -64,7 +64,11 @@ class ProcessCrashes:
             self._uncleared.clear()
 
     def find_crashed(self, conn: psycopg.Connection[Any]) -> None:
-        """Delete the rows of crashed processes and, if any exist, mark the next batch as suspect."""
+        """Look for crashed processes of this consumer, and delete their registrations.
+
+        If there was one, an event of the next batch may have caused the crash. `suspects` is then set to the
+        batch size, so that the loop handles that many events one by one.
+        """
         if self._disabled:
             return
         crashed = self._run(conn, "remove_crashed_members", member=self._member).fetchall()

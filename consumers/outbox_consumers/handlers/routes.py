@@ -61,11 +61,17 @@ class Route:
         """Update the estimated duration of a handler call.
 
         A longer call replaces the estimate; a shorter call lowers it by at most 10 %.
+
+        Job workers use the estimate to batch the commits of quick handlers only.
         """
         self.seconds = seconds if self.seconds == _NOT_CALLED else max(seconds, 0.9 * self.seconds)
 
     def gives_up(self, attempts: int, retry: RetryStrategy) -> bool:
-        """Return whether a Consumer should stop retrying after `attempts` failures."""
+        """Return whether a Consumer should stop retrying after `attempts` failures.
+
+        With on_failure="block" it never stops. Otherwise the limit is `retry.max_attempts`. If that is None,
+        "dead_letter" and "stop" use DEFAULT_ATTEMPTS, and "park" has no limit.
+        """
         if self.on_failure in ("dead_letter", "stop") and retry.max_attempts is None:
             return attempts >= DEFAULT_ATTEMPTS
         return self.on_failure != "block" and retry.exhausted(attempts)
@@ -85,7 +91,10 @@ class Upcasts:
         registered[from_version] = function
 
     def of(self, event_type: str) -> Mapping[int, Upcast]:
-        """Return a live mapping from source version to upcast function for an event type."""
+        """Return an event type's upcast functions, keyed by the payload version that each converts from.
+
+        The mapping is not a copy, so upcasts that are registered later appear in it.
+        """
         return self._by_type.setdefault(event_type, {})
 
 
@@ -203,7 +212,10 @@ REJECT_UNREADABLE: Final = Route("", _reject_unreadable)
 
 
 def _check_signature(function: Callable[..., object], second: str) -> None:
-    """Raise UsageError unless the function can be called with two arguments, `conn` and `second`."""
+    """Raise UsageError unless the function can be called with two positional arguments.
+
+    `second` is the name that the error suggests for the second parameter, such as "event".
+    """
     name = getattr(function, "__name__", repr(function))
     if not callable(function):
         raise UsageError(f"{name} is not a function")

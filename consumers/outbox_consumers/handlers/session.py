@@ -100,7 +100,10 @@ class ConsumerSession:
         return self._conn
 
     def begin(self) -> psycopg.Cursor[Any]:
-        """Begin a transaction and return a cursor in it, without the checks of HandlerCursor."""
+        """Begin a transaction and return a cursor for the consumer's own statements.
+
+        Unlike the cursors that handlers get, this one does not refuse COMMIT or ROLLBACK.
+        """
         cursor = cursor_of(self.connection())
         self._database.begin(cursor)
         return cursor

@@ -244,10 +244,11 @@ def _begin(cursor: psycopg.Cursor[Any]) -> None:
 class Inbox:
     """Claims events in the inbox table for one consumer.
 
-    There are two claim statements. The fast statement avoids speculative insertion and costs PostgreSQL half
-    as much, but fails on a duplicate. The careful statement tolerates duplicates and returns the new ids. It
-    is used while `careful` is true. The flag is set when a duplicate is found, and by the caller after a
-    rebalance, when Kafka redelivers records. A batch without duplicates clears the flag.
+    There are two claim statements. A plain INSERT fails on a duplicate. An INSERT with ON CONFLICT skips
+    duplicates and returns the new ids, but costs PostgreSQL twice as much.
+
+    The second one is used while `careful` is true. The flag is set at the start, when a duplicate is found,
+    and by the caller after a rebalance, when Kafka redelivers records. A batch without duplicates clears it.
     """
 
     def __init__(
@@ -283,7 +284,7 @@ class Inbox:
         return first_occurrences(events, {row[0] for row in cursor})
 
     def give_back(self, cursor: psycopg.Cursor[Any], events: Sequence[Event]) -> None:
-        """Release the claims of events that were not handled."""
+        """Delete the ids of claimed but unhandled events from the inbox, so they can be claimed again."""
         cursor.execute(self._give_back, self._values(events))
 
     def _values(self, events: Sequence[Event]) -> dict[str, object]:

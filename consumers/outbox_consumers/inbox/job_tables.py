@@ -79,7 +79,11 @@ def index_names(table: str) -> tuple[str, ...]:
 
 
 def index_name(table: str, suffix: str) -> str:
-    """Return the name of an index that belongs to an inbox. `suffix` has at most 22 bytes."""
+    """Return an index name of the form `<table>_<suffix>`, without the table's schema.
+
+    PostgreSQL limits names to 63 bytes. A long table name is therefore shortened with a hash, and `suffix`
+    must not exceed 22 bytes.
+    """
     base = table.split(".", 1)[-1]
     if len(base.encode()) > _MAX_BASE_BYTES:
         base = f"{base[:10]}_{hashlib.sha256(base.encode()).hexdigest()[:16]}"

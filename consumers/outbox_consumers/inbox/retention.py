@@ -112,7 +112,11 @@ def partitions(conn: psycopg.Connection[Any], table: str) -> tuple[Partition, ..
 
 
 def window_start(conn: psycopg.Connection[Any], table: str) -> bytes:
-    """Return the id below which inbox partitions have been dropped, or empty bytes if none were dropped."""
+    """Return the UUIDv7, as bytes, below which the inbox no longer remembers handled events.
+
+    UUIDv7 values sort by time, so this bound rises whenever old daily partitions are dropped. Returns empty
+    bytes if none has been dropped yet.
+    """
     cursor = psycopg.Cursor(conn, row_factory=tuple_row)
     row = cursor.execute(sql.compose("read_window", journal=sql.journal(table)), binary=True).fetchone()
     return bytes(row[0]) if row and row[0] else b""
@@ -164,7 +168,10 @@ def _bounded(conn: psycopg.Connection[Any], lock_seconds: float) -> Iterator[Non
 
 
 def _drop(conn: psycopg.Connection[Any], table: str, old: Sequence[Partition], before: UUID) -> None:
-    """Drop partitions and record that in the journal, so that no consumer treats their events as new."""
+    """Drop the `old` partitions, and note in the journal table that the ids below `before` are gone.
+
+    Consumers read that note. Without it, they would take a redelivered old event for a new one.
+    """
     schema = table.rpartition(".")[0]
     for partition in old:
         name = f"{schema}.{partition.name}" if schema else partition.name

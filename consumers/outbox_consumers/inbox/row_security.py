@@ -25,7 +25,11 @@ _JOB_SUFFIXES: Final = ("_job", "_worker")
 
 
 def steps(table: str, roles: Sequence[str], consumers: Sequence[str], *, jobs: bool) -> tuple[Step, ...]:
-    """List the steps that restrict each role to `consumers`, replacing its earlier restriction."""
+    """Return the DDL steps that let each role access only the rows of `consumers`.
+
+    They replace the role's earlier restriction. If `jobs` is true, they also cover the tables of the job
+    queue. If `consumers` is empty, there are no steps.
+    """
     if not consumers:
         return ()
     names = SQL(", ").join(map(Literal, consumers))

@@ -32,7 +32,11 @@ class Step:
 def steps(
     table: str = DEFAULT_TABLE, roles: Sequence[str] = (), today: date | None = None
 ) -> tuple[Step, ...]:
-    """Return the idempotent steps that create the inbox, in order."""
+    """Return the idempotent steps that create the inbox, in order.
+
+    `roles` are granted the rights that a consumer needs. Daily partitions are created from the day before
+    `today` until `today` + AHEAD.
+    """
     today = today or datetime.now(UTC).date()
     days = [today + timedelta(days=n) for n in range(-1, AHEAD.days + 1)]
     parts = sql.tables(table)

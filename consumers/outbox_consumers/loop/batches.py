@@ -142,7 +142,11 @@ class Batches:
             raise
 
     def _remove_stale(self, events: Sequence[Event]) -> tuple[Sequence[Event], int]:
-        """Skip or dead-letter stale events, and return the other events and the number skipped."""
+        """Filter out events so old that the inbox cannot tell whether they were handled.
+
+        The consumer's `stale` setting decides whether they are skipped, made dead letters or handled anyway.
+        Returns the events to handle and the number skipped.
+        """
         if self._clock() >= self._window_at:
             self._transaction.read_window()
             self._window_at = self._clock() + WINDOW_SECONDS

@@ -52,9 +52,11 @@ class RecordBatch:
 
 @dataclass(slots=True)
 class RecordsSeen:
-    """Observations about record types and ids since the consumer started, used for checks and warnings.
+    """What the consumer has seen in records since it started, used for checks and warnings.
 
-    `derived` becomes true at the first id that is not a UUID.
+    `typed` becomes true at the first record with an event type, and `derived` at the first id that is not a
+    UUID. `untyped_topics` are the topics that had a record without a type. `highest` tracks each partition's
+    highest numeric id, and `falling` holds the partitions in which a lower one followed.
     """
 
     typed: bool = False
@@ -147,7 +149,11 @@ class EventReader:
         return headers is not None and type_of(headers, self._naming) is None
 
     def split_stale(self, events: Sequence[Event]) -> tuple[list[Event], list[Event]]:
-        """Apply the `stale` policy, and return the events to handle and the events to reject."""
+        """Return (events to handle, events to reject because they are stale).
+
+        A stale event is so old that the inbox cannot tell whether it was handled. The consumer's `stale`
+        setting decides whether it is handled, rejected or skipped. A skipped event is in neither list.
+        """
         current, rejected = [], []
         for event in events:
             if self._routes.trusts_stale or not is_stale(event.packed_id, self._window):
@@ -171,10 +177,11 @@ class EventReader:
         return True
 
     def _read_foreign(self, message: Message, place: int, events: list[Event]) -> Message | None:
-        """Read a record that the fast path in `read` cannot handle, and append any event to `events`.
+        """Read a record that `read` cannot handle itself, and append its event, if any, to `events`.
 
-        This covers records with a non-native layout and event types without a handler. Returns the record if
-        it has no type and must not be skipped silently, otherwise None.
+        Such a record has other headers than this project's outbox writes, or a type without a handler.
+        `place` is its index in the batch. Returns the record if it has no type and that may be a reason to
+        stop the consumer, otherwise None.
         """
         headers = read_headers(message)
         kind = None if headers is None else type_of(headers, self._naming)

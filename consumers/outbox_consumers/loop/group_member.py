@@ -280,7 +280,8 @@ class GroupMember:
     def _request_commit(self, client: Consumer) -> None:
         """Request an offset commit, at most once every COMMIT_REQUEST_SECONDS.
 
-        The broker rejects the commit if it has replaced this member.
+        This tests whether the member still belongs to the group: the broker rejects the commit of a member
+        that it has replaced.
         """
         if self._clock() < self._request_at:
             return

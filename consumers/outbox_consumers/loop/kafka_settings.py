@@ -83,10 +83,12 @@ def checked(
 ) -> dict[str, Any]:
     """Validate the caller's Kafka properties and return them merged with the default and fixed values.
 
-    `patterns` is true if topics are given as regular expressions: new topics are then found within seconds.
+    `name` is the default group.id, and `start` the default auto.offset.reset. `batch_size` sizes the prefetch
+    queue. Set `patterns` if topics are given as regular expressions: the client then looks for new topics
+    every few seconds.
 
-    Raises RefusedSetting for a value that would lose, skip or repeat events, UsageError for one that
-    cannot work.
+    Raises RefusedSetting for a value that would lose, skip or repeat events, UsageError for one that cannot
+    work.
     """
     given = dict(kafka)
     if not given.get("bootstrap.servers"):

@@ -1,13 +1,13 @@
 """The loop of a consumer: fetch records, apply them, store their offsets, hold failed records.
 
-    records of a held partition ---------------> its backlog, in order, until the first one is due
+    records of a partition that waits for a retry ---------> kept in memory, in order, until the retry
     all others: one transaction for the batch --succeeds--> store offsets
                                  |fails
                                  v
     halves of the batch, down to single records --succeeds--> store offsets
                                  |fails
                                  v
-    retry later (the partition is held), park, dead letter or stop: see `failures`
+    retry later (the partition waits), park, dead letter or stop: see `failures`
 
 The loop keeps polling Kafka during retry delays. Records that are waiting for a retry are held in an
 in-memory backlog.
@@ -126,7 +126,10 @@ class Loop:
             self._session.close()
 
     def _prepare(self, stopping: Callable[[], bool]) -> None:
-        """Read the inbox's retention window and detect crashed processes, retrying during an outage."""
+        """Read how far back the inbox remembers ids, and look for crashed processes of this consumer.
+
+        While the database is unreachable, this is retried until `stopping` returns true.
+        """
         while not stopping():
             try:
                 self._transaction.read_window()
@@ -192,6 +195,8 @@ class Loop:
 
         Returns None on success, otherwise the Failure. After a process crash, a batch with events that may
         have caused the crash fails immediately, so that the caller tries them individually.
+
+        Once `late()` returns true, the work so far is committed and the other records are kept for later.
         """
         batch = self._reader.read(messages)
         if batch.events:

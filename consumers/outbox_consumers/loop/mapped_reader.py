@@ -90,7 +90,8 @@ class MappedReader(EventReader):
     def _has_type(self, event: Event) -> bool:
         """Return whether a record has an event type.
 
-        A topic name used as the fallback for a missing type counts only if a handler is registered for it.
+        A layout may fall back to the topic name when a record's type is missing. Every record would then seem
+        to have a type. So such a name counts only if a handler is registered for it.
         """
         kind = event.raw_type
         if kind is None or kind in self._routes.by_type:

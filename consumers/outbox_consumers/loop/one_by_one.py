@@ -126,9 +126,10 @@ class OneByOne:
         return False
 
     def _move(self, event: Event, failure: Failure, history: FailureHistory, delay: float) -> bool:
-        """Park or dead-letter the event, or raise Stopped, according to `destination`.
+        """Park a failed event, make it a dead letter, or raise Stopped, as the failure policy requires.
 
-        Returns False if the event should be retried from the backlog instead.
+        A parked event is retried after `delay` seconds. Returns False, and does nothing, if the event should
+        instead stay in memory and be retried while its partition waits.
         """
         route: Route = event._route
         exhausted = route.gives_up(history.attempts, self._strategy)

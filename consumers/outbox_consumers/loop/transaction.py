@@ -47,7 +47,8 @@ class Stores:
 class EventTransaction:
     """Applies events through their handlers. Every method ends its transaction before it returns.
 
-    Claims and handler writes are committed atomically, and every commit is verified.
+    An event's claim and its handler's writes are committed together. Each commit is checked, because
+    PostgreSQL silently turns the COMMIT of a failed transaction into a ROLLBACK.
     """
 
     def __init__(
@@ -63,11 +64,14 @@ class EventTransaction:
         self.pipelines = True  # False: handlers of a batch wait for each statement's result
 
     def expect_duplicates(self) -> None:
-        """Use the duplicate-tolerant claim next, since Kafka redelivers after a rebalance or a failure."""
+        """Make the next claim use the slower INSERT, which skips duplicates instead of failing on them.
+
+        Call this after a rebalance or a failure, when events may arrive a second time.
+        """
         self._claims.careful = True
 
     def read_window(self) -> None:
-        """Load the lowest id that the inbox retains and pass it to the event reader."""
+        """Tell the event reader the oldest UUIDv7 that the inbox can still recognise as a duplicate."""
         self._reader.forget_below(self._stores.window(self._session.connection()))
 
     def apply_batch(self, events: Sequence[Event], late: Callable[[], bool]) -> int | None:
@@ -99,8 +103,9 @@ class EventTransaction:
     def apply_one(self, event: Event, history: FailureHistory) -> Outcome:
         """Claim and handle one event in its own transaction.
 
-        Pipeline mode is not used, so any error can be attributed to this event. On Reject, the event becomes
-        a dead letter. Any other error rolls the transaction back and is re-raised.
+        The handler runs without psycopg's pipeline mode, so an error is raised at the statement that caused
+        it. On Reject, the event becomes a dead letter, which includes the earlier failures in `history`. Any
+        other error rolls the transaction back and is re-raised.
         """
         self._counters.singles += 1
         try:
@@ -208,9 +213,10 @@ class EventTransaction:
     def _park_behind(
         self, cursor: psycopg.Cursor[Any], waiting: Sequence[Event], cut: int | None
     ) -> Sequence[Event]:
-        """Park and return the `waiting` events that precede record index `cut` (all if `cut` is None).
+        """Park events whose aggregate already has a parked event, and return those that were parked.
 
-        The claims of the remaining events are released.
+        If the batch was ended early, `cut` is the index of its first unprocessed record. Events from there on
+        are not parked. Their claims are released, so that they can be processed later.
         """
         done = [event for event in waiting if cut is None or event._place < cut]
         left = waiting[len(done) :]

@@ -39,9 +39,10 @@ MAX_RESTART_PAUSE: Final = 30.0
 
 @dataclass(frozen=True, slots=True)
 class Role:
-    """The work of one process. `run(name)` blocks until `stop` is called.
+    """What one process does, for example run a consumer or a job worker.
 
-    The process's HTTP port serves the health and metrics of `shown`.
+    `run` takes the name of the process and blocks until `stop` is called. `shown` supplies the health and
+    metrics that the process serves over HTTP.
     """
 
     run: Callable[[str], None]
@@ -89,9 +90,8 @@ class Fleet:
     def run(self, stop: threading.Event) -> None:
         """Run until `stop` is set or SIGTERM or SIGINT arrives, then stop all processes.
 
-        Raises Failed if a child reports a fatal error. An unreachable server is not fatal for a child that
-        has already been restarted. That child is restarted again later, since the other children are also
-        waiting for the server.
+        Raises Failed if a child reports a fatal error. An unreachable server is fatal only at a child's first
+        start. After a restart it counts as a temporary outage, and the child is started again later.
         """
         supervisor = Supervisor(
             list(self._places),
@@ -106,7 +106,11 @@ class Fleet:
             supervisor.run(stop.is_set)
 
     def target(self, place: str, channel: Connection) -> tuple[Callable[..., object], tuple[object, ...]]:
-        """Name the next child process for the role `place` and return its entry function and arguments."""
+        """Return the function and arguments with which the supervisor starts a child process.
+
+        `place` names the role that the child will run. Each start gets a new process name. The child reports
+        its error, if any, through `channel`.
+        """
         self._count += 1
         member = self._places[place]
         member.name = f"{self._run}/{place}.{self._count}"

@@ -25,7 +25,11 @@ class MappedEvent(Event):
     __slots__ = ("_fields", "_raw_key", "error")
 
     def __init__(self, message: Message, layout: RecordLayout) -> None:
-        """Wrap a record. The caller must then call `identify`, `fail` or `restore`."""
+        """Wrap a record without reading its id and type.
+
+        The caller must set them next: `identify` reads them from the record, `restore` takes them from a
+        table row, and `fail` marks the record as unreadable.
+        """
         self.message = message
         self.error: Exception | None = None
         self._fields = RecordFields(message, layout)

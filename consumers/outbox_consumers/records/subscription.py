@@ -30,8 +30,11 @@ class Subscription:
     def inbox_ids(self, message: Message) -> tuple[bytes, ...]:
         """Return the ids under which the inbox may store this record; empty if the consumer skips it.
 
-        Once the record is handled, the inbox holds one of these ids. A record is never skipped for lacking a
-        type. Raises the same errors as `read_event`.
+        Usually there is one id. A non-UUID id on a topic listed in `unscoped` has a second form, the one that
+        earlier versions of this package stored. Once the record is handled, the inbox holds one of the two.
+
+        A record without a type does not count as skipped here. Errors of the layout's decoders propagate,
+        unless they indicate a malformed record.
         """
         topic = message.topic() or ""
         if self.topics and not includes_topic(self.topics, topic):

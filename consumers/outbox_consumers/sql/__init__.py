@@ -10,7 +10,11 @@ from outbox_connectors.clients import statements
 
 
 def get(name: str, server_major: int = 0) -> LiteralString:
-    """Read the statement `name` in the newest variant that the server version supports."""
+    """Return the text of the SQL statement `name`.
+
+    If it has variants for several PostgreSQL versions, the newest one that runs on the major version
+    `server_major` is chosen.
+    """
     return statements.read(__name__, name, server_major)
 
 
@@ -40,7 +44,7 @@ def parked(inbox: str) -> sql.Identifier:
 
 
 def journal(inbox: str) -> sql.Identifier:
-    """Quote the name of an inbox's journal of deletions."""
+    """Quote the name of the table that logs an inbox's dropped partitions and manually deleted claims."""
     return table(f"{inbox}_journal")
 
 

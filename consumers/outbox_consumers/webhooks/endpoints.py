@@ -144,7 +144,8 @@ class Endpoints:
     ) -> list[dict[str, Any]]:
         """Return an endpoint's logged delivery attempts, newest first.
 
-        To fetch the next page, pass the `position` of the last returned row as `before`.
+        `event_id` selects the attempts of one event. `failed=True` leaves out successful attempts. To fetch
+        the next page, pass the `position` of the last returned row as `before`.
         """
         wanted = {"event_id": event_id, "failed": failed, "before": before, "limit": limit}
         found = self._execute("webhook_read_attempts", name=name, **wanted).fetchall()

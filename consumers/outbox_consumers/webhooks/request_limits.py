@@ -14,9 +14,12 @@ RESERVED: Final = 64  # for endpoints without a request in progress
 class RequestLimits:
     """Adaptive limits on the number of concurrent requests per endpoint.
 
-    Each success raises an endpoint's limit by one and each failure halves it, so a hanging endpoint is soon
-    down to one connection. The limit is capped at half of TOTAL_LIMIT divided by the number of busy
-    endpoints. If many of them hang at once, RESERVED requests remain available to the others.
+    An endpoint starts with a limit of one request. Each success adds one, up to `highest`. Each failure
+    halves the limit, so a hanging endpoint is soon down to one connection.
+
+    The busy endpoints also share half of TOTAL_LIMIT equally: with 8 of them, each gets at most 32 requests.
+    When the total nears TOTAL_LIMIT, only endpoints without a request in progress may start one. This keeps
+    RESERVED requests available to them, even if many others hang.
     """
 
     def __init__(self, highest: int) -> None:

@@ -68,7 +68,8 @@ def signed_headers(keys: Sequence[bytes], event_id: str, now: float, body: bytes
 def signing_key(secret: str, where: str = "") -> bytes:
     """Decode a `whsec_...` secret into its key bytes.
 
-    Raises UsageError if the secret is malformed. The error message never contains the secret.
+    Raises UsageError if the secret is malformed. The error names `where` as the secret's origin, and never
+    contains the secret itself.
     """
     before, _, encoded = secret.strip().partition(SECRET_PREFIX)
     with suppress(ValueError):

@@ -112,8 +112,8 @@ def adopt(
 def observed_definition(invocation: Invocation, *, reads_rows: bool) -> Definition:
     """Derive a definition from the connector given with --connector, keeping any unsafe settings.
 
-    Set `reads_rows` if the command reads the outbox table. The table's owner is then not trusted
-    automatically, because reading rows could execute code that the owner controls.
+    The definition normally marks the owner of the outbox table as trusted. Set `reads_rows` to prevent that
+    if the command reads the table: a query could run the owner's code with this session's privileges.
     """
     access = _access(invocation.url, None, None)
     with ConnectClient(access.connect) as client:

@@ -263,7 +263,12 @@ def _refuse_to_replace(
     *,
     from_file: bool,
 ) -> None:
-    """Raise Refused if a working connector would get a configuration that may not work."""
+    """Raise Refused if replacing the configuration `before` with `wanted` could break a working connector.
+
+    That is the case if `wanted` has critical findings or changes the source or the record format. For the
+    pipeline's own connector, the table and publication are checked too, unless `from_file` says that `wanted`
+    came from a JSON file.
+    """
     if not registration.is_working(target.status()):
         return
     definition = None if from_file else target.definition

@@ -149,10 +149,10 @@ def _confirmed(
 
 
 def _remember(target: Target, positions: Positions, change: str, skipped: int | None) -> None:
-    """Record an offset change in the gap table, which tracks possibly skipped events.
+    """Record an offset change in `<outbox>_gap`, the table of periods with possibly skipped events.
 
-    `skipped` is the number of rows skipped, or None if unknown. If it is 0, the gap is stored as already
-    closed. Does nothing unless the connector uses the definition's slot.
+    `skipped` is the number of rows skipped, or None if unknown. If it is 0, the entry is stored as resolved,
+    so it causes no warning. Does nothing unless the connector uses the definition's slot.
     """
     definition = target.definition
     if definition is None or positions.slot_name != definition.postgres.slot:

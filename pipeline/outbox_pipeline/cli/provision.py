@@ -45,8 +45,9 @@ def systems(
 ) -> Iterator[tuple[psycopg.Connection[TupleRow], ConnectClient]]:
     """Yield an admin connection to PostgreSQL and a lazily connecting Kafka Connect client.
 
-    `only_look` skips the check for untrusted roles (see `postgres.as_admin`). Errors from psycopg are
-    converted to Unreachable or Failed.
+    Raises Refused if using the outbox's tables could run an untrusted role's code, such as a trigger. Set
+    `only_look` to skip that check if the command reads only catalogs. Errors from psycopg are converted to
+    Unreachable or Failed.
     """
     database = definition.postgres.connector.database
     try:

@@ -109,7 +109,8 @@ def _send_elsewhere(
 ) -> int:
     """Insert an event into an outbox table with a custom column layout, and print the row.
 
-    Raises Refused if a NOT NULL column has no default and the event provides no value for it.
+    `own_id` means that the user gave --id, which raises UsageError if the table's ids are numbers. Raises
+    Refused if a NOT NULL column has no default and the event provides no value for it.
     """
     with postgres.as_admin(definition, "outboxctl send") as conn:
         shape = outbox_shape.read(conn, definition.outbox)
@@ -135,9 +136,10 @@ def _send_elsewhere(
 def _elsewhere(
     conn: psycopg.Connection[TupleRow], definition: Definition, shape: OutboxShape, *, own_id: bool
 ) -> OutboxTable:
-    """Map the event's fields to the columns of an existing table.
+    """Map the event's fields to the columns of an outbox table with a custom column layout.
 
-    Leaves out a numeric id, which the database generates.
+    A numeric id is left out, because the database generates it. `own_id` means that the user gave --id, which
+    raises UsageError for such a table. Raises Refused if a NOT NULL column would get no value.
     """
     fields = {one.name: shape.columns[one.name] for one in WRITTEN if one.name in shape.columns}
     if shape.id_kind is IdKind.NUMBER:

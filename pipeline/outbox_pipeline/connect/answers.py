@@ -202,9 +202,10 @@ def status(body: Mapping[str, Any]) -> ConnectorStatus:
 
 
 def source_offset(body: Mapping[str, Any], server: str) -> SourceOffset | None:
-    """Return the offset of `server` (topic.prefix) from `GET /connectors/X/offsets`.
+    """Parse `GET /connectors/X/offsets`, and return the offset stored for `server`, or None.
 
-    Connect also lists unused partitions, such as one created by a PATCH with a wrong name.
+    `server` is the connector's `topic.prefix`. Entries under other names are ignored. A PATCH request with a
+    mistyped name, for example, leaves such an entry behind.
     """
     entries: Sequence[Mapping[str, Any]] = body.get("offsets", ())
     for entry in entries:

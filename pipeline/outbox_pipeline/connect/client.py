@@ -117,17 +117,20 @@ class ConnectClient:
     # One connector
 
     def config(self, name: str) -> dict[str, str] | None:
-        """Read a connector's effective configuration; None if the connector does not exist.
+        """Read a connector's configuration for comparison with the definition; None if it does not exist.
 
-        Properties listed in `connect.keep` are replaced by their effective values (see `kept_properties`).
+        Only properties listed in `connect.keep` differ from what Connect stores. Those that are unset or hold
+        a `${...}` reference get their value from the definition. Plain-text secrets listed there are omitted.
         """
         stored = self.stored_config(name)
         return None if stored is None else kept_properties.effective(stored, self._keep.get(name, {}))
 
     def to_store(self, name: str, rendered: Mapping[str, str]) -> dict[str, str]:
-        """Apply `connect.keep` to a rendered configuration and return the properties to send to Connect.
+        """Convert a configuration generated from the definition to the properties to send to Connect.
 
-        Raises Failed if Connect no longer stores a secret that `connect.keep` lists.
+        Properties listed in `connect.keep` get back the form they had before the connector was adopted:
+        unset, a `${...}` reference, or a plain-text secret. Such a secret is copied from the registered
+        connector. Raises Failed if Connect no longer stores it.
         """
         keep = self._keep.get(name, {})
         return kept_properties.to_store(rendered, keep, (self.stored_config(name) if keep else None) or {})

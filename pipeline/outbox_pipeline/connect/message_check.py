@@ -52,7 +52,7 @@ class MessageCheck:
     def why_not(self, prefix: str, *, only_ours: bool = False) -> str:
         """Return the reason not to write a logical message with this prefix now, or "" if there is none.
 
-        With `only_ours`, even a harmless message is rejected unless `apply` created the connector.
+        With `only_ours`, a reason is also returned if `outboxctl apply` did not create the connector.
         """
         self._look()
         if not self._seen:
@@ -97,7 +97,11 @@ class MessageCheck:
 def why_not(
     definition: Definition, prefix: str, *, client: ConnectClient | None = None, only_ours: bool = False
 ) -> str:
-    """Return the reason not to write a logical message with this prefix now, or "" if there is none."""
+    """Return the reason not to write a logical message with this prefix now, or "" if there is none.
+
+    With `only_ours`, a reason is also returned if `outboxctl apply` did not create the connector. Without
+    `client`, a temporary session with Connect is used.
+    """
     check = MessageCheck(definition, client)
     try:
         return check.why_not(prefix, only_ours=only_ours)
@@ -119,7 +123,10 @@ def why_harmful(definition: Definition, prefix: str) -> str:
 
 
 def refuse(definition: Definition, prefix: str, what: str) -> None:
-    """Raise Refused if a message with this prefix could stop the connector."""
+    """Raise Refused if a logical message with this prefix could stop the connector.
+
+    `what` names the message in the error text, for example "the cutover".
+    """
     if reason := why_harmful(definition, prefix):
         raise Refused(
             f"{what} was not written: {reason}",

@@ -109,10 +109,11 @@ def read(
 
 
 def is_diverged(conn: psycopg.Connection[Any], offset: SourceOffset | None, known: Collection[int]) -> bool:
-    """Return whether the stored offset is known to come from the WAL history before a restore or failover.
+    """Return whether the stored offset is known to point into WAL that a restore or failover discarded.
 
-    This is the case if the offset is listed in `known`, or if its commit time contradicts the server's last
-    checkpoint. The check works even if the new WAL has grown past the offset.
+    `known` lists positions already identified as such. Other offsets are compared with the server's last
+    checkpoint. WAL positions only grow, so a checkpoint with a later time but a lower position proves that
+    the WAL was rewound. This can work even after the new WAL has grown past the offset.
     """
     if offset is None or offset.resume_at is None:
         return False
@@ -154,6 +155,10 @@ def peek(
 
     Decodes all WAL that the slot retains, with a timeout of time_limits.PEEK_ALL. Raises psycopg.Error on
     timeout, if the slot is active or lost, or if the publication or a privilege is missing.
+
+    `position` and `offset` do not filter the result. For each transaction, the rows up to the proposed WAL
+    position `position` are counted. If the stored `offset` points into the transaction, the rows up to that
+    offset are counted as delivered.
     """
     with conn.transaction(), conn.cursor(row_factory=class_row(HeldTransaction)) as cursor:
         cursor.execute(sql.get("set_statement_timeout"), {"milliseconds": int(time_limits.PEEK_ALL * 1000)})
@@ -227,7 +232,11 @@ def state_of(positions: Positions) -> SlotAndOffset:
 
 
 def refuse_unsafe_start(action: str, positions: Positions, *, may_force: bool = True) -> None:
-    """Raise Refused if starting the connector now would fail or skip events."""
+    """Raise Refused if starting the connector now would fail or skip events.
+
+    `action` names the operation in the error message. `may_force` only adds a hint about `--force` to that
+    message; it does not skip the check.
+    """
     worst = verdicts(positions)[0]
     if worst.severity is Severity.CRITICAL:
         force = "; --force skips this check" if may_force else ""

@@ -129,11 +129,12 @@ def is_working(status: ConnectorStatus) -> bool:
 def foreign(
     live: Mapping[str, str], wanted: Mapping[str, str], definition: Definition | None
 ) -> tuple[str, ...]:
-    """Return the identifying properties that differ between the `live` and `wanted` configurations. Pure.
+    """Return the names of the properties that show that a connector was not created from `wanted`. Pure.
 
-    A difference means that the connector was not created from `wanted`. The properties that select the
-    connector's source are always compared. If `definition` is given, so are those that make the records
-    deviate from the contract. All others are ignored, because they may have been edited since creation.
+    `live` is the connector's current configuration. The properties that select what it reads, such as
+    `table.include.list`, are compared with `wanted`. If `definition` is given, so are the properties of
+    `live` that produce a record format other than the definition's. Other differences may be ordinary edits
+    and are ignored.
     """
     form = [one.key for one in deviations(live, definition)] if definition is not None else []
     source = list(_SOURCE)
@@ -150,10 +151,11 @@ def reasons_to_keep(
     definition: Definition | None,
     blocked: Sequence[str],
 ) -> tuple[str, ...]:
-    """List the reasons not to replace a working connector's configuration with `wanted`. Pure.
+    """List the reasons not to replace a working connector's configuration, `live`, with `wanted`. Pure.
 
-    `findings` are the check results for `wanted`. `blocked` describes the objects that the connector depends
-    on and that the plan reports as blocked.
+    `findings` are the check results for `wanted`; each critical one is a reason. So is each message in
+    `blocked`, which says why `apply` cannot set up an object that the connector needs. A further reason is
+    that `live` appears to belong to a different pipeline.
     """
     found = [f"plan: {why}" for why in blocked]
     found += [f"{finding.cause}" for finding in findings if finding.severity is Severity.CRITICAL]

@@ -33,9 +33,10 @@ Read = tuple[Any, ...] | None
 
 @dataclass(frozen=True, slots=True)
 class AuditedMoment:
-    """A time on the server's clock, and the range of transactions that may have been open at that time.
+    """A time on the server's clock, and the range of transaction ids that may have been open at that time.
 
-    An audit covers the transactions that had already ended.
+    It is taken at the start of an audit. The audit is sure to see the rows of transactions below `oldest`,
+    but may miss those of later ones.
     """
 
     at: float  # epoch seconds, the server's clock
@@ -71,9 +72,10 @@ def exists(conn: Connection, definition: Definition) -> bool:
 
 
 def usable(conn: Connection, definition: Definition) -> bool:
-    """Return whether the gap table exists and can be used without running an untrusted role's code.
+    """Return whether the table `<outbox>_gap` exists and is safe to use. Runs two queries.
 
-    Runs two queries.
+    A table controlled by an untrusted role is unsafe: that role could add a trigger, for example, which would
+    run with this session's privileges.
     """
     table = name_of(definition.outbox.table).as_string(conn)
     return exists(conn, definition) and not trust.find_untrusted(conn, [table])
@@ -93,7 +95,10 @@ def open_gaps(conn: Connection, definition: Definition) -> tuple[Gap, ...]:
 
 
 def diverged_offsets(conn: Connection, definition: Definition) -> frozenset[int]:
-    """Return the connector offsets that open gaps mark as predating a database restore or failover."""
+    """Return the connector offsets known to point into WAL that a restore or failover discarded.
+
+    They are read from the unresolved entries of the table `<outbox>_gap`.
+    """
     return frozenset(gap.position for gap in open_gaps(conn, definition) if gap.position is not None)
 
 
@@ -151,9 +156,10 @@ def add_late_publication(conn: Connection, definition: Definition) -> None:
 
 
 def settle(conn: Connection, definition: Definition, gap: Gap) -> None:
-    """Update the row count of a gap that was stored as empty, and close the gap if it really is empty.
+    """Store the recount, `gap.events`, for a period of possible event loss that seemed to have no rows.
 
-    If no rows were seen but a transaction from that period is still open, the count becomes unknown instead.
+    A positive count is stored, and the gap stays open. A count of zero closes the gap, unless a transaction
+    from that period may still be running. It could still commit rows, so the count becomes unknown.
     """
     _run(conn, definition, "gap_settle", id=gap.id, events=gap.events)
 

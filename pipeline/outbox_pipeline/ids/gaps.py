@@ -61,7 +61,10 @@ class Gap:
 
     @property
     def severity(self) -> Severity:
-        """WARNING if it is not known whether any row was written in the gap, otherwise CRITICAL."""
+        """CRITICAL, or WARNING if the cause is a recreated publication or a newly created slot.
+
+        In these two cases, only an audit can tell whether any row was written during the period.
+        """
         return Severity.WARNING if self.code in _UNPROVEN else Severity.CRITICAL
 
     @property

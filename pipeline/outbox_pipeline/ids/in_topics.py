@@ -46,9 +46,11 @@ _ID, _OCCURRED_AT = HEADERS.index("id"), HEADERS.index("occurred_at")
 class Topics:
     """A context manager that reads event ids from all event topics of a pipeline.
 
-    It does not join a consumer group or commit offsets. Reading starts at the first record with a timestamp
-    of `begin` or later. Events that occurred before `since` are skipped. If `own` is given, only the topics
-    that it selects are read. If `expected` is given, the records are also added to that collection.
+    It does not join a consumer group or commit offsets. Reading starts at the first record whose Kafka
+    timestamp is `begin` or later. `since` filters by the event's own time: earlier events are skipped.
+
+    `own` excludes unrelated topics whose names also match the pipeline's topic template. `expected` collects
+    the events that are read, for a later comparison with a consumer's inbox.
     """
 
     def __init__(
@@ -189,7 +191,8 @@ class Topics:
     def more(self, seconds: float, awaited: Container[bytes] = ()) -> list[bytes]:
         """Wait up to `seconds` for the next batch of records, and return their event ids.
 
-        Only records whose ids are in `awaited` are added to the expected events.
+        `awaited` does not filter the result. It holds the ids whose records are also added to `expected`, the
+        constructor's collection of events to look for in a consumer's inbox.
         """
         return self._noted_ids(self._take(seconds), awaited)
 

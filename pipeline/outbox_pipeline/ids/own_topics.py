@@ -36,9 +36,9 @@ class OwnTopics:
     def among(self, topics: set[str], *, again: bool = False) -> set[str]:
         """Return the subset of `topics` that belongs to this pipeline.
 
-        Returns all topics if a row's topic cannot be derived. Queries the tables if any topic has not been
-        classified yet. `again` also rechecks topics that were excluded before, because rows may have been
-        written since.
+        For a topic not seen before, queries the tables for an aggregate type that maps to it. With `again`,
+        topics that were excluded earlier are checked too, because rows may have been written since. If topic
+        names cannot be derived from aggregate types, all of `topics` is returned.
         """
         if not self._follows_template:
             return topics

@@ -105,9 +105,9 @@ def audit(
 
 
 def _texts(conn: Connection, shape: OutboxShape, report: AuditReport) -> dict[bytes, str]:
-    """Map the packed ids listed in the report to their original strings.
+    """Map the report's missing and unapplied ids from their internal 16-byte form to their original text.
 
-    Only text ids need this lookup. The result is empty for other id types.
+    The result is empty unless the outbox has text ids. Other id types need no lookup in the table.
     """
     listed = [*report.missing_ids[:MAX_LISTED], *report.unapplied_ids[:MAX_LISTED]]
     return outbox_shape.texts(conn, shape, listed) if shape.id_kind is IdKind.TEXT else {}
@@ -121,9 +121,11 @@ def close_gaps(
     *,
     since: datetime | None = None,
 ) -> None:
-    """Close the recorded gaps that are covered by an audit that found no missing events.
+    """Mark gaps (recorded periods of possible event loss) as resolved after an audit found nothing missing.
 
-    `began` is the start of the audit. Does nothing if the current role cannot write to the gap table.
+    Only gaps that ended before `began`, the start of the audit, can be closed. If the audit skipped events
+    before `since`, gaps that may include such events stay open. `by` is stored as the reason. Does nothing if
+    the current role cannot write to the gap table.
     """
     with suppress(psycopg.errors.InsufficientPrivilege):
         gap_table.close(conn, definition, began, by, since=since)
@@ -151,7 +153,10 @@ def _count_written_meanwhile(
 def _count_applied(
     report: AuditReport, inbox: InboxTable, expected: ExpectedEvents, late: Callable[[], bool]
 ) -> None:
-    """Poll the inbox and update the report until every expected event is applied or `late()` is true."""
+    """Poll the inbox and update the report until every expected event is applied or time runs out.
+
+    `late` returns True once the deadline has passed.
+    """
     while True:
         with temporary_spool() as stored:
             in_tables.read_applied(inbox.conn, identifier(inbox.table), inbox.consumer, stored)

@@ -71,7 +71,12 @@ def audit_confirms(
 def _applied(
     inbox: InboxTable, written: Spool, waiting: Spool, handled: Spool
 ) -> Iterator[tuple[set[bytes], set[bytes]]]:
-    """Yield the applied and the unapplied ids among the delivered events, bucket by bucket."""
+    """Yield pairs of sets: the delivered ids that are in the inbox, and those that are not.
+
+    An id counts as delivered if it is in `written` (all rows) but not in `waiting` (unpublished rows). Only
+    ids in `handled` (events of the types that the consumer handles) are checked. Each pair covers a fraction
+    of the ids, to limit memory use.
+    """
     with temporary_spool() as stored:
         in_tables.read_applied(inbox.conn, identifier(inbox.table), inbox.consumer, stored)
         buckets = (map(set, spool.buckets()) for spool in (written, waiting, handled, stored))

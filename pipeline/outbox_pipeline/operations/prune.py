@@ -114,7 +114,11 @@ def prune(
 
 
 def _preflight(run: _Run, *, history: bool, relayed: bool) -> None:
-    """Raise Refused if a privilege or topic needed for pruning is missing. Runs before any deletion."""
+    """Raise Refused if a privilege or topic needed for pruning is missing. Runs before any deletion.
+
+    With `history`, privileges on the relay's history table are checked too. `relayed` means that the relay is
+    the publisher; the topics are then not checked.
+    """
     names = run.names
     wanted = dict.fromkeys((names.outbox, *([names.history] if history else [])), ("SELECT", "DELETE"))
     preflight.table_rights(run.conn, names.schema, wanted)
@@ -140,7 +144,10 @@ class _Run:
         return self.shape.places()["occurred_at"]
 
     def has_old(self, table: str, moment: sql.Composable) -> bool:
-        """Return whether a table has rows that are old enough to be removed."""
+        """Return whether a table has rows that are old enough to be removed.
+
+        `moment` is the SQL expression for the row's timestamp, which is compared with `self.before`.
+        """
         identifiers = {"table": self.names.qualified(table), "moment": moment}
         query = sql.SQL(statements.get("prune_has_old_rows")).format(**identifiers)
         row = self.conn.execute(query, {"before": self.before}).fetchone()
@@ -149,7 +156,8 @@ class _Run:
     def old(self, table: str, moment: sql.Composable) -> Iterator[tuple[set[bytes], datetime, Pages]]:
         """Yield (ids, oldest timestamp, page range) for each range of table pages that contains old rows.
 
-        The table must not be partitioned.
+        A row is old if its timestamp, the SQL expression `moment`, is earlier than `self.before`. The table
+        must not be partitioned.
         """
         place = self.names.qualified(table)
         of = {"name": place.as_string(self.conn)}

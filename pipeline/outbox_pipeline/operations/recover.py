@@ -71,8 +71,8 @@ _AUDIT_STEP = "compare the ids of outbox and topics: no event may be missing"
 class RecoveryPlan:
     """The diagnosis of a pipeline and the steps needed to recover it.
 
-    `broken` means that slot and stored offset no longer match, or that the task cannot get past a message or
-    row.
+    `broken` means that the connector cannot safely resume from its slot and stored offset, for example
+    because the slot is lost. It is also set if the task fails on the same message or row at every restart.
     """
 
     code: str
@@ -193,10 +193,11 @@ def _refuse_to_skip_slot(conn: Connection, client: ConnectClient, definition: De
 
 
 def _is_corrected(definition: Definition, config: Mapping[str, str] | None) -> bool:
-    """Return whether the recovery must also register the definition's connector configuration.
+    """Return whether the recovery must also update the connector's configuration while it is stopped.
 
-    This is necessary if the connector was adopted or has `slot.drop.on.stop=true`, because a normal `apply`
-    cannot register the configuration in these cases.
+    This applies to a connector taken over with `outboxctl adopt`, and to one with `slot.drop.on.stop=true`,
+    which would drop the new slot when its task next stops. `config` is the current configuration, or None if
+    there is no connector to update.
     """
     return config is not None and (definition.connect.adopted or restart_guard.drops_slot(config))
 
@@ -383,7 +384,12 @@ def publish_undelivered(
     rate: float = RATE,
     say: Say,
 ) -> int:
-    """Publish the rows found by `undelivered_ids` in order, and return how many were published."""
+    """Publish the outbox rows that are missing from the topics, in order, and return their count.
+
+    `since` excludes earlier events. Only outbox positions above `after` and up to `until` are considered.
+    Sends at most `rate` events per second, and records `cause` in the replay log. `undelivered_ids` explains
+    what happens if Kafka's retention has deleted records.
+    """
     ids = undelivered_ids(conn, definition, since, until, after)
     say(definition.about(f"{len(ids):,} rows are in no topic"))
     if not ids:
@@ -400,14 +406,17 @@ def undelivered_ids(
     until: int | None,
     after: int | None = None,
 ) -> list[bytes]:
-    """Return the ids of the rows up to position `until` that are missing from the topics.
+    """Return the ids of the outbox rows that are missing from the topics.
 
-    If retention has trimmed the topics, a row without a record may still have been delivered, so rows older
-    than the first row with a record are skipped. This heuristic does not apply to a table that we do not
-    prune: the caller must exclude old rows with `since` or `after`. If `definition` describes a shard, only
-    that shard's rows are checked.
+    `since` excludes earlier events. Only outbox positions above `after` and up to `until` are checked. If
+    `definition` describes a shard, only that shard's rows are checked.
 
-    Raises Refused if the topics were trimmed and no row has a record. Also raises Unreachable.
+    A delivered row also looks missing once Kafka's retention has deleted its record. If retention has deleted
+    records and neither `since` nor `after` is given, rows before the first row found in a topic are assumed
+    to be delivered. Raises Refused if no row is found there at all.
+
+    For an adopted table, this assumption is not made: without `since` or `after`, a missing row that precedes
+    a published row raises Refused. Can also raise Unreachable.
     """
     outbox = definition.outbox.table
     table = sql.Identifier(outbox.schema, outbox.name)

@@ -272,7 +272,11 @@ def _store_no_gap(conn: Connection, shard: Definition) -> None:
 def _drain(
     conn: Connection, client: ConnectClient, shard: Definition, since: datetime | None, say: Say
 ) -> None:
-    """Deliver the remaining rows of an old shard to Kafka, and stop the shard's connector."""
+    """Deliver the remaining rows of an old shard to Kafka, and stop the shard's connector.
+
+    If the connector cannot deliver them, for example because its slot is lost, the missing rows are published
+    from the outbox table. Only in that case is `since` used: it excludes earlier events.
+    """
     name, found = shard.connect.connector, recover.diagnose(conn, client, shard)
     if found.broken:
         say(found.cause)

@@ -212,10 +212,11 @@ def _spooled(relayed: _RelayedOutbox) -> SpooledTopics:
 
 
 def _archive_expired(relayed: _RelayedOutbox, records: SpooledTopics, until: int | None) -> int:
-    """Move the rows up to position `until` to the history table, and return the row count.
+    """Move the rows up to outbox position `until` to the history table, and return the row count.
 
-    If `until` is None, no rows are moved. Instead, Refused is raised if the records of some rows may have
-    expired from Kafka.
+    With `until`, the user states that these rows were delivered, even if Kafka no longer has their records.
+    If it is None, nothing is moved. Raises Refused in that case if rows missing from the topics may have been
+    delivered and then expired, because the relay would publish them again.
     """
     conn, shape, table = relayed.conn, relayed.rows.shape, relayed.names.qualified(relayed.names.outbox)
     if until is not None:

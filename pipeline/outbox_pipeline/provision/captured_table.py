@@ -28,7 +28,11 @@ def read(conn: psycopg.Connection[TupleRow], config: Mapping[str, str]) -> Captu
 def describe(
     conn: psycopg.Connection[TupleRow], table: TableName, config: Mapping[str, str]
 ) -> CapturedTable | None:
-    """Return a table's columns, trigger and partitioning details, or None if the table does not exist."""
+    """Return a table's columns, trigger and partitioning details, or None if the table does not exist.
+
+    `config` is the connector's configuration. It names the publication whose publish_via_partition_root
+    setting is reported.
+    """
     live = tables.read(conn, table)
     if live is None:
         return None

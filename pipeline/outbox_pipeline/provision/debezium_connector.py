@@ -124,7 +124,11 @@ def compare_registered(client: ConnectClient, definition: Definition, postgres_m
 
 
 def _block_if_foreign(planned: ObjectPlan, keys: Sequence[str]) -> ObjectPlan:
-    """Block changes to a connector that works but was not created from this definition. Pure."""
+    """Block changes to a connector that works but was not created from this definition. Pure.
+
+    `keys` names the properties whose update would change the connector's source or its records. If it is
+    empty, `planned` is returned unchanged.
+    """
     if not keys:
         return planned
     others = f" and {len(keys) - 1} more properties" if len(keys) > 1 else ""

@@ -142,9 +142,10 @@ def _plan_findings(planned: ObjectPlan) -> Iterator[Finding]:
 
 
 def _with_position_next_step(found: list[Finding]) -> list[Finding]:
-    """Replace the next step for a missing or blocked slot with the advice of `servers.positions`.
+    """Give the plan's findings about a missing or unusable slot a more precise next step.
 
-    Unlike the plan, `servers.positions` takes the stored offset into account.
+    The step is copied from the first `slot_*` finding in `found`, if there is one. Those findings also take
+    the connector's stored offset into account, whereas the plan looks only at the slot.
     """
     codes = tuple(code for code in PositionCode if code.startswith("slot_"))
     step = next((finding.next_step for finding in found if finding.code in codes), None)

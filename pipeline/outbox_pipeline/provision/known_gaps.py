@@ -28,10 +28,11 @@ SOURCE = "table OUTBOX_gap"
 
 
 def foresee(conn: Connection, definition: Definition) -> tuple[Gap, ...]:
-    """Return the delivery gaps that will remain after `apply` creates the slot or repairs the publication.
+    """Predict whether existing rows may stay undelivered after `apply`, and return the cause as a Gap.
 
-    A gap covers rows that the slot has skipped or that predate a new slot. Call this before making any
-    change. It only reads the catalogs and checks whether the outbox is empty.
+    That happens if the outbox has rows while the slot is missing, or while the publication does not publish
+    them. Otherwise the result is empty, as it is for an invalidated slot. Changes nothing. Call this before
+    `apply` repairs anything, because the repair removes the evidence.
     """
     if tables.read(conn, definition.outbox.table) is None or _empty(conn, definition):
         return ()
@@ -54,10 +55,11 @@ def foresee(conn: Connection, definition: Definition) -> tuple[Gap, ...]:
 def remember(
     conn: Connection, definition: Definition, foreseen: Iterable[Gap], say: Callable[[str], None]
 ) -> None:
-    """Record the `foreseen` delivery gaps in the gap table, creating the table if necessary.
+    """Record the periods in `foreseen`, in which events may have been skipped, as ending now.
 
-    A gap that `outboxctl watch` has already recorded is skipped, because the existing entry includes the
-    start time. Missing privileges cause a warning rather than an error.
+    They go into the table `<outbox>_gap`, which is created if necessary. A period is left out if an ongoing
+    entry has the same cause, because that entry also has the start time. If privileges are missing, a warning
+    is passed to `say` and no error is raised.
     """
     try:
         if gap_table.create(conn, definition):
@@ -77,7 +79,10 @@ def remember(
 
 
 def warnings(conn: Connection, definition: Definition) -> tuple[str, ...]:
-    """Return a warning that lists the open gaps and the recovery command, or () if no gap is open."""
+    """Return a warning about unresolved periods in which events may have been skipped, or ().
+
+    The warning includes the command that recovers the events.
+    """
     gaps = _open(conn, definition)
     return (f"{described(gaps)}; then: {RECOVER}",) if gaps else ()
 
@@ -91,10 +96,11 @@ def warned(conn: Connection, definition: Definition, planned: ObjectPlan) -> Obj
 
 
 def findings(conn: Connection, definition: Definition) -> tuple[Finding, ...]:
-    """Return the open gaps as a finding for `doctor`.
+    """Return a finding for `doctor` about unresolved periods in which events may have been skipped.
 
-    First stores a gap if the publication is newer than WAL that the slot still has to read. A read-only
-    session reports that as a warning instead.
+    This can write to the database. If the slot still has to read WAL from before the publication existed,
+    that period is first added to the table `<outbox>_gap`. A read-only session returns an extra warning
+    instead.
     """
     try:
         gap_table.add_late_publication(conn, definition)

@@ -117,5 +117,5 @@ def findings(live: LiveMessageRights) -> Iterator[Finding]:
 
 
 def on_one_line(found: Iterable[sql.Composed]) -> str:
-    """Join statements on one line, without their comments."""
+    """Join SQL statements with semicolons into one line, dropping the comment line that each starts with."""
     return "; ".join(" ".join(one.as_string(None).split("\n", 1)[1].split()) for one in found)

@@ -184,7 +184,8 @@ def compare(
 def _plan_remote_objects(steps_to_apply: Sequence[ProvisioningStep]) -> tuple[ObjectPlan, ...]:
     """Plan the steps for one remote system, either Kafka or Kafka Connect.
 
-    Once the system proves unreachable, its remaining objects are marked `unseen` without further requests.
+    After the first Unreachable error, no more requests are sent. That object and all remaining ones are
+    reported as not readable.
     """
     found: list[ObjectPlan] = []
     silent: Unreachable | None = None
@@ -331,7 +332,10 @@ def _not_read(step: ProvisioningStep, error: OutboxError) -> ObjectPlan:
 
 
 def _apply_step(step: ProvisioningStep, say: Say) -> ObjectPlan:
-    """Create or update one object, verify that it matches the definition, and return its original plan."""
+    """Create or update one object, and verify that it then matches the definition.
+
+    Returns the plan from before the change. Raises Failed if the object cannot be changed or still differs.
+    """
     found = step.plan()
     title = f"{found.kind} {found.name}"
     for warning in found.warnings:
@@ -387,7 +391,8 @@ def _make_slot(
 ) -> None:
     """Create the slot, or enable failover on an existing slot.
 
-    Creation runs outside a transaction, because it waits for all open transactions to finish.
+    PostgreSQL creates a slot only after all open writing transactions have ended. Raises Failed, naming the
+    oldest one, if waiting for one takes longer than SLOT_TIMEOUT_SECONDS.
     """
     if planned.state is State.DIFFERENT:
         slots.set_failover(definition)

@@ -22,7 +22,11 @@ def other_layout(conn: psycopg.Connection[TupleRow], definition: Definition) -> 
 
 
 def plan(conn: psycopg.Connection[TupleRow], definition: Definition) -> ObjectPlan:
-    """Return a plan that is blocked unless the server version and the key column support sharding."""
+    """Check that the outbox can be split into shards, and return a blocked plan with the reason if not.
+
+    The server must support row filters in publications. The aggregate id column, whose hash selects the
+    shard, must be text or varchar and NOT NULL.
+    """
     name, major, table = definition.pipeline, server_major(conn), definition.outbox.table
     if major < shard_filter.OLDEST_POSTGRES:
         why = f"shards need the row filters of PostgreSQL {shard_filter.OLDEST_POSTGRES}, and this is {major}"

@@ -75,8 +75,9 @@ class ReadFloors:
         return candidate.position if candidate is not None else None
 
     def raise_to(self, lowest: Mapping[int, int]) -> None:
-        """Set each shard's read floor to its position in `lowest`.
+        """Make future scans of each shard start at its outbox position in `lowest` ({shard: position}).
 
-        The positions must have been read from the outbox after the call to `settled`.
+        Call `settled` first, and only then query these positions. Otherwise a row could commit below them
+        between the two steps, and scans would miss it.
         """
         self._lowest.update(lowest)

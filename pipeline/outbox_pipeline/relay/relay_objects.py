@@ -192,9 +192,10 @@ def check_adopted(conn: psycopg.Connection[TupleRow], definition: Definition, sh
 
 
 def _plan_own_topic(live: TopicState | None, spec: TopicSpec) -> ObjectPlan:
-    """Plan the changes that make the progress topic match `spec`.
+    """Plan the changes that make the topic with the relay's batch numbers match `spec`.
 
-    The plan is never blocked, because all of these changes preserve the topic's records.
+    Changes that would be refused for an event topic are allowed here, because they preserve the stored
+    numbers.
     """
     planned = event_topics.plan(live, spec, add_partitions=True)
     if planned.state is State.BLOCKED:

@@ -319,10 +319,10 @@ class RelayWorker:
         owned.rows, owned.attempts, owned.phase = [], 0, Phase.READY
 
     def _replace_producer(self, session: RelaySession, owned: ShardPublisher, error: Fenced) -> None:
-        """Create a new producer if this session still holds the shard's lock.
+        """Replace a shard's unusable producer, or give up the shard if this session has lost its lock.
 
-        Without this check, a worker that has lost the shard would fence the new owner. The backoff and the
-        search for a bad row continue with the new producer.
+        A new producer fences all earlier ones, so only the shard's owner may create one. The retry delay is
+        kept, and so is any search in progress for the row that made Kafka reject a batch.
         """
         self.counters.fenced += 1
         self._say(f"shard {owned.shard}: {error.problem}")

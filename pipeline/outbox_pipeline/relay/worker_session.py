@@ -30,10 +30,10 @@ ROWS_REQUEUED = "behind"  # sent by relay_requeue_dead_letters.sql: rows were ad
 
 @dataclass(frozen=True, slots=True)
 class WorkersSeen:
-    """The number of workers, the shards that have an owner, and the shards that this session owns.
+    """The number of workers, the shards with any owner (`held`), and this session's shards (`mine`).
 
-    `slot` is True if the connector's replication slot exists. The relay cannot start while the slot exists,
-    so the slot must have been created later.
+    `slot` is True if the connector's replication slot exists. A relay refuses to start if there is a slot, so
+    True means that the slot was created while the relay was running.
     """
 
     workers: int
@@ -192,12 +192,13 @@ class RelaySession:
     ) -> list[Row]:
         """Remove the rows of batch number `published`, then record and return the next rows as batch `n`.
 
-        Runs as one statement. If there are no rows, returns [] and records no batch.
+        `mode` decides whether removed rows are deleted or archived. Selects at most `limit` rows, skipping
+        the aggregate types in `unwritable`. If there are no rows, returns [] and records no batch.
 
-        Pipeline mode is avoided because it can disable idle_session_timeout. PostgreSQL stops the idle timer
-        when a message arrives and restarts it with ReadyForQuery. Depending on timing, psycopg ends a
-        pipeline with a Flush, which has no reply. The timer would then stay off, and a frozen worker would
-        keep its shards forever (test_frozen_owner.py).
+        This is one statement rather than several in psycopg's pipeline mode, which can disable
+        idle_session_timeout. PostgreSQL stops the idle timer when a message arrives and restarts it with
+        ReadyForQuery. psycopg sometimes ends a pipeline with a Flush, which has no reply. The timer would
+        then stay off, and a frozen worker would keep its shards forever (test_frozen_owner.py).
         """
         choice = {
             "shard": shard,
@@ -214,7 +215,10 @@ class RelaySession:
             return cursor.execute(self._statement(name), choice).fetchall()
 
     def clear(self, shard: int, published: int, mode: Mode) -> None:
-        """Remove a published batch without selecting the next rows."""
+        """Remove the rows of the shard's batch number `published` from the outbox.
+
+        `mode` decides whether the rows are deleted or moved to the history table.
+        """
         name: LiteralString = "relay_delete_batch" if mode is Mode.DELETE else "relay_archive_batch"
         self.conn.execute(self._statement(name), {"shard": shard, "n": published})
 
@@ -224,7 +228,10 @@ class RelaySession:
         self.conn.execute(self._statement("relay_write_batch_ids"), values)
 
     def add_dead_letter(self, row: Row, cause: str, *, attempts: int, blocks: bool) -> None:
-        """Move a row to the dead letters."""
+        """Move a row from the outbox to the dead-letter table, recording `cause` and `attempts`.
+
+        With `blocks`, later events of the same aggregate wait until the row is requeued or discarded.
+        """
         values = {"id": row.id, "cause": cause, "attempts": attempts, "blocks": blocks}
         name = "relay_add_dead_letter" if self.row_format.shape.is_ours else "relay_add_dead_letter_adopted"
         self.conn.execute(self._statement(name), values)

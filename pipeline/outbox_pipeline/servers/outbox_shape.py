@@ -69,10 +69,10 @@ class IdKind(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class OutboxShape:
-    """The mapping from the contract's column names to the columns of one outbox table.
+    """The mapping from the standard column names to the columns of one outbox table.
 
-    `columns` omits any column that the table lacks. `live` holds all columns of the table under their actual
-    names; it is empty if the table has the contract's own columns.
+    For example, `columns["event_type"]` may be "type". A column that the table lacks has no entry. `live`
+    describes all columns of a custom table under their actual names, and is empty for a standard outbox.
     """
 
     table: TableName
@@ -101,7 +101,12 @@ class OutboxShape:
         )
 
     def places(self) -> dict[str, sql.Composable]:
-        """Return the expressions that replace the placeholders of a statement."""
+        """Return the SQL to substitute for each `{placeholder}` in a statement template.
+
+        Each standard column has a placeholder, such as `{aggregate_id}`. The others are `{table}`,
+        `{id_type}`, `{packed_id}` (the id as 16 bytes) and `{ordered}` (whether the id sorts by creation
+        time).
+        """
         found: dict[str, sql.Composable] = {one.name: self._read(one.name) for one in COLUMNS}
         found["table"] = sql.Identifier(self.table.schema, self.table.name)
         found["id_type"] = sql.SQL(self.id_kind.value)
@@ -117,10 +122,11 @@ class OutboxShape:
         return sql.SQL(statements.get(name)).format(**{**self.places(), **others})
 
     def rows(self, texts: Sequence[str] = (), table: sql.Identifier | None = None) -> sql.Composable:
-        """Return a FROM item that exposes the outbox, or `table`, under the contract's column names.
+        """Return SQL for a FROM clause that reads the outbox, or `table`, with the standard column names.
 
-        The item's `headers` column holds the values of the columns named in `texts`, as a JSON array.
-        PostgreSQL merges the subquery into the statement, so indexes are used.
+        For a standard outbox without `texts`, this is just the table's name. Otherwise it is a subquery,
+        which can still use the table's indexes. `texts` names extra columns to read. The subquery returns
+        their values as a JSON array in its `headers` column.
         """
         table = table or sql.Identifier(self.table.schema, self.table.name)
         if self.is_ours and not texts:
@@ -157,7 +163,10 @@ class OutboxShape:
             )
 
     def _ordered(self, column: sql.Composable) -> sql.Composable:
-        """Compose an expression that is true if ids increase with time: numbers, and UUIDs of version 7."""
+        """Build a SQL condition that is true if the id in `column` is of a kind that sorts by creation time.
+
+        Numbers and version 7 UUIDs do. Other UUIDs and text ids do not.
+        """
         if self.id_kind is IdKind.UUID:
             return sql.SQL("get_byte(uuid_send({id}), 6) >> 4 = 7").format(id=column)
         return sql.SQL("true" if self.id_kind is IdKind.NUMBER else "false")
@@ -212,7 +221,11 @@ def read(conn: Connection, outbox: Outbox) -> OutboxShape:
 
 
 def read_planned(conn: Connection, outbox: Outbox) -> OutboxShape:
-    """Return the column mapping that the outbox will have after `apply`, which may add `position`."""
+    """Return the column mapping that the outbox will have after `apply`.
+
+    It differs from the current mapping only if `outbox.add_position` is set and the table has no `position`
+    column yet.
+    """
     shape = read(conn, outbox)
     if outbox.columns is None or not outbox.add_position or "position" in shape.live:
         return shape
@@ -273,9 +286,10 @@ _ABSENT: Final[Mapping[str, LiteralString]] = {
 
 
 def packed(kind: IdKind, text: bytes) -> bytes | None:
-    """Pack a record's numeric or text id into 16 bytes.
+    """Convert the event id in a Kafka record to the 16-byte form in which ids are compared.
 
-    Returns None if the id is invalid or `kind` is UUID, which this function does not handle.
+    A number is padded with zeros, and text is hashed. Returns None if the id is invalid. Also returns None if
+    `kind` is UUID, so the caller must parse UUIDs itself.
     """
     if kind is IdKind.NUMBER:
         number = int(text) if _NUMBER.fullmatch(text) else 2**63
@@ -293,9 +307,10 @@ def packed_value(kind: IdKind, value: EventId) -> bytes:
 def values(
     conn: Connection, shape: OutboxShape, ids: Sequence[bytes], pages: Mapping[str, str] = EVERY_ROW
 ) -> list[UUID] | list[int] | list[str]:
-    """Convert 16-byte packed ids back to column values, for use as the `%(ids)s` query parameter.
+    """Convert event ids from their 16-byte form back to values of the id column, for use in a query.
 
-    TEXT ids are looked up by scanning the page range `pages`, and are omitted if no row matches.
+    The 16 bytes of a text id are a hash, so the outbox is scanned for the original. `pages` limits that scan
+    to a range of ctids. Text ids that are not found are omitted.
     """
     kind = shape.id_kind
     if kind is IdKind.UUID:
@@ -313,10 +328,10 @@ def find(
     ids: Sequence[bytes],
     since: datetime | None,
 ) -> list[object]:
-    """Look up packed ids in `table` and return the ids that were found.
+    """Return those of the event `ids` that exist in `table`, ignoring events that occurred before `since`.
 
-    If `since` is set, earlier events are ignored. TEXT ids are returned packed, and other ids as column
-    values.
+    `ids` are in their 16-byte form. Text ids are returned in that form too. Other ids are returned as UUID or
+    int objects.
     """
     if shape.id_kind is IdKind.TEXT:
         return list(texts(conn, shape, ids, table=table, since=since))
@@ -333,14 +348,22 @@ def texts(
     table: sql.Identifier | None = None,
     since: datetime | None = None,
 ) -> dict[bytes, str]:
-    """Map packed (hashed) ids to their original text by scanning the table, or the page range `pages`."""
+    """Scan the outbox for event ids given in their 16-byte form, and map each one found to its text.
+
+    `pages` limits the scan to the ctids from `from_row` up to, but excluding, `to_row`. `table` is scanned
+    instead of the outbox if given. Events that occurred before `since` are ignored.
+    """
     query = shape.statement("ids_find_packed", **({"table": table} if table else {}))
     asked = {"ids": list(ids), "since": since, **pages}
     return {bytes(one): text for one, text in conn.execute(query, asked)} if ids else {}
 
 
 def id_text(kind: IdKind, one: bytes, known: Mapping[bytes, str]) -> str:
-    """Format a 16-byte packed id for display. `known` maps hashed TEXT ids to their original text."""
+    """Convert the 16-byte form of an event id to text for display.
+
+    The 16 bytes of a text id are a hash, so its text is looked up in `known`. If it is not there, the hash is
+    shown.
+    """
     if kind is IdKind.UUID:
         return str(UUID(bytes=one))
     if kind is IdKind.NUMBER:

@@ -114,7 +114,10 @@ class Plan:
 def blocked(
     kind: str, name: str, why: str, remedy: str, *, changes: Iterable[FieldChange] = (), unseen: bool = False
 ) -> ObjectPlan:
-    """Build the plan of an object that apply must not change."""
+    """Build the plan of an object that apply must not change.
+
+    Set `unseen` if the reason is that the object could not be read.
+    """
     return ObjectPlan(
         kind, name, State.BLOCKED, changes=tuple(changes), why=why, remedy=remedy, unseen=unseen
     )

@@ -131,11 +131,14 @@ class LogMark:
 
 
 def contradicts(position: int, reached_at: float, marks: Iterable[LogMark], tolerance: float) -> bool:
-    """Return whether `marks` prove that a WAL position dates from before a restore or failover. Pure.
+    """Return whether the WAL has moved back since it reached `position`, as after a restore. Pure.
 
-    The proof is a mark that is below `position` although it was taken more than `tolerance` seconds after
-    `reached_at`. A restored server reuses WAL positions, and the connector skips new rows below its stored
-    offset. Once the new WAL has passed that offset, this comparison is the only way to detect the problem.
+    The WAL was at `position` at time `reached_at`. Each mark gives the WAL's position at another time. For
+    example, position 900 at 10:00 and a mark of 500 at 10:05 prove that it moved back. Only marks taken more
+    than `tolerance` seconds after `reached_at` count.
+
+    This matters because the connector skips new rows below its stored offset. Once the new WAL has grown past
+    that offset, the current positions no longer show the problem.
     """
     return any(mark.at > reached_at + tolerance and mark.position < position for mark in marks)
 
@@ -323,9 +326,10 @@ def _behind(stored: int, slot: SlotState) -> Iterator[Finding]:
 def _delivers(slot: SlotState) -> bool:
     """Return whether the connector holds the slot and has stored an offset since acquiring it.
 
-    If so, a stored offset below confirmed_flush_lsn is harmless. Logical messages written during a large
-    transaction are confirmed before the transaction's rows are delivered, so those rows have lower offsets.
-    After a crash, the server sends the whole transaction again.
+    If so, a stored offset below confirmed_flush_lsn is harmless. For example, a long transaction writes a row
+    at position 100. A tick at 200 is delivered and confirmed. The transaction then commits at 300, and the
+    connector stores the row's offset, 100. A crash loses nothing: the commit lies after 200, so the server
+    sends the whole transaction again.
     """
     return slot.holder is not None and slot.holder.kind is HolderKind.CONNECTOR and slot.holder.stores_offsets
 

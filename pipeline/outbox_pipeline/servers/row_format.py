@@ -32,9 +32,10 @@ class RowFormat:
     texts: tuple[str, ...] = ()  # the columns that `router` needs; a row has their values in `headers`
 
     def places(self, table: sql.Identifier | None = None) -> dict[str, sql.Composable]:
-        """Return the SQL fragments, by placeholder name, for queries that read event rows.
+        """Return the SQL to substitute for each `{placeholder}` in a query that reads event rows.
 
-        The rows come from the outbox unless `table` specifies another table, such as the outbox's history.
+        Besides the column placeholders, there are `{rows}` for the FROM clause and `{payload_on_the_wire}`
+        for the payload as text or bytes. `{rows}` reads `table` if given, and otherwise the outbox.
         """
         binary = self.definition.outbox.payload is Payload.BYTEA
         return self.shape.places() | {

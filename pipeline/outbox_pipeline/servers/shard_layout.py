@@ -61,11 +61,17 @@ class ShardLayout:
         return [one for one in self.shards if one.phase in phases]
 
     def counts(self, *phases: ShardPhase) -> list[int]:
-        """List the distinct shard counts (`postgres.shards`) among the shards in these phases."""
+        """Return the sorted, distinct totals ("of N") of the shards that are in one of these phases.
+
+        For example, the shards `1of2`, `2of2` and `1of4` give [2, 4].
+        """
         return sorted({one.shard.count for one in self.having(*phases)})
 
     def serves(self, count: int) -> bool:
-        """Return whether all active, draining and drained shards belong to a layout of `count` shards."""
+        """Return whether the outbox is split into `count` shards, with none left from an earlier split.
+
+        Shards that a reshard has prepared but not yet activated are ignored. Also True if no shard exists.
+        """
         return self.counts(ShardPhase.ACTIVE, ShardPhase.DRAINING, ShardPhase.DRAINED) in ([], [count])
 
 

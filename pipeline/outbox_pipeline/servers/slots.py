@@ -106,7 +106,9 @@ def find_any(conn: psycopg.Connection[TupleRow], definition: Definition) -> tupl
 def state_of(live: LiveSlot, holder: HolderKind, *, task_runs: bool = True) -> SlotState:
     """Convert a LiveSlot to the SlotState that `positions.judge` evaluates.
 
-    `holder` is the kind of process that is using the slot.
+    `holder` says whether the process using the slot is the connector, another client, or unknown. Pass
+    `task_runs=False` unless a task of the connector is known to run. An unidentified Debezium process is then
+    reported, and not assumed to be that task.
     """
     process = Process(live.active_pid, live.active_user, live.active_application)
     return SlotState(
@@ -199,10 +201,12 @@ def has_ticker(conn: psycopg.Connection[TupleRow]) -> bool:
 
 
 def publication_newer_than_slot(conn: psycopg.Connection[TupleRow], publication: str, slot: str) -> bool:
-    """Return whether the publication is known to have been created or changed after the slot's position.
+    """Return whether the slot may still have to read WAL from before the publication was last changed.
 
-    PostgreSQL 18 silently skips rows written before the publication existed. The check relies on the slot's
-    catalog_xmin, and returns False if that value may have been inherited from another slot.
+    PostgreSQL 18 silently skips rows written before the publication existed. The check compares the
+    publication's xmin with the slot's catalog_xmin. It returns False if another slot's catalog_xmin is at
+    least as old, because a new slot inherits that value. It also returns False if the publication's comment
+    says that the publication came first.
     """
     values = _order_values(publication, slot)
     row = conn.execute(statements.get("read_publication_after_slot"), values).fetchone()
@@ -210,10 +214,11 @@ def publication_newer_than_slot(conn: psycopg.Connection[TupleRow], publication:
 
 
 def record_publication_first(conn: psycopg.Connection[TupleRow], definition: Definition) -> None:
-    """Record in the publication's comment that it is older than the slot that is about to be created.
+    """Note in the publication's comment that it existed before the slot.
 
-    A new slot inherits the oldest catalog_xmin of the existing slots. Without the comment,
-    `publication_newer_than_slot` would mistake that for the slot's age. Does nothing if another role owns the
+    Call this just before creating the slot. A slot that is older than its publication can miss rows. A slot's
+    age is estimated from its catalog_xmin, but a new slot inherits that value from existing slots and so can
+    look older than it is. The comment prevents this false alarm. Does nothing if another role owns the
     publication or if it already has an unrelated comment.
     """
     values = _order_values(definition.postgres.publication, definition.postgres.slot)
@@ -306,7 +311,11 @@ def _plan_missing(definition: Definition, rights: Rights) -> ObjectPlan:
 
 
 def _state_under(live: LiveSlot, definition: Definition) -> SlotAndOffset:
-    """Build a SlotAndOffset from the slot and the definition, without any data from Kafka Connect."""
+    """Describe a slot for `positions.judge` without asking Kafka Connect.
+
+    The stored offset and the end of the WAL are left unset. A process that holds the slot counts as the
+    connector if it uses the definition's connector role.
+    """
     ours = live.active_user == definition.postgres.connector.user
     return SlotAndOffset(
         definition.postgres.slot,

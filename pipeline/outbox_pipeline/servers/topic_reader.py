@@ -240,7 +240,8 @@ class Reader:
     def behind(self) -> bool:
         """Return whether any assigned partition has unread records. Raises Unreachable.
 
-        Compares offsets, so a transaction marker at the end of a topic counts as a record.
+        Only offsets are compared. Kafka's transaction commit markers also take up an offset, so the result
+        can be True when only such a marker is left.
         """
         return any(self._end(*at) > offset for at, offset in self._next.items())
 

@@ -52,7 +52,7 @@ class Untrusted:
 
     @property
     def remedy(self) -> str:
-        """Advice for the user: inspect the object first, because changing its owner makes it trusted."""
+        """The advice to review the object's code, and then to drop the object or give it a trusted owner."""
         return "review its code, then drop it or transfer it to the owner of the database or schema"
 
 

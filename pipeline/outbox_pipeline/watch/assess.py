@@ -172,7 +172,10 @@ def verdict_of(facts: Facts) -> Verdict:
 
 
 def _in_order(facts: Facts) -> Finding:
-    """Return the fallback finding for a pipeline without faults: healthy, idle or unproven."""
+    """Return the fallback finding for a pipeline without faults: healthy, idle or unproven.
+
+    `unproven` means that nothing looks wrong, but recent events have not been verified to be in Kafka.
+    """
     postgres = facts.postgres
     if postgres is not None and postgres.server.in_recovery:
         return Finding(
@@ -196,6 +199,8 @@ def _proven(facts: Facts, flow: str, evidence: dict[str, object]) -> Finding:
     """Return a `healthy` finding if delivery to Kafka is verified, otherwise an `unproven` finding.
 
     If Kafka is not monitored, the finding is always `healthy`.
+
+    `flow` describes the current traffic, such as `12 rows/s in`, and is appended to the finding's message.
     """
     proof = facts.sample.proof
     if facts.sample.kafka is None:  # Kafka is not watched

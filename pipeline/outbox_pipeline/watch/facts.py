@@ -387,7 +387,10 @@ def _eta(
 
 
 def _gone(points: Sequence[Point], slot: Slot | None, eta: float | None, left: SecondsLeft | None) -> bool:
-    """Return whether an active slot will catch up well before it is invalidated or the disk fills up."""
+    """Return whether an active slot will catch up well before it is invalidated or the disk fills up.
+
+    `eta` is the estimated seconds until it catches up. `left` is the forecast of the time available.
+    """
     if slot is None or not slot.active:
         return False
     now, headroom = rate(points, lambda p: p.wal, NOW_SECONDS), slot.safe_wal_bytes

@@ -30,10 +30,11 @@ _COUNTABLE = frozenset({GapCode.PUBLICATION_MISSING, GapCode.TABLE_NOT_PUBLISHED
 
 @dataclass(frozen=True, slots=True)
 class GapChanges:
-    """Pending updates to the recorded delivery gaps.
+    """Pending updates to the recorded gaps, the periods whose rows may not have reached Kafka.
 
     `begun` and `ended` hold the gaps that have just started or finished. `added` holds gaps that were already
-    over when they were detected. `settled` holds finished gaps whose rows have been recounted.
+    over when they were detected. `settled` holds finished gaps that seemed to contain no rows and were
+    counted again, because inserts reach PostgreSQL's statistics late.
     """
 
     begun: tuple[Gap, ...] = ()
@@ -143,7 +144,11 @@ def _server_time(facts: Facts, point: Point) -> float:
 
 
 def _between(facts: Facts, postgres: PostgresSample, under_way: dict[str, Gap]) -> list[Gap]:
-    """List the gaps that began and ended between two samples, so that neither sample shows them."""
+    """List the gaps that began and ended between two samples, so that neither sample shows them.
+
+    A gap is a period whose rows may not have reached Kafka. `under_way` holds the ongoing gaps by code. It
+    keeps a publication that was already seen to be missing from being reported again as recreated.
+    """
     found = (
         _remade(facts, postgres, under_way),
         _slot_moved(facts),
@@ -174,9 +179,9 @@ def _remade(facts: Facts, postgres: PostgresSample, under_way: dict[str, Gap]) -
 def _slot_moved(facts: Facts) -> Gap | None:
     """Return a gap if the slot was advanced beyond the stored offset while nobody was reading it.
 
-    This means that the slot was moved by hand or recreated. The slot's position in the previous sample is
-    compared with the current offset: Connect may store an offset just before the slot is confirmed, and such
-    an offset is visible one sample later.
+    This means that the slot was moved by hand or recreated. A move is judged one sample after it was seen.
+    The connector itself may have advanced the slot, and the matching stored offset may show up only in the
+    next sample.
     """
     points = [point for point in facts.points if point.confirmed is not None]
     if len(points) < 3 or any(point.pid is not None for point in points[-3:]):

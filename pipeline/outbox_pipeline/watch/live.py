@@ -147,7 +147,8 @@ class _WatchedShard:
     def _ticker_session(self) -> psycopg.Connection[TupleRow]:
         """Open the ticker's database connection.
 
-        Refused is re-raised as Unreachable so that the ticker retries.
+        The ticker retries after Unreachable, but not after Refused (raised for a connection pooler, for
+        example). Refused is therefore re-raised as Unreachable.
         """
         try:
             return postgres.as_admin(self._definition, TICKER_NAME)

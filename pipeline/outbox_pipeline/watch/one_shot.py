@@ -40,6 +40,9 @@ def look(
     between the samples. `slowdown` multiplies the time limits.
 
     A failure to write the file is ignored. The next command then has a shorter history.
+
+    `note_gaps` is called before the verdict is chosen. It returns the facts with the known gaps added: the
+    periods whose rows may not have reached Kafka.
     """
     past = history.load(history_file) if history_file else History()
     began = clock()

@@ -39,9 +39,10 @@ def slot_dropped_by_switch(relay: RelaySample) -> bool:
 
 
 def slot_appeared(relay: RelaySample, slot: str) -> bool:
-    """Return whether the slot was created while the relay was the publisher.
+    """Return whether the connector's slot, which must exist, was created while the relay was the publisher.
 
-    Returns False once `outboxctl switch` has resolved the conflict.
+    This is so if the database still records the relay as the publisher, or records the connector only because
+    this slot was found. Returns False once `outboxctl switch` has chosen the connector.
     """
     stored = relay.stored
     return relay_is_stored(relay) or (stored is not None and stored.why == slot_seen(slot))

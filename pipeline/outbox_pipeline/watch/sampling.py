@@ -230,7 +230,8 @@ class Sampler:
     ) -> bool:
         """Return whether the stored offset is lower than the slot's `restart_lsn`.
 
-        This indicates a fault only if the offset was read after the slot.
+        This can be a false alarm: the servers are sampled in parallel, so the slot may have advanced after
+        the offset was read. The caller therefore reads the offset again.
         """
         offset = connect.offset_lsn if isinstance(connect, ConnectSample) else None
         if offset is None or not isinstance(seen, PostgresSample):
@@ -240,7 +241,8 @@ class Sampler:
     def _own_topics(self, kafka: KafkaSample | Unseen | None) -> KafkaSample | Unseen | None:
         """Limit the sample to the definition's topics if kafka.only_aggregates is set.
 
-        The delivery proof needs the unfiltered sample, because a row may have any aggregate type.
+        Do not use the result to look up outbox rows in Kafka. A row may have any aggregate type, so its
+        record may be in a topic that was left out.
         """
         if not (
             self._definition and self._definition.kafka.only_aggregates and isinstance(kafka, KafkaSample)

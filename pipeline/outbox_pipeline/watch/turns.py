@@ -39,7 +39,7 @@ class Turns:
             self._freed.notify()
 
     def sleep(self, seconds: float) -> None:
-        """Sleep for `seconds`, giving up this thread's turn first and reacquiring it afterwards."""
+        """Sleep for `seconds` without counting towards the concurrency limit, then wait to be readmitted."""
         with self.released():
             time.sleep(seconds)
 

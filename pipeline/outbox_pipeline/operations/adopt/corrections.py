@@ -68,7 +68,11 @@ def needed(survey: Survey, definition: Definition) -> list[Correction]:
 
 
 def _harmful(survey: Survey, definition: Definition) -> Iterator[str]:
-    """Yield the codes of findings whose correction would break this connector or its consumers."""
+    """Yield the codes of the configuration problems that adoption must leave uncorrected.
+
+    Fixing them could break this connector or its consumers. For example, transaction metadata stays enabled
+    if the connector has written to the transaction topic, because somebody may read it.
+    """
     if len(survey.captured) > 1 and not survey.connector.option("predicate"):
         yield "errors-tolerance"  # its router fails on the rows of the other tables
     topic = f"{definition.topic_prefix}.{survey.connector.view.get('topic.transaction') or 'transaction'}"

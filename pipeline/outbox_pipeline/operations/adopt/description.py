@@ -227,7 +227,9 @@ def _topics(survey: Survey) -> Tree:
 def _remaining_properties(survey: Survey, draft: Definition, needed: list[Correction]) -> Tree:
     """Return the `connect.keep` and `connect.config` sections of the definition.
 
-    They cover every stored connector property that the definition's other keys do not reproduce.
+    `config` holds the values that `draft` would not generate by itself, and the corrections in `needed`.
+    `keep` lists the properties that must stay as Connect has them: unset, a `${...}` reference, or a
+    plain-text secret.
     """
     rendered = profile.render_for_oldest(draft)
     stored = corrections.corrected(survey.connector.stored, needed)

@@ -145,7 +145,7 @@ class ExchangeClient:
 def plan(broker: RabbitMQ) -> ObjectPlan:
     """Compare the exchange with the definition and return the plan for it.
 
-    If the broker cannot be queried, the plan is blocked and marked `unseen`.
+    If the broker is unreachable, no error is raised. The plan says that the exchange could not be read.
     """
     name = broker.exchange
     try:

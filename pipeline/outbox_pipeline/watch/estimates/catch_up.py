@@ -54,7 +54,11 @@ def by_rows(
 
 
 def catch_up_seconds(positions: float | None, rows: float | None) -> float | None:
-    """Return the longer of the two estimates, ignoring None. Returns None if both are None."""
+    """Return the longer of two estimates of the seconds until the connector has cleared its backlog.
+
+    `positions` is estimated from WAL positions, and `rows` from row and record counts. An estimate of None is
+    ignored. Returns None if both are None.
+    """
     known = [seconds for seconds in (positions, rows) if seconds is not None]
     return max(known, default=None)
 

@@ -44,10 +44,11 @@ def end_after(
 def earliest_end_after(
     seconds: float, server: ServerSample, wal: WalPattern, duration: float | None, points: Sequence[Point]
 ) -> float:
-    """Return a lower bound for `end_after`, or 0 if the checkpoint duration is unknown.
+    """Return the fewest seconds until a checkpoint ends, ignoring those sure to end within `seconds`.
 
-    The bound is the earliest possible end of the first checkpoint that could finish `seconds` from now or
-    later.
+    Each upcoming checkpoint has an earliest and a latest end. With ends of 20-40 s and 90-130 s from now, the
+    result is 20 for `seconds=30` and 90 for `seconds=50`. Returns 0 if `duration`, the normal length of a
+    checkpoint, is unknown.
     """
     if duration is None:
         return 0.0

@@ -62,9 +62,10 @@ def restart_age(points: Sequence[Point], slot: Slot, retained: int, wal_rate: fl
 def young_limit(left: SecondsLeft | None, thresholds: Thresholds) -> float:
     """Return the age in seconds at which an open transaction is blamed for retaining WAL.
 
-    This is usually `thresholds.pinned`. If the slot may be lost within `warn_left`, the age is capped at a
-    third of the time left and at SNAPSHOT_SECONDS. After SNAPSHOT_SECONDS, the server must have logged the
-    transaction as running.
+    This is usually `thresholds.pinned`. If `left` forecasts a lost slot or a full disk within
+    `thresholds.warn_left`, the age is capped at a third of the time left and at SNAPSHOT_SECONDS. PostgreSQL
+    writes a list of running transactions to the WAL about every 15 s. A transaction older than
+    SNAPSHOT_SECONDS is on such a list, and so holds back restart_lsn.
     """
     if left is None or left.earliest is None or left.earliest >= thresholds.warn_left:
         return thresholds.pinned
@@ -80,7 +81,12 @@ def pin_of(
     ends: Sequence[SecondsLeft],
     thresholds: Thresholds,
 ) -> Pin | None:
-    """Find the transaction that has held back a slot's restart_lsn for long enough to be reported."""
+    """Find the transaction that has held back a slot's restart_lsn for long enough to be reported.
+
+    `ends` forecasts when the slot is invalidated or the disk is full. If either is near, a younger
+    transaction is reported. `retained` (bytes of WAL) and `wal_rate` (bytes per second) help to estimate how
+    long restart_lsn has been held back.
+    """
     writer = oldest_writer(postgres)
     if writer is None or slot.lost:
         return None
@@ -103,8 +109,9 @@ def usual_step(points: Sequence[Point]) -> float | None:
 def standing_limit(points: Sequence[Point], standing: float, left: SecondsLeft | None) -> float:
     """Return how many seconds an active slot's restart_lsn can stall before the stall is reported.
 
-    `standing` is the length of the stall so far. The limit is at most half the time from the start of the
-    stall to the forecast slot invalidation or full disk (`left`).
+    The limit is normally longer than the usual pause between advances. It shrinks if `left` forecasts that
+    the slot will soon be invalidated or the disk will be full. It is at most half the sum of the stall so far
+    (`standing`) and the time left: after a stall of 10 s with 30 s left, at most 20 s.
     """
     step, earliest = usual_step(points), left.earliest if left else None
     least = FIRST_STEP_SECONDS if step is None else STANDS_SECONDS
@@ -138,8 +145,9 @@ def left_of(
 ) -> SecondsLeft | None:
     """Return the most urgent forecast in `ends` if the slot is accumulating WAL, otherwise None.
 
-    A slot accumulates WAL if it is inactive, if a transaction holds it back, or if it has stalled while
-    retaining a significant amount.
+    `ends` forecasts when the slot is invalidated or the disk is full. A slot accumulates WAL if it is
+    inactive or an open transaction (`pin`) holds it back. It also does if it keeps a significant amount
+    (`retained` bytes) and its restart_lsn has not advanced for unusually long (`standing` seconds).
     """
     end = nearest(ends)
     if slot is None or end is None:

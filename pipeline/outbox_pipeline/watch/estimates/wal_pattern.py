@@ -28,7 +28,10 @@ class WalPattern:
 
     @classmethod
     def of(cls, steps: Sequence[float], step_seconds: float, elapsed: float = 0.0) -> Self:
-        """Build a pattern from the bytes of each step."""
+        """Build a repeating pattern from the WAL bytes written in each step of one cycle.
+
+        Each step lasts `step_seconds`. Predictions start `elapsed` seconds into the cycle.
+        """
         return cls((0.0, *accumulate(steps)), step_seconds, elapsed)
 
     def bytes_after(self, seconds: float) -> float:

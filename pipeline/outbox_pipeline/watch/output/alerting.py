@@ -12,9 +12,10 @@ POSTGRES_EXPORTER = "alerts_postgres_exporter.yml"
 
 
 def rules(definition: Definition, file: str = OWN) -> str:
-    """Render one of the two alert rule templates for a pipeline.
+    """Render a pipeline's Prometheus alert rules as YAML.
 
-    The postgres_exporter template produces one rule group per slot. Pipeline and slot names never need
+    `file` selects the template: OWN uses the watch's metrics, and POSTGRES_EXPORTER uses those of
+    postgres_exporter. The latter produces one rule group per slot. Pipeline and slot names never need
     quoting.
     """
     text = resources.files(__package__).joinpath(file).read_text("utf-8")

@@ -282,7 +282,8 @@ def slot_row(
 ) -> dict[str, Any]:
     """Describe a replication slot as a JSON object, including its retained WAL and xmin ages.
 
-    `ours` is True if the slot belongs to this pipeline. `ends` is its forecast, as returned by `left`.
+    `ours` is True if the slot belongs to this pipeline. `ends` is the JSON forecast of the time until the
+    slot is invalidated or the disk is full. It becomes the field `seconds_left`.
     """
     holder = next((s for s in postgres.senders if s.pid == slot.active_pid), None)
     return {

@@ -59,7 +59,10 @@ def worst_first(found: Iterable[PipelineStatus]) -> list[PipelineStatus]:
 
 
 def summary(found: Sequence[PipelineStatus], unknown: int) -> str:
-    """Count the pipelines by severity, as in `3 pipelines: 1 critical, 2 ok`."""
+    """Count the pipelines by severity, as in `3 pipelines: 1 critical, 2 ok`.
+
+    `unknown` is the number of further pipelines that have no status. They count towards the total.
+    """
     counted = Counter(one.severity.value for one in worst_first(found))
     counted["unknown"] = unknown
     parts = ", ".join(f"{number} {word}" for word, number in counted.items() if number)

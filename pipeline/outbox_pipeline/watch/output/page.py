@@ -77,7 +77,10 @@ def html_document(title: str, body: str, *, source: str = "fragment") -> str:
 
 
 def fragment(answer: Assessment | None, changes: Sequence[VerdictChange], *, recent: bool = False) -> str:
-    """Render the HTML fragment that the status page refreshes periodically."""
+    """Render the HTML fragment that the status page refreshes periodically.
+
+    If `recent` is set, the charts cover the last few minutes instead of the last few hours.
+    """
     if answer is None:
         return '<section class="card verdict unseen"><h1>The watch is waiting for a sample</h1></section>'
     charts = "".join(map(_chart, charts_of(answer, MINUTES if recent else HOURS)))

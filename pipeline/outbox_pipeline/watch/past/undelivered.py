@@ -24,7 +24,10 @@ QUIET_SECONDS = 5.0
 
 
 def carried(points: Sequence[Point]) -> Point:
-    """Return the newest point with its `delivered_*` and `waiting_from` fields filled in.
+    """Return the newest of `points`, with fields added that say how far delivery has come.
+
+    The `delivered_*` fields hold the time and counters of the latest earlier sample whose WAL the connector
+    has delivered. `waiting_from` is the last sample time before further rows were inserted.
 
     `points` must be ordered oldest first, with no discontinuity such as a failover. If the slot already had a
     backlog at the first point, the fields stay None until that backlog has been delivered.

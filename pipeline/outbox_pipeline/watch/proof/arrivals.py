@@ -187,7 +187,12 @@ def _take(
 def _partitions(
     probes: Sequence[Probe], ends: Offsets, fresh: Mapping[str, int], plain_keys: bool
 ) -> dict[bytes, tuple[int, ...]]:
-    """Map each probe's id to the partitions to search, which are empty if its topic does not exist."""
+    """Map the id of each outbox row in `probes` to the partitions in which to search for its record.
+
+    Normally this is the one partition that its key maps to. All partitions are searched if that one cannot be
+    computed (`plain_keys` is false), or if the record was not found there. The latter case uses `fresh`, the
+    partition counts just fetched for each topic. A topic that does not exist has no partitions.
+    """
     counts: dict[str, int] = {}
     for topic, _ in ends:
         counts[topic] = counts.get(topic, 0) + 1
@@ -200,7 +205,11 @@ def _partitions(
 
 
 def _removed(probe: Probe, parts: Sequence[int], ends: Offsets, starts: Offsets) -> bool:
-    """Return whether retention or topic deletion removed records that the probe had yet to search."""
+    """Return whether retention or topic deletion removed records not yet searched for an outbox row.
+
+    `probe` is the row, and `parts` are the partitions to check. Returns False if the row has already been
+    declared missing.
+    """
     return not probe.concluded and any(_begins_behind(probe, number, ends, starts) for number in parts)
 
 
@@ -221,9 +230,11 @@ def _start(probe: Probe, number: int, ends: Offsets, starts: Offsets) -> int:
 def _reads(
     probes: Sequence[Probe], parts: Mapping[bytes, Sequence[int]], ends: Offsets, starts: Offsets
 ) -> dict[Partition, _Read]:
-    """Plan which partitions to read, skipping those with no new records since the last search.
+    """Plan which partitions to read for the outbox rows in `probes`, and from which offsets.
 
-    Each read looks for all of the partition's probes, because it may continue past the offset in `ends`.
+    `parts` maps each row's id to its partitions. A partition without new records is normally skipped. If it
+    is read, all rows expected in it are looked for, because their records may have arrived since the end
+    offsets (`ends`) were fetched.
     """
     found: dict[Partition, _Read] = {}
     needed: set[Partition] = set()

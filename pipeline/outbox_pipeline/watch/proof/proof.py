@@ -61,7 +61,10 @@ class Probe:
 
     @property
     def everywhere(self) -> bool:
-        """Whether to search every partition, not only the one that its key belongs to."""
+        """Whether to search all partitions for this row, not only the one that its key maps to.
+
+        This is true once a search has failed to find the row although its delivery was confirmed.
+        """
         return self.absent_since is not None
 
     def start(self, partition: int) -> int:
@@ -109,10 +112,11 @@ def watch_for(
     topic_of: Callable[[str], str],
     exact: bool,
 ) -> ProofState:
-    """Return the state with probes added for rows that became visible since the previous sample.
+    """Choose a few newly visible outbox rows to search for in Kafka, and return the state with them added.
 
-    Probes invalidated by a failover, a restart, a dropped slot or a deleted topic are removed. If `exact` is
-    False, the new rows are never reported as missing.
+    Rows that can no longer be checked after a failover, a restart, a dropped slot or a deleted topic are
+    removed. `topic_of` maps an aggregate type to its topic. If `exact` is False, finding a new row still
+    proves delivery, but a row that is not found is never reported as missing.
     """
     state = _of_these_topics(_of_this_history(state, postgres, slot), kafka.ends)
     recent = postgres.recent
@@ -178,9 +182,10 @@ def _fresh(
     topic_of: Callable[[str], str],
     exact: bool,
 ) -> list[Probe]:
-    """Create probes for a few rows that became visible since the previous sample.
+    """Choose a few outbox rows that became visible since the previous sample, to search for in Kafka.
 
-    If there is no previous sample, the newest rows are used.
+    If there is no previous sample, the newest rows are used. A chosen row can later be declared missing only
+    if `exact` is true and Kafka's end offsets were noted before the row became visible.
     """
     room = min(PROBES, PENDING - len(state.pending))
     waited = state.probed_at is None or at - state.probed_at >= PROBE_SECONDS
@@ -226,7 +231,7 @@ def diverse(events: Sequence[RecentEvent], room: int) -> list[RecentEvent]:
 
 
 def wanted(state: ProofState) -> tuple[Probe, ...]:
-    """Return the probes for all pending and missing rows.
+    """Return the outbox rows to search for in Kafka: those still awaited and those declared missing.
 
     Missing rows are included because they may have been republished.
     """
@@ -283,10 +288,11 @@ def _oldest_and_newest(missing: Sequence[Probe]) -> tuple[Probe, ...]:
 
 
 def earlier_places(before: ProofState, after: ProofState) -> list[Probe]:
-    """Return probes for the newly missing rows, rewound to search the records before their `starts`.
+    """Prepare a second search, in older records, for rows that are missing in `after` but not in `before`.
 
-    PostgreSQL sends a transaction to a slot as soon as its commit is flushed. If the commit then waits for a
-    synchronous standby, its records are in Kafka before its rows become visible (measured on 18).
+    It begins up to TAIL offsets before the first search did, because a record can be in Kafka before its row
+    is visible. PostgreSQL sends a transaction to a slot as soon as its commit is flushed, but the rows stay
+    invisible while the commit waits for a synchronous standby (measured on PostgreSQL 18).
     """
     known = {probe.id for probe in before.missing}
     return [
@@ -302,7 +308,11 @@ def _read_on(probe: Probe, searched: Searched) -> Probe:
 
 
 def summary(state: ProofState, topics: Collection[str], *, readable: bool) -> ArrivalProof:
-    """Summarize the delivery check as an `ArrivalProof`. `topics` lists the topics that exist."""
+    """Summarize which outbox rows were found in Kafka, are still awaited, or are missing.
+
+    `topics` lists the topics that exist. `readable` says whether the newest outbox rows could be read, and is
+    copied to the result.
+    """
     late = [probe for probe in state.pending if probe.exact or state.proven_at is None]
     first = {probe.aggregate_type for probe in state.pending if not probe.exact}
     return ArrivalProof(

@@ -81,7 +81,9 @@ class Prover:
     ) -> ProofState:
         """Search Kafka for the pending and missing rows, and return the updated state.
 
-        Before a row is declared missing, the records preceding its start offsets are searched too.
+        `settled` is the WAL position up to which Kafka has acknowledged every record. Only a row committed
+        before it can be declared missing. Before that happens, older records are searched too, because a
+        record can be in Kafka before its row becomes visible.
         """
         search = partial(self._reader.search, ends=kafka.ends, starts=kafka.starts, names=self._names(sample))
         searched = search(proof.wanted(state))

@@ -95,8 +95,9 @@ def configuration_drift(facts: Facts) -> Finding | None:
 def restore(facts: Facts, *, lost: bool) -> str:
     """Return the commands that restore the connector's configuration.
 
-    If `lost` is true, they also republish the lost events. A connector that reads from a different source
-    needs `register --force`, because `apply` assumes that it may belong to someone else.
+    If `lost` is true, they also republish the lost events. The first command is normally `outboxctl apply`.
+    But `apply` does not change a connector that looks like someone else's, for example because it reads from
+    a different source. In that case the command is `outboxctl connectors register --force`.
     """
     name = facts.names.connector
     guarded = facts.sample.drift_guarded
@@ -152,7 +153,10 @@ def closed(facts: Facts, proof: ArrivalProof) -> bool:
 
 
 def _written_since(points: tuple[Point, ...], proven_at: float, at: float) -> bool:
-    """Return whether rows inserted after `proven_at` are now overdue for verification in Kafka."""
+    """Return whether rows were inserted after `proven_at` and more than OVERDUE_SECONDS before `at`.
+
+    `proven_at` is when a row was last found in Kafka, and `at` is the current time.
+    """
     known = [p for p in points if p.at >= proven_at + STATISTICS_SECONDS and p.inserted is not None]
     return any(p.inserted != known[0].inserted for p in known if at - p.at > OVERDUE_SECONDS)
 

@@ -28,7 +28,10 @@ def duration(seconds: float) -> str:
 
 
 def count(number: int, one: str, many: str = "") -> str:
-    """Format a count: `1 row`, `12,000 rows`."""
+    """Format a count: `1 row`, `12,000 rows`.
+
+    `one` is the singular noun. `many` is the plural, by default `one` with an "s" added.
+    """
     return f"{number:,} {one if number == 1 else many or one + 's'}"
 
 

@@ -56,7 +56,8 @@ def _stopped(facts: Facts, group: GroupFacts) -> str:
 def _blocked(facts: Facts, behind: list[GroupFacts]) -> Finding | None:
     """Report a group that is stuck on a single record, which adding consumers cannot fix.
 
-    The groups in `behind` already have a large lag, and are reported after a quarter of the usual time.
+    A group is reported once it has been stuck for `thresholds.group_stuck` seconds. The groups in `behind`
+    already have a large lag, and are reported after a quarter of that time.
     """
     found = [
         (group, group.stuck)

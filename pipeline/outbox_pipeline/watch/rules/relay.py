@@ -128,8 +128,9 @@ def relay_not_running(facts: Facts) -> Finding | None:
 
 
 def _confirmed(facts: Facts) -> bool:
-    """Return False if the previous sample still had relay workers, as they may just be restarting.
+    """Return whether the absence of relay workers is certain enough to report.
 
+    It is not if the relay was publishing and had workers in the previous sample: they may just be restarting.
     A previous sample older than SECOND_LOOK_SECONDS is ignored.
     """
     before = facts.sample_past[-1] if facts.sample_past else None

@@ -239,10 +239,11 @@ class PostgresSource:
         )
 
     def _gaps(self, conn: psycopg.Connection[Any], found: Any, gaps: Any) -> GapTable:
-        """Return the state of the gap table.
+        """Return the state of the table that records periods whose rows may not have reached Kafka.
 
-        Its rows are read only after an earlier sample has found the table and checked it with
-        `trust.find_untrusted`.
+        `found` is the table's catalog entry, or None if it does not exist. `gaps` holds its rows. They are
+        used only after an earlier sample has checked that the table is safe to read, because reading a view,
+        or a table with a policy, runs its owner's code.
         """
         name = gap_table.name_of(self._table).as_string(None)
         if found is None:

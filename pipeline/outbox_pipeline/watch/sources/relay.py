@@ -54,9 +54,11 @@ class RelaySource:
     def send_contents(
         self, conn: psycopg.Connection[Any], shape: OutboxShape, *, trusted: bool, readable: bool
     ) -> None:
-        """Send the queries that read the tables' contents.
+        """Send the queries that read the relay's tables and the oldest waiting outbox row.
 
-        Sends nothing unless `trusted` is true, and omits the query on the outbox unless `readable` is true.
+        Reading a view, or a table with a policy, runs its owner's code. Nothing is sent unless `trusted` says
+        that the tables are safe to read. The outbox is queried only if `readable` says that this role may
+        read it.
         """
         self._sent = self._known if trusted else ()
         if not readable:
@@ -86,9 +88,10 @@ class RelaySource:
         return oldest, {"shards": self._shards}
 
     def read(self, *, trusted: bool, readable: bool) -> tuple[RelaySample | None, bool]:
-        """Parse the query results and return (relay sample, sample again).
+        """Parse the query results. Return the relay's state and whether to take another sample.
 
-        The flag is true if the set of readable tables has changed, so the caller should take another sample.
+        Another sample is needed if the tables that may be read now differ from those that were queried. No
+        table may be read unless `trusted` is true. The outbox also requires `readable`.
         """
         objects = first(self._objects)
         if objects is None:
