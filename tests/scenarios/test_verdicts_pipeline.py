@@ -1,4 +1,4 @@
-"""Verdicts that need the whole road: real Kafka, Kafka Connect and Debezium, on a stack that may be broken.
+"""Verdicts that need the whole pipeline: real Kafka, Connect and Debezium, on a stack that may be broken.
 
 One pipeline for all of them, in this order: the last ones leave slot, offset and server at odds for good.
 """

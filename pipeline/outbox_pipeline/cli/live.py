@@ -59,17 +59,17 @@ def run(
         repeat_seconds=_seconds(repeat, "--repeat"),
         tick=tick,
         observe=observe,
-        tidy_seconds=_seconds(tidy_every, "--tidy-every") if tidy_every else 0.0,
+        maintenance_seconds=_seconds(tidy_every, "--tidy-every") if tidy_every else 0.0,
         restart_failed=restart_failed,
         restart_dry_run=dry_run,
     )
 
     def options_for(definition: Definition) -> WatchOptions:
-        tidies = tidy_every and (not definition.connect.adopted if tidy is None else tidy)
+        maintains = tidy_every and (not definition.connect.adopted if tidy is None else tidy)
         file = history.file_of(os.environ, definition.pipeline, definition.source)
         return replace(
             options,
-            tidy=partial(maintenance.maintain, definition, _discard) if tidies else None,
+            maintain=partial(maintenance.maintain, definition, _discard) if maintains else None,
             history_file=file if keep_history else None,
         )
 

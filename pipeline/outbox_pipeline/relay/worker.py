@@ -44,7 +44,7 @@ GRACE_SECONDS: Final = 15.0  # time allowed to finish in-flight batches at shutd
 FIRST_BACKOFF_SECONDS: Final = 0.1
 LONGEST_BACKOFF_SECONDS: Final = 10.0
 BACKOFF_JITTER: Final = 0.3
-RAISE_SECONDS: Final = 1.0  # minimum time between two raises of the read floors, and
+RAISE_SECONDS: Final = 1.0  # minimum time between two raises of the scan starts, and
 RAISE_ROWS: Final = 500  # the minimum number of rows published between them
 
 Say = Callable[[str], None]
@@ -190,7 +190,7 @@ class RelayWorker:
             if session.notified() or self._clock() >= self._next_read:
                 self._find_shards_with_rows(session)
             self._advance(session)
-            self._raise_read_floors(session)
+            self._raise_scan_starts(session)
             if grace_ends is not None and (not self._mine or self._clock() >= grace_ends):
                 return True
             if self._settings.until_empty and self._empty(session):
@@ -408,10 +408,10 @@ class RelayWorker:
             elif owned.may_have_rows or owned.progress.published is not None:
                 self._read(session, owned)
 
-    def _raise_read_floors(self, session: RelaySession) -> None:
+    def _raise_scan_starts(self, session: RelaySession) -> None:
         """Periodically advance the position at which shard scans start, to skip dead index entries."""
         if self.counters.published >= self._raise_at and self._clock() >= self._next_raise:
-            session.raise_read_floors(self._mine, self._clock())
+            session.raise_scan_starts(self._mine, self._clock())
             self._raise_at = self.counters.published + RAISE_ROWS
             self._next_raise = self._clock() + RAISE_SECONDS
 

@@ -18,7 +18,7 @@ from outbox_connectors.definition import Definition
 from outbox_connectors.record import Row
 from outbox_pipeline import sql as statements
 from outbox_pipeline.relay.names import RelayNames, identifiers
-from outbox_pipeline.relay.read_floor import Horizon, ReadFloors
+from outbox_pipeline.relay.scan_start import Horizon, ScanStarts
 from outbox_pipeline.relay.settings import IDLE_SESSION_MS, MAX_BATCH_BYTES, Mode
 from outbox_pipeline.servers import postgres, row_format
 from outbox_pipeline.servers.row_format import RowFormat
@@ -54,7 +54,7 @@ class RelaySession:
         self._placeholders = identifiers(names, rows, shards)
         self._composed: dict[str, sql.Composed] = {}
         self._notified = True  # rows may have been written before LISTEN
-        self._floors = ReadFloors()
+        self._starts = ScanStarts()
         conn.add_notify_handler(self._on_notify)  # for notifications that arrive with a query's result
 
     @classmethod
@@ -96,7 +96,7 @@ class RelaySession:
     def _remember(self, payload: str) -> None:
         self._notified = True
         if payload == ROWS_REQUEUED:
-            self._floors.forget()
+            self._starts.forget()
 
     # -- ownership -----------------------------------------------------------------------------------
 
@@ -120,7 +120,7 @@ class RelaySession:
     def try_shard(self, shard: int) -> bool:
         """Try to acquire a shard's lock; return whether this session holds it now."""
         values = {"lock": self._names.lock, "shard": shard}
-        self._floors.forget(shard)
+        self._starts.forget(shard)
         row = self.conn.execute(statements.get("relay_try_shard_lock"), values).fetchone()
         return bool(row and row[0])
 
@@ -129,22 +129,22 @@ class RelaySession:
         values = {"lock": self._names.lock, "shard": shard}
         self.conn.execute(statements.get("relay_release_shard_lock"), values)
 
-    # -- read floors --------------------------------------------------------------------------------------
+    # -- scan starts --------------------------------------------------------------------------------------
 
-    def raise_read_floors(self, shards: Collection[int], now: float) -> None:
+    def raise_scan_starts(self, shards: Collection[int], now: float) -> None:
         """Advance the position at which scans of these shards start, as far as is safe.
 
-        Takes three round trips. See the `read_floor` module for details.
+        Takes three round trips. See the `scan_start` module for details.
         """
-        settled = self._floors.settled(self._horizon(), now)
+        settled = self._starts.settled(self._horizon(), now)
         if settled is None:
             return
         values = {
             "shards": list(shards),
-            "floors": [self._floors.of(shard) for shard in shards],
+            "starts": [self._starts.of(shard) for shard in shards],
             "until": settled,
         }
-        self._floors.raise_to(
+        self._starts.raise_to(
             dict(self.conn.execute(self._statement("relay_read_lowest_positions"), values).fetchall())
         )
 
@@ -162,7 +162,7 @@ class RelaySession:
         """Return the subset of `shards` with rows to publish, ignoring the `unwritable` aggregate types."""
         values = {
             "shards": list(shards),
-            "floors": [self._floors.of(shard) for shard in shards],
+            "starts": [self._starts.of(shard) for shard in shards],
             "unwritable": list(unwritable),
             "until": self.until,
         }
@@ -206,7 +206,7 @@ class RelaySession:
             "limit": limit,
             "max_bytes": MAX_BATCH_BYTES,
             "published": published,
-            "floor": self._floors.of(shard),
+            "start": self._starts.of(shard),
             "until": self.until,
             "unwritable": list(unwritable),
         }

@@ -5,10 +5,10 @@ SELECT
         (
             SELECT o.position
             FROM {rows} AS o
-            WHERE {shard_of} = s.shard AND o.position >= s.floor AND o.position <= %(until)s
+            WHERE {shard_of} = s.shard AND o.position >= s.start AND o.position <= %(until)s
             ORDER BY o.position
             LIMIT 1
         ),
         %(until)s + 1
     )
-FROM unnest(%(shards)s::integer[], %(floors)s::bigint[]) AS s (shard, floor)
+FROM unnest(%(shards)s::integer[], %(starts)s::bigint[]) AS s (shard, start)

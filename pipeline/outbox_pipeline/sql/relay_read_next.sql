@@ -4,7 +4,7 @@ WITH found AS (
     FROM {rows} AS o
     WHERE {shard_of} = %(shard)s
         AND o.id NOT IN (SELECT unnest(ids) FROM {batch} WHERE shard = %(shard)s AND n = %(published)s)
-        AND o.position >= %(floor)s
+        AND o.position >= %(start)s
         AND o.position <= %(until)s
         AND coalesce(o.aggregate_type, '') <> ALL (%(unwritable)s::text[])
         AND (

@@ -1,10 +1,10 @@
 -- Read which shards have rows that may be published. Uses the relay's index.
 SELECT s.shard
-FROM unnest(%(shards)s::integer[], %(floors)s::bigint[]) AS s (shard, floor)
+FROM unnest(%(shards)s::integer[], %(starts)s::bigint[]) AS s (shard, start)
 WHERE EXISTS (
     SELECT FROM {rows} AS o
     WHERE {shard_of} = s.shard
-        AND o.position >= s.floor
+        AND o.position >= s.start
         AND o.position <= %(until)s
         AND coalesce(o.aggregate_type, '') <> ALL (%(unwritable)s::text[])
         AND (

@@ -62,8 +62,8 @@ class WatchOptions:
     tick: bool = True
     history_file: Path | None = None
     observe: bool | None = None  # write nothing anywhere; None: only if apply did not create the connector
-    tidy: Callable[[], object] | None = None  # its result is reported unless it is empty
-    tidy_seconds: float = 6 * 3600.0
+    maintain: Callable[[], object] | None = None  # its result is reported unless it is empty
+    maintenance_seconds: float = 6 * 3600.0
     restart_failed: bool = False
     restart_dry_run: bool = False  # log restarts without performing them
 
@@ -205,10 +205,10 @@ class RunningWatch:
             failed_ticks=sum(shard.ticks.failed for shard in self._shards),
             restarts=sum(shard.restarts.done for shard in self._shards),
             refused_restarts=sum(shard.restarts.refused for shard in self._shards),
-            tidied=self._maintenance_runs.done,
-            failed_tidies=self._maintenance_runs.failed,
-            failed_tidies_in_a_row=self._maintenance_runs.failed_in_a_row,
-            tidied_at=self._maintenance_runs.last_done_at,
+            maintenance_runs=self._maintenance_runs.done,
+            maintenance_failures=self._maintenance_runs.failed,
+            maintenance_failures_in_a_row=self._maintenance_runs.failed_in_a_row,
+            last_maintenance_at=self._maintenance_runs.last_done_at,
         )
 
     def run(self, show: Callable[[Assessment], None], turn: Turn = nullcontext) -> None:
@@ -314,12 +314,12 @@ class RunningWatch:
 
         A run that is still in progress when the watch exits is interrupted.
         """
-        tidy = self._options.tidy
-        if tidy is None or self._options.observe:
+        maintain = self._options.maintain
+        if maintain is None or self._options.observe:
             yield
             return
         thread = threading.Thread(
-            target=self._guarded("maintenance", self._maintain, tidy),
+            target=self._guarded("maintenance", self._maintain, maintain),
             name="maintenance",
             daemon=True,
         )
@@ -330,16 +330,16 @@ class RunningWatch:
             self._stopped.set()
             thread.join(WAIT_SECONDS * 10)
 
-    def _maintain(self, tidy: Callable[[], object]) -> None:
+    def _maintain(self, maintain: Callable[[], object]) -> None:
         def unless_foreign() -> object:
             if self._options.observe is None and (reason := self._not_ours()):
                 return f"skipped: {reason}"
-            return tidy()
+            return maintain()
 
         scheduled.repeat(
             unless_foreign,
             "tidy",
-            every_seconds=self._options.tidy_seconds,
+            every_seconds=self._options.maintenance_seconds,
             stopped=self._stopped.is_set,
             wait=self._wait,
             clock=time.time,

@@ -39,10 +39,10 @@ class WatchCounts:
     failed_ticks: int = 0
     restarts: int = 0
     refused_restarts: int = 0
-    tidied: int = 0
-    failed_tidies: int = 0
-    failed_tidies_in_a_row: int = 0
-    tidied_at: float | None = None  # epoch seconds
+    maintenance_runs: int = 0
+    maintenance_failures: int = 0
+    maintenance_failures_in_a_row: int = 0
+    last_maintenance_at: float | None = None  # epoch seconds
 
 
 def _trend_point(facts: Facts) -> TrendPoint:

@@ -23,7 +23,7 @@ from outbox_connectors.record import Row
 from outbox_pipeline import outbox
 from outbox_pipeline.relay import dead_letters
 from outbox_pipeline.relay.names import relay_names
-from outbox_pipeline.relay.read_floor import Horizon, ReadFloors
+from outbox_pipeline.relay.scan_start import Horizon, ScanStarts
 from outbox_pipeline.relay.settings import Mode
 from outbox_pipeline.relay.worker_session import LAST_POSITION, RelaySession
 from support.run_length import sized
@@ -60,10 +60,10 @@ class Reader:
         return found
 
     def lift(self) -> None:
-        self.session.raise_read_floors(range(SHARDS), time.monotonic())
+        self.session.raise_scan_starts(range(SHARDS), time.monotonic())
 
-    def floor(self) -> int:
-        return max(self.session._floors.of(shard) for shard in range(SHARDS))
+    def start(self) -> int:
+        return max(self.session._starts.of(shard) for shard in range(SHARDS))
 
 
 @pytest.fixture
@@ -89,7 +89,7 @@ def numbers(rows: list[Row]) -> set[str]:
     return {row.id for row in rows}
 
 
-def test_a_floor_waits_for_whoever_has_a_lower_position(relayed: Relayed, reader: Reader) -> None:
+def test_a_start_waits_for_whoever_has_a_lower_position(relayed: Relayed, reader: Reader) -> None:
     with relayed.connect() as conn, psycopg.connect(relayed.site.database.conninfo) as late:
         add(late, relayed)
         late_one = set(relayed.written)
@@ -98,17 +98,17 @@ def test_a_floor_waits_for_whoever_has_a_lower_position(relayed: Relayed, reader
         for _ in range(3):
             reader.read()
             reader.lift()
-        assert reader.floor() == 0
+        assert reader.start() == 0
         late.commit()
         assert numbers(reader.read()) == late_one
         reader.read()
         reader.lift()
         reader.lift()
-        assert reader.floor() == 102
+        assert reader.start() == 102
 
 
 def test_no_row_is_overlooked_whoever_commits_when(relayed: Relayed, reader: Reader) -> None:
-    """Writers open, write, commit, roll back and prepare in random order; the floors rise meanwhile."""
+    """Writers open, write, commit, roll back and prepare in random order; the scan starts rise meanwhile."""
     seed = int(os.environ.get("OUTBOX_SEED", random.randrange(2**32)))
     print(f"OUTBOX_SEED={seed} repeats it")
     rng = random.Random(seed)
@@ -137,9 +137,9 @@ def test_no_row_is_overlooked_whoever_commits_when(relayed: Relayed, reader: Rea
                 assert not found & seen
                 seen |= found
             else:
-                before = reader.floor()
+                before = reader.start()
                 reader.lift()
-                lifted += reader.floor() > before
+                lifted += reader.start() > before
         for conn in writers:
             conn.commit()
         while found := numbers(reader.read()):
@@ -149,7 +149,7 @@ def test_no_row_is_overlooked_whoever_commits_when(relayed: Relayed, reader: Rea
     assert lifted > 0
 
 
-def test_a_dead_letter_that_comes_back_is_below_the_floor(relayed: Relayed, reader: Reader) -> None:
+def test_a_dead_letter_that_comes_back_is_below_the_start(relayed: Relayed, reader: Reader) -> None:
     with relayed.connect() as conn:
         add(conn, relayed, 50)
         first, *_ = reader.read()
@@ -157,23 +157,23 @@ def test_a_dead_letter_that_comes_back_is_below_the_floor(relayed: Relayed, read
         for _ in range(3):
             reader.read()
             reader.lift()
-        assert reader.floor() == 51
+        assert reader.start() == 51
         assert dead_letters.requeue(conn, relayed.definition, [first.id]) == 1
-        # The notification that the floor is to be forgotten reaches the session a moment after that commit.
+        # The notification to reset the scan start reaches the session a moment after that commit.
         assert numbers(until(reader.read, "the dead letter is read")) == {first.id}
 
 
 @pytest.fixture
 def blocks(relayed: Relayed, reader: Reader) -> Callable[[bool], int]:
-    """Count the blocks that the question for waiting rows touches, with the floors or from the beginning."""
+    """Count the blocks that the query for waiting rows reads, with or without the scan starts."""
 
-    def touched(with_floors: bool) -> int:
+    def touched(with_starts: bool) -> int:
         session = reader.session
         query = session._statement("relay_read_waiting_shards")
-        floors = [session._floors.of(shard) if with_floors else 0 for shard in range(SHARDS)]
+        starts = [session._starts.of(shard) if with_starts else 0 for shard in range(SHARDS)]
         values: Mapping[str, Any] = {
             "shards": list(range(SHARDS)),
-            "floors": floors,
+            "starts": starts,
             "unwritable": [],
             "until": LAST_POSITION,
         }
@@ -223,19 +223,19 @@ def test_a_queue_in_fast_motion_with_a_forgotten_snapshot(
     assert row[0] <= max(sizes[: HOURS // 2])  # and it recovers by itself
 
 
-def test_a_sequence_that_hands_out_blocks_has_no_floor() -> None:
-    floors = ReadFloors()
+def test_a_sequence_that_hands_out_blocks_has_no_start() -> None:
+    starts = ScanStarts()
     for at in range(3):
-        assert floors.settled(Horizon(None, frozenset()), 1000.0 + at) is None
+        assert starts.settled(Horizon(None, frozenset()), 1000.0 + at) is None
 
 
-def test_floors_are_forgotten_now_and_then() -> None:
-    floors = ReadFloors()
-    assert floors.settled(Horizon(10, frozenset({"3/1"})), 100.0) is None
-    assert floors.settled(Horizon(12, frozenset({"3/1"})), 101.0) is None
-    assert floors.settled(Horizon(14, frozenset({"3/2"})), 102.0) == 10
-    floors.raise_to({0: 11})
-    assert floors.settled(Horizon(20, frozenset()), 103.0) == 14
-    assert floors.of(0) == 11
-    assert floors.settled(Horizon(21, frozenset()), 161.0) is None
-    assert floors.of(0) == 0
+def test_starts_are_forgotten_now_and_then() -> None:
+    starts = ScanStarts()
+    assert starts.settled(Horizon(10, frozenset({"3/1"})), 100.0) is None
+    assert starts.settled(Horizon(12, frozenset({"3/1"})), 101.0) is None
+    assert starts.settled(Horizon(14, frozenset({"3/2"})), 102.0) == 10
+    starts.raise_to({0: 11})
+    assert starts.settled(Horizon(20, frozenset()), 103.0) == 14
+    assert starts.of(0) == 11
+    assert starts.settled(Horizon(21, frozenset()), 161.0) is None
+    assert starts.of(0) == 0

@@ -113,8 +113,8 @@ def _watch(counts: WatchCounts) -> Iterator[Metric]:
         ("failed_ticks", "Failed attempts to send a tick.", counts.failed_ticks),
         ("restarts", "Failed tasks restarted by --restart-failed.", counts.restarts),
         ("refused_restarts", "Restarts that the restart guard refused.", counts.refused_restarts),
-        ("tidies", "Successful maintenance runs of the outbox.", counts.tidied),
-        ("failed_tidies", "Failed maintenance runs of the outbox; see the log.", counts.failed_tidies),
+        ("tidies", "Successful maintenance runs of the outbox.", counts.maintenance_runs),
+        ("failed_tidies", "Failed maintenance runs of the outbox; see the log.", counts.maintenance_failures),
     ):
         family = CounterMetricFamily(f"outbox_watch_{name}", text, labels=PIPELINE)
         family.add_metric([counts.pipeline], count)
@@ -124,12 +124,12 @@ def _watch(counts: WatchCounts) -> Iterator[Metric]:
         (
             "outbox_watch_failed_tidies_in_a_row",
             "Failed maintenance runs since the last success.",
-            float(counts.failed_tidies_in_a_row),
+            float(counts.maintenance_failures_in_a_row),
         ),
         (
             "outbox_watch_last_tidy_timestamp_seconds",
             "When the last maintenance run succeeded; 0: none yet.",
-            counts.tidied_at or 0.0,
+            counts.last_maintenance_at or 0.0,
         ),
         ("outbox_watch_sample_duration_seconds", "How long the last sample took.", counts.sample_seconds),
     )

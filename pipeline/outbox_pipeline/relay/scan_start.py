@@ -1,10 +1,10 @@
-"""Track each shard's read floor: the outbox position below which no row exists or can still appear. Pure.
+"""Track each shard's scan start: the outbox position below which no row exists or can still appear. Pure.
 
 Deleted rows stay in the index for as long as any snapshot can see them. If a transaction stays open for ten
 minutes, a scan from the start of the index must skip ten minutes of deleted events for every batch. Workers
-avoid this by starting at the read floor.
+avoid this by starting at the scan start.
 
-The floor must never pass a row that has yet to be committed. A writer holds a lock on the outbox when it
+The scan start must never pass a row that has yet to be committed. A writer holds a lock on the outbox when it
 takes a position from the sequence. The worker therefore reads the sequence first, then lists the transactions
 that hold such a lock. Only these can still commit a lower position. Once they have all finished, every row up
 to the sequence value is either visible or will never exist (PostgreSQL releases locks after the commit is
@@ -34,10 +34,10 @@ class Horizon:
 
 
 @dataclass(slots=True)
-class ReadFloors:
+class ScanStarts:
     """The outbox position at which a session starts scanning each of its shards.
 
-    A shard's floor is valid only while the session holds the shard's lock.
+    A shard's scan start is valid only while the session holds the shard's lock.
     """
 
     _lowest: dict[int, int] = field(default_factory=dict)
@@ -49,9 +49,9 @@ class ReadFloors:
         return self._lowest.get(shard, 0)
 
     def forget(self, shard: int | None = None) -> None:
-        """Reset the read floor of one shard, or of all if `shard` is None.
+        """Reset the scan start of one shard, or of all if `shard` is None.
 
-        Call this when acquiring a shard, because the floor may be stale if another worker has owned it.
+        Call this when acquiring a shard, because the scan start may be stale if another worker has owned it.
         """
         if shard is None:
             self._lowest.clear()
