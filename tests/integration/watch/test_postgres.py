@@ -6,7 +6,7 @@ import os
 import time
 from collections.abc import Callable, Iterator
 from contextlib import closing, suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any, LiteralString
 
 import psycopg
@@ -14,7 +14,7 @@ import pytest
 from psycopg import sql as composed
 
 from fixtures.stack import Database, Stack
-from outbox_connectors.definition import TableName
+from outbox_connectors.definition import CaptureShard, TableName
 from outbox_pipeline import sql
 from outbox_pipeline.errors import Unreachable
 from outbox_pipeline.watch.sources.postgres import SETTINGS, PostgresSource
@@ -231,6 +231,10 @@ def test_what_is_missing_is_none_and_a_locked_table_does_not_hang(place: Place) 
 
 
 def test_open_gaps_are_seen_while_the_outbox_is_locked(place: Place) -> None:
+    if place.major >= 15:  # reading a shard's row filter waits for the lock too
+        place = replace(place, names=replace(place.names, shard=CaptureShard(1, 2)))
+        with_filter = composed.SQL("ALTER PUBLICATION {} SET TABLE outbox WHERE (position > 0)")
+        place.admin.execute(with_filter.format(composed.Identifier(place.names.publication)))
     place.admin.execute(composed.SQL(sql.get("gap_create")).format(gap=composed.Identifier("outbox_gap")))
     place.admin.execute(
         "INSERT INTO outbox_gap (slot, code, cause) VALUES (%s, 'slot_missing', 'test')", (place.names.slot,)

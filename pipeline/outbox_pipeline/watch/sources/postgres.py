@@ -175,14 +175,14 @@ class PostgresSource:
                 found.execute(sql.get("gap_find"), self._parameters, prepare=True)
                 self._relay.send_objects(conn)
                 pipeline.sync()  # a failure of what follows does not affect the sample
+                if self._gap_oid is not None:  # before anything that waits for a lock on the outbox
+                    gaps.execute(self._open_gaps(), self._parameters, prepare=True)
+                    pipeline.sync()
                 if self._may_list_wal:
                     wal.execute(sql.get("watch_wal_size"), prepare=True)
                     pipeline.sync()
                 if self._shard:
                     row_filter.execute(sql.get("watch_shard_filter", major), self._parameters, prepare=True)
-                    pipeline.sync()
-                if self._gap_oid is not None:
-                    gaps.execute(self._open_gaps(), self._parameters, prepare=True)
                     pipeline.sync()
                 self._relay.send_contents(conn, self._shape, trusted=self._trusted, readable=self._readable)
                 pipeline.sync()
