@@ -121,7 +121,7 @@ def _status_of_several(
 
     def status_of(definition: Definition, turns: Turns) -> overview.PipelineStatus:
         with turns.released():
-            known = served.result().get(definition.pipeline)
+            known = served.result().get(served_status.fingerprint(definition))
         return known or overview.PipelineStatus.of(_look(definition, interval, no_history, turns))
 
     results, errors = several_pipelines.run_each(invocation, status_of)

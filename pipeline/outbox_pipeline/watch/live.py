@@ -26,7 +26,7 @@ from outbox_pipeline.errors import OutboxError, Refused, Unreachable
 from outbox_pipeline.ids import publisher
 from outbox_pipeline.ids.publisher import Publisher
 from outbox_pipeline.servers import postgres
-from outbox_pipeline.watch import pacing, publishing
+from outbox_pipeline.watch import pacing, publishing, served_status
 from outbox_pipeline.watch.across_shards import assess_all
 from outbox_pipeline.watch.actions import scheduled
 from outbox_pipeline.watch.actions import ticker as heartbeat
@@ -187,7 +187,10 @@ class RunningWatch:
             for shard in definition.shards
         ]
         self.state = AssessmentLog(partial(assess_all, [shard.state.step for shard in self._shards]))
-        self.pages = StatusPages(self.state, self.counts, 3 * options.interval_seconds + LONGEST_SECONDS)
+        # A watch that only observes cannot record every gap, so `status` must not rely on its verdicts.
+        fingerprint = None if options.observe else served_status.fingerprint(definition)
+        stale_seconds = 3 * options.interval_seconds + LONGEST_SECONDS
+        self.pages = StatusPages(self.state, self.counts, stale_seconds, fingerprint)
         self._notification = NotificationState()
         self.url = ""
         self.failure = ""  # the error that stopped the watch, if any

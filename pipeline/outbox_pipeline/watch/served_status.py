@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import hashlib
 import json
 import time
 from collections.abc import Callable
 from http import HTTPStatus
 from typing import Final
 
+from outbox_connectors.definition import Definition
 from outbox_pipeline.connect.answer_limits import TimedSession, limited_content
 from outbox_pipeline.errors import Unreachable
 from outbox_pipeline.servers import time_limits
@@ -17,8 +19,22 @@ MAX_AGE_SECONDS: Final = 30.0
 _MALFORMED: Final = (ValueError, TypeError, LookupError, AttributeError, OverflowError, RecursionError)
 
 
+def fingerprint(definition: Definition) -> str:
+    """Return a digest that identifies a pipeline by its database, slot, topics and consumer groups.
+
+    Secrets are left out. So are the addresses that outboxctl connects to, which may differ between machines.
+    """
+    postgres, login = definition.postgres, definition.postgres.connector
+    parts = (
+        (definition.pipeline, login.host, login.port, login.database, str(definition.outbox.table)),
+        (postgres.slot, postgres.publication, postgres.shards, definition.connect.connector),
+        (definition.kafka.topic, sorted(definition.kafka.aggregates), definition.watch.groups),
+    )
+    return hashlib.sha256(json.dumps(parts).encode()).hexdigest()[:16]
+
+
 def fetch(url: str, clock: Callable[[], float] = time.time) -> dict[str, PipelineStatus]:
-    """Return the statuses that the watch at `url` has computed in the last 30 seconds, by pipeline name.
+    """Return the statuses that the watch at `url` has computed in the last 30 seconds, by fingerprint.
 
     Raises Unreachable if the request fails or another service answers. The error never contains the URL,
     which may include a password.
@@ -36,4 +52,5 @@ def fetch(url: str, clock: Callable[[], float] = time.time) -> dict[str, Pipelin
         found = [PipelineStatus.parse(one) for one in json.loads(content or b"")["pipelines"]]
     except _MALFORMED as error:
         raise Unreachable("the server is not a watch of several pipelines") from error
-    return {one.pipeline: one for one in found if abs(clock() - one.at) <= MAX_AGE_SECONDS}
+    recent = (one for one in found if abs(clock() - one.at) <= MAX_AGE_SECONDS)
+    return {str(key): one for one in recent if (key := one.content.get("fingerprint"))}

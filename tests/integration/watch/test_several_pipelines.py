@@ -29,13 +29,15 @@ def define(folder: Path, like: Pipeline, name: str, **sections: Mapping[str, Any
 
 
 def check_status_from_watch(folder: Path, like: Pipeline, url: str) -> None:
-    """Check that `status` reuses recent verdicts, and samples a pipeline that the watch does not know."""
+    """Check that `status` reuses recent verdicts, and not those of a namesake on another server."""
     good = like.site.definition.pipeline
     define(
         folder, like, good, postgres={"admin": "host=127.0.0.1 port=1"}
     )  # only the watch can sample it now
-    define(folder, like, "added", postgres={"admin": "host=127.0.0.1 port=1"})
-    files = ["-f", str(folder / f"{good}.yaml"), "-f", str(folder / "added.yaml")]
+    define(
+        folder, like, "unapplied", postgres={"admin": "host=127.0.0.1 port=1", "connector": {"host": "other"}}
+    )
+    files = ["-f", str(folder / f"{good}.yaml"), "-f", str(folder / "unapplied.yaml")]
 
     def unreachable(address: str) -> tuple[set[str], str]:
         answer = run_outboxctl(
@@ -44,11 +46,11 @@ def check_status_from_watch(folder: Path, like: Pipeline, url: str) -> None:
         found = answer.document()["pipelines"]
         return {one["pipeline"] for one in found if one["verdict"] == "postgres_unreachable"}, answer.err
 
-    assert unreachable(url) == ({"added"}, "")
+    assert unreachable(url) == ({"unapplied"}, "")
     assert served_status.fetch(url, clock=lambda: time.time() + 31) == {}
     for wrong in (f"{url}/pipelines/{good}", f"{url}/absent", "http://me:s3cret@127.0.0.1:1", "no URL"):
         names, warning = unreachable(wrong)
-        assert names == {good, "added"}
+        assert names == {good, "unapplied"}
         assert warning.endswith("sampling all pipelines directly\n")
 
 

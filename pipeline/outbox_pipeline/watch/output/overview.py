@@ -31,10 +31,10 @@ class PipelineStatus:
     row: tuple[str, ...]  # the columns in HEADER
 
     @classmethod
-    def of(cls, answer: Assessment) -> Self:
+    def of(cls, answer: Assessment, fingerprint: str | None = None) -> Self:
         """Build the status from an assessment made by this process."""
         content = document.status(answer.facts, answer.verdict)
-        return cls.parse({**content, "nothing_seen": answer.nothing_seen})
+        return cls.parse({**content, "nothing_seen": answer.nothing_seen, "fingerprint": fingerprint})
 
     @classmethod
     def parse(cls, content: Mapping[str, Any]) -> Self:
