@@ -113,7 +113,7 @@ class Reason:
 
 @cache
 def properties() -> tuple[Property, ...]:
-    """Load all connector properties from `event_router.yaml`, regardless of when they apply."""
+    """Load all connector properties from `event_router.yaml`, including the conditional ones."""
     text = resources.files(__package__).joinpath("event_router.yaml").read_text("utf-8")
     return tuple(
         Property(**entry) for entry in yaml.load(text, getattr(yaml, "CSafeLoader", yaml.SafeLoader))

@@ -22,8 +22,8 @@ _OFFSETS: Final = (
     "if the stored offset is not older than the slot's restart_lsn"
 )
 _PUBLICATION: Final = (
-    "find out whether the publication exists and has the table (psql: \\dRp+): only then "
-    "publication.autocreate.mode=disabled is safe"
+    "find out whether the publication exists and has the table (psql: \\dRp+): "
+    "publication.autocreate.mode=disabled is safe only if it does"
 )
 _NAME: Final = "do not change the name of an existing connector; choose another one only for a new connector"
 _HEARTBEAT: Final = (

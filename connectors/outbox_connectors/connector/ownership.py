@@ -136,7 +136,7 @@ def _prefixes(definition: Definition, view: View, prefix: str) -> Iterator[str]:
     if view.config.get(EXCLUDED, "").strip():
         yield f"connector {name} captures all messages but those of {view.config[EXCLUDED].strip()}"
     if holds_reference(included):
-        yield f"which messages connector {name} captures is not known: {INCLUDED} is a reference"
+        yield f"cannot determine which messages connector {name} captures: {INCLUDED} is a reference"
     entries = {entry.strip() for entry in included.split(",") if entry.strip()}
     if not entries:
         yield f"connector {name} captures the messages of all applications: {INCLUDED} is absent"

@@ -139,7 +139,7 @@ def _converters(view: View, definition: Definition) -> _Found:
         ("value", record.value, ""),
     ):
         if wanted is Encoding.OTHER:
-            yield f"{part}.converter", f"record.{part} is other, an encoding that only Kafka Connect writes"
+            yield f"{part}.converter", f"record.{part} is 'other', an encoding that only Kafka Connect writes"
         elif encoding_of(view.config, part, binary=binary and part == "value") is not wanted:
             yield f"{part}.converter", f"the {part} is not encoded as record.{part} says ({wanted}){effect}"
     # Without the property the worker's setting applies; `adopt` and `switch` compare records to check it.
@@ -269,7 +269,7 @@ def _unknown(view: View, _: Definition) -> _Found:
         if key.startswith(("transforms", "predicates")) or key in _JUDGED or _harmless(key):
             continue
         if key.startswith(_READ):
-            yield key, "columns may be left out, changed or read by another statement"
+            yield key, "columns may be left out or changed, or a custom query may read the rows"
         elif key.startswith("producer.override."):
             yield key, "records may go to other partitions, to another cluster or through an interceptor"
         elif key in ("converters", "post.processors"):

@@ -55,7 +55,7 @@ def to_store(
             config[key] = secrets[key]
         else:
             raise Failed(
-                f"connect.keep lists the secret {key}, but Kafka Connect does not store it",
+                f"connect.keep marks {key} as secret, but Kafka Connect has no value for it",
                 remedy="replace the word secret by a reference that the worker resolves: ${env:VARIABLE}",
             )
     return config

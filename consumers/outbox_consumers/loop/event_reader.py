@@ -123,7 +123,10 @@ class EventReader:
         return RecordBatch(messages, events)
 
     def event(self, message: Message) -> Event:
-        """Create an event from a record of any type, and report a missing or decreasing id."""
+        """Convert a record to an event, whether or not its event type has a handler.
+
+        Reports a missing id, or a numeric id that is lower than an earlier one in the same partition.
+        """
         event = Event.of(message, self._naming)
         self._note_id(event)
         return event

@@ -96,7 +96,7 @@ class DeliveryWorker(RegisteredWorker):
     def _round(self, *, take: bool) -> bool:
         """Record finished attempts and, if `take` is set, start new ones.
 
-        Returns True if sorting or leasing jobs reached its batch limit, so that more jobs may be waiting.
+        Returns True if more jobs may be waiting, because this round queued or leased a full batch.
         """
         conn, now = self._session.connection(), datetime.fromtimestamp(self._clock(), UTC)
         changed, taken, held, new = [], [], 0, 0

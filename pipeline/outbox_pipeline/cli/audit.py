@@ -54,8 +54,8 @@ SHOWN = 20
 @click.option(
     "--id-scope",
     metavar="NAME",
-    help="With --inbox: the consumer's id_scope, the namespace in which non-UUID ids are unique; "
-    "'' for none.  [default: the topic]",
+    help="With --inbox: the consumer's id_scope setting, a namespace for event ids that are not UUIDs. "
+    "Pass '' if it uses no namespace.  [default: the topic]",
 )
 @click.option(
     "--settle",

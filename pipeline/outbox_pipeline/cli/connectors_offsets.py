@@ -158,7 +158,7 @@ def _remember(target: Target, positions: Positions, change: str, skipped: int | 
     if definition is None or positions.slot_name != definition.postgres.slot:
         return
     cause = f"the stored offset {change}"
-    harmless = "connectors offsets set: it skips no row" if skipped == 0 else None
+    harmless = "connectors offsets set: the new offset skips no rows" if skipped == 0 else None
     try:
         with gap_table.session(definition, "outboxctl connectors") as conn:
             if gap_table.usable(conn, definition):

@@ -38,7 +38,10 @@ STOP_SECONDS = 2.0  # how long to wait for the tickers to close their sessions
     help="Seconds between two samples.",
 )
 @click.option(
-    "--serve", metavar="HOST:PORT", default="", help="Serve /metrics, /healthz, /status.json and a page."
+    "--serve",
+    metavar="HOST:PORT",
+    default="",
+    help="Serve /metrics, /healthz, /status.json and an HTML status page.",
 )
 @click.option(
     "--on-change",

@@ -178,10 +178,11 @@ def effect(
 ) -> ResumeEffect:
     """Count the rows that resuming at `position` would skip, and those that it would repeat.
 
-    Rows of transactions that commit before `position` are skipped. If a row of a later transaction is exactly
-    at `position`, all rows of that transaction up to it are skipped too, because Debezium treats the row at
-    the stored position as delivered. The exception is the first row, whose position is also that of BEGIN
-    (measured on Debezium 3.7.0.Final).
+    A row is skipped if it is undelivered and would not be sent. It is repeated if it would be sent again.
+
+    Debezium does not send transactions that committed before `position`. If `position` points exactly at a
+    row, Debezium also omits that row and the earlier rows of its transaction. Pointing at the first row omits
+    none of them, because that row shares its position with BEGIN (measured on Debezium 3.7.0.Final).
 
     A row counts as already delivered if its transaction committed before the stored offset's last commit. If
     the stored offset points into a transaction, that transaction's rows up to the offset also count as

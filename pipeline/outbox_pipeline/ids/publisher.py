@@ -108,7 +108,10 @@ def admit_relay(conn: Connection, definition: Definition, *, restored: bool = Fa
     if not (empty and empty[0]):
         _prove_unpublished(conn, definition, found, restored)
     write(
-        conn, definition, Publisher.RELAY, "outbox is empty" if empty and empty[0] else "no row is in a topic"
+        conn,
+        definition,
+        Publisher.RELAY,
+        "outbox is empty" if empty and empty[0] else "none of the rows is in Kafka",
     )
 
 

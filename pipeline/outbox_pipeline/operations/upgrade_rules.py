@@ -67,7 +67,7 @@ def server_before(server: UpgradeServer, target: int) -> Iterator[Finding]:
             "writers-connected",
             Severity.CRITICAL,
             f"{', '.join(server.writers)} can still write events or ticks, which this check would not see",
-            "stop the applications that write events, and outboxctl watch",
+            "stop outboxctl watch and the applications that write events",
         )
     if server.prepared:
         yield Finding(

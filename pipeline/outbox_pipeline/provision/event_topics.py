@@ -81,7 +81,7 @@ def plan(live: TopicState | None, spec: TopicSpec, *, add_partitions: bool = Fal
         return blocked(
             KIND,
             spec.name,
-            f"{first.field} is {first.have}, and {first.want} could delete or refuse events",
+            f"{first.field} is {first.have}, and changing it to {first.want} could delete or refuse events",
             f"kafka-configs.sh --alter --topic {spec.name} "
             f"--add-config {shell_word(f'{first.field}={first.want}')}, "
             f"or write {first.have} in the definition",

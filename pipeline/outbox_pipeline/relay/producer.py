@@ -106,7 +106,7 @@ class ShardProducer:
                 raise
             where = f"topic {self._topic}, partition {self._shard}"
             raise Fenced(
-                f"the number of the batch cannot be written: {error.problem}", where=where
+                f"the batch's sequence number cannot be written: {error.problem}", where=where
             ) from error
 
     def _produce(self, at: int | None, made: Record, partition: int = _BY_KEY) -> None:

@@ -34,7 +34,7 @@ class ShardPhase(StrEnum):
 
     @property
     def comment(self) -> str:
-        """The comment on a publication that stores this phase."""
+        """The text that records this phase in PostgreSQL, as a comment on the shard's publication."""
         return f"outboxctl reshard: {self}"
 
 

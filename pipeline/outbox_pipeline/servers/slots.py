@@ -361,9 +361,9 @@ def _plan_too_old(live: LiveSlot, definition: Definition, obstacle: str) -> Obje
 
 
 def steps_past_publication(definition: Definition) -> str:
-    """Return the commands that move a slot past the WAL that is older than its publication.
+    """Return the commands that repair a slot that was created before its publication.
 
-    The rows in that WAL are skipped.
+    They advance the slot to the end of the WAL, skipping all rows that it has not delivered.
     """
     name = f" {definition.connect.connector}" if definition.shard else ""
     return (

@@ -165,7 +165,7 @@ class Facts:
 def facts_of(history: History, sample: Sample, thresholds: Thresholds) -> Facts:
     """Derive the facts from a sample, which must already have been added to `history` with `remember`."""
     *past, present = history.points
-    assert present.at == sample.at, "remember the sample before computing from it"
+    assert present.at == sample.at, "add the sample to the history before calling facts_of"
     points, notes = comparable(past, present)
     postgres = sample.postgres if isinstance(sample.postgres, PostgresSample) else None
     slot = sender = None

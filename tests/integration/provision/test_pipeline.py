@@ -217,7 +217,7 @@ def test_a_topic_is_never_narrowed(pipeline: Pipeline) -> None:
     shorter = pipeline.changed(kafka={"defaults": {"config": {**config, "retention.ms": "60000"}}})
     answer = shorter.run("apply", "--no-wait")
     assert answer.code == 1
-    assert "retention.ms is 600000, and 60000 could delete or refuse events" in answer.err
+    assert "retention.ms is 600000, and changing it to 60000 could delete or refuse events" in answer.err
     longer = pipeline.changed(kafka={"defaults": {"config": {**config, "retention.ms": "-1"}}})
     assert longer.run("apply", "--no-wait").code == 0
     name = pipeline.site.definition.kafka.topic_of("order")

@@ -44,7 +44,7 @@ def test_kept_properties_are_stored_as_they_were_and_read_as_what_they_stand_for
     assert [stored.get(key) for key in keep] == ["literal", None, "${file:/names:slot}"]
     assert kept_properties.effective(stored, keep) == rendered
     assert kept_properties.effective({**stored, "key.converter": "Other"}, keep)["key.converter"] == "Other"
-    with pytest.raises(Failed, match="does not store it"):
+    with pytest.raises(Failed, match="has no value for it"):
         kept_properties.to_store(rendered, keep, {})
 
 

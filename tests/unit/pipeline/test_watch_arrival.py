@@ -117,8 +117,14 @@ def test_the_time_of_a_heartbeat_is_called_so() -> None:
     ("proof", "words"),
     [
         (None, "no event was searched for"),
-        (replace(PROOF, proven_at=None, pending=3, pending_since=NOW - 2), "3 events seen 2 s ago not found"),
-        (replace(PROOF, pending=2, pending_since=NOW - 25), "2 events seen 25 s ago not found on Kafka yet"),
+        (
+            replace(PROOF, proven_at=None, pending=3, pending_since=NOW - 2),
+            "3 events seen in the outbox 2 s ago, but not found",
+        ),
+        (
+            replace(PROOF, pending=2, pending_since=NOW - 25),
+            "2 events seen in the outbox 25 s ago, but not found on Kafka yet",
+        ),
         (replace(PROOF, proven_at=None, readable=False, ordered=False), "cannot be read by this role"),
         (replace(PROOF, proven_at=None, refused="may not read topic x"), "may not read topic x"),
         (replace(PROOF, unfound_types=("payment",)), "newest events of aggregate type payment are not"),

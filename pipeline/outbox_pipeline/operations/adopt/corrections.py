@@ -21,7 +21,9 @@ from outbox_pipeline.servers.trust import SUFFIXES
 
 _DELEGATE: Final = "value.converter.delegate.converter.type"
 _SKIP_ROWS: Final = ("errors-tolerance", "event-failures", "conversion-failures")
-_NOW_STOPS: Final = "; after the change such a row stops the task, so check the worker's log for any first"
+_NOW_STOPS: Final = (
+    "; after the change such a row stops the task, so first check the worker's log for such rows"
+)
 # Maps the code of each event-loss finding to the property values that fix it.
 _SAFE_VALUES: Final[Mapping[str, Mapping[str, str]]] = {
     **{expected.code: {expected.key: expected.good[0]} for expected in EXPECTATIONS},

@@ -186,7 +186,7 @@ def lacking(facts: Facts, proof: ArrivalProof | None) -> str:
         )
     if proof.pending_since is not None:
         ago = duration(facts.sample.at - proof.pending_since)
-        return f"{count(proof.pending, 'event')} seen {ago} ago not found on Kafka yet"
+        return f"{count(proof.pending, 'event')} seen in the outbox {ago} ago, but not found on Kafka yet"
     if proof.refused:
         return f"events cannot be looked for in Kafka: {proof.refused}"
     if not proof.readable:

@@ -12,7 +12,10 @@ from outbox_pipeline.watch.rules.formatting import count, duration
 from outbox_pipeline.watch.sources.sample import EndpointSample, WebhooksSample
 from outbox_pipeline.watch.verdict import VerdictKey
 
-_STOPPED = {"suspended": "is suspended after repeated failures", "gone": "is gone and collects no events"}
+_STOPPED = {
+    "suspended": "is suspended after repeated failures",
+    "gone": "is gone (HTTP 410), so no events are queued for it",
+}
 _ERROR_BYTES = 200
 
 
