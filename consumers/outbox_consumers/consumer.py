@@ -323,6 +323,9 @@ class Consumer:
 
         `wait` is how many seconds to wait for a batch to become full. The loop ends after `stop`. Installs no
         signal handlers. Raises the same errors as `run`.
+
+        Creates no dead letters, because only `run` delivers them after a redrive. For an event older than the
+        inbox's retention window, `batch.transaction` raises Stopped unless `stale` is "process" or "skip".
         """
         self._stop.clear()
         database = located(self._database)
@@ -334,9 +337,10 @@ class Consumer:
             yield Batches(
                 source,
                 session,
-                self._stores(database, reader),
+                self._claims(database, reader),
                 reader,
                 self.counters,
+                window=functools.partial(retention.window_start, table=database.table),
                 max_size=max_size,
                 wait=wait,
                 clock=self._clock.now,
@@ -359,7 +363,9 @@ class Consumer:
         inbox = Inbox(self.name, database.table, database.begin)
         return ScopedClaims(inbox, self.name, database.table, self._unscoped_ids, reader.seen)
 
-    def _stores(self, database: Database, reader: EventReader) -> Stores:
+    def _loop(
+        self, source: GroupMember, session: ConsumerSession, crashes: ProcessCrashes, database: Database
+    ) -> Loop:
         name, table = self.name, database.table
         copies = None
         if self._dead_letter_topic:
@@ -368,16 +374,11 @@ class Consumer:
             )
         letters = DeadLetters(name, table, DeadLetterLimiter(self._limit), copies, self.counters)
         window = functools.partial(retention.window_start, table=table)
-        parked = Parked(name, table, self._naming, self._layout)
-        return Stores(self._claims(database, reader), letters, parked, window)
-
-    def _loop(
-        self, source: GroupMember, session: ConsumerSession, crashes: ProcessCrashes, database: Database
-    ) -> Loop:
         counters, clock = self.counters, self._clock
         routes = self._traced_routes()
         reader = self._reader(routes)
-        stores = self._stores(database, reader)
+        parked = Parked(name, table, self._naming, self._layout)
+        stores = Stores(self._claims(database, reader), letters, parked, window)
         transaction = EventTransaction(session, stores, reader, counters)
         unparker = Unparker(session, stores, routes, counters, self._loop_settings.retry, clock.random)
         return Loop(

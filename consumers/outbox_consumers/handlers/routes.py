@@ -200,10 +200,9 @@ def _fail_unknown(conn: Connection[Any], event: Event) -> None:
 
 
 def _reject_stale(conn: Connection[Any], event: Event) -> None:
-    raise Reject(STALE_REASON)
+    raise Reject("the event is older than the inbox's retention window: it may have been handled before")
 
 
-STALE_REASON: Final = "the event is older than the inbox's retention window: it may have been handled before"
 _REJECT_UNKNOWN: Final = Route("", _reject_unknown)
 _REJECT_UNTYPED: Final = Route("", _reject_untyped)
 _FAIL_UNKNOWN: Final = Route("", _fail_unknown)

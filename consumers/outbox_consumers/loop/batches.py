@@ -10,15 +10,13 @@ from typing import Any, Final
 import psycopg
 from confluent_kafka import Message
 
-from outbox_consumers.errors import BatchNotCommitted, Failed, Reject
+from outbox_consumers.errors import BatchNotCommitted, Failed
 from outbox_consumers.event import Event
-from outbox_consumers.failures.dead_letter import FailureHistory
-from outbox_consumers.handlers.routes import STALE_REASON
 from outbox_consumers.handlers.session import ConsumerSession
+from outbox_consumers.inbox.claims import Claims
 from outbox_consumers.loop.event_reader import EventReader
 from outbox_consumers.loop.group_member import POLL_SECONDS, GroupMember, partition_of
 from outbox_consumers.loop.loop import WINDOW_SECONDS
-from outbox_consumers.loop.transaction import EventTransaction, Stores
 from outbox_consumers.processes.counters import ConsumerCounters
 
 MAX_YIELDS: Final = 3  # maximum number of times that the same batch is yielded
@@ -31,15 +29,14 @@ class Batch:
         self,
         events: Sequence[Event],
         session: ConsumerSession,
-        stores: Stores,
+        claims: Claims,
         counters: ConsumerCounters,
-        remove_stale: Callable[[Sequence[Event]], tuple[Sequence[Event], int]],
+        remove_stale: Callable[[Sequence[Event]], Sequence[Event]],
     ) -> None:
         self.events = events
         self.done = False
         self._session = session
-        self._claims = stores.claims
-        self._dead_letters = stores.dead_letters
+        self._claims = claims
         self._counters = counters
         self._remove_stale = remove_stale
 
@@ -54,11 +51,11 @@ class Batch:
         TransactionEndedByHandler or UnprovenTransaction when the commit cannot be confirmed. The batch is
         then yielded again.
 
-        Events older than the inbox's retention window follow the consumer's `stale` policy. Their dead
-        letters are committed before the block begins, which can raise TooManyDeadLetters or NotDelivered.
+        Raises Stopped before the block begins if an event is older than the inbox's retention window, unless
+        the consumer has stale="process" or stale="skip".
         """
         try:
-            current, skipped = self._remove_stale(self.events)
+            current = self._remove_stale(self.events)
             cursor = self._session.begin()
             fresh = self._claims.claim(cursor, current) if current else current
             yield self._session.connection(), fresh
@@ -72,8 +69,9 @@ class Batch:
         self._counters.processed += len(fresh)
         self._counters.latencies.note(fresh, time.time())
         self._counters.duplicates += len(current) - len(fresh)
-        self._counters.skipped += skipped
-        self._dead_letters.note_handled(len(fresh))
+        stale = len(self.events) - len(current)
+        self._counters.stale += stale
+        self._counters.skipped += stale
 
     def skip(self) -> None:
         """Skip the batch: its offsets are stored, its events are not claimed."""
@@ -93,10 +91,11 @@ class Batches:
         self,
         source: GroupMember,
         session: ConsumerSession,
-        stores: Stores,
+        claims: Claims,
         reader: EventReader,
         counters: ConsumerCounters,
         *,
+        window: Callable[[psycopg.Connection[Any]], bytes],
         max_size: int,
         wait: float,
         clock: Callable[[], float],
@@ -104,8 +103,8 @@ class Batches:
     ) -> None:
         self._source = source
         self._session = session
-        self._stores = stores
-        self._transaction = EventTransaction(session, stores, reader, counters)
+        self._claims = claims
+        self._window = window
         self._reader = reader
         self._counters = counters
         self._max_size = max_size
@@ -122,7 +121,7 @@ class Batches:
                 continue
             events = self._events(messages)
             for _ in range(MAX_YIELDS):
-                batch = Batch(events, self._session, self._stores, self._counters, self._remove_stale)
+                batch = Batch(events, self._session, self._claims, self._counters, self._remove_stale)
                 yield batch
                 if batch.done or self._stopping():
                     break
@@ -141,20 +140,15 @@ class Batches:
             self._broken = True
             raise
 
-    def _remove_stale(self, events: Sequence[Event]) -> tuple[Sequence[Event], int]:
+    def _remove_stale(self, events: Sequence[Event]) -> Sequence[Event]:
         """Filter out events so old that the inbox cannot tell whether they were handled.
 
-        The consumer's `stale` setting decides whether they are skipped, made dead letters or handled anyway.
-        Returns the events to handle and the number skipped.
+        The consumer's `stale` setting decides whether they are skipped, handled anyway or raise Stopped.
         """
         if self._clock() >= self._window_at:
-            self._transaction.read_window()
+            self._reader.forget_below(self._window(self._session.connection()))
             self._window_at = self._clock() + WINDOW_SECONDS
-        current, rejected = self._reader.split_stale(events)
-        for event in rejected:
-            self._counters.rejected += 1
-            self._transaction.add_dead_letter(event, FailureHistory(1, 0, None), Reject(STALE_REASON))
-        return current, len(events) - len(current) - len(rejected)
+        return self._reader.remove_stale(events)
 
     def _gather(self) -> list[Message]:
         """Fetch a batch of records, waiting up to the configured `wait` seconds for it to fill."""
@@ -176,5 +170,5 @@ class Batches:
         messages = self._source.fetch(limit, timeout)
         self._changed = self._source.changed_partitions()
         if self._changed:
-            self._transaction.expect_duplicates()
+            self._claims.careful = True
         return messages

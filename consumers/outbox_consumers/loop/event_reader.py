@@ -20,7 +20,7 @@ from outbox_connectors.clients.record_headers import (
     give_up_headers,
     read_headers,
 )
-from outbox_consumers.errors import UntypedRecords
+from outbox_consumers.errors import Stopped, UntypedRecords
 from outbox_consumers.event import Event, about
 from outbox_consumers.handlers.routes import REJECT_UNREADABLE, Route, Routes
 from outbox_consumers.identity import ID_HEADER, NIL, TYPE_HEADER, IdentityRules, packed_uuid, type_of
@@ -151,19 +151,23 @@ class EventReader:
         headers = read_headers(message)
         return headers is not None and type_of(headers, self._naming) is None
 
-    def split_stale(self, events: Sequence[Event]) -> tuple[list[Event], list[Event]]:
-        """Return (events to handle, events to reject because they are stale).
+    def remove_stale(self, events: Sequence[Event]) -> list[Event]:
+        """Apply the `stale` policy for `Consumer.batches` and return the events to handle.
 
-        A stale event is so old that the inbox cannot tell whether it was handled. The consumer's `stale`
-        setting decides whether it is handled, rejected or skipped. A skipped event is in neither list.
+        A stale event is so old that the inbox cannot tell whether it was handled. With stale="dead_letter" it
+        raises Stopped, because `batches` would never receive the dead letter after a redrive.
         """
-        current, rejected = [], []
+        current = []
         for event in events:
             if self._routes.trusts_stale or not is_stale(event.packed_id, self._window):
                 current.append(event)
-            elif self._keep_stale(event):
-                rejected.append(event)
-        return current, rejected
+            elif self._routes.stale is not None:
+                raise Stopped(
+                    f"{event!r} is older than the inbox's retention window: it may have been handled before",
+                    remedy='batches() creates no dead letters: set Consumer(..., stale="process") to handle '
+                    'such events, or stale="skip" to drop them',
+                )
+        return current
 
     def _keep_stale(self, event: Event) -> bool:
         """Apply the `stale` policy to an event and return False if the event must be skipped.

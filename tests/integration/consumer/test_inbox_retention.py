@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Any
@@ -16,6 +17,7 @@ from uuid_utils.compat import uuid7
 from fixtures.consumer import Bench, running, write_effect
 from fixtures.stack import Database
 from outbox_consumers import claim
+from outbox_consumers.errors import Stopped
 from outbox_consumers.failures import dead_letter
 from outbox_consumers.inbox import retention, schema
 from outbox_consumers.inbox.retention import first_id
@@ -121,8 +123,8 @@ def test_events_from_before_the_window_go_where_the_consumer_wants_them(bench: B
     assert [letter["event_id"] for letter in letters] == ([old] if stale == "dead_letter" else [])
 
 
-@pytest.mark.parametrize("stale", ["dead_letter", "process", "skip"])
-def test_batches_follow_the_stale_policy(bench: Bench, stale: Any) -> None:
+def send_stale_events(bench: Bench) -> UUID:
+    """Send a stale event twice, then a current one, whose id is returned."""
     with bench.database.connect() as conn:
         conn.execute(retention.create_day("inbox", (NOW - 20 * DAY).date()))
         retention.maintain(conn, "inbox", retention.plan(retention.partitions(conn, "inbox"), NOW, 10 * DAY))
@@ -130,17 +132,42 @@ def test_batches_follow_the_stale_policy(bench: Bench, stale: Any) -> None:
     bench.send({"n": 1}, id=old)
     last = bench.send({"n": 2})
     bench.flush()
-    app = bench.app(stale=stale)
-    with app.batches() as batches:
-        for batch in batches:
-            with batch.transaction() as (conn, events):
-                for event in events:
-                    write_effect(conn, event)
-            if batch.events[-1].id == last:
-                app.stop()
+    return last
+
+
+@pytest.mark.parametrize("stale", ["process", "skip"])
+def test_batches_stop_at_a_stale_event_until_a_policy_is_chosen(bench: Bench, stale: Any) -> None:
+    last = send_stale_events(bench)
+
+    def consume(**settings: Any) -> None:
+        app = bench.app(**settings)
+        with app.batches() as batches:
+            for batch in batches:
+                with batch.transaction() as (conn, events):
+                    for event in events:
+                        write_effect(conn, event)
+                if batch.events[-1].id == last:
+                    app.stop()
+
+    with pytest.raises(Stopped, match="older than the inbox's retention window"):
+        consume()
+    assert bench.effects() == []
+    consume(stale=stale)
     assert bench.effects() == ([1, 2] if stale == "process" else [2])
-    letters = bench.query("SELECT event_id FROM inbox_dead_letter")
-    assert letters == ([(old,)] if stale == "dead_letter" else [])
+    assert bench.query("SELECT event_id FROM inbox_dead_letter") == []
+
+
+def test_a_retried_batch_counts_its_stale_events_once(bench: Bench) -> None:
+    last = send_stale_events(bench)
+    app = bench.app(stale="skip")
+    with app.batches() as batches:
+        for attempt, batch in enumerate(batches):
+            with suppress(RuntimeError), batch.transaction():
+                if attempt == 0:
+                    raise RuntimeError
+            if batch.done and batch.events[-1].id == last:
+                app.stop()
+    assert (app.counters.stale, app.counters.skipped, app.counters.rejected) == (2, 2, 0)
 
 
 def test_forgetting_on_purpose_lets_events_be_handled_again_and_keeps_the_reason(
