@@ -113,15 +113,20 @@ class Batches:
         self._stopping = stopping
         self._broken = False
         self._window_at = 0.0
+        self._last: tuple[Batch, list[Message]] | None = None
 
     def __iter__(self) -> Iterator[Batch]:
         while not self._stopping():
-            messages = self._gather()
-            if not messages:
+            if self._last and not self._last[0].done:  # an earlier `for` loop left its batch unfinished
+                batch, messages = self._last
+                events = batch.events
+            elif messages := self._gather():
+                events = self._events(messages)
+            else:
                 continue
-            events = self._events(messages)
             for _ in range(MAX_YIELDS):
                 batch = Batch(events, self._session, self._claims, self._counters, self._remove_stale)
+                self._last = batch, messages
                 yield batch
                 if batch.done or self._stopping():
                     break

@@ -51,6 +51,18 @@ def test_a_batch_that_failed_is_yielded_again(bench: Bench) -> None:
     bench.applied_once()
 
 
+def test_a_restarted_loop_begins_with_the_unfinished_batch(bench: Bench) -> None:
+    bench.send_many(3)
+    with bench.app().batches(max_size=1) as batches:
+        failed = next(iter(batches))
+        with suppress(RuntimeError), failed.transaction():
+            raise RuntimeError
+        again = next(iter(batches))
+        assert again.events[0].id == failed.events[0].id
+        again.skip()
+        assert next(iter(batches)).events[0].id != failed.events[0].id
+
+
 def test_a_loop_that_ignores_its_batches_is_stopped_before_it_skips_them(bench: Bench) -> None:
     bench.send_many(10)
     app = bench.app()
