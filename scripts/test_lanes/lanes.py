@@ -8,6 +8,7 @@ import subprocess
 import sys
 import time
 from collections.abc import Callable, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
@@ -146,6 +147,6 @@ def run_lanes(
                 for lane in [one for one in running if one.lane.name not in ends]:
                     say(f"{lane.seconds:5.0f} s  lane {lane.lane.name}: {lane.at()}")
     finally:
-        for lane in running:
-            lane.interrupt()
+        with ThreadPoolExecutor(len(lanes)) as threads:  # each lane may take a while to clean up
+            list(threads.map(Running.interrupt, running))
     return tuple(ends[lane.name] for lane in lanes)
