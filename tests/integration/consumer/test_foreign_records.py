@@ -129,7 +129,7 @@ def test_a_redriven_one_comes_back_with_its_id(bench: Bench) -> None:
         until(lambda: app.counters.dead_letters == 2)
     (again,) = letters(bench)
     assert again["event_id"] == letter["event_id"]
-    assert again["error"] == "Reject: the record names no event type that can be read"
+    assert again["error"] == "Reject: the record has no readable event type"
 
 
 def test_one_behind_a_parked_event_of_its_key_is_parked_too(bench: Bench) -> None:

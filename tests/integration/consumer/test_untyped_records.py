@@ -218,7 +218,7 @@ def test_records_that_are_no_events_can_be_skipped_or_kept(bench: Bench, untyped
     with running(bench.applying(untyped=untyped)) as app:
         until(lambda: app.counters.untyped == 3 or app.counters.dead_letters == 3)
     kept = bench.query("SELECT error FROM inbox_dead_letter")
-    assert kept == ([] if untyped == "skip" else [("Reject: the record names no event type",)] * 3)
+    assert kept == ([] if untyped == "skip" else [("Reject: the record has no event type",)] * 3)
 
 
 def test_records_without_a_type_follow_what_is_said_of_unknown_ones(bench: Bench) -> None:
