@@ -20,7 +20,7 @@ LOOK_SECONDS = 0.5
 PROGRESS_SECONDS = 30.0
 END_SECONDS = 60.0
 # A lane waits most of the time, but its idle servers take a tenth of a core: more lanes make a run slower.
-AT_ONCE = max(7, 3 * (os.cpu_count() or 1))
+AT_ONCE = max(5, 2 * (os.cpu_count() or 1) + 1)
 
 
 @dataclass(frozen=True, slots=True)

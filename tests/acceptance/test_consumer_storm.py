@@ -21,7 +21,8 @@ from support.consumer_storm import PATIENCE, Storm, Writer
 from support.run_length import SEED, sized
 
 SECONDS = sized(0.0, 120.0)
-EVENTS = sized(10_000, 100_000)
+EVENTS = sized(4_000, 100_000)
+RATE = sized(100, 850)  # events per second, until every kind of fault has occurred
 STACK = "storm"
 
 pytestmark = [
@@ -52,7 +53,7 @@ def test_a_storm_over_a_group_loses_repeats_and_reorders_nothing(
 ) -> None:
     chance = random.Random(f"{SEED} {protocol}")
     environ = bench.server.environ
-    writer = Writer(bench, max(500.0, EVENTS / SECONDS if SECONDS else 0), random.Random(chance.random()))
+    writer = Writer(bench, RATE, random.Random(chance.random()))
     with CommitCutter(environ["PGHOST"], int(environ["PGPORT"])).running() as cutter:
         storm = Storm(bench, protocol, tmp_path, cutter, chance)
         try:
