@@ -17,7 +17,7 @@ from benchmarks.rounds import Log, rotated
 from outbox_pipeline import outbox
 
 RATE = 200
-WARM_UP_SECONDS = 1.0
+WARM_UP_SECONDS = 2.0
 VARIANTS = (DEFAULTS, TUNED, OURS)
 
 
