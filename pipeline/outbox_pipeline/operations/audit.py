@@ -60,13 +60,13 @@ def audit(
 ) -> AuditReport:
     """Compare the event ids in the outbox, the topics and the optional inbox, and return a report.
 
-    With `since`, only events with a later `occurred_at` are audited. The topics are then read from about that
-    time on. If ids are missing, the topics are read again from the beginning, because the clocks of writers
-    and brokers may differ. If a relay deletes published rows, the outbox holds only undelivered events, so no
-    record counts as unexpected.
+    `since` limits the audit to events that occurred from that time on. Older records are skipped at first,
+    and read only if ids are missing, because the clocks of writers and brokers may differ.
 
-    If no event is missing, recorded gaps (periods of possible event loss) that ended before the audit are
-    marked as closed by `by`. Temporary files take 16 bytes per id and source. Raises Unreachable.
+    A record without a row counts as unexpected, unless a relay deletes the rows that it has published.
+
+    If no event is missing, the audit closes earlier gaps (recorded periods of possible event loss) and stores
+    `by` as the reason. Temporary files take 16 bytes for each id read. Raises Unreachable.
     """
     names, shape = relay_names(definition), outbox_shape.read(conn, definition.outbox)
     shape.require("outboxctl audit", "id")
@@ -105,9 +105,10 @@ def audit(
 
 
 def _texts(conn: Connection, shape: OutboxShape, report: AuditReport) -> dict[bytes, str]:
-    """Map the report's missing and unapplied ids from their internal 16-byte form to their original text.
+    """Look up the original text of the event ids that the report lists as missing or unapplied.
 
-    The result is empty unless the outbox has text ids. Other id types need no lookup in the table.
+    The audit packs every id into 16 bytes. Text ids cannot be unpacked, so they are read from the table.
+    Returns {packed id: text}, which is empty for all other id types.
     """
     listed = [*report.missing_ids[:MAX_LISTED], *report.unapplied_ids[:MAX_LISTED]]
     return outbox_shape.texts(conn, shape, listed) if shape.id_kind is IdKind.TEXT else {}
@@ -123,9 +124,9 @@ def close_gaps(
 ) -> None:
     """Mark gaps (recorded periods of possible event loss) as resolved after an audit found nothing missing.
 
-    Only gaps that ended before `began`, the start of the audit, can be closed. If the audit skipped events
-    before `since`, gaps that may include such events stay open. `by` is stored as the reason. Does nothing if
-    the current role cannot write to the gap table.
+    `began` is the start of the audit; only gaps that ended earlier are closed. If `since` is set, the audit
+    did not check older events, so gaps that may contain older events stay open. `by` is stored as the reason
+    for closing. Does nothing if the current role cannot write to the gap table.
     """
     with suppress(psycopg.errors.InsufficientPrivilege):
         gap_table.close(conn, definition, began, by, since=since)

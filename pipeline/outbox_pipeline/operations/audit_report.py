@@ -31,7 +31,7 @@ class AuditReport:
     unapplied_ids: list[bytes] = field(default_factory=list)
     unexpected_ids: list[bytes] = field(default_factory=list)
     gaps: tuple[Gap, ...] = ()  # gaps that are still open after the audit
-    other_topics: tuple[str, ...] = ()  # match the template, but were left out
+    other_topics: tuple[str, ...] = ()  # topics that match kafka.topic, but were not audited
     limits: str = ""  # a caveat about the counts, if the destination could not be read
     id_kind: IdKind = IdKind.UUID
     texts: Mapping[bytes, str] = field(default_factory=dict)  # original strings of the listed text ids
@@ -47,7 +47,7 @@ class AuditReport:
         return 0 if self.applied is None else self.delivered - self.applied - self.unapplied
 
     def id_text(self, one: bytes) -> str:
-        """Format a packed event id as it appears in the outbox's id column."""
+        """Convert an event id from its internal 16-byte form to the text shown in the outbox's id column."""
         return id_text(self.id_kind, one, self.texts)
 
     def document(self) -> dict[str, Any]:
@@ -70,9 +70,10 @@ class AuditReport:
         }
 
     def add(self, part: ComparedIds, *, rows_kept: bool) -> None:
-        """Add the counts of one bucket of ids.
+        """Add `part`, one portion of the compared row ids and record ids, to the report's totals.
 
-        `rows_kept` means that published rows stay in a table, so a record without a row is unexpected.
+        Set `rows_kept` if rows stay in the database after they are published. A Kafka record without a
+        matching row is then counted as unexpected.
         """
         records = set(part.records)
         self.written += len(part.rows)
@@ -87,7 +88,10 @@ class AuditReport:
             self.unexpected_ids += sorted(unexpected)[: MAX_REMEMBERED - len(self.unexpected_ids)]
 
     def count_applied(self, parts: Iterable[tuple[set[bytes], set[bytes]]]) -> None:
-        """Recompute the inbox counts from `parts`: one pair of applied and unapplied ids per bucket."""
+        """Recount how many events the consumer has applied, and how many it has not.
+
+        The ids arrive in portions to limit memory use. Each item of `parts` is (applied ids, unapplied ids).
+        """
         self.applied, self.unapplied, self.unapplied_ids = 0, 0, []
         for applied, unapplied in parts:
             self.applied += len(applied)

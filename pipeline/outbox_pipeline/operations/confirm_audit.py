@@ -24,7 +24,7 @@ from outbox_pipeline.relay.names import relay_names
 from outbox_pipeline.servers import outbox_shape
 
 _LIMITS = (
-    "a queue cannot be read, so delivered means confirmed and routed by RabbitMQ, "
+    "a queue cannot be read, so an event counts as delivered once RabbitMQ has confirmed and routed it, "
     "and duplicates are not detected"
 )
 _ARCHIVE = "run outboxctl relay --init --archive, then the relay with --mode archive"
@@ -39,10 +39,14 @@ def audit_confirms(
     types: Sequence[str],
     settle_seconds: float,
 ) -> AuditReport:
-    """Find events still unconfirmed after `settle_seconds`, and archived events missing from the inbox.
+    """Audit a pipeline that publishes to RabbitMQ, and return the report. Changes nothing.
 
-    `types` lists the event types expected in the inbox; empty means all. Changes nothing. Raises Failed if
-    the relay is not set up, and UsageError if `inbox` is given but there is no history table.
+    An event counts as missing if RabbitMQ has not confirmed it after `settle_seconds`. If `inbox` is given,
+    the confirmed events are also looked up in that consumer's inbox. `types` lists the event types that the
+    consumer handles; empty means all.
+
+    Raises Failed if the relay is not set up. Raises UsageError if `inbox` is given but the relay has no
+    history table, which is where the confirmed events are read from.
     """
     names, shape = relay_names(definition), outbox_shape.read(conn, definition.outbox)
     live = relay_objects.read(conn, names)

@@ -31,9 +31,11 @@ def start(
 ) -> None:
     """Start the pipeline's connectors and wait for a canary to confirm delivery.
 
-    Stopped or paused connectors are resumed. If any connector is missing or in another state, the definition
-    is applied. If `outdated` returns True for a stored offset, that connector resumes at its slot's position
-    instead. Errors from `provision.apply` and `wait_for_canary` propagate.
+    Stopped or paused connectors are resumed. Before that, `outdated` is called with each one's stored offset.
+    If it returns True, the connector starts at its slot's position instead of that offset.
+
+    If any connector is missing, or is neither stopped nor paused, `provision.apply` is run as well. Errors
+    from `provision.apply` and `wait_for_canary` propagate.
     """
     resumed = [_resume(conn, client, shard, outdated) for shard in definition.shards]
     if not all(resumed):
@@ -79,7 +81,7 @@ def refuse_operator(definition: Definition) -> None:
         raise Refused(
             "this command stops and starts the connector, which a Kubernetes operator manages",
             where=f"connector {definition.connect.connector}",
-            remedy="pause the operator's reconciliation, and set connect.managed_by: outboxctl meanwhile",
+            remedy="pause the operator's reconciliation, and temporarily set connect.managed_by: outboxctl",
         )
 
 
@@ -92,7 +94,7 @@ def wait_for_canary(
     """
     if not takes_canaries(definition):
         delivery_check.check_delivery(conn, client, definition)
-        say(f"connector {definition.connect.connector} runs; it captures no canary")
+        say(f"connector {definition.connect.connector} runs; it is not set up for canaries, so none was sent")
         return
     for shard in definition.shards:
         travelled = canary.send_and_wait(conn, shard, timeout_seconds=time_limits.CANARY_AFTER_START)

@@ -24,13 +24,14 @@ LOCK_MILLISECONDS = "10000"
 def establish(
     conn: psycopg.Connection[TupleRow], definition: Definition, note: Callable[[int], None] = lambda _: None
 ) -> int:
-    """Lock the outbox, advance its slots to the end of the WAL, and return the last outbox position.
+    """Set the cutover, the point after which the connector publishes the rows, and return its position.
 
-    `note` is called with that position before the transaction commits. Writers are blocked until all open
-    outbox transactions have finished, plus a few tens of milliseconds.
+    The function locks the outbox, reads the position of the last row, and advances the slots to the end of
+    the WAL. It calls `note` with that position before committing. Writers are blocked until all open outbox
+    transactions have finished, plus a few tens of milliseconds.
 
-    Raises Failed if such a transaction is still open after 10 s, Refused if a slot is in use, and Unreachable
-    if PostgreSQL does not respond.
+    Raises Failed if an outbox transaction is still open after 10 s, Refused if a slot is in use, and
+    Unreachable if PostgreSQL does not respond.
     """
     shape = outbox_shape.read(conn, definition.outbox)
     shape.require("the cutover", "position")

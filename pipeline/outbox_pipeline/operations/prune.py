@@ -154,10 +154,11 @@ class _Run:
         return bool(row and row[0])
 
     def old(self, table: str, moment: sql.Composable) -> Iterator[tuple[set[bytes], datetime, Pages]]:
-        """Yield (ids, oldest timestamp, page range) for each range of table pages that contains old rows.
+        """Scan a table in ranges of pages, and yield the rows that are old enough to be removed.
 
-        A row is old if its timestamp, the SQL expression `moment`, is earlier than `self.before`. The table
-        must not be partitioned.
+        Each item is (ids of the old rows, their oldest timestamp, page range). `moment` is the SQL expression
+        for a row's timestamp; the row is old if that is earlier than `self.before`. The table must not be
+        partitioned.
         """
         place = self.names.qualified(table)
         of = {"name": place.as_string(self.conn)}
@@ -171,11 +172,14 @@ class _Run:
                 yield {packed[at : at + 16] for at in range(0, len(packed), 16)}, oldest, pages
 
 
-# -- proof -------------------------------------------------------------------------------------------
+# -- delivery check----------------------------------------------------------------------------------
 
 
 def _check_slots(run: _Run) -> None:
-    """Wait until every slot has confirmed the current end of the WAL, and thus all existing rows."""
+    """Wait until every slot has confirmed the current end of the WAL.
+
+    This shows that the connectors have processed all rows that are in the outbox now.
+    """
     shard_layout.refuse_other(run.conn, run.definition)
     ends = {shard.postgres.slot: _ask_to_confirm(run, shard) for shard in run.definition.shards}
     for name, end in ends.items():
@@ -191,7 +195,7 @@ def _ask_to_confirm(run: _Run, shard: Definition) -> int:
     slot = slots.read(run.conn, name)
     if slot is None or slot.lost:
         raise Refused(
-            f"slot {name} is {'missing' if slot is None else 'lost'}: rows may be the only copy of an event",
+            f"slot {name} is {'missing' if slot is None else 'lost'}: some rows may not have been delivered",
             where=f"table {run.definition.outbox.table}",
             remedy="run outboxctl recover, then outboxctl prune again",
         )
@@ -331,7 +335,7 @@ def _check_snapshots(run: _Run) -> None:
     age, who = run.conn.execute(statements.get("prune_read_oldest_snapshot")).fetchone() or (0.0, "")
     if age < OLD_SNAPSHOT_SECONDS:
         return
-    problem = f"{who} has held a snapshot for {age:.0f} s: deleted rows would remain as dead rows"
+    problem = f"{who} has held a snapshot for {age:.0f} s, so VACUUM could not reclaim deleted rows"
     if run.done.rows or run.done.partitions:
         run.done.stopped = problem
         run.say(f"stopped: {problem}")

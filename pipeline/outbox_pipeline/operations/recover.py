@@ -183,7 +183,11 @@ def diagnose(conn: Connection, client: ConnectClient, definition: Definition) ->
 
 
 def _refuse_to_skip_slot(conn: Connection, client: ConnectClient, definition: Definition, cause: str) -> None:
-    """Raise Refused if an intact slot may hold events that cannot be published from the table."""
+    """Raise Refused if skipping the slot's unread changes could lose events.
+
+    A recovery advances the slot and publishes the skipped events from the outbox table. That is safe only if
+    the table has everything that the connector would have published.
+    """
     if reason := slot_contents.why_table_is_not_enough(conn, client, definition):
         raise Refused(
             f"{cause}; a recovery would skip changes that only the slot holds, because {reason}",
@@ -193,11 +197,11 @@ def _refuse_to_skip_slot(conn: Connection, client: ConnectClient, definition: De
 
 
 def _is_corrected(definition: Definition, config: Mapping[str, str] | None) -> bool:
-    """Return whether the recovery must also update the connector's configuration while it is stopped.
+    """Return whether the recovery must update the connector's configuration before starting it again.
 
-    This applies to a connector taken over with `outboxctl adopt`, and to one with `slot.drop.on.stop=true`,
-    which would drop the new slot when its task next stops. `config` is the current configuration, or None if
-    there is no connector to update.
+    Two kinds of connectors need this. One is a connector taken over with `outboxctl adopt`. The other has
+    `slot.drop.on.stop=true`, and so would drop the new slot the next time its task stops. `config` is the
+    connector's current configuration, or None if the connector does not exist.
     """
     return config is not None and (definition.connect.adopted or restart_guard.drops_slot(config))
 
@@ -240,7 +244,8 @@ def _preflight(conn: Connection, client: ConnectClient, definition: Definition, 
 def check_no_switch(conn: Connection, definition: Definition) -> None:
     """Raise Refused if a switch from the relay to the connector is unfinished.
 
-    Otherwise the caller and the resumed switch could both publish the same rows.
+    The switch publishes its remaining rows when it is resumed. If another command published them in the
+    meantime, they would be published twice.
     """
     names = relay_names(definition)
     if not relay_objects.read(conn, names).settings:
@@ -289,9 +294,11 @@ def recover(
 ) -> RecoveryResult:
     """Repair the pipeline and publish the missing events. Safe to call again after an interruption.
 
-    Order is preserved within each aggregate. `since` excludes earlier events, and `delivered_until` excludes
-    rows up to that outbox position. One of them is required if Kafka's retention has deleted the records of
-    all outbox rows. Uses about 100 bytes of memory per missing event. Raises Failed, Refused or Unreachable.
+    Events of the same aggregate are published in order. Uses about 100 bytes of memory per missing event.
+
+    Two arguments limit the search for missing events: `since` skips events before that time, and
+    `delivered_until` skips rows up to that outbox position. One of the two is required if Kafka's retention
+    has deleted the records of all outbox rows. Raises Failed, Refused or Unreachable.
     """
     with pipeline_lock.hold(conn, definition.pipeline, say=say):
         found = plan(conn, client, definition)
@@ -331,7 +338,11 @@ def recover(
 def _close_trimmed(
     conn: Connection, definition: Definition, since: datetime | None, after: int | None, report: AuditReport
 ) -> None:
-    """Close the recorded gaps if Kafka's retention explains every event that the audit found missing."""
+    """Close the gaps (recorded periods of possible event loss) if no event is really missing.
+
+    The audit also reports delivered events as missing once Kafka's retention has deleted their records. If
+    that is true of all missing events, the gaps are closed.
+    """
     began = gap_table.moment(conn)
     if not any(undelivered_ids(conn, shard, since, None, after) for shard in definition.shards):
         audit.close_gaps(conn, definition, began, "recover", since=since)
@@ -341,8 +352,9 @@ def _close_trimmed(
 def _stop(conn: Connection, client: ConnectClient, definition: Definition, say: Say) -> None:
     """Stop the connector and mark the recovery as unfinished.
 
-    The obsolete stored offset is replaced with UNFINISHED_OFFSET, a position from which no slot can start. If
-    there is no connector, an entry in the gap table serves as the marker instead.
+    The mark lets the next run detect an interrupted recovery. It is set by replacing the connector's stored
+    offset with the impossible value UNFINISHED_OFFSET. If the connector does not exist, an entry is written
+    to the gap table instead.
     """
     name = definition.connect.connector
     if client.config(name) is None:
@@ -386,9 +398,9 @@ def publish_undelivered(
 ) -> int:
     """Publish the outbox rows that are missing from the topics, in order, and return their count.
 
-    `since` excludes earlier events. Only outbox positions above `after` and up to `until` are considered.
-    Sends at most `rate` events per second, and records `cause` in the replay log. `undelivered_ids` explains
-    what happens if Kafka's retention has deleted records.
+    Events before the time `since` are skipped. `after` (exclusive) and `until` (inclusive) limit the range of
+    outbox positions. Sends at most `rate` events per second, and records `cause` in the replay log. See
+    `undelivered_ids` for what happens if Kafka's retention has deleted records.
     """
     ids = undelivered_ids(conn, definition, since, until, after)
     say(definition.about(f"{len(ids):,} rows are in no topic"))
@@ -408,15 +420,18 @@ def undelivered_ids(
 ) -> list[bytes]:
     """Return the ids of the outbox rows that are missing from the topics.
 
-    `since` excludes earlier events. Only outbox positions above `after` and up to `until` are checked. If
-    `definition` describes a shard, only that shard's rows are checked.
+    Events before the time `since` are skipped. `after` (exclusive) and `until` (inclusive) limit the range of
+    outbox positions. If `definition` describes a shard, only that shard's rows are checked.
 
-    A delivered row also looks missing once Kafka's retention has deleted its record. If retention has deleted
-    records and neither `since` nor `after` is given, rows before the first row found in a topic are assumed
-    to be delivered. Raises Refused if no row is found there at all.
+    A delivered row also looks missing once Kafka's retention has deleted its record. The caller can exclude
+    such rows with `since` or `after`. Without either argument, these rules apply:
 
-    For an adopted table, this assumption is not made: without `since` or `after`, a missing row that precedes
-    a published row raises Refused. Can also raise Unreachable.
+    - If retention has deleted records, the oldest row that is still in a topic is the starting point. Older
+      rows are assumed to be delivered. If no row is in a topic, Refused is raised.
+    - For an adopted table, nothing is assumed. Refused is raised if a missing row is older than a published
+      one.
+
+    Raises Unreachable if a server does not respond.
     """
     outbox = definition.outbox.table
     table = sql.Identifier(outbox.schema, outbox.name)
@@ -433,7 +448,7 @@ def undelivered_ids(
             return _after_position(conn, shape, missing, after)
         if not missing or since is not None or not records.topics.trimmed():
             return missing
-        # Use all shards to find the retention cutoff: a quiet shard may have no records from before its gap.
+        # Look at all shards to find the oldest delivered row: a quiet shard may have no records left.
         everything = (
             spooled_rows(conn, shape, [table], until=until) if definition.shard else nullcontext(rows)
         )

@@ -98,7 +98,7 @@ class ReshardPlan:
             yield f"create publication, slot and message topic for {_connectors(self.wanted.shards)}"
             yield f"lock {self.live.outbox.table} for a moment and move it to the new publications"
         if old := self.live.shards if self.cuts_over else self.retired:
-            yield f"wait until the older rows are delivered by {_connectors(old)}; newer ones wait"
+            yield f"let {_connectors(old)} deliver the remaining rows; new rows are delivered afterwards"
             yield "remove the old connectors, slots, publications and message topics"
         yield f"start {_connectors(self.wanted.shards)} if necessary, and wait for a canary through each"
 
@@ -199,9 +199,9 @@ def reshard(
 ) -> float:
     """Execute a reshard plan, and return how many seconds writers were blocked.
 
-    The caller must have held the pipeline's lock since making the plan. If an old slot is lost after the
-    cutover, its events are published from the outbox table. `since` then has the same meaning as in
-    `recover`.
+    The caller must hold the pipeline's lock from planning until this function returns. If an old shard loses
+    its slot before it has delivered all its events, they are published from the outbox table instead. In that
+    case, events before the time `since` are skipped.
 
     Raises Failed, Refused and Unreachable. To resume, make a new plan and call this function again.
     """
@@ -242,7 +242,10 @@ def prepare(conn: Connection, wanted: Definition, say: Say) -> None:
 
 
 def cut_over(conn: Connection, live: Definition, wanted: Definition) -> float:
-    """Atomically move the outbox to the new publications, and return the seconds writers were blocked."""
+    """Move the outbox table from the old shards' publications to the new ones, in one transaction.
+
+    Returns the number of seconds for which writers were blocked.
+    """
     with cutover.transaction(conn, live):
         for shard in live.shards:
             _run(conn, shard, "reshard_drop_table", table=tables.identifier(live.outbox.table))
@@ -259,8 +262,8 @@ def cut_over(conn: Connection, live: Definition, wanted: Definition) -> float:
 def _store_no_gap(conn: Connection, shard: Definition) -> None:
     """Record in the gap table that no events were lost when the shard's publication was created.
 
-    The entry is an empty, closed gap. Without it, `outboxctl watch` could remember an older publication with
-    the same name and report the new one as a possible cause of event loss.
+    `outboxctl watch` may remember an older publication with the same name. It would then report the new one
+    as a possible cause of event loss. This entry, a closed gap with zero events, prevents that false alarm.
     """
     with suppress(psycopg.errors.InsufficientPrivilege), conn.transaction():
         if gap_table.usable(conn, shard):

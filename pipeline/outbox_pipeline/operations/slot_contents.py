@@ -15,10 +15,10 @@ from outbox_pipeline.servers.topic_reader import topic_pattern
 
 
 def why_table_is_not_enough(conn: Connection, client: ConnectClient, definition: Definition) -> str:
-    """Explain why the connector's output cannot be reproduced from the outbox table alone.
+    """Return the reason why the connector's records cannot be rebuilt from the outbox table, or "".
 
-    Returns "" if the output can be reproduced, which is always the case for a connector that `apply` created.
-    Changes nothing. Raises Refused or Unreachable.
+    For example, an adopted connector may also capture other tables. For a connector that `apply` created, the
+    result is always "". Changes nothing. Raises Refused or Unreachable.
     """
     if not definition.connect.adopted:
         return ""

@@ -88,13 +88,14 @@ def to_relay(
 ) -> SwitchResult:
     """Switch the outbox from the connector to the relay. The relay must be started separately.
 
-    Published rows are moved to the history table in two passes. The first runs while the connector is still
-    publishing, which keeps the delivery pause during the second pass short. This function also repairs an
-    outbox after a dropped slot or a database restore.
+    Rows that the connector has published are moved to the history table, so that the relay does not publish
+    them again. Most are moved while the connector is still running, and the rest after it has stopped. This
+    keeps the pause in delivery short. The function also repairs an outbox after a dropped slot or a database
+    restore.
 
-    Rows up to position `delivered_until` are assumed to be published. Raises Refused if that argument is
-    omitted and records may have expired from Kafka. Raises Failed if the relay is not set up or the connector
-    does not stop.
+    A row counts as published if its id is in a topic, or if its position is at most `delivered_until`. That
+    argument is required if records may have expired from Kafka; without it, Refused is raised. Raises Failed
+    if the relay is not set up or the connector does not stop.
     """
     relayed = check_to_relay(conn, client, definition)
     with pipeline_lock.hold(conn, definition.pipeline, say=say), _spooled(relayed) as records:
@@ -214,9 +215,11 @@ def _spooled(relayed: _RelayedOutbox) -> SpooledTopics:
 def _archive_expired(relayed: _RelayedOutbox, records: SpooledTopics, until: int | None) -> int:
     """Move the rows up to outbox position `until` to the history table, and return the row count.
 
-    With `until`, the user states that these rows were delivered, even if Kafka no longer has their records.
-    If it is None, nothing is moved. Raises Refused in that case if rows missing from the topics may have been
-    delivered and then expired, because the relay would publish them again.
+    The user passes `until` to state that these rows were delivered, even if their records have expired from
+    Kafka.
+
+    If `until` is None, nothing is moved. Instead, the function raises Refused if records may have expired,
+    because the relay would publish those rows a second time.
     """
     conn, shape, table = relayed.conn, relayed.rows.shape, relayed.names.qualified(relayed.names.outbox)
     if until is not None:
@@ -268,7 +271,7 @@ def to_cdc(conn: Connection, client: ConnectClient, definition: Definition, *, s
         if until is None and slot is None:
             publisher.admit_relay(conn, definition)  # refuses if a row of the outbox was published already
         if until is None or until == NO_CUTOVER_YET:
-            # Marks the slot that is created next as the switch's own, not that of a live connector.
+            # Record that the switch has begun, so that a rerun does not take the new slot for a live one.
             relayed.run("switch_write_cutover", until=NO_CUTOVER_YET)
             provision.apply_postgres(conn, definition, say=say)
             until = _set_cutover(relayed)
@@ -294,16 +297,17 @@ def _lost_slots(conn: Connection, definition: Definition) -> list[str]:
 def _keep_connector(
     conn: Connection, client: ConnectClient, definition: Definition, say: Say
 ) -> SwitchResult:
-    """Resume the connector if necessary and verify delivery, when it is already the publisher.
+    """Handle a switch to the connector when the connector is already the publisher.
 
-    Raises Refused if an interrupted switch to the relay has removed the connector's offset.
+    Resumes the connector if it is stopped, and verifies delivery. Raises Refused if an interrupted switch to
+    the relay has removed the connector's offset.
     """
     names = (shard.connect.connector for shard in definition.shards)
     stopped = [name for name in names if (status := client.status(name)) and status.state == "STOPPED"]
     for name in stopped:
         if client.offsets(name) is None:
             raise Refused(
-                "a switch to the relay has begun and was interrupted",
+                "an earlier switch to the relay was interrupted",
                 where=f"connector {name}",
                 remedy="finish it: run outboxctl switch --to relay, then --to cdc",
             )
@@ -323,7 +327,7 @@ def _workers_kept_out(relayed: _RelayedOutbox) -> Iterator[None]:
         if row and row[0]:
             break
         if time.monotonic() > deadline:
-            raise Failed("workers of the relay reconnect again and again", remedy="stop the relay first")
+            raise Failed("the relay's workers keep reconnecting", remedy="stop the relay first")
         relayed.conn.execute(statements.get("switch_end_workers"), lock)
         time.sleep(0.05)
     try:
@@ -334,7 +338,10 @@ def _workers_kept_out(relayed: _RelayedOutbox) -> Iterator[None]:
 
 
 def _set_cutover(relayed: _RelayedOutbox) -> int:
-    """Establish the cutover, and store its position and the new publisher in the same transaction."""
+    """Fix the outbox position at which the connector takes over from the relay, and return it.
+
+    One transaction stores that position and records the connector as the new publisher.
+    """
 
     def note(until: int) -> None:
         relayed.run("switch_write_cutover", until=until)

@@ -113,9 +113,9 @@ def _read_server(conn: Connection, definition: Definition, own_slots: list[str])
 def _refuse_unsupported(
     conn: Connection, client: ConnectClient, definition: Definition, server: UpgradeServer
 ) -> None:
-    """Raise Refused if a later upgrade step would be refused or would skip changes.
+    """Raise Refused if the upgrade procedure would not work for this pipeline, or would lose changes.
 
-    This is checked early, while the old server still exists.
+    The check runs before the upgrade, so that the user finds out while the old server still exists.
     """
     connector_start.refuse_operator(definition)
     shard_layout.refuse_other(conn, definition)

@@ -5,8 +5,8 @@ The rules rest on three facts (the manual's page on pg_upgrade; tests/upgrades/t
 - When upgrading from PostgreSQL 16 or older, pg_upgrade drops logical slots without a warning.
 - When upgrading from 17 or newer, pg_upgrade requires fully consumed slots and recreates them at the end of
   the new WAL. A stored offset would then be older than its slot, so the offset is removed beforehand.
-- `pg_logical_emit_message` has a fourth parameter since 17. Changed rights on the old function cannot be
-  restored, and pg_upgrade fails halfway, although `pg_upgrade --check` passes.
+- PostgreSQL 17 added a fourth parameter to `pg_logical_emit_message`. If the privileges on the old function
+  were changed, pg_upgrade cannot restore them and fails halfway. `pg_upgrade --check` does not detect this.
 """
 
 from __future__ import annotations
@@ -79,7 +79,7 @@ def server_before(server: UpgradeServer, target: int) -> Iterator[Finding]:
     if server.major < NEW_MESSAGE_FUNCTION <= target:
         yield from _changed_rights(server)
     if server.other_slots:
-        effect = "drops them" if server.major < KEEPS_SLOTS else "needs them read to the end"
+        effect = "drops them" if server.major < KEEPS_SLOTS else "requires them to be fully consumed"
         yield Finding(
             "other-slots",
             Severity.WARNING,
@@ -89,7 +89,7 @@ def server_before(server: UpgradeServer, target: int) -> Iterator[Finding]:
 
 
 def _changed_rights(server: UpgradeServer) -> Iterator[Finding]:
-    cause = f"pg_upgrade fails on the changed rights of {message_rights.NAME} in database"
+    cause = f"pg_upgrade would fail because the privileges on {message_rights.NAME} were changed in database"
     restore = [sql.SQL(statements.get("grant_messages", server.major)).format(role=sql.SQL("PUBLIC"))]
     if server.message_grantees:
         roles = sql.SQL(", ").join(map(sql.Identifier, server.message_grantees))
@@ -134,7 +134,7 @@ def connector_before(connector: UpgradeConnector, server: UpgradeServer) -> Find
 def _unread_log(connector: UpgradeConnector, server: UpgradeServer) -> Finding | None:
     state = connector.state
     confirmed = (state.slot.confirmed if state.slot else None) or 0
-    # A fixed position, read before the events were counted: the step skips nothing, however late it is run.
+    # This position was read before the events were counted, so advancing to it later cannot skip an event.
     end = max(server.flushed or 0, confirmed)
     arguments = sql.SQL(", ").join(map(sql.Literal, (state.slot_name, lsn.text(end)))).as_string(None)
     advance = psql(f"SELECT pg_replication_slot_advance({arguments})", server.database)
@@ -169,6 +169,6 @@ def connector_after(connector: UpgradeConnector) -> Finding | None:
 
 
 def broken_slot(state: SlotAndOffset) -> Finding | None:
-    """Return the critical finding about slot and stored offset, if there is one."""
+    """Return a critical finding if the connector cannot safely resume from its slot and offset, else None."""
     worst = judge(replace(state, slot_existed=True))[0]
     return worst if worst.severity is Severity.CRITICAL else None

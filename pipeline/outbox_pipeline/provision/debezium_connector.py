@@ -66,7 +66,7 @@ def plan(
         return blocked(
             KIND,
             name,
-            f"is {status.state} at the request of an operator",
+            f"is {status.state} because somebody requested it",
             f"outboxctl connectors resume {name}",
             changes=(*changes, FieldChange("state", status.state, "RUNNING")),
         )
@@ -78,7 +78,7 @@ def plan(
 
 
 def halted(planned: ObjectPlan) -> bool:
-    """Return whether the plan is for a connector that is blocked only because it was paused or stopped."""
+    """Return whether `planned` describes a connector that somebody has paused or stopped."""
     return planned.kind == KIND and any(c.field == "state" and c.have in HALTED for c in planned.changes)
 
 
@@ -113,10 +113,9 @@ def compare(client: ConnectClient, definition: Definition, postgres_major: int) 
 
 
 def compare_registered(client: ConnectClient, definition: Definition, postgres_major: int) -> ObjectPlan:
-    """Verify the connector's configuration after `register` and return the resulting plan.
+    """Check that the connector still has the configuration that `register` just set, and return its plan.
 
-    The configuration is read once, for both the check and the plan. Raises Failed if another client has
-    already deleted or reconfigured the connector.
+    Raises Failed if another client has deleted or reconfigured the connector in the meantime.
     """
     wanted = wanted_config(client, definition, postgres_major)
     name = definition.connect.connector
@@ -124,10 +123,10 @@ def compare_registered(client: ConnectClient, definition: Definition, postgres_m
 
 
 def _block_if_foreign(planned: ObjectPlan, keys: Sequence[str]) -> ObjectPlan:
-    """Block changes to a connector that works but was not created from this definition. Pure.
+    """Mark the plan as blocked if it would alter what a working connector reads or writes. Pure.
 
-    `keys` names the properties whose update would change the connector's source or its records. If it is
-    empty, `planned` is returned unchanged.
+    This protects a connector that was not created from this definition. `keys` lists the planned property
+    changes that would alter its source or its records. If there are none, `planned` is returned unchanged.
     """
     if not keys:
         return planned
@@ -167,9 +166,10 @@ def check(client: ConnectClient, definition: Definition, postgres_major: int, *,
 def check_start(
     conn: psycopg.Connection[TupleRow], client: ConnectClient, definition: Definition, postgres_major: int
 ) -> None:
-    """Raise Refused if `register` would start an existing connector that would then fail or skip events.
+    """Raise Refused if it is unsafe for `apply` to start or restart the existing connector.
 
-    If the slot has never existed, raises nothing: `apply` creates it before the connector starts.
+    A start is unsafe if the connector would fail or skip events. A slot that has not been created yet is no
+    obstacle, because `apply` creates it before the connector starts.
     """
     name = definition.connect.connector
     if (

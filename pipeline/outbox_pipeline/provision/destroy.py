@@ -139,10 +139,11 @@ def destroy(
 def remove_shard(
     conn: psycopg.Connection[TupleRow], client: ConnectClient, shard: Definition, say: Say
 ) -> None:
-    """Remove the message topics, connector, slot and publication of a shard with no events left to deliver.
+    """Remove a shard after it has delivered all its events.
 
-    The caller must hold the pipeline's lock. The publication is removed last, because its comment stores the
-    phase from which an interrupted reshard resumes.
+    This removes the shard's topics for logical messages, its connector, its slot and its publication. The
+    publication goes last, because the comment on it tells an interrupted reshard where to resume. The caller
+    must hold the pipeline's lock.
     """
     for name in event_topics.message_topics(shard):
         try:

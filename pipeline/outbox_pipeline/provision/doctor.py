@@ -142,10 +142,11 @@ def _plan_findings(planned: ObjectPlan) -> Iterator[Finding]:
 
 
 def _with_position_next_step(found: list[Finding]) -> list[Finding]:
-    """Give the plan's findings about a missing or unusable slot a more precise next step.
+    """Return the findings with more precise advice for a missing or unusable slot.
 
-    The step is copied from the first `slot_*` finding in `found`, if there is one. Those findings also take
-    the connector's stored offset into account, whereas the plan looks only at the slot.
+    Two checks can report the same slot problem. `outboxctl plan` looks only at the slot. The check behind the
+    `slot_*` findings also looks at the connector's stored offset, so its advice is better. If `found` has
+    such a finding, its `next_step` replaces that of the finding from `plan`.
     """
     codes = tuple(code for code in PositionCode if code.startswith("slot_"))
     step = next((finding.next_step for finding in found if finding.code in codes), None)
@@ -217,9 +218,9 @@ def _heartbeat_findings(
     cause = "no process sends the heartbeat: the slot of an idle outbox does not advance and WAL accumulates"
     remedy = "run outboxctl watch (or watch --tick-only) as a service"
     if reason:
-        cause += f"; outboxctl watch would send none: {reason}"
+        cause += f"; outboxctl watch would not send it either: {reason}"
         remedy = (
-            "run outboxctl doctor again when it answers"
+            "run outboxctl doctor again when Kafka Connect answers"
             if client is None
             else "see outboxctl plan, and docs/explanation/slots.md on connectors that apply did not create"
         )

@@ -23,7 +23,7 @@ from outbox_pipeline.servers.topics import TopicState
 KIND = "topic"
 # The broker's default for max.message.bytes. The outbox's CHECK constraints keep a record below it.
 SMALLEST_MESSAGE_LIMIT = 1_048_588
-# Lowering one of these deletes events that are stored, or refuses events that were accepted before.
+# Lowering one of these settings deletes stored events, or makes Kafka refuse events that it used to accept.
 _NARROWED_BY_LESS = frozenset({"retention.ms", "retention.bytes", "local.retention.ms", "max.message.bytes"})
 _NARROWED_BY_CHANGE = frozenset({"cleanup.policy", "delete.retention.ms"})
 

@@ -33,7 +33,10 @@ class HbaRule:
 def admitting(
     rules: Iterable[HbaRule], role: str, memberships: Collection[str], database: str | None
 ) -> list[HbaRule]:
-    """Return the lines that let a role log in over TCP; `database` is None for physical replication."""
+    """Return the pg_hba.conf lines that let `role` log in to `database` over TCP.
+
+    Pass None as `database` to check physical replication connections.
+    """
     groups = {role, *memberships}
     matching = [
         rule

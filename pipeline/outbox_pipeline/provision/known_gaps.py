@@ -28,11 +28,13 @@ SOURCE = "table OUTBOX_gap"
 
 
 def foresee(conn: Connection, definition: Definition) -> tuple[Gap, ...]:
-    """Predict whether existing rows may stay undelivered after `apply`, and return the cause as a Gap.
+    """Predict whether `apply` will leave existing outbox rows undelivered. Changes nothing.
 
-    That happens if the outbox has rows while the slot is missing, or while the publication does not publish
-    them. Otherwise the result is empty, as it is for an invalidated slot. Changes nothing. Call this before
-    `apply` repairs anything, because the repair removes the evidence.
+    This happens if the outbox already has rows, but the slot is missing or the publication does not publish
+    them. Returns one Gap that names the cause, or an empty tuple. A slot that PostgreSQL has invalidated is
+    not reported here.
+
+    Call this before `apply` repairs anything, because the repair removes the evidence.
     """
     if tables.read(conn, definition.outbox.table) is None or _empty(conn, definition):
         return ()
@@ -55,11 +57,11 @@ def foresee(conn: Connection, definition: Definition) -> tuple[Gap, ...]:
 def remember(
     conn: Connection, definition: Definition, foreseen: Iterable[Gap], say: Callable[[str], None]
 ) -> None:
-    """Record the periods in `foreseen`, in which events may have been skipped, as ending now.
+    """Store the gaps in `foreseen` (periods in which events may have been skipped), with now as their end.
 
-    They go into the table `<outbox>_gap`, which is created if necessary. A period is left out if an ongoing
-    entry has the same cause, because that entry also has the start time. If privileges are missing, a warning
-    is passed to `say` and no error is raised.
+    They go into the table `<outbox>_gap`, which is created if necessary. A gap is skipped if the table
+    already has an ongoing gap with the same cause. If privileges are missing, a warning is passed to `say`
+    and no error is raised.
     """
     try:
         if gap_table.create(conn, definition):
@@ -88,7 +90,10 @@ def warnings(conn: Connection, definition: Definition) -> tuple[str, ...]:
 
 
 def warned(conn: Connection, definition: Definition, planned: ObjectPlan) -> ObjectPlan:
-    """Return a slot's plan with a warning added for any open gaps. Other plans are returned unchanged."""
+    """Add a warning to a slot's plan if the slot has unresolved periods of possible event loss.
+
+    Plans for other kinds of objects are returned unchanged.
+    """
     if planned.kind != slots.KIND:
         return planned
     shard = next(one for one in definition.shards if one.postgres.slot == planned.name)
@@ -98,9 +103,9 @@ def warned(conn: Connection, definition: Definition, planned: ObjectPlan) -> Obj
 def findings(conn: Connection, definition: Definition) -> tuple[Finding, ...]:
     """Return a finding for `doctor` about unresolved periods in which events may have been skipped.
 
-    This can write to the database. If the slot still has to read WAL from before the publication existed,
-    that period is first added to the table `<outbox>_gap`. A read-only session returns an extra warning
-    instead.
+    This can write to the database. If the publication is newer than the slot's position, the rows written in
+    between may be skipped. That period is first recorded in the table `<outbox>_gap`. A read-only session
+    cannot record it, so an extra warning is returned instead.
     """
     try:
         gap_table.add_late_publication(conn, definition)

@@ -1,10 +1,12 @@
 """Limit the right to write logical messages to the roles that need it.
 
-The connector receives every logical message, whichever role wrote it. If the payload is bytea, a message of
-1.6 MB with the heartbeat's prefix makes its task fail at every restart (RecordTooLargeException; for other
-payloads the converter writes a placeholder instead of the content). A message of 200 MB with any prefix
-uses up the memory of the Connect worker (measured on Debezium 3.7.0.Final). By default PostgreSQL lets
-PUBLIC execute `pg_logical_emit_message`.
+By default, PostgreSQL lets every role execute `pg_logical_emit_message`, and the connector receives every
+such message. So any role can stop the connector in two ways (measured on Debezium 3.7.0.Final):
+
+- A message of 200 MB uses up the memory of the Connect worker.
+- A message of 1.6 MB with the heartbeat's prefix makes the task fail with RecordTooLargeException at every
+  restart. This affects only outboxes with a bytea payload. For other payloads, the converter replaces the
+  message's content with a placeholder.
 """
 
 from __future__ import annotations
@@ -25,8 +27,8 @@ from outbox_pipeline.servers.plan import FieldChange, ObjectPlan, State, text_of
 
 KIND = "function"
 NAME = "pg_logical_emit_message"
-REASON = "lets any role that can connect stop the connector permanently with one large logical message"
-AFFECTED = "other heartbeat queries and outboxes in this database that call it need a grant of their own"
+REASON = "allows any role that can connect to stop the connector permanently with one large logical message"
+AFFECTED = "other tools in this database that call the function will then need their own grant"
 
 
 @dataclass(frozen=True, slots=True)
@@ -76,7 +78,7 @@ def plan(live: LiveMessageRights, definition: Definition, rights: Rights) -> Obj
     if public and unnamed:
         warning = (
             f"PUBLIC may execute {NAME}, and {', '.join(unnamed)} uses that right to send ticks: add the "
-            "role to watch.roles, then apply revokes it from PUBLIC"
+            "role to watch.roles, so that apply can revoke the right from PUBLIC"
         )
         return ObjectPlan(KIND, NAME, State.PRESENT, warnings=(warning,))
     grants = [
@@ -110,8 +112,8 @@ def findings(live: LiveMessageRights) -> Iterator[Finding]:
             "messages-public",
             Severity.WARNING,
             f"PUBLIC may execute {NAME}, which {REASON}",
-            "run outboxctl apply as the owner of the function (a superuser), without "
-            f"postgres.restrict_messages: false; {AFFECTED}",
+            "remove postgres.restrict_messages: false if it is set, and run outboxctl apply as the "
+            f"owner of the function (a superuser); {AFFECTED}",
             "measured on Debezium 3.7.0.Final",
         )
 

@@ -165,8 +165,9 @@ def compare(
     """Compare every object with the definition. Changes nothing.
 
     Queries PostgreSQL, Kafka and Connect concurrently, so that their time-outs do not add up. If Kafka or
-    Connect does not answer, its objects are blocked with the reason (`unseen`). If the live shards differ
-    from the definition, the plan reports only this mismatch, because no statement would be safe to run.
+    Connect does not answer, its objects are marked as blocked and `unseen` in the plan. If the shards on the
+    server differ from the definition, the plan reports only this mismatch, because no statement would be safe
+    to run.
     """
     if other := sharding.other_layout(conn, definition):
         return Plan((other,))
@@ -291,15 +292,16 @@ def check(
 ) -> None:
     """Raise an error if `apply` would be unable to finish. Changes nothing.
 
-    Raises `error` listing all blocked objects, with two exceptions. Objects for which `repaired_before`
-    returns True are ignored, because the caller will repair them first. A manually paused or stopped
-    connector is also ignored, because `apply` creates everything else and leaves the connector unchanged.
+    - `error` is raised if any object is blocked, that is, if `apply` cannot create or change it. The message
+      lists all such objects.
+    - Refused is raised if a working connector was not created from this definition, or if restarting it could
+      lose rows.
+    - Failed is raised if Kafka Connect rejects the configuration. Connect logs in to the database to validate
+      it, so this check is skipped until the table and the connector's role are ready.
+    - Unreachable is raised if a system does not answer.
 
-    Raises Refused if a working connector was not created from this definition, or if restarting it could lose
-    rows. Raises Unreachable if a system does not answer.
-
-    Raises Failed if Kafka Connect rejects the configuration. Validation logs in to the database, so it is
-    skipped until the table exists and the connector's role matches the definition.
+    A paused or stopped connector does not count as blocked, because `apply` can still create everything else.
+    The caller can exempt other objects that it will repair first, by returning True from `repaired_before`.
     """
     found = compare(conn, client, definition, add_partitions=add_partitions)
     left = (one for one in found.objects if not debezium_connector.halted(one) and not repaired_before(one))
@@ -391,8 +393,8 @@ def _make_slot(
 ) -> None:
     """Create the slot, or enable failover on an existing slot.
 
-    PostgreSQL creates a slot only after all open writing transactions have ended. Raises Failed, naming the
-    oldest one, if waiting for one takes longer than SLOT_TIMEOUT_SECONDS.
+    PostgreSQL creates a slot only after all open write transactions have ended. If one of them keeps it
+    waiting for more than SLOT_TIMEOUT_SECONDS, Failed is raised with a description of the oldest transaction.
     """
     if planned.state is State.DIFFERENT:
         slots.set_failover(definition)

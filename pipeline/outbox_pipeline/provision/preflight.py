@@ -214,7 +214,10 @@ def room_for_ids(
 
 
 def _records(admin: Administrator, definition: Definition) -> int:
-    """Estimate the number of records in the event topics from their offsets, counting transaction markers."""
+    """Estimate the number of records in the event topics from their first and last offsets.
+
+    The estimate can be too high, because transaction markers also take up offsets.
+    """
     names = sorted(_existing(admin, definition))
     described = admin.client.describe_topics(TopicCollection(names)) if names else {}
     parts = [

@@ -1,7 +1,7 @@
-"""Read and plan the publication that selects the rows for the slot to decode.
+"""Read and plan the publication, which determines the rows that the connector receives.
 
-With `publish = 'insert'`, the outbox needs no replica identity for updates and deletes, and pruned rows are
-not decoded. Extra tables and operations in an existing publication are never removed.
+A new publication publishes only inserts. The outbox therefore needs no replica identity, and deleting old
+rows sends nothing to the connector. Extra tables and operations in an existing publication are never removed.
 """
 
 from __future__ import annotations

@@ -150,7 +150,8 @@ def findings(live: LiveServer) -> Iterator[Finding]:
     elif timeout is not None and timeout < 2 * STATUS_INTERVAL_MS:
         yield _warning(
             "wal-sender-timeout",
-            f"wal_sender_timeout is {timeout} ms, and the connector reports every {STATUS_INTERVAL_MS} ms",
+            f"wal_sender_timeout is {timeout} ms, which is too short: the connector reports its status "
+            f"only every {STATUS_INTERVAL_MS} ms",
             _set(live, "wal_sender_timeout", "60s"),
         )
     if live.number("idle_in_transaction_session_timeout") == 0:
@@ -163,7 +164,7 @@ def findings(live: LiveServer) -> Iterator[Finding]:
     if live.number("idle_replication_slot_timeout"):
         yield _warning(
             "idle-slot-timeout",
-            "idle_replication_slot_timeout is on: a connector that is down for longer loses its slot",
+            "idle_replication_slot_timeout is on: a connector that is down for that long loses its slot",
             _set(live, "idle_replication_slot_timeout", "0"),
         )
     yield from _standbys(live)

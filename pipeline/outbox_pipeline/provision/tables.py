@@ -96,8 +96,9 @@ def plan(
 
     `taken` lists the days that already have rows in the default partition (see `days_in_default`).
 
-    The last daily partition is a spare, and is normally missing between midnight and the next maintenance
-    run. If a missing spare is the only difference, it is ignored unless `require_spare` is set.
+    Daily partitions are created in advance, with one spare day at the end. That spare partition is normally
+    missing between midnight and the next maintenance run. If nothing else differs, the plan includes it only
+    when `require_spare` is set.
     """
     if outbox.columns is not None:
         return _plan_adopted(live, outbox, rights)
@@ -143,7 +144,10 @@ def _plan_changes(
 
 
 def block_untrusted(outbox: Outbox, found: Untrusted) -> ObjectPlan:
-    """Return a blocked plan for the outbox table, giving the untrusted object `found` as the reason."""
+    """Return a blocked plan for an outbox table whose use could run the code of an untrusted role.
+
+    `found` describes the cause, such as the table's owner or a trigger.
+    """
     own = found.object == str(outbox.table)
     return blocked(
         KIND, str(outbox.table), found.why if own else f"{found.object}: {found.why}", found.remedy
@@ -217,7 +221,11 @@ def _object_plan(
 
 
 def _plan_adopted(live: LiveTable | None, outbox: Outbox, rights: Rights) -> ObjectPlan:
-    """Plan the row trigger for an application's own table, and any changes that the definition requests."""
+    """Plan the changes to an outbox table that the application created itself.
+
+    The plan adds the row trigger if it is missing. It adds a position column or constraints only if the
+    definition asks for them.
+    """
     if live is not None:
         return _plan_changes(live, outbox, rights, [*_trigger(live, outbox), *_requested(live, outbox)])
     why = "does not exist, and apply does not create the table if outbox.columns is set"

@@ -95,7 +95,7 @@ def findings(cluster: ClusterTopics) -> Iterator[Finding]:
         if single := [topic for topic in states if topic.replication_factor == 1]:
             cause = (
                 f"Kafka has {cluster.brokers} brokers, but only one replica of {_listed(single)}: "
-                f"one failed broker stops the pipeline, and {content} are lost with its disk"
+                f"one failed broker stops the pipeline, and one failed disk loses {content}"
             )
             step = f"{_ADD_REPLICAS}, and set {setting} to {min(cluster.brokers, 3)}"
             yield Finding(code, Severity.WARNING, cause, step, _SOURCE)

@@ -88,9 +88,12 @@ def open_session(
 ) -> RelaySession | None:
     """Open a database session and register it as a relay worker.
 
-    Waits while `outboxctl switch` has the workers locked out, and returns None if `stop` is set during the
-    wait. Raises Refused if the outbox has been switched to the connector, or if a failover lost the latest
-    batches so that their rows would be published again. Can also raise Unreachable or psycopg.Error.
+    While `outboxctl switch` has the workers locked out, this function waits. It returns None if `stop` is set
+    during the wait.
+
+    Raises Refused if the outbox has been switched to the connector. Also raises Refused if rows would be
+    published twice, as after a failover that lost the latest commits. Can also raise Unreachable or
+    psycopg.Error.
     """
     published = (
         last_published(definition, names, shards, timeout_seconds=SESSION_TIMEOUT_SECONDS)
@@ -127,18 +130,19 @@ def _refuse_other_destination(conn: Connection, definition: Definition, names: R
     if mixed():
         raise Refused(
             f"another relay publishes to {'Kafka' if definition.rabbitmq else 'RabbitMQ'}, "
-            "and each would get only a part of the events",
+            "so the events would be split between Kafka and RabbitMQ",
             where=f"table {definition.outbox.table}",
             remedy="stop every relay before you change relay.destination",
         )
 
 
 def admit(conn: Connection, definition: Definition, names: RelayNames, published: Mapping[int, int]) -> None:
-    """Raise Refused if a relay could publish rows a second time.
+    """Raise Refused if the outbox may contain rows that are already in Kafka and would be published again.
 
-    `published` maps each shard to its last batch number in Kafka. If the database is an older copy but
-    contains no published rows, these numbers are saved in PostgreSQL so that the next start can skip the
-    check. Raises Unreachable if a server does not respond.
+    `published` maps each shard to its last batch number in Kafka. If Kafka is ahead of PostgreSQL, the
+    database is an older copy, such as a restored backup, so its rows are compared with the topics. If that
+    finds no duplicates, Kafka's batch numbers are saved in PostgreSQL, and the next start skips the
+    comparison. Raises Unreachable if a server does not respond.
     """
     found = shards_ahead(conn, names, published)
     publisher.admit_relay(conn, definition, restored=bool(found))

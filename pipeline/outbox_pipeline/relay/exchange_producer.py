@@ -59,7 +59,10 @@ class SharedExchange:
         self._lock = Lock()
 
     def report_failure(self, shard: int, error: Unreachable) -> None:
-        """Record a shard's error, and print it unless an unresolved error has the same remedy."""
+        """Record a shard's error, and print it unless the same problem has already been reported.
+
+        Two errors count as the same problem if they have the same `remedy` text.
+        """
         with self._lock:
             if error.remedy not in self._problems.values():
                 self._say(f"{error}; the rows wait in the outbox")

@@ -188,8 +188,9 @@ class PlainProducer:
     def send(self, records: Sequence[Record], n: int) -> None:
         """Publish a batch and wait until every record is acknowledged.
 
-        Raises RefusedBatch if a record was not acknowledged. Records before it may be visible and are
-        published again. The producer is not used afterwards, so no later record can overtake the refused one.
+        Raises RefusedBatch if a record was not acknowledged. Earlier records of the batch may already be in
+        Kafka, and the retry duplicates them. The caller must then replace this producer, so that no later
+        record can overtake the refused one.
         """
         self._failed.clear()
         for at, made in enumerate(records):

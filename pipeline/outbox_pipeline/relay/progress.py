@@ -1,9 +1,10 @@
 """Store each batch's number in Kafka, as an extra record in the batch's own transaction.
 
-The progress topic has one partition per shard. `send_offsets_to_transaction` could store the number as well,
-but librdkafka 2.16 keeps the retry of that call in a variable that is shared by the whole process
-(rd_kafka_txn_handle_TxnOffsetCommit). If two producers retry at the same time, as after a broker was killed,
-one of the two calls never returns, not even after its time-out (librdkafka#5456). A record needs no
+These records go to the progress topic, which has one partition per shard.
+
+The alternative, storing the number with `send_offsets_to_transaction`, is unsafe in librdkafka 2.16. If two
+producers in one process retry that call at the same time, one of them hangs forever. The cause is a
+process-wide variable in rd_kafka_txn_handle_TxnOffsetCommit (librdkafka#5456). A record also needs no
 additional request and, unlike a group's offset, does not expire.
 """
 
@@ -41,10 +42,11 @@ class Abandoned(OutboxError):
 
 
 def check_rights(reason: KafkaError, topic: str, *, about_topic: bool) -> None:
-    """Raise AccessDenied if the error shows that the relay lacks the ACLs for its transactions.
+    """Raise AccessDenied if the Kafka error `reason` means that the relay lacks ACLs for its transactions.
 
-    A topic authorization error is ignored unless `about_topic` is set. Set it if such an error can only refer
-    to the progress topic.
+    `topic` is the topic that stores the relay's batch numbers. Set `about_topic` if the error is known to
+    concern that topic. Otherwise TOPIC_AUTHORIZATION_FAILED is ignored, because it may concern an event
+    topic.
     """
     if reason.code() in _FORBIDDEN or (
         about_topic and reason.code() == KafkaError.TOPIC_AUTHORIZATION_FAILED
@@ -106,9 +108,10 @@ def _newest(consumer: Consumer, part: TopicPartition, abandoned: Event) -> int |
 
 
 def _number(value: Any, before: int | None) -> int | None:
-    """Parse a progress record's value as a batch number (a bigint).
+    """Parse the value of a Kafka record from the progress topic as a batch number.
 
-    Returns the previous number, `before`, if the value is invalid and so was not written by the relay.
+    A value that is not a valid number was not written by the relay. It is ignored, and the previous batch
+    number, `before`, is returned.
     """
     return int(value) if value and value.isdigit() and len(value) < 20 else before
 

@@ -33,7 +33,8 @@ class RefusalDecision:
 def broken(rows: Sequence[Row], *, contract: bool) -> BrokenRows | None:
     """Return an error that lists the rows that cannot be converted to records, or None if all are valid.
 
-    With `contract`, rows are checked against the contract; otherwise they only need a valid topic name.
+    If `contract` is True, each row must also have a value in the columns that the contract requires.
+    Otherwise the only check is that its aggregate type is valid in a topic name.
     """
     why = why_undeliverable if contract else why_no_topic
     found = [(at, cause) for at, row in enumerate(rows) if (cause := why(row))]

@@ -192,10 +192,10 @@ def check_adopted(conn: psycopg.Connection[TupleRow], definition: Definition, sh
 
 
 def _plan_own_topic(live: TopicState | None, spec: TopicSpec) -> ObjectPlan:
-    """Plan the changes that make the topic with the relay's batch numbers match `spec`.
+    """Plan the changes to the progress topic, in which the relay stores its batch numbers.
 
-    Changes that would be refused for an event topic are allowed here, because they preserve the stored
-    numbers.
+    Some changes, such as adding partitions, are blocked for event topics. They are allowed for this topic,
+    because they do not affect the stored numbers.
     """
     planned = event_topics.plan(live, spec, add_partitions=True)
     if planned.state is State.BLOCKED:

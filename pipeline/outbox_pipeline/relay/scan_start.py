@@ -1,14 +1,16 @@
-"""Track each shard's scan start: the outbox position below which no row exists or can still appear. Pure.
+"""Track the outbox position from which each shard is scanned, so that scans skip deleted rows. Pure.
 
 Deleted rows stay in the index for as long as any snapshot can see them. If a transaction stays open for ten
 minutes, a scan from the start of the index must skip ten minutes of deleted events for every batch. Workers
-avoid this by starting at the scan start.
+avoid this by remembering a "scan start" for each shard: a position below which the shard has no rows.
 
-The scan start must never pass a row that has yet to be committed. A writer holds a lock on the outbox when it
-takes a position from the sequence. The worker therefore reads the sequence first, then lists the transactions
-that hold such a lock. Only these can still commit a lower position. Once they have all finished, every row up
-to the sequence value is either visible or will never exist (PostgreSQL releases locks after the commit is
-visible).
+The scan start must never move past a row that is not committed yet. A worker finds a safe limit like this:
+
+1. It reads the current value of the sequence that assigns positions.
+2. It lists the transactions that hold a write lock on the outbox. A writer has that lock before it takes a
+   position, so only these transactions can still commit a row at or below the value.
+3. It checks later that they have all ended. From then on, no new row can appear at or below the value,
+   because PostgreSQL releases locks only after a commit is visible.
 """
 
 from __future__ import annotations
@@ -23,10 +25,11 @@ FORGET_SECONDS: Final = 60.0
 
 @dataclass(frozen=True, slots=True)
 class Horizon:
-    """The value of the outbox's position sequence, and the transactions that were writing at the time.
+    """The last outbox position handed out so far, and the transactions that may still commit rows up to it.
 
-    `position` is the sequence's last value, or None if sessions preallocate values (CACHE). `writers` holds
-    the transactions that could write to the outbox just after that value was read.
+    `position` is the last value of the outbox's sequence. It is None if that value is unreliable, for example
+    because sessions preallocate values (CACHE). `writers` holds the transactions that had a write lock on the
+    outbox just after the value was read.
     """
 
     position: int | None
@@ -62,8 +65,9 @@ class ScanStarts:
     def settled(self, seen: Horizon, now: float) -> int | None:
         """Return the outbox position up to which no new row can appear, or None if it is not known yet.
 
-        `seen` holds the current sequence value and the transactions that are writing now. A value saved by an
-        earlier call is returned once all transactions saved with it have ended. `seen` is then saved instead.
+        Call this repeatedly. `seen` holds the last position handed out and the transactions that are writing
+        now. One such observation is remembered between calls. Once all of its transactions have ended, its
+        position is safe and is returned. The current `seen` then becomes the remembered observation.
         """
         if now >= self._since + FORGET_SECONDS:
             self.forget()
@@ -75,9 +79,9 @@ class ScanStarts:
         return candidate.position if candidate is not None else None
 
     def raise_to(self, lowest: Mapping[int, int]) -> None:
-        """Make future scans of each shard start at its outbox position in `lowest` ({shard: position}).
+        """Set the outbox position at which future scans of each shard start. `lowest` is {shard: position}.
 
-        Call `settled` first, and only then query these positions. Otherwise a row could commit below them
-        between the two steps, and scans would miss it.
+        The caller must query these positions after calling `settled`, not before. Otherwise a row could still
+        be committed at a lower position, and scans would miss it.
         """
         self._lowest.update(lowest)

@@ -11,8 +11,8 @@ from outbox_pipeline.relay.names import RelayNames
 from outbox_pipeline.relay.poison import OnPoison
 from outbox_pipeline.servers.kafka import DEFAULT_SETTINGS, client_settings
 
-# For each transaction the broker writes a marker to every partition in it: batches of 2000 events were 1.4
-# times as fast as batches of 1000, and batches of 4000 no faster.
+# Large batches are faster, because each transaction costs a marker in every partition that it writes to.
+# Measured: batches of 2000 events were 1.4 times as fast as batches of 1000; batches of 4000 were no faster.
 DEFAULT_BATCH: Final = 2000
 MAX_BATCH: Final = 10_000
 MAX_BATCH_BYTES: Final = 8_000_000

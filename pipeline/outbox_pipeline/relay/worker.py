@@ -44,8 +44,8 @@ GRACE_SECONDS: Final = 15.0  # time allowed to finish in-flight batches at shutd
 FIRST_BACKOFF_SECONDS: Final = 0.1
 LONGEST_BACKOFF_SECONDS: Final = 10.0
 BACKOFF_JITTER: Final = 0.3
-RAISE_SECONDS: Final = 1.0  # minimum time between two raises of the scan starts, and
-RAISE_ROWS: Final = 500  # the minimum number of rows published between them
+RAISE_SECONDS: Final = 1.0  # minimum time between two updates of the scan starts (see `scan_start`)
+RAISE_ROWS: Final = 500  # minimum number of rows published between two such updates
 
 Say = Callable[[str], None]
 
@@ -159,7 +159,10 @@ class RelayWorker:
         return failures
 
     def _abandon(self) -> None:
-        """Give up all shards and cancel their broker calls when the session that holds their locks closes."""
+        """Give up all shards and cancel their broker calls.
+
+        Called when the database session ends, because that releases the shards' locks.
+        """
         self._waiter.watch(None)
         for owned in list(self._mine.values()):
             owned.producer.abandoned.set()
@@ -267,7 +270,7 @@ class RelayWorker:
             future = owned.future
             if owned.producer.stuck(time.monotonic()):
                 owned.producer.abandoned.set()
-                self._replace_producer(session, owned, Fenced("a call of the Kafka client does not return"))
+                self._replace_producer(session, owned, Fenced("a call to the Kafka client is hanging"))
                 continue
             if future is None or not future.done():
                 continue
@@ -296,8 +299,8 @@ class RelayWorker:
 
     def _succeeded(self, session: RelaySession, owned: ShardPublisher, answer: int | None) -> None:
         if owned.phase is Phase.TAKING:
-            # The query on this session proves that it still held the lock after init_transactions: from now
-            # on only a later owner can fence this producer.
+            # If the query below succeeds, this session still held the shard's lock after init_transactions.
+            # From then on, only a later owner can fence this producer.
             owned.phase = Phase.READY
             owned.progress = resume(session.noted(owned.shard), answer)
             if owned.progress.unsent is not None:
@@ -321,8 +324,9 @@ class RelayWorker:
     def _replace_producer(self, session: RelaySession, owned: ShardPublisher, error: Fenced) -> None:
         """Replace a shard's unusable producer, or give up the shard if this session has lost its lock.
 
-        A new producer fences all earlier ones, so only the shard's owner may create one. The retry delay is
-        kept, and so is any search in progress for the row that made Kafka reject a batch.
+        A new producer fences all earlier ones, so only the shard's owner may create one. Two things carry
+        over to the new producer: the retry delay, and the state of the binary search for a row that Kafka
+        rejects.
         """
         self.counters.fenced += 1
         self._say(f"shard {owned.shard}: {error.problem}")
@@ -463,7 +467,7 @@ class RelayWorker:
             return False
         if unwritable and session.waiting(range(self._shards), ()):
             raise Failed(
-                f"rows of {', '.join(sorted(unwritable))} are left",
+                f"rows of {', '.join(sorted(unwritable))} are left, because their topic is not writable",
                 remedy="create the topic or grant the right to write to it, then run the relay again",
             )
         return True

@@ -1,7 +1,8 @@
 """A worker's session with PostgreSQL: locks, batches and notifications, all on one connection.
 
-Shard locks are session-level advisory locks. If a query succeeds after a producer was created, the session is
-still alive, which proves that the worker owned the shard when it created the producer.
+A worker owns a shard by holding a session-level advisory lock, which lasts as long as the session. So after
+creating a shard's producer, the worker runs a query. If it succeeds, the session is alive, and the worker
+still owned the shard when it created the producer.
 """
 
 from __future__ import annotations
@@ -30,10 +31,11 @@ ROWS_REQUEUED = "behind"  # sent by relay_requeue_dead_letters.sql: rows were ad
 
 @dataclass(frozen=True, slots=True)
 class WorkersSeen:
-    """The number of workers, the shards with any owner (`held`), and this session's shards (`mine`).
+    """The state of a relay's workers, as one worker reads it from PostgreSQL.
 
-    `slot` is True if the connector's replication slot exists. A relay refuses to start if there is a slot, so
-    True means that the slot was created while the relay was running.
+    `workers` is the number of workers. `held` contains the shards that any worker owns, and `mine` those that
+    this worker owns. `slot` is True if the connector's replication slot exists, which means that it was
+    created after the relay started.
     """
 
     workers: int
@@ -190,15 +192,15 @@ class RelaySession:
         unwritable: Collection[str],
         mode: Mode,
     ) -> list[Row]:
-        """Remove the rows of batch number `published`, then record and return the next rows as batch `n`.
+        """Remove the previous batch from the outbox, and return the rows of the shard's next batch.
 
-        `mode` decides whether removed rows are deleted or archived. Selects at most `limit` rows, skipping
-        the aggregate types in `unwritable`. If there are no rows, returns [] and records no batch.
+        `published` is the number of the previous batch; `mode` decides whether its rows are deleted or
+        archived. The next batch has at most `limit` rows and skips the aggregate types in `unwritable`. Its
+        row ids are stored under batch number `n`. If there are no rows, returns [] and stores no batch.
 
-        This is one statement rather than several in psycopg's pipeline mode, which can disable
-        idle_session_timeout. PostgreSQL stops the idle timer when a message arrives and restarts it with
-        ReadyForQuery. psycopg sometimes ends a pipeline with a Flush, which has no reply. The timer would
-        then stay off, and a frozen worker would keep its shards forever (test_frozen_owner.py).
+        All of this is one SQL statement, because psycopg's pipeline mode can disable idle_session_timeout. A
+        frozen worker would then keep its shards forever (test_frozen_owner.py). The cause: psycopg sometimes
+        ends a pipeline with a Flush message, which stops PostgreSQL's idle timer without restarting it.
         """
         choice = {
             "shard": shard,

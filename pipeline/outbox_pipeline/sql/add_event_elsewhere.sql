@@ -1,2 +1,2 @@
--- Write one event into a table with other columns than the contract's, in the caller's transaction. Needs INSERT on the table.
+-- Write one event into an outbox with custom columns, in the caller's transaction. Needs INSERT on the table.
 INSERT INTO {table} ({columns}) VALUES ({values})

@@ -1,2 +1,2 @@
--- Add to the relay's history a column that the outbox has gained.
+-- Add a new column of the outbox to the relay's history table too.
 ALTER TABLE {history} ADD COLUMN {column} {type}

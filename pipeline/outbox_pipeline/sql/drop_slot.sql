@@ -1,2 +1,2 @@
--- Drop the slot and free the WAL it kept; the connector can never read what it has not read yet. Needs REPLICATION.
+-- Drop the slot and free the WAL that it kept; changes that the connector has not read yet are gone for good. Needs REPLICATION.
 SELECT pg_drop_replication_slot({slot})

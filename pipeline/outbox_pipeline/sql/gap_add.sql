@@ -1,4 +1,4 @@
--- Remember a gap that has ended already, unless it overlaps a known one of its kind, or was seen before the last was closed.
+-- Record a gap that has already ended. Skipped if it overlaps a recorded gap of the same kind, or ended before another gap of the slot was closed.
 INSERT INTO {gap} (slot, code, cause, began_after, ended_at, inserted_before, events, end_xid, closed_at, closed_by)
 SELECT
     %(slot)s, %(code)s, %(cause)s, to_timestamp(%(began_after)s::float8), to_timestamp(%(ended_at)s::float8),

@@ -1,4 +1,4 @@
--- Remember that a publication is younger than the place its slot has reached, unless that was remembered since it was made.
+-- Record a gap for a publication that is newer than its slot's position. Skipped if such a gap was already recorded for this publication.
 INSERT INTO {gap} (slot, code, cause, ended_at, end_xid)
 SELECT
     %(slot)s, 'publication_remade', %(cause)s, clock_timestamp(),

@@ -1,4 +1,4 @@
--- Remember a gap that is under way, unless it is known, or was seen before the last gap was closed.
+-- Record an ongoing gap. Skipped if it is already recorded, or was observed before another gap of the slot was closed.
 INSERT INTO {gap} (slot, code, cause, began_after, inserted_before, position)
 SELECT
     %(slot)s, %(code)s, %(cause)s, to_timestamp(%(began_after)s::float8), %(inserted_before)s::bigint,

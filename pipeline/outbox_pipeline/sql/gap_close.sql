@@ -1,4 +1,4 @@
--- Close the gaps of a slot that ended before a moment, as far as every transaction of that time has ended by then.
+-- Close the gaps of a slot that ended before the audit began. A gap stays open if one of its transactions may still have been running then.
 UPDATE {gap}
 SET closed_at = to_timestamp(%(at)s::float8), closed_by = %(by)s
 WHERE

@@ -1,4 +1,4 @@
--- Create the table that remembers gaps: intervals whose rows may be in no topic. Needs CREATE on the schema the first time.
+-- Create the table of gaps: periods whose rows may be missing from the topics. Needs CREATE on the schema the first time.
 CREATE TABLE IF NOT EXISTS {gap} (
     id bigint NOT NULL GENERATED ALWAYS AS IDENTITY PRIMARY KEY,
     slot text NOT NULL,

@@ -1,2 +1,2 @@
--- Let only one gap of a kind be under way for a slot, however many watches note it.
+-- Allow only one ongoing gap per slot and kind, even if several watch processes report it.
 CREATE UNIQUE INDEX IF NOT EXISTS {gap_index} ON {gap} (slot, code) WHERE ended_at IS NULL AND closed_at IS NULL

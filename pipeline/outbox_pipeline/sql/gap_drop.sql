@@ -1,2 +1,2 @@
--- Drop the remembered gaps of an outbox that is gone.
+-- Drop the gap table of an outbox that no longer exists.
 DROP TABLE IF EXISTS {gap}

@@ -1,4 +1,4 @@
--- Note that a gap has ended, and how many rows were written in it at most. Whoever has written in it has a lower xid.
+-- Record the end of a gap and the maximum number of rows written during it. Every transaction that wrote during the gap has an id below end_xid.
 UPDATE {gap}
 SET
     ended_at = to_timestamp(%(ended_at)s::float8),

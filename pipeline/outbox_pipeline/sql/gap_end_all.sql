@@ -1,4 +1,4 @@
--- Note that the gaps of a slot that are under way have ended: their causes are repaired.
+-- Mark all ongoing gaps of a slot as ended, after their causes have been repaired.
 UPDATE {gap}
 SET
     ended_at = clock_timestamp(),

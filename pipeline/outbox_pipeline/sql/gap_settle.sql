@@ -1,4 +1,4 @@
--- Settle a gap in which nothing was seen to be written: close it, or forget its size while a transaction of that time is open.
+-- Store a new row count for a gap that seemed empty. A count of zero closes the gap, but is stored as unknown if a transaction from the gap may still be open.
 UPDATE {gap} AS g
 SET
     events = CASE WHEN now.written > 0 THEN now.written WHEN g.end_xid <= now.oldest THEN 0 END,

@@ -1,3 +1,3 @@
--- Read which of some ids a table has, of events that occurred since a moment.
+-- Read which of the given ids are in a table. If `since` is set, older events are ignored.
 SELECT {id} FROM {table}
 WHERE {id} = ANY (%(ids)s::{id_type}[]) AND (%(since)s::timestamptz IS NULL OR {occurred_at} >= %(since)s::timestamptz)

@@ -1,4 +1,4 @@
--- Read which of some packed ids a table has, each with its text, in a range of pages and of events since a moment. Reads all of these pages.
+-- Look up ids by their packed 16-byte form in a range of pages, and return the text of each. If `since` is set, older events are ignored. Reads the whole range.
 SELECT {packed_id} AS packed, {id}::text AS text
 FROM {table}
 WHERE ctid >= %(from_row)s::tid AND ctid < %(to_row)s::tid AND {packed_id} = ANY (%(ids)s::bytea[])

@@ -1,4 +1,4 @@
--- Read the number of pages of a table's largest partition. Must be the first query of its transaction: all rows of its snapshot lie in these pages.
+-- Read the number of pages of a table's largest partition. Run it first in the transaction, so that these pages hold every row that the snapshot can see.
 SELECT
     ceil(
         greatest(

@@ -1,4 +1,4 @@
--- Read the ids of events of some types, or of all, from a range of pages, grouped by their last byte: those that occurred since a time.
+-- Read the event ids in a range of pages, grouped by their last byte. Optional filters: event types, earliest time.
 SELECT get_byte({packed_id}, 15) & 127 AS bucket, string_agg({packed_id}, ''::bytea) AS packed
 FROM {table}
 WHERE ctid >= %(from_row)s::tid AND ctid < %(to_row)s::tid

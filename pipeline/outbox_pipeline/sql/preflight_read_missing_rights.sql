@@ -1,4 +1,4 @@
--- Find the rights that the current role lacks on existing tables, and CREATE on the schemas of tables that do not exist yet.
+-- List the required privileges that the current role lacks. A table that does not exist yet requires CREATE on its schema.
 SELECT w.name, w.privilege
 FROM unnest(%(names)s::text[], %(privileges)s::text[]) AS w (name, privilege)
 WHERE to_regclass(w.name) IS NOT NULL AND NOT has_table_privilege(to_regclass(w.name)::oid, w.privilege)

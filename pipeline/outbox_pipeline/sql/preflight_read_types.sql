@@ -1,4 +1,4 @@
--- Read the aggregate types of the rows that match the conditions; NULL means no condition. Reads the whole table if there is none.
+-- Read the aggregate types of the rows that match the filters. A NULL filter is ignored; without filters, the whole table is read.
 SELECT DISTINCT {aggregate_type}
 FROM {table}
 WHERE (%(ids)s::{id_type}[] IS NULL OR {id} = ANY (%(ids)s::{id_type}[]))

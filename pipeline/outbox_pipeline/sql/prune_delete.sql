@@ -1,4 +1,4 @@
--- Delete a small batch of rows by their ids, and return how many bytes of the table can hold new rows.
+-- Delete a small batch of rows by id, and return their number and their total size in bytes.
 WITH gone AS (
     DELETE FROM {table} AS o WHERE {id} = ANY (%(ids)s::{id_type}[]) RETURNING pg_column_size(o.*) AS bytes
 )

@@ -1,4 +1,4 @@
--- Read age (in seconds) and owner of the oldest transaction of this database, prepared ones included, that keeps deleted rows from being vacuumed.
+-- Find the oldest transaction of this database that keeps VACUUM from removing deleted rows, and read its age in seconds and its owner. Includes prepared transactions.
 SELECT age_seconds, who
 FROM (
     SELECT

@@ -1,4 +1,4 @@
--- Store the publisher of the outbox; does not store the relay while the connector's slot exists.
+-- Store which publisher the outbox has. The relay is not stored as the publisher while the connector's slot exists.
 INSERT INTO {publisher} (road, why)
 SELECT %(publisher)s, %(why)s
 WHERE %(publisher)s = 'cdc' OR NOT EXISTS (SELECT FROM pg_replication_slots WHERE slot_name ~ ('^' || %(slot)s || '(_[0-9]+of[0-9]+)?$'))

@@ -1,4 +1,4 @@
--- Read the columns of a table with their types; of a domain the type it is based on. No row: there is no such table.
+-- Read the columns of a table with their types; a domain is reported as its base type. Returns no rows if the table does not exist.
 SELECT
     a.attname::text AS name,
     format_type(coalesce(nullif(t.typbasetype, 0), t.oid), greatest(a.atttypmod, t.typtypmod)) AS sql_type,

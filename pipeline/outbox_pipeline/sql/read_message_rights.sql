@@ -1,4 +1,4 @@
--- Read who may write logical messages: PUBLIC, the roles that lack a grant of their own, and the roles that send heartbeats now and may do so only as PUBLIC.
+-- Read who may write logical messages: whether PUBLIC may, which of the given roles have no grant of their own, and which roles depend on PUBLIC's grant for the heartbeats they are sending.
 WITH function AS (
     SELECT p.oid, p.proowner, coalesce(p.proacl, acldefault('f', p.proowner)) AS acl
     FROM pg_proc AS p

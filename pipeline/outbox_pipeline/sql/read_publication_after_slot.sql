@@ -1,4 +1,4 @@
--- Read whether a publication was created or changed after the slot's catalog horizon, for a slot that did not inherit an older one.
+-- Read whether a publication was created or changed after the slot's catalog_xmin. False if the slot may have inherited that value from another slot.
 -- A new slot inherits the horizon of existing slots, so apply and reshard record in a comment that the publication came first.
 SELECT
     age(p.xmin) < age(s.catalog_xmin) AND NOT EXISTS (

@@ -1,4 +1,4 @@
--- Read the id of the transaction that last changed a publication, if this role owns it and no foreign comment is on it.
+-- Read the id of the transaction that last changed a publication. Returns no row if another role owns it or somebody else has set its comment.
 SELECT CAST(p.xmin AS text) AS version
 FROM pg_publication AS p
 WHERE

@@ -1,4 +1,4 @@
--- Move a row that can never be published to the dead letters, from an outbox with other columns.
+-- Move a row that can never be published to the dead letters, from an outbox with custom columns.
 WITH gone AS (
     DELETE FROM {table} WHERE {id} = %(id)s
     RETURNING

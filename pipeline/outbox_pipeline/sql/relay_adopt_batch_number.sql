@@ -1,4 +1,4 @@
--- Record a batch number that Kafka has committed as published, where this database is behind it (an older backup was restored).
+-- Raise a shard's batch number to the one committed in Kafka. Needed after an older backup of the database was restored.
 WITH seen AS (
     SELECT n FROM {batch} WHERE shard = %(shard)s
 ),

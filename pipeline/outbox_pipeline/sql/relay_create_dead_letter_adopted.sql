@@ -1,4 +1,4 @@
--- Create the table of rows that can never be published, for an outbox with other columns; `original` holds the text of each column. Needs CREATE on the schema.
+-- Create the table of rows that can never be published, for an outbox with custom columns; `original` holds the text of each column. Needs CREATE on the schema.
 CREATE TABLE {dead_letter} (
     id {id_type} NOT NULL PRIMARY KEY,
     aggregate_type text,

@@ -1,2 +1,2 @@
--- Let rows of the history be deleted although a publication FOR ALL TABLES covers it: it has no primary key.
+-- Give the history table, which has no primary key, a replica identity. Otherwise DELETE fails on it if a publication FOR ALL TABLES exists.
 ALTER TABLE {history_default} REPLICA IDENTITY FULL

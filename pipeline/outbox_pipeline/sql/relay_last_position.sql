@@ -1,4 +1,4 @@
--- Read the last value of the outbox's position sequence, independent of any snapshot; no row where it caches values per session, or writers may choose positions.
+-- Read the last value of the outbox's position sequence, independent of any snapshot. Returns no row if sessions cache values or writers can set the position themselves.
 SELECT coalesce(pg_sequence_last_value(seqrelid), 0)
 FROM pg_sequence
 JOIN pg_attribute ON attrelid = to_regclass(%(table)s) AND attname = %(column)s::text AND attidentity = 'a'

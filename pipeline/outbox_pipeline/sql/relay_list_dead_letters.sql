@@ -1,4 +1,4 @@
--- List the rows that can never be published, oldest first, long texts cut. The server reads payloads only to measure them, and only on request.
+-- List the rows that can never be published, oldest first, with long texts truncated. Payloads are read only if their sizes are requested.
 SELECT
     id::text, substring(aggregate_type FOR 2000) AS aggregate_type, substring(aggregate_id FOR 2000) AS aggregate_id,
     substring(event_type FOR 2000) AS event_type,

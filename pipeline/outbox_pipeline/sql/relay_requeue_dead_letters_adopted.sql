@@ -1,4 +1,4 @@
--- Move dead letters back into an outbox with other columns, and notify the workers to read from the beginning.
+-- Move dead letters back into an outbox with custom columns, and notify the workers to read from the beginning.
 WITH gone AS (
     DELETE FROM {dead_letter} WHERE id = ANY (%(ids)s::{id_type}[]) RETURNING original
 ),

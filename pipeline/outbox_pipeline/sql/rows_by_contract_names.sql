@@ -1,4 +1,4 @@
--- Read a table with other columns under the contract's names; `headers` is a JSON array with the texts of the columns that a record needs.
+-- Read an outbox with custom columns under the contract's column names. `headers` is a JSON array with the text of each further column that the record needs.
 SELECT
     {id} AS id, {aggregate_type} AS aggregate_type, {aggregate_id} AS aggregate_id, {event_type} AS event_type,
     NULL AS event_version, {payload} AS payload, {occurred_at} AS occurred_at, {position} AS position,

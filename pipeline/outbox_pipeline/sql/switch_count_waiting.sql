@@ -1,4 +1,4 @@
--- Count the rows that wait for a dead letter of their aggregate.
+-- Count the rows that are blocked by a dead letter of the same aggregate.
 SELECT count(*)
 FROM {rows} AS r
 WHERE EXISTS (

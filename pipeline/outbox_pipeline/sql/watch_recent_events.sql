@@ -1,5 +1,5 @@
--- Read the newest events by id, the transactions that wrote them, what this snapshot saw, and a position behind all of
--- it. Needs SELECT on the outbox; AccessShare; the primary key finds them, since ids are UUIDv7.
+-- Read the newest events and the transactions that wrote them, with the current snapshot and the end of the WAL.
+-- Needs SELECT on the outbox; takes an ACCESS SHARE lock. Ids are UUIDv7, so the primary key finds the newest rows.
 SELECT jsonb_build_object(
     'snapshot', CAST(pg_current_snapshot() AS text),
     'log_end', CASE WHEN NOT pg_is_in_recovery() THEN pg_wal_lsn_diff(pg_current_wal_insert_lsn(), '0/0') END,

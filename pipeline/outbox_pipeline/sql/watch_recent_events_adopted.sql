@@ -1,5 +1,5 @@
--- Read what watch_recent_events reads, of a table with other columns; ids are packed. Needs SELECT on the outbox;
--- AccessShare; the primary key finds the newest ids, which the reader takes for the newest rows only if they are ordered.
+-- Read the same as watch_recent_events from an outbox with custom columns; ids are returned in their packed form.
+-- Needs SELECT on the outbox; takes an ACCESS SHARE lock. The highest ids are the newest rows only if ids are ordered by time.
 SELECT jsonb_build_object(
     'snapshot', CAST(pg_current_snapshot() AS text),
     'log_end', CASE WHEN NOT pg_is_in_recovery() THEN pg_wal_lsn_diff(pg_current_wal_insert_lsn(), '0/0') END,

@@ -1,4 +1,4 @@
--- Read the ages, in seconds, of the oldest row and of the oldest one that waits for no dead letter. Uses the relay's index: each shard's first row.
+-- Read the age in seconds of the oldest row, and of the oldest row that no dead letter blocks. Uses the relay's index to find each shard's first row.
 SELECT jsonb_build_object(
     'oldest', extract(epoch FROM clock_timestamp() - min(a.occurred_at)),
     'oldest_free', extract(epoch FROM clock_timestamp() - min(b.occurred_at))

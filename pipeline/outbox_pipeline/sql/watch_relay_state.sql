@@ -1,4 +1,4 @@
--- Read how the outbox is relayed, whether a switch to the connector has begun, and how many rows are dead letters, at most `limit`.
+-- Read the relay's settings, whether a switch to the connector has begun, and the number of dead letters (counted up to `limit`).
 SELECT jsonb_build_object(
     'pipeline', s.pipeline,
     'shards', s.shards,

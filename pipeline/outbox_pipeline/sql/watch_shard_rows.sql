@@ -1,2 +1,2 @@
--- Read those of the newest rows that belong to a shard. The limit comes first, or a shard without rows would read all.
+-- Read the newest rows of the outbox, and keep those of one shard. The limit is applied first; otherwise an empty shard would cause a full scan.
 SELECT * FROM (SELECT *, xmin FROM {table} ORDER BY {id} DESC LIMIT {newest}) AS newest WHERE {of_shard}

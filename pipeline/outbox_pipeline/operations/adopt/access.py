@@ -22,10 +22,11 @@ from outbox_pipeline.operations.adopt.survey import ANY_TOPIC, ExistingConnector
 
 @dataclass(frozen=True, slots=True)
 class ServerAccess:
-    """The client settings for Kafka Connect and Kafka.
+    """The settings for connecting to Kafka Connect and Kafka.
 
-    `keys` holds the same settings as keys of a definition file. `secrets` holds the environment variables
-    that supply their secrets.
+    `keys` holds the same settings in the form in which they are written to the definition file. There, each
+    secret is replaced by a reference to an environment variable. `secrets` maps those variable names to their
+    values.
     """
 
     connect: Connect
@@ -83,9 +84,9 @@ def _read_properties(path: Path) -> dict[str, str]:
 def connectors_login(connector: ExistingConnector, environ: Mapping[str, str]) -> str:
     """Build a PostgreSQL connection string from the connector's own database credentials.
 
-    Returns "" if the environment already specifies a PostgreSQL server, or if the connector has no plain-text
-    password. The second rule ensures that a password stored on this machine is never sent to a host taken
-    from a connector's configuration.
+    Returns "" if the environment already specifies a PostgreSQL server. Also returns "" if the connector has
+    no plain-text password. In that case libpq could fall back to a password stored on this machine, and send
+    it to whatever host the connector's configuration names.
     """
     view = connector.view
     names = {"host": "hostname", "port": "port", "user": "user", "password": "password"}

@@ -22,7 +22,7 @@ from outbox_pipeline.servers.trust import SUFFIXES
 _DELEGATE: Final = "value.converter.delegate.converter.type"
 _SKIP_ROWS: Final = ("errors-tolerance", "event-failures", "conversion-failures")
 _NOW_STOPS: Final = (
-    "; after the change such a row stops the task, so first check the worker's log for such rows"
+    "; after the change, a failing row stops the task, so first check the worker's log for such rows"
 )
 # Maps the code of each event-loss finding to the property values that fix it.
 _SAFE_VALUES: Final[Mapping[str, Mapping[str, str]]] = {
@@ -44,7 +44,7 @@ class Correction:
 
 
 def findings(survey: Survey, config: Mapping[str, str]) -> list[Finding]:
-    """Check a configuration against the surveyed table and versions."""
+    """Return the problems in a connector configuration, given the existing table and server versions."""
     return checks.check(
         config,
         debezium=survey.debezium,
@@ -106,11 +106,11 @@ def why_no_messages(survey: Survey, definition: Definition) -> str:
         or view.config.get(EXCLUDED)
         or definition.message_topic in survey.used_topics
     ):
-        return "it is set up for logical messages of its own"
+        return "the connector is already set up to capture other logical messages"
     if len(view.names("transforms")) > 1:
-        return "a transformation besides the Event Router may fail on them"
+        return "a transformation besides the Event Router may fail on logical messages"
     if Encoding.OTHER in (record.key, record.value) or view.get("value.converter") == BINARY_CONVERTERS[2]:
-        return "its converter may fail on them"
+        return "the connector's converter may fail on logical messages"
     return ""
 
 
@@ -131,14 +131,18 @@ def _messages(survey: Survey, definition: Definition) -> Iterator[Correction]:
         yield Correction("foreign-messages", cause, properties)
         return
     cause = (
-        "while only other tables change, the slot does not advance, until it is lost or the disk is full; "
-        "after this change the ticks of outboxctl watch advance it"
+        "the slot does not advance while the outbox is idle, so WAL grows until the slot is lost or the "
+        "disk is full; after this change, outboxctl watch sends ticks that advance the slot"
     )
     yield Correction("no-heartbeat", cause, properties)
 
 
 def _own_tables(survey: Survey) -> Iterator[Correction]:
-    """Yield a table filter correction if the connector would capture outboxctl's auxiliary tables."""
+    """Yield a correction to the connector's table filter if it would match outboxctl's own tables.
+
+    outboxctl creates helper tables next to the outbox, such as `<outbox>_gap`. The connector would fail on
+    their rows.
+    """
     view, publication = survey.connector.view, survey.publication
     fixed = publication is not None and not publication.all_tables and not publication.schemas
     if fixed and view.get("publication.autocreate.mode") != "filtered":
@@ -154,5 +158,5 @@ def _own_tables(survey: Survey) -> Iterator[Correction]:
         )
     else:
         key, entries = "table.exclude.list", [*view.names("table.exclude.list"), own]
-    cause = f"the connector would also capture our tables, such as {survey.table_name}_gap, and fail on them"
+    cause = f"the connector would capture outboxctl's tables, such as {survey.table_name}_gap, and fail"
     yield Correction("table-include-list", cause, {key: ",".join(entries)})

@@ -17,17 +17,17 @@ Tree = dict[str, Any]
 _COMMENTS: Final = {
     "pipeline": "Written by outboxctl adopt. Next: outboxctl plan, then outboxctl apply.",
     "postgres.admin": "A libpq connection string. Empty: libpq's own PGHOST, PGUSER and so on.",
-    "postgres.connector": "Found: how Kafka Connect reaches the database.",
-    "postgres.restrict_messages": "Kept: every role may write logical messages. A very large one stops the "
+    "postgres.connector": "How Kafka Connect reaches the database, taken from the connector.",
+    "postgres.restrict_messages": "If false, any role may write logical messages. A very large one stops the "
     "connector. Set this to true to revoke the privilege; other tools then lose it too.",
-    "outbox.owner": "Found: the table's owner. A role listed here is trusted: its triggers may run with the "
+    "outbox.owner": "The table's current owner. A role listed here is trusted: its triggers may run with the "
     "rights of postgres.admin.",
-    "outbox.columns": "Found in the router's options. event_type and occurred_at are guessed by name.",
+    "outbox.columns": "From the Event Router's options. event_type and occurred_at are guessed by name.",
     "outbox.add_position": "relay, switch and recover need to sort the rows, by a numeric id or by this "
     "column. Adding it rewrites the table.",
     "outbox.add_constraints": "Reject new rows that Kafka cannot store; such a row stops the connector.",
-    "record": "Found: the records that consumers receive today. apply refuses to change them.",
-    "kafka.aggregates": "Found: the topics that hold events.",
+    "record": "The format of the records that consumers receive today. apply refuses to change it.",
+    "kafka.aggregates": "The existing topics that hold events.",
     "connect.keep": "Properties that apply leaves as they are: unset ones, literal secrets and references.",
     "connect.config": "The connector's other properties, kept as they are unless marked as unsafe.",
     "watch.ticker": "How often outboxctl watch sends a tick that advances the slot; off: it sends none.",

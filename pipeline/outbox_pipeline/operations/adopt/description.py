@@ -40,7 +40,7 @@ _TIME_COLUMNS: Final = (
 
 @dataclass(frozen=True, slots=True)
 class AdoptionChoices:
-    """The settings for an adoption that cannot be read from the servers.
+    """The settings that the user gives to `outboxctl adopt`, because they cannot be read from the servers.
 
     `access` holds kafka.client, connect.url and connect.auth.
     """
@@ -225,11 +225,11 @@ def _topics(survey: Survey) -> Tree:
 
 
 def _remaining_properties(survey: Survey, draft: Definition, needed: list[Correction]) -> Tree:
-    """Return the `connect.keep` and `connect.config` sections of the definition.
+    """Return the `connect.keep` and `connect.config` sections of the new definition file.
 
-    `config` holds the values that `draft` would not generate by itself, and the corrections in `needed`.
-    `keep` lists the properties that must stay as Connect has them: unset, a `${...}` reference, or a
-    plain-text secret.
+    These sections cover the connector properties that the rest of the file, `draft`, does not reproduce.
+    `config` sets properties to explicit values, including the corrections in `needed`. `keep` lists the
+    properties that `apply` must leave alone: unset properties, `${...}` references and plain-text secrets.
     """
     rendered = profile.render_for_oldest(draft)
     stored = corrections.corrected(survey.connector.stored, needed)

@@ -38,9 +38,11 @@ class Risk:
 
 @dataclass(frozen=True, slots=True)
 class AdoptionReport:
-    """The findings about an existing connector, grouped into `same`, `unsafe` and `different`.
+    """The report that `outboxctl adopt` prints about an existing connector.
 
-    `limits` lists the commands that cannot work for this connector, each with the reason.
+    `same` lists what adoption leaves unchanged. `unsafe` lists the risks of event loss. `different` lists
+    other deviations from the recommended setup. `limits` lists the commands that cannot work for this
+    connector, each with the reason.
     """
 
     same: tuple[str, ...]
@@ -93,14 +95,14 @@ def _changes(planned: ObjectPlan, description: Description) -> Iterator[tuple[st
     title = f"{planned.kind} {planned.name}"
     causes = {key: one.cause for one in description.corrections for key in one.properties}
     causes[f"trigger {tables.TRIGGER}"] = (
-        "rows written by one COPY share a position in the log, and a restart among them loses the rest"
+        "rows written by one COPY share a WAL position, so a connector restart partway through loses the rest"
     )
     if planned.state is State.MISSING:
         for_ticks = planned.kind == event_topics.KIND and INCLUDED in causes
         yield causes[INCLUDED] if for_ticks else "an object does not exist", f"{title}: create"
         return
     usual = (
-        "requested by an option of adopt" if planned.kind == tables.KIND else f"{title} is not as described"
+        "requested by an option of adopt" if planned.kind == tables.KIND else f"{title} differs from the file"
     )
     for change in planned.changes:
         yield causes.get(change.field, usual), f"{title}: {change.field}: {change.have} -> {change.want}"
@@ -122,10 +124,11 @@ def _same(survey: Survey, definition: Definition, positions: offsets.Positions, 
 
 
 def _limits(conn: Connection, survey: Survey, definition: Definition) -> tuple[int, tuple[str, ...]]:
-    """Check which commands cannot work for the adopted connector.
+    """Find the outboxctl commands that cannot work for the adopted connector.
 
-    Returns (count, messages). `count` is the number of sampled Kafka records that could be rebuilt exactly
-    from their outbox rows. There is one message per limitation.
+    Commands such as `replay` must be able to rebuild a Kafka record from its outbox row. This is tested on a
+    sample of the connector's records. Returns the number of records that were rebuilt exactly, and one
+    message for each limitation found.
     """
     equal, reasons = 0, [str(one) for one in deviations(profile.render_for_oldest(definition), definition)]
     # Reading a table can run code written by the table's owner, who may not be trusted yet.
@@ -149,6 +152,6 @@ def _limits(conn: Connection, survey: Survey, definition: Definition) -> tuple[i
         )
     if reason := corrections.why_no_messages(survey, definition):
         found.append(
-            f"ticks, canaries, and usually switch and recover (all write logical messages): {reason}"
+            f"ticks, canaries, and usually switch and recover (they need logical messages): {reason}"
         )
     return equal, tuple(found)

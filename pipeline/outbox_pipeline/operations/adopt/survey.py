@@ -54,7 +54,7 @@ class ExistingConnector:
 
     @property
     def topic(self) -> str:
-        """The connector's topics as a `kafka.topic` template.
+        """The template for the names of the connector's topics, as written in `kafka.topic` of a definition.
 
         The value is ANY_TOPIC if the topic names cannot be derived from the Event Router's settings alone.
         """
@@ -93,14 +93,15 @@ def existing_connector(
 ) -> ExistingConnector:
     """Check that a stored configuration can be adopted, and return it as an ExistingConnector. Pure.
 
-    `resolved` gives the actual values of properties that contain `${...}` references. Raises Refused if the
-    connector is not supported, and UsageError if `resolved` is incomplete or has an invalid entry.
+    Only the Connect worker can resolve `${...}` references, so the user supplies the actual values of such
+    properties in `resolved`. Raises UsageError if a required value is missing there, or if an entry is
+    invalid. Raises Refused if the connector is not supported.
     """
     where = f"connector {name}"
     stored = {key: value for key, value in stored.items() if key != "name"}
     for key in resolved:
         if is_secret(key) or not holds_reference(stored.get(key, "")):
-            problem = f"--resolve {key}: this property is a secret, or is not a reference"
+            problem = f"--resolve {key}: only non-secret properties with a ${{...}} reference can be resolved"
             raise UsageError(problem, where=where, remedy="leave it out")
     prefix = {"topic.prefix": stored.get("database.server.name", "")}  # its name before Debezium 2
     found = ExistingConnector(name, stored, {**_DEBEZIUM_DEFAULTS, **prefix, **stored, **resolved})
@@ -110,7 +111,7 @@ def existing_connector(
     router = f"transforms.{found.view.routers[0]}."
     if unknown := [key for key in found.view.references if key in _RESOLVED or key.startswith(router)]:
         raise UsageError(
-            "only the Connect worker can resolve its references",
+            "some properties contain ${...} references that only the Connect worker can resolve",
             where=where,
             remedy="provide their values: outboxctl adopt "
             + " ".join(f"--resolve {key}=VALUE" for key in unknown),
