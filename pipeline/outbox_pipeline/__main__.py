@@ -29,8 +29,8 @@ def main() -> None:
         code = cli.run(sys.argv[1:], interruption)
         interruption.ignore_from_now()
     except BaseException:
-        # Ctrl-C came outside of a command: while modules were imported or an error was printed. The error may
-        # be a RuntimeError, which a KeyboardInterrupt during __set_name__ becomes (Python 3.11).
+        # Handle a Ctrl-C outside of a command, for example during imports. The exception can be of any type:
+        # Python 3.11 turns a KeyboardInterrupt during __set_name__ into a RuntimeError.
         if not interruption.received:
             raise
         interruption.ignore_from_now()

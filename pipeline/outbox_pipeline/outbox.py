@@ -115,17 +115,21 @@ def add(
 
     `aggregate_type` selects the topic, and `aggregate_id` is the record's key: events of one aggregate are
     delivered in commit order. `payload` is a JSON value (a JsonText if it is already encoded), bytes for an
-    outbox with a bytea column, or None for a tombstone.
+    outbox with a bytea column, or None for a tombstone. `traceparent` must be passed explicitly; it is not
+    taken from the current trace context.
 
-    Pass `event_id` so that a retried request cannot write the event twice: the primary key refuses the second
-    one. If it is None, a UUIDv7 is generated. If `occurred_at` is None, the current time of this machine is
-    used. `keep=False` deletes the row again in the same transaction, so that the event is only in the WAL.
-    If a relay is set up, the row stays, because a relay reads rows.
+    `event_id` defaults to a new UUIDv7. Pass your own so that a retried request cannot write the event twice:
+    the primary key rejects the duplicate. `occurred_at` defaults to the current time of this machine.
 
-    `table` is the name of the outbox, or an OutboxTable for a table with custom columns. Ids that such a
-    table generates itself are not returned. `traceparent` is not taken from the current trace context.
-    Raises EventError before anything is sent, UsageError in autocommit mode, and psycopg's errors unchanged,
-    except that a payload of the wrong type for its column is a UsageError, which aborts the transaction.
+    `keep=False` deletes the row again in the same transaction, so that the event is only in the WAL. The row
+    is kept anyway if a relay is set up, because a relay reads the table.
+
+    `table` is the name of the outbox, or an OutboxTable for a table with custom columns. If that table
+    generates its own ids, the returned id is not the id of the row.
+
+    Raises EventError for an invalid event, before anything is sent. Raises UsageError in autocommit mode.
+    Also raises UsageError if the payload's type does not match its column; the transaction is then aborted.
+    Other psycopg errors are raised unchanged.
     """
     one = event(event_id=event_id, occurred_at=occurred_at, **fields)
     query, values = _one(one, table)
@@ -237,10 +241,12 @@ def statement(
 ) -> tuple[str, dict[str, Any] | tuple[Any, ...]]:
     """Return the INSERT of an event and its parameters, for a driver other than psycopg 3.
 
-    The styles are those of PEP 249: `pyformat` and `named` (SQLAlchemy's `text()`) with a dict,
-    `format`, `qmark` and `numeric` with a tuple; `numeric_dollar` is `$1`, for asyncpg. Parameters
-    are str, int, bytes, None and an aware datetime, which every driver can send. Execute the statement in
-    the same transaction as the application's data. Raises EventError.
+    `paramstyle` is the driver's placeholder style, as named in PEP 249. For `pyformat` and `named`, the
+    parameters are a dict. For `format`, `qmark` and `numeric`, they are a tuple. The additional style
+    `numeric_dollar` gives `$1` placeholders and a tuple, for asyncpg.
+
+    The values are str, int, bytes, None or an aware datetime, which every driver can send. Execute the
+    statement in the same transaction as the application's data. Raises EventError.
 
         cursor.execute(*outbox.statement(event))                # Django, psycopg2: inside atomic()
         text, values = outbox.statement(event, "named")
@@ -367,7 +373,8 @@ def _parts(table: str | TableName) -> tuple[str, ...]:
 
 def _explain_mismatch(error: DatatypeMismatch) -> NoReturn:
     """Raise UsageError if `error` was caused by a payload of the wrong type. Otherwise re-raise `error`."""
-    # The server names the column's type first. EventError would wrongly imply a usable transaction.
+    # The server's message names the column's type first, then the value's type. The error raised here is
+    # not an EventError, because that would tell the caller that the transaction is still usable.
     match re.findall(r"\b(?:bytea|jsonb)\b", error.diag.message_primary or ""):
         case ["bytea", "jsonb"]:
             problem = "the payload is JSON, but the outbox stores bytea"

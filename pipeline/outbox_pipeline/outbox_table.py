@@ -97,7 +97,7 @@ def _constants(table: OutboxTable) -> dict[str, Any]:
 def parameters(event: Event, table: OutboxTable) -> dict[str, Any]:
     """Validate an event and return the parameters of its INSERT.
 
-    Raises EventError for an event that could not be delivered, and for a field with a value but no column.
+    Raises EventError if the event is invalid, or if it sets a field for which the table has no column.
     """
     encoded = encode(event)
     values = {name: getattr(event, name) for name in _FIELDS}
@@ -107,7 +107,7 @@ def parameters(event: Event, table: OutboxTable) -> dict[str, Any]:
         dropped = name not in table.columns and value is not None and value != _USUAL.get(name)
         if dropped and name not in ("id", "occurred_at"):
             raise EventError(
-                f"{name} is given, and table {table.name} has no column for it",
+                f"{name} is given, but table {table.name} has no column for it",
                 remedy=f"add a column to OutboxTable.columns, or leave out {name}",
             )
     return {**{name: values[name] for name in table.columns}, **_constants(table)}

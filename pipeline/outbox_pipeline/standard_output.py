@@ -34,9 +34,11 @@ class _Outlet(io.FileIO):
 def outlive_readers() -> None:
     """Ignore SIGPIPE, and make stdout and stderr discard output once their pipe is closed.
 
-    Child processes started by subprocess still get the default SIGPIPE action (`restore_signals`). A stream
-    that is already closed at startup is redirected to the null device. Otherwise the next connection would
-    reuse its file descriptor and receive any output printed by libraries.
+    Child processes started by subprocess still get the default SIGPIPE action (`restore_signals`).
+
+    If stdout or stderr is already closed at startup, it is redirected to the null device. Otherwise a new
+    network connection could get file descriptor 1 or 2, and anything that libraries print would be sent to
+    it.
     """
     signal.signal(signal.SIGPIPE, signal.SIG_IGN)
     sys.stdout = _opened(sys.stdout, 1)

@@ -42,13 +42,13 @@ COMMANDS: dict[str, tuple[str, str]] = {
     "runbook": ("runbook:runbook_", "Print what to do about a verdict or an alert."),
     "tail": ("tail:tail", "Print the events that arrive on Kafka."),
     "send": ("send:send", "Write one event into the outbox."),
-    "audit": ("audit:audit_", "Compare the ids of outbox, topics and inbox."),
+    "audit": ("audit:audit_", "Compare the event ids in the outbox, the topics and an inbox."),
     "replay": ("replay:replay_", "Publish retained events again, with the same ids."),
     "recover": ("recover:recover_", "Repair a pipeline after a lost slot, a failover or a restore."),
     "switch": ("switch:switch_", "Switch a live outbox from the connector to the relay, or back."),
     "upgrade-check": ("upgrade_check:upgrade_check", "Show what to do before and after pg_upgrade."),
     "reshard": ("reshard:reshard_", "Change the number of slots and connectors of a live outbox."),
-    "prune": ("prune:prune_", "Remove old rows of the outbox that are proven delivered."),
+    "prune": ("prune:prune_", "Remove old, delivered rows from the outbox."),
     "relay": ("relay:relay_", "Publish rows of the outbox to Kafka or RabbitMQ, without Kafka Connect."),
     "consume": ("consume:consume", "Run a consumer application."),
     "inbox": ("inbox:inbox", "Create, inspect and maintain a consumer's inbox table."),
@@ -133,7 +133,7 @@ class Invocation:
 
     def needs_kafka(self, what: str, remedy: str = "leave it out") -> UsageError:
         """Build the error for a command or an option that does not apply to RabbitMQ."""
-        problem = f"{what} is for pipelines to Kafka, and relay.destination is rabbitmq"
+        problem = f"{what} is for pipelines to Kafka, but relay.destination is rabbitmq"
         return UsageError(problem, where=str(self.file), remedy=remedy)
 
 
@@ -142,7 +142,7 @@ pass_invocation = click.make_pass_decorator(Invocation)
 
 
 class LazyGroup(click.Group):
-    """A group that imports a command only when it is called; its help lines are in COMMANDS."""
+    """A click group that imports a command only when it is called. --help takes its text from COMMANDS."""
 
     def list_commands(self, ctx: click.Context) -> list[str]:
         return list(COMMANDS)

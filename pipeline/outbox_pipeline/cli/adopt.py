@@ -79,11 +79,14 @@ def adopt(
 ) -> int:
     """Write a definition file (-f FILE) for an existing outbox and Debezium connector.
 
-    Changes nothing on any server, and never overwrites a file. The report has three parts: behaviour that
-    stays the same for consumers, settings that can lose events (with the fixes that outboxctl apply would
-    make), and harmless differences from this project's defaults.
+    Changes nothing on any server, and never overwrites a file. Connects to PostgreSQL using $OUTBOX_PG_ADMIN
+    or libpq's PG* variables.
 
-    Connects to PostgreSQL using $OUTBOX_PG_ADMIN or libpq's PG* variables.
+    \b
+    Also prints a report in three parts:
+      - behaviour that stays the same for consumers
+      - settings that can lose events, and how outboxctl apply would fix them
+      - harmless differences from this project's defaults
     """
     access = _access(checked_url(url) or invocation.url, kafka, kafka_config)
     operator = file is not None and configuration.is_resource(file)
@@ -101,7 +104,8 @@ def adopt(
         starting_file.write(invocation.file, described.text)
     if found.untrusted_owner:
         output.warning(
-            f"outbox.owner trusts role {found.untrusted_owner}: its triggers may run with your rights"
+            f"outbox.owner marks role {found.untrusted_owner} as trusted: "
+            "its triggers may run with your privileges"
         )
     for variable in access.secrets:
         output.warning(f"a secret was left out of the file: set {variable} before running plan")
@@ -112,8 +116,9 @@ def adopt(
 def observed_definition(invocation: Invocation, *, reads_rows: bool) -> Definition:
     """Derive a definition from the connector given with --connector, keeping any unsafe settings.
 
-    The definition normally marks the owner of the outbox table as trusted. Set `reads_rows` to prevent that
-    if the command reads the table: a query could run the owner's code with this session's privileges.
+    Set `reads_rows` if the command will query the outbox table. A query could run code of the table's owner
+    with this session's privileges, so the definition then does not declare that owner trusted. Without
+    `reads_rows`, it does.
     """
     access = _access(invocation.url, None, None)
     with ConnectClient(access.connect) as client:

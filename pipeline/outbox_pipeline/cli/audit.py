@@ -54,8 +54,8 @@ SHOWN = 20
 @click.option(
     "--id-scope",
     metavar="NAME",
-    help="With --inbox: the consumer's id_scope setting, a namespace for event ids that are not UUIDs. "
-    "Pass '' if it uses no namespace.  [default: the topic]",
+    help="With --inbox: the namespace that the consumer uses for event ids that are not UUIDs (its id_scope "
+    "setting). Pass '' for no namespace.  [default: the topic]",
 )
 @click.option(
     "--settle",
@@ -70,15 +70,17 @@ def audit_(
 ) -> int:
     """Compare the event ids in the outbox, the topics and an inbox.
 
-    Exits 5 if an event is missing from the topics or, with --inbox, was delivered but not applied. Memory use
-    does not grow with the number of events, so the command is suitable for a cron job.
+    Exits 5 if an event is missing from the topics. With --inbox, also exits 5 if the consumer has not applied
+    a delivered event. Memory use does not grow with the number of events, so the command is suitable for a
+    cron job.
 
-    Writes only to the table OUTBOX_gap, which lists gaps: periods in which events may have been skipped. If
-    no event is missing, gaps that ended before the audit are marked as checked and no longer reported. With
-    --since, only gaps that began after that time are marked.
+    Periods in which events may have been skipped (gaps) are reported until an audit has checked them. If no
+    event is missing, the audit marks the past gaps as checked. With --since, it leaves out gaps that may
+    affect earlier events. The audit writes only to the table of gaps, which is named after the outbox table,
+    for example outbox_gap.
 
-    With RabbitMQ, the audit cannot read the queues. An event counts as missing if the broker returned it or
-    did not confirm it, and --inbox checks the rows that the relay has archived.
+    With RabbitMQ, the audit cannot read the queues. Instead, an event counts as missing if the broker
+    returned it or did not confirm it. The inbox is compared with the rows that the relay has archived.
     """
     if reference is None and any(of_inbox.values()):
         raise UsageError("the options that describe a consumer need --inbox", remedy="add --inbox DSN")
@@ -109,8 +111,8 @@ def audit_(
 def _open_inbox(consumer: AuditedConsumer, opened: ExitStack) -> audit.InboxTable:
     """Connect to the consumer's database and return its inbox table.
 
-    The session resolves only built-in functions and is closed with `opened`. Raises Refused if reading the
-    inbox could execute code from an untrusted role.
+    The connection is added to the exit stack `opened`, which closes it. For safety, its search_path finds
+    only built-in functions. Raises Refused if reading the inbox could execute code from an untrusted role.
     """
     conn = opened.enter_context(postgres.connect(consumer.dsn, application_name="outboxctl audit"))
     schema, _, name = qualified(conn, consumer.table).rpartition(".")
@@ -124,8 +126,8 @@ def _note_left_out(report: audit.AuditReport) -> None:
     if others := report.other_topics:
         more = f" and {len(others) - SHOWN:,} more" if len(others) > SHOWN else ""
         output.progress(
-            f"left out {', '.join(others[:SHOWN])}{more}: their aggregate types occur neither in the "
-            "outbox nor in kafka.aggregates"
+            f"left out {', '.join(others[:SHOWN])}{more}: these topics match no aggregate type in the "
+            "outbox or in kafka.aggregates"
         )
     if report.ignored and report.ignored == report.delivered:
         output.warning("the consumer handles none of the delivered events: check its topics and types")

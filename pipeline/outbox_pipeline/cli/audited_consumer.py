@@ -1,4 +1,7 @@
-"""Describe the consumer that `outboxctl audit` checks, from its application or from options."""
+"""Determine which inbox `outboxctl audit` checks, and which events that inbox must contain.
+
+This information comes from the consumer's application object or from command-line options.
+"""
 
 from __future__ import annotations
 
@@ -31,7 +34,8 @@ _COMMON_HEADERS: Final = RecordLayout(
 class AuditedConsumer:
     """The consumer being audited: the location of its inbox, and the events that the inbox must contain.
 
-    If `name` is None, an event counts as applied if any consumer has claimed it.
+    Several consumers can share an inbox table, and `name` selects one of them. If `name` is None, an event
+    counts as applied if any of them has handled it.
     """
 
     dsn: Secret

@@ -14,12 +14,12 @@ from outbox_pipeline.cli import Invocation
 def confirm(invocation: Invocation, question: str, what: str) -> bool:
     """Ask a yes/no question on the terminal and return True if the user answers yes.
 
-    Raises UsageError, suggesting --yes, if stdin is not a terminal or --json is given. `what` is the command
-    name shown in the error. In that case stdin is not read, so a script cannot hang or confirm by accident.
+    If stdin is not a terminal or --json is given, raises UsageError instead of asking, so that a script
+    cannot hang or confirm by accident. The error names the command `what` and suggests --yes.
     """
     if invocation.json or not sys.stdin.isatty():
         raise UsageError(
-            f"{what} asks for confirmation, which needs a terminal and is not possible with --json",
+            f"{what} cannot ask for confirmation without a terminal or with --json",
             remedy="add --yes",
         )
     return click.confirm(escaped(question), err=True)

@@ -49,8 +49,8 @@ class Target:
     def positions(self, config: Mapping[str, str]) -> Positions:
         """Read the slot's state, the connector's stored offset and the current end of the WAL.
 
-        If the connector uses the definition's slot, the outbox's gap table is also read to identify offsets
-        that predate a restore or failover.
+        The result also says whether the offset points into WAL that a restore or failover discarded. For the
+        pipeline's own slot, offsets already known to be invalid are looked up in the table `<outbox>_gap`.
         """
         with self.database(config.get("database.dbname", "")) as conn:
             known: frozenset[int] = frozenset()
@@ -79,7 +79,8 @@ class ConnectTarget:
     def definition(self) -> Definition | None:
         """Return the pipeline definition, or None if the command runs without a definition file.
 
-        No file is used with --connector, or if `url` is set and the file does not exist.
+        A command runs without one in two cases: --connector was given, or `url` is set and the definition
+        file does not exist.
         """
         if self.invocation.connector or (self.url is not None and not self.invocation.file.exists()):
             return None
@@ -109,7 +110,10 @@ class ConnectTarget:
 
     @contextmanager
     def target(self, name: str | None) -> Iterator[Target]:
-        """Yield a Target with an open client for connector `name`, which defaults to the pipeline's."""
+        """Yield the Target for the connector `name`, and close its client when the block exits.
+
+        If `name` is None, the pipeline's own connector is used.
+        """
         definition = self.definition()
         if name is None and (names := self.shard_connectors()):
             raise UsageError(

@@ -171,7 +171,11 @@ def validate(
 def _validate_alone(
     invocation: Invocation, given: str, config: dict[str, str], everything: bool, why: str
 ) -> int:
-    """Run our own checks on a configuration, without Kafka Connect and PostgreSQL."""
+    """Run outboxctl's checks on a configuration, print the findings and return the exit code.
+
+    Contacts neither Kafka Connect nor PostgreSQL. `given` is the connector's name. `why` tells the user why
+    Connect's own validation was skipped.
+    """
     plan = registration.unregistered(given, config)
     if invocation.json:
         output.json_document(
@@ -210,15 +214,20 @@ def register(
 ) -> int:
     """Create or update a connector.
 
-    Validates the configuration with Connect, shows the differences, and watches the task afterwards.
+    Validates the configuration with Connect, shows the differences, and watches the task afterwards. The
+    previous configuration is saved in a file (mode 0600, including its secrets).
 
-    Saves the replaced configuration in a file (mode 0600, including its secrets).
+    Exits 1 if Connect rejects the configuration or the task fails while it is watched.
 
-    Exit code 1 if Connect refuses the configuration or the task fails while it is watched.
+    An update restarts the task, and is refused (exit code 7) if that could lose rows.
 
-    Without --force, an update is refused (exit code 7) if restarting the task could lose rows. Updating a
-    working connector is also refused if the new configuration has critical findings, changes the source or
-    the record format, or needs a table or publication that outboxctl plan shows as blocked.
+    \b
+    An update of a working connector is also refused if the new configuration:
+      - has critical findings
+      - changes what the connector reads, or the format of its records
+      - needs a table or publication that outboxctl plan shows as blocked
+
+    Use --force to update the connector anyway.
     """
     with _wanted(connect, name, json_file) as (target, config, major):
         table = _captured(connect, target, config)
@@ -265,9 +274,11 @@ def _refuse_to_replace(
 ) -> None:
     """Raise Refused if replacing the configuration `before` with `wanted` could break a working connector.
 
-    That is the case if `wanted` has critical findings or changes the source or the record format. For the
-    pipeline's own connector, the table and publication are checked too, unless `from_file` says that `wanted`
-    came from a JSON file.
+    `wanted` is refused if it has critical findings, or if it changes what the connector reads or the format
+    of its records.
+
+    If `wanted` was generated from the definition (`from_file` is False), it is also refused if `apply` cannot
+    set up the outbox table or the publication.
     """
     if not registration.is_working(target.status()):
         return
@@ -287,9 +298,9 @@ def _refuse_to_replace(
     if reasons:
         more = f" (and {len(reasons) - 1} more)" if len(reasons) > 1 else ""
         raise Refused(
-            f"connector {target.name} works, and the new configuration may not: {reasons[0]}{more}",
+            f"connector {target.name} works, but the new configuration could break it: {reasons[0]}{more}",
             where=target.client.where,
-            remedy="nothing was changed; fix that first, or replace it with --force",
+            remedy="nothing was changed; fix that first, or use --force to update the connector anyway",
         )
 
 
@@ -302,9 +313,13 @@ def _wanted(
 ) -> Iterator[tuple[Target, dict[str, str], int | None]]:
     """Yield (target connector, desired configuration, PostgreSQL major version).
 
-    The configuration is read from `json_file` if given. Otherwise it is rendered from the definition for the
-    pipeline's own connector, and fetched from Kafka Connect for any other connector. The version is None
-    unless the configuration was rendered.
+    The configuration comes from the first of these sources that applies:
+
+    - `json_file`, if it is given.
+    - The definition, if the connector is the pipeline's own.
+    - Kafka Connect, for any other connector.
+
+    The PostgreSQL version is read only in the second case, and is None otherwise.
     """
     if json_file is not None:
         given, config = configuration.read_file(json_file, name)
@@ -368,8 +383,8 @@ def _show_findings(plan: Registration, *, everything: bool = False) -> None:
     if plan.literal_secrets and not any(found.code == "literal-secret" for found in plan.findings):
         names = ", ".join(plan.literal_secrets)
         output.warning(
-            f"{names} would be readable through Connect's REST API; use ${{env:NAME}} or "
-            "${file:path:key} of a provider that the worker has (config.providers)"
+            f"{names} would be readable through Connect's REST API; use a reference such as ${{env:NAME}} or "
+            "${file:path:key} instead (the provider must be in the worker's config.providers)"
         )
 
 

@@ -79,11 +79,13 @@ def set_(
     dry_run: bool,
     yes: bool,
 ) -> None:
-    """Set the stored offset of a STOPPED connector to X/Y.
+    """Set the stored offset of a STOPPED connector to the WAL position X/Y.
 
-    Reads the rows that the slot still holds, without consuming them, to count those that would be
-    skipped and those that would be sent again. Refused (exit code 7) if any would be skipped, or if
-    their number cannot be determined, unless --accept-loss is given.
+    First counts the rows that the new offset would skip, and the rows that it would send again. Counting
+    reads the slot but does not advance it.
+
+    The change is refused (exit code 7) if rows would be skipped or cannot be counted. Use --accept-loss to
+    change the offset anyway.
     """
     wanted = lsn.parse(position)
     with connect.target(name) as target:
@@ -149,10 +151,11 @@ def _confirmed(
 
 
 def _remember(target: Target, positions: Positions, change: str, skipped: int | None) -> None:
-    """Record an offset change in `<outbox>_gap`, the table of periods with possibly skipped events.
+    """Record that the stored offset was changed, so that later commands can warn about skipped rows.
 
-    `skipped` is the number of rows skipped, or None if unknown. If it is 0, the entry is stored as resolved,
-    so it causes no warning. Does nothing unless the connector uses the definition's slot.
+    The entry goes into the table `<outbox>_gap`. `skipped` is the number of rows skipped, or None if unknown.
+    An entry with 0 skipped rows causes no warning. Nothing is recorded for a connector that does not use the
+    pipeline's slot.
     """
     definition = target.definition
     if definition is None or positions.slot_name != definition.postgres.slot:

@@ -34,9 +34,9 @@ from outbox_pipeline.errors import Failed, Refused, Unreachable
 def pause(invocation: Invocation, connect: ConnectTarget, name: str | None, dry_run: bool) -> None:
     """Pause a connector.
 
-    Its replication connection stays open; the slot keeps WAL.
+    Its replication connection stays open, and the slot keeps WAL.
 
-    Loses no rows: the task keeps its position in memory, so no check for lost rows is needed.
+    Pausing cannot lose rows, because the task keeps its position in memory.
     """
     with connect.target(name) as target:
         before = target.status()
@@ -61,10 +61,9 @@ def resume(
 ) -> int:
     """Resume a paused or stopped connector.
 
-    Compares the stored offset with the slot first.
-
-    Refused (exit code 7) if the connector would fail or skip events, or if Debezium can lose rows when
-    it resumes from this stored offset, unless --force is given.
+    For a stopped connector, first compares the stored offset with the slot. The command is refused (exit code
+    7) if the connector would fail or could lose events when it starts from that offset. Use --force to resume
+    anyway.
     """
     with connect.target(name) as target:
         before = target.status()
@@ -84,11 +83,12 @@ def resume(
 def stop(
     invocation: Invocation, connect: ConnectTarget, name: str | None, dry_run: bool, force: bool
 ) -> None:
-    """Stop a connector and free its slot.
+    """Stop a connector and disconnect it from its slot.
 
     The slot continues to keep WAL. Offsets can be changed while the connector is stopped.
 
-    Refused (exit code 7) while a restart could lose rows, unless --force is given.
+    The command is refused (exit code 7) if the connector could lose rows when it is started again. Use
+    --force to stop it anyway.
     """
     with connect.target(name) as target:
         before = target.status()
@@ -117,8 +117,9 @@ def restart(
 ) -> int:
     """Restart a connector and its task.
 
-    Without --force, the restart is refused (exit code 7) if it could lose events: if the stored offset does
-    not match the slot, or while a transaction that has written to the outbox is open.
+    The command is refused (exit code 7) if a restart could lose events, for example because the stored offset
+    does not match the slot. An open transaction that has written to the outbox can also make a restart
+    unsafe. Use --force to restart anyway.
     """
     with connect.target(name) as target:
         before = target.status()

@@ -54,7 +54,7 @@ def consume(
     On shutdown, the current transaction is completed before the command exits.
 
     A worker process that dies is restarted. A Consumer uses at most one worker per partition. A DurableInbox
-    runs a receiver in addition to its workers.
+    also runs a receiver, which stores the events from Kafka as jobs for the workers.
     """
     _log(log_level, log_format)
     address = listen_address(listen) if listen else None

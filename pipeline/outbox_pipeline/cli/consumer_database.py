@@ -18,11 +18,13 @@ def location(conn: psycopg.Connection[TupleRow]) -> str:
 
 
 def connect(dsn: str, command: str, table: str) -> psycopg.Connection[TupleRow]:
-    """Connect to a consumer's database and verify that its inbox tables are trusted.
+    """Connect to a consumer's database and check that its inbox tables are safe to use.
 
-    The connection can go through a pooler. Unqualified table names are resolved with the session's
-    search_path, as they are in consumers. Raises Refused if a table is owned by an untrusted role or would
-    execute such a role's code. Errors from `postgres.connect` propagate.
+    Raises Refused if an untrusted role owns one of the tables, or if using a table would run such a role's
+    code, for example a trigger. Errors from `postgres.connect` propagate.
+
+    The connection can go through a pooler. Table names without a schema are resolved with the session's
+    search_path, as they are in consumers.
     """
     conn = postgres.connect(Secret(dsn), application_name=f"outboxctl {command}", pooler=True)
     try:

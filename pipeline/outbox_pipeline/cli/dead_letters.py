@@ -84,7 +84,10 @@ def _filters(command: Callable[..., None]) -> Callable[..., None]:
 
 @click.group("dead-letters")
 def dead_letters() -> None:
-    """List, redrive and discard dead letters of consumers and dead jobs of durable inboxes."""
+    """List, retry (redrive) and discard the events that a consumer failed to handle.
+
+    These events are called dead letters, or dead jobs if the consumer is a DurableInbox.
+    """
 
 
 dead_letters.add_command(outbox_dead_letters.outbox)

@@ -183,8 +183,9 @@ def _queues(conn: psycopg.Connection, table: str) -> list[dict[str, Any]]:
 def maintain(invocation: Invocation, reference: str, keep: str | None, dry_run: bool) -> None:
     """Create inbox partitions for the coming days and drop expired partitions.
 
-    A partition is dropped when no topic can deliver its events any more. By default ids are kept for the
-    retention of APP's topics plus one day. Run this command once a day as the owner of the inbox.
+    A partition expires when its events are too old for Kafka to deliver them again. By default, event ids are
+    kept one day longer than the retention time of the topics that APP reads. Run this command once a day as
+    the owner of the inbox.
     """
     sys.path.insert(0, str(Path.cwd()))
     app = application.load(reference)
@@ -218,7 +219,7 @@ def _show_maintenance(
         return
     would = "would be " if dry_run else ""
     output.line(f"window: {window.total_seconds() / 86400:g} days" if window else "window: unlimited")
-    output.line(f"days {would}created: {', '.join(made) or 'none'}")
+    output.line(f"daily partitions {would}created: {', '.join(made) or 'none'}")
     output.line(f"partitions {would}dropped: {', '.join(dropped) or 'none'}")
     if not dry_run:
         output.line(f"old rows deleted (ids without a timestamp): {pruned}")
@@ -233,14 +234,18 @@ def _show_maintenance(
     help="Name of the inbox table, with or without a schema.",
 )
 @click.option("--consumer", required=True, metavar="NAME", help="Name of the consumer.")
-@click.option("--reason", required=True, metavar="TEXT", help="Reason, recorded in the table INBOX_journal.")
+@click.option(
+    "--reason", required=True, metavar="TEXT", help="Reason, recorded in the inbox's journal table."
+)
 @click.option("--id", "ids", type=click.UUID, multiple=True, help="Id of an event to forget. Repeatable.")
 @click.option(
     "--since",
     metavar="TIME",
     help="Forget events whose id contains a timestamp at or after this time (ISO 8601).",
 )
-@click.option("--until", metavar="TIME", help="Forget events before this time (ISO 8601).")
+@click.option(
+    "--until", metavar="TIME", help="Forget events whose id contains a timestamp before this time (ISO 8601)."
+)
 @click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
 @click.option("--dry-run", is_flag=True, help="Show how many events are selected, and change nothing.")
 @pass_invocation

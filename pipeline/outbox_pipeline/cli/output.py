@@ -23,7 +23,7 @@ def json_document(document: Mapping[str, Any] | Sequence[Any]) -> None:
 
 
 def json_array(documents: Iterable[Mapping[str, Any]]) -> None:
-    """Print one JSON array on stdout, with only one of its members in memory at a time."""
+    """Print one JSON array on stdout, keeping only one element in memory at a time."""
     opening = "["
     for document in documents:
         click.echo(f"{opening}\n{textwrap.indent(json_text(document, indent=2), '  ')}", nl=False)

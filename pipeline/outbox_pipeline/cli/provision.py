@@ -43,11 +43,11 @@ _add_partitions = click.option(
 def systems(
     definition: Definition, *, only_look: bool = False
 ) -> Iterator[tuple[psycopg.Connection[TupleRow], ConnectClient]]:
-    """Yield an admin connection to PostgreSQL and a lazily connecting Kafka Connect client.
+    """Yield an admin connection to PostgreSQL and a Kafka Connect client, which connects on first use.
 
-    Raises Refused if using the outbox's tables could run an untrusted role's code, such as a trigger. Set
-    `only_look` to skip that check if the command reads only catalogs. Errors from psycopg are converted to
-    Unreachable or Failed.
+    Raises Refused if using the outbox's tables could run an untrusted role's code, such as a trigger. A
+    command that reads only the system catalogs can skip that check with `only_look=True`. Errors from psycopg
+    are converted to Unreachable or Failed.
     """
     database = definition.postgres.connector.database
     try:
@@ -124,7 +124,7 @@ def _plan_of_several(invocation: Invocation, add_partitions: bool) -> int:
 
 @click.command()
 @click.option("--dry-run", is_flag=True, help="Show the plan and change nothing.")
-@click.option("--no-wait", is_flag=True, help="Do not wait for the connector's task and the canary.")
+@click.option("--no-wait", is_flag=True, help="Skip the check that the pipeline delivers.")
 @_add_partitions
 @pass_invocation
 def apply(invocation: Invocation, dry_run: bool, no_wait: bool, add_partitions: bool) -> int:
@@ -134,9 +134,10 @@ def apply(invocation: Invocation, dry_run: bool, no_wait: bool, add_partitions: 
     continue. Never drops anything. The only privilege it revokes is PUBLIC's permission to write logical
     messages.
 
-    The command then waits until the connector's task has run for 15 s without interruption and a canary (a
-    logical message) has arrived in Kafka. For RabbitMQ it creates the outbox, the relay's tables and the
-    exchange.
+    To check delivery, the command waits until the connector's task has run for 15 s without interruption. It
+    then writes a test message (the canary) to the WAL and waits for it to arrive in Kafka.
+
+    For a RabbitMQ pipeline, the command creates the outbox, the relay's tables and the exchange.
     """
     definition = invocation.definition()
     with systems(definition) as (conn, client):
@@ -182,7 +183,7 @@ def _print_left_to_operator(invocation: Invocation, done: Plan) -> int:
     if invocation.json:
         _print_applied(invocation, done, None)
     else:
-        output.line("applied, except for the connector, which an operator manages:")
+        output.line("applied, except for the connector, which a Kubernetes operator manages:")
         _print_plan(Plan(done.objects[-invocation.definition().postgres.shards :]))
     return ExitCode.DIFFERENT
 
@@ -293,7 +294,7 @@ def _print_removals(invocation: Invocation, removals: tuple[destruction.Removal,
 @click.option(
     "--api-version",
     type=click.Choice(strimzi.API_VERSIONS),
-    help="Version of Strimzi's API. Default: v1, but v1beta2 with --format kafkaconnector.",
+    help="Version of Strimzi's API.  [default: v1 for --format strimzi, v1beta2 for kafkaconnector]",
 )
 @click.option("--show-secrets", is_flag=True, help="Print literal secrets instead of ***.")
 @pass_invocation

@@ -15,11 +15,14 @@ from outbox_pipeline.servers import postgres
 @click.option("--dry-run", is_flag=True, help="Show what would be removed and change nothing.")
 @pass_invocation
 def prune_(invocation: Invocation, dry_run: bool) -> int:
-    """Remove rows older than outbox.keep that are proven delivered.
+    """Remove delivered rows that are older than outbox.keep.
 
-    Delivery is proven by the slot's position and the ids in the topics. In a table partitioned by day, whole
-    partitions are dropped. Otherwise rows are deleted in small batches. Refused (exit code 7) if an old
-    snapshot would prevent VACUUM from removing the deleted rows, or if no old row is proven delivered.
+    To prove that a row was delivered, the command checks the slot's position and looks for the row's id in
+    the topics. In a table partitioned by day, whole partitions are dropped. Otherwise rows are deleted in
+    small batches.
+
+    The command is refused (exit code 7) if none of the old rows can be proven delivered. It is also
+    refused if an old snapshot would prevent VACUUM from removing the deleted rows.
     """
     definition = invocation.definition()
     with postgres.as_admin(definition, "outboxctl prune") as conn:
@@ -30,8 +33,8 @@ def prune_(invocation: Invocation, dry_run: bool) -> int:
         return ExitCode.OK
     verb = "would be removed" if dry_run else "removed"
     output.line(
-        f"{done.rows:,} rows {verb}, {len(done.partitions)} days dropped, {done.freed_bytes:,} bytes freed, "
-        f"{done.reusable_bytes:,} bytes reusable for new rows"
+        f"{done.rows:,} rows {verb}, {len(done.partitions)} daily partitions dropped, "
+        f"{done.freed_bytes:,} bytes freed, {done.reusable_bytes:,} bytes reusable for new rows"
     )
     if done.stopped:
         output.warning(f"stopped early: {done.stopped}")

@@ -81,7 +81,9 @@ def recover_(
             f"{meanwhile(report)}"
         )
         if report.unexpected:
-            output.warning("unexpected: records whose rows were pruned or undone by a restore")
+            output.warning(
+                "unexpected records have no row in the outbox: it was pruned, or lost in a restore"
+            )
         still_open(report)
     return done.exit_code
 

@@ -37,7 +37,8 @@ from outbox_pipeline.servers.plan import State
     type=click.Choice([choice.value for choice in relay.OnPoison]),
     default=relay.OnPoison.BLOCK_AGGREGATE.value,
     show_default=True,
-    help="What to do with a row that can never be published: skip it, make its aggregate wait, or stop.",
+    help="What to do with a row that can never be published: skip it, hold back the later events of its "
+    "aggregate, or stop the relay.",
 )
 @click.option(
     "--transactions",
@@ -87,10 +88,10 @@ def relay_(
 ) -> int:
     """Publish rows of the outbox to Kafka or RabbitMQ, without Kafka Connect.
 
-    Kafka records are identical to Debezium's, and read_committed readers see each event exactly once.
-    RabbitMQ (relay.destination) gets each event at least once. Events of an aggregate arrive in order.
-    You can run several relays, on one or more machines. The shards are divided among their workers. After
-    SIGTERM or Ctrl-C the relay finishes the batches in flight and exits.
+    Kafka records are identical to Debezium's, and read_committed consumers see each event exactly once.
+    RabbitMQ gets each event at least once. Events of an aggregate arrive in order.
+    Several relays can run at once, on one or more machines; they divide the outbox among their workers.
+    After SIGTERM or Ctrl-C, the relay finishes the batches in flight and exits.
     """
     if set_up:
         return _init(invocation, shards, notify=not no_notify, archive=archive, dry_run=dry_run)

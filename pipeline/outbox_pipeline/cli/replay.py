@@ -42,10 +42,15 @@ def replay_(
     rate: float,
     dry_run: bool,
 ) -> int:
-    """Publish retained events again, with the same ids; consumers skip events that they have applied.
+    """Publish retained events again, with the same ids.
 
-    An event must match every given option; at least one is required. The user, selection, time and reason are
-    recorded in the table OUTBOX_replay, where OUTBOX is the name of the outbox table.
+    Consumers skip the events that they have already applied.
+
+    Select the events with --id, --ids-from, --since or --aggregate. If you combine ids, a time and an
+    aggregate, an event must match all of them.
+
+    The user, selection, time and reason are recorded in the table OUTBOX_replay, where OUTBOX is the name of
+    the outbox table.
     """
     definition = invocation.definition()
     kind, key = aggregate or (None, None)

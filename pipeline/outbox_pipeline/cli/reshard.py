@@ -20,14 +20,20 @@ from outbox_pipeline.servers import postgres
     metavar="TIME",
     help="If an old slot is lost during resharding, recover only events from this time on (ISO 8601).",
 )
-@click.option("--dry-run", is_flag=True, help="Show the steps and how long writers wait; change nothing.")
+@click.option(
+    "--dry-run",
+    is_flag=True,
+    help="Show the steps and how long they would block writes to the outbox. Change nothing.",
+)
 @pass_invocation
 def reshard_(invocation: Invocation, shards: int, since: str | None, dry_run: bool) -> int:
     """Distribute the events of a live outbox across SHARDS slots and connectors.
 
     No event is lost, and each aggregate keeps its order. Delivery pauses while the connectors are replaced.
-    If the command is interrupted, run it again. Set postgres.shards to the same number, before or afterwards,
-    and restart outboxctl watch.
+    If the command is interrupted, run it again.
+
+    You must also set postgres.shards to SHARDS in the definition file, either before or after this command.
+    Then restart outboxctl watch.
     """
     definition, waited = invocation.definition(), None
     begin = None if since is None else moment(since)

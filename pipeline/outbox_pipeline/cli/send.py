@@ -107,10 +107,10 @@ def send(
 def _send_elsewhere(
     invocation: Invocation, definition: Definition, event: Event, *, dry_run: bool, own_id: bool
 ) -> int:
-    """Insert an event into an outbox table with a custom column layout, and print the row.
+    """Insert an event into an outbox table that has custom columns, and print the row.
 
-    `own_id` means that the user gave --id, which raises UsageError if the table's ids are numbers. Raises
-    Refused if a NOT NULL column has no default and the event provides no value for it.
+    `own_id` is True if the user gave --id. That is a UsageError if the table has numeric ids. Raises Refused
+    if a NOT NULL column would get no value.
     """
     with postgres.as_admin(definition, "outboxctl send") as conn:
         shape = outbox_shape.read(conn, definition.outbox)
@@ -136,10 +136,10 @@ def _send_elsewhere(
 def _elsewhere(
     conn: psycopg.Connection[TupleRow], definition: Definition, shape: OutboxShape, *, own_id: bool
 ) -> OutboxTable:
-    """Map the event's fields to the columns of an outbox table with a custom column layout.
+    """Map the event's fields to the columns of an outbox table that has custom columns.
 
-    A numeric id is left out, because the database generates it. `own_id` means that the user gave --id, which
-    raises UsageError for such a table. Raises Refused if a NOT NULL column would get no value.
+    If the table has numeric ids, the database generates them, so the id is not mapped. Raises UsageError if
+    the user gave --id (`own_id`) for such a table. Raises Refused if a NOT NULL column would get no value.
     """
     fields = {one.name: shape.columns[one.name] for one in WRITTEN if one.name in shape.columns}
     if shape.id_kind is IdKind.NUMBER:

@@ -38,10 +38,11 @@ Result = TypeVar("Result")
 
 
 def load(invocation: Invocation) -> tuple[DefinitionSet, float]:
-    """Load the definitions given with -f, and return them with a slowdown factor.
+    """Load the definitions given with -f, and return (definitions, slowdown factor).
 
-    The factor is the ratio of elapsed time to CPU time during loading. Time limits are multiplied by it, so
-    that servers are not reported as unresponsive when this process is short of CPU.
+    The slowdown factor measures how busy the machine is: 3.0 means that loading took three times as long as
+    the CPU time it used. Callers multiply their timeouts by it, so that a busy machine is not mistaken for an
+    unresponsive server.
     """
     _prepare_process()
     began, used = time.monotonic(), time.thread_time()
@@ -101,6 +102,9 @@ def print_errors(errors: Mapping[str, OutboxError]) -> None:
 
 
 def exit_code(codes: Iterable[int], errors: Mapping[str, OutboxError]) -> int:
-    """Return the exit code among `codes` and `errors` that comes first in PRECEDENCE."""
+    """Combine the exit codes and errors of several pipelines into one exit code.
+
+    The most important code wins. PRECEDENCE defines the order.
+    """
     every = [*codes, *(error.exit_code for error in errors.values())]
     return min(every, key=PRECEDENCE.index, default=ExitCode.OK)

@@ -50,8 +50,8 @@ NAGIOS = {Severity.OK: (0, "OK"), Severity.WARNING: (1, "WARNING"), Severity.CRI
 @click.option(
     "--from-watch",
     metavar="URL",
-    help="With several pipelines, reuse the verdicts of the watch that serves this URL. Pipelines that it "
-    "has not sampled in the last 30 seconds are sampled directly.",
+    help="With several pipelines: get their verdicts from the outboxctl watch running at this URL. "
+    "A pipeline is checked directly if the watch has no verdict for it from the last 30 seconds.",
 )
 @pass_invocation
 def status(
@@ -62,13 +62,15 @@ def status(
     no_history: bool,
     from_watch: str | None,
 ) -> int:
-    """Show the state of the pipeline: the verdict first, then each stage that an event passes.
+    """Show the state of the pipeline.
 
-    Changes nothing on the servers, with one exception: periods in which events may have been skipped are
-    recorded in the table OUTBOX_gap. Exits 0 when nothing is wrong, 4 for a warning, 5 when critical, 6 when
-    no server answers.
+    Prints the overall verdict first, followed by the state of each stage that an event passes through. Given
+    a folder or several -f options, prints one line per pipeline, most severe first.
 
-    Given a folder or several -f options, prints one line per pipeline, most severe first.
+    Changes nothing on the servers, with one exception: if events may have been skipped, the affected period
+    is recorded in a table named after the outbox table, for example outbox_gap.
+
+    Exits 0 when nothing is wrong, 4 for a warning, 5 when critical, 6 when no server answers.
     """
     if nagios and invocation.json:
         raise UsageError("--nagios and --json cannot be used together")

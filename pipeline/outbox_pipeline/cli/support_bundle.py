@@ -36,11 +36,14 @@ _REPORTS = {
 )
 @pass_invocation
 def support_bundle(invocation: Invocation, offline: bool) -> None:
-    """Print versions, the definition, and the results of status, doctor, plan and connectors as JSON.
+    """Print diagnostics for a bug report as JSON.
 
-    Passwords, tokens and keys are masked. Names of hosts, roles, tables and topics are not, and a server's
-    error message may quote data: read the output before you share it. Nothing is uploaded. If a section
-    cannot be collected, it contains the error message instead. The exit code is still 0.
+    The output contains version numbers, the definition, and the results of the status, doctor, plan and
+    connectors commands. If a section cannot be collected, it contains the error message instead, and the exit
+    code is still 0.
+
+    Nothing is uploaded. Passwords, tokens and keys are masked. Read the output before you share it: it
+    contains the names of hosts, roles, tables and topics, and a server's error message may quote data.
     """
     bundle = {
         "collected_at": datetime.now(UTC).isoformat(timespec="seconds"),
@@ -52,7 +55,9 @@ def support_bundle(invocation: Invocation, offline: bool) -> None:
             output.progress(f"running outboxctl {' '.join(command)}")
             bundle[name] = _result_or_error(partial(_run, "--file", str(invocation.file), *command))
     output.json_document({name: _masked(name, part) for name, part in bundle.items()})
-    output.progress("secrets are masked, names of hosts, roles and topics are not: read it before sharing")
+    output.progress(
+        "secrets are masked, but host, role and topic names are not: read the output before sharing it"
+    )
 
 
 def _versions() -> dict[str, str]:

@@ -14,7 +14,7 @@ delivered_until_option = click.option(
     "--delivered-until",
     type=click.IntRange(0, 2**63 - 1),
     metavar="POSITION",
-    help="Treat rows up to this position as delivered and do not publish them. "
+    help="Treat rows up to this value of the outbox's position column as delivered, and do not publish them. "
     "Use this if Kafka has already deleted their records.",
 )
 

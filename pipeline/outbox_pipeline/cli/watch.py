@@ -55,7 +55,7 @@ STOP_SECONDS = 2.0  # how long to wait for the tickers to close their sessions
     metavar="DURATION",
     default="4h",
     show_default=True,
-    help="Interval after which a lasting problem is reported again.",
+    help="Report an unresolved problem again at this interval.",
 )
 @click.option(
     "--observe/--no-observe",
@@ -110,17 +110,18 @@ def watch(
 
     Sends a tick at the interval set by `watch.ticker`. A tick is a logical message that advances an idle slot
     and measures the latency from commit to Kafka. Ticks are sent only if the connector captures this
-    pipeline's logical messages and no others. Their topic must also exist, or the connector would hang.
+    pipeline's logical messages and no others. The tick topic must also exist, or the connector would hang.
 
     Runs maintenance at the --tidy-every interval: creates the coming week's partitions if the outbox is
     partitioned by day, and prunes rows older than outbox.keep. Maintenance failures are only logged.
 
-    If outboxctl apply did not create the connector, the watch writes nothing unless --no-observe is given.
+    If outboxctl apply did not create the connector, the watch is read-only. --no-observe lets it write.
 
     --restart-failed restarts a failed task after 10 s, doubling the delay each time up to 5 minutes. Each
-    attempt is logged and reported. The limit is six attempts, and resets once the task has run for 10
-    minutes. A restart is postponed while `connectors restart --failed` would be refused. A task is never
-    restarted if it failed on an oversized message, or if outboxctl apply did not create its connector.
+    attempt is logged and reported. It gives up after six attempts; the count resets once the task has run for
+    10 minutes. A restart is postponed while `connectors restart --failed` would refuse it as unsafe. A task
+    is never restarted if it failed on an oversized message, or if outboxctl apply did not create its
+    connector.
 
     The postgres.admin role needs only the CONNECT privilege. Membership in pg_monitor gives more detail.
     Maintenance needs the privileges of the table's owner.
@@ -157,7 +158,7 @@ def _check_options(
     if dry_run and not restart_failed:
         raise UsageError("--dry-run requires --restart-failed")
     if restart_failed and (observe or tick_only):
-        raise UsageError("--restart-failed excludes --observe and --tick-only")
+        raise UsageError("--restart-failed cannot be used with --observe or --tick-only")
 
 
 def _tick_only(invocation: Invocation, once: bool, observe: bool | None) -> int:

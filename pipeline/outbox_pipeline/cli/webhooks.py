@@ -73,7 +73,10 @@ def add(
     table: str,
     dry_run: bool,
 ) -> None:
-    """Subscribe a URL to the events that are queued from now on."""
+    """Add the endpoint NAME, which receives events at URL.
+
+    The endpoint receives only events that are queued after it was added.
+    """
     with _endpoints(dsn, table, dry_run) as endpoints:
         endpoints.add(name, url, events=events, secret=secret, allow_http=allow_http, replace=replace)
     _report(invocation, name, f"send {', '.join(events)} to {url}", dry_run, url=url, events=events)
@@ -168,7 +171,10 @@ def resume(invocation: Invocation, name: str, dsn: str, table: str, dry_run: boo
 def rotate(
     invocation: Invocation, name: str, secret: str, overlap: str, dsn: str, table: str, dry_run: bool
 ) -> None:
-    """Sign with a new secret. During the overlap, requests carry the old signature as well."""
+    """Change the signing secret of an endpoint.
+
+    For the time given by --overlap, requests are signed with both the old and the new secret.
+    """
     try:
         duration = quantities.duration(overlap)
     except ValueError as error:

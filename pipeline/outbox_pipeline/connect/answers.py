@@ -110,15 +110,16 @@ class SourceOffset:
 
     @property
     def resume_at(self) -> int | None:
-        """The position at which reading resumes: lsn_proc, else lsn."""
+        """The position at which reading resumes: `lsn_proc`, or `lsn` if `lsn_proc` is None."""
         return self.lsn if self.lsn_proc is None else self.lsn_proc
 
     @property
     def committed_at(self) -> float | None:
-        """The commit time of the offset's transaction in epoch seconds (server clock), or None if unknown.
+        """The time at which the transaction at this offset committed, or None if unknown.
 
-        The time is unknown for logical messages: for a non-transactional message, Debezium stores the time of
-        an earlier transaction (measured on Debezium 3.7.0.Final).
+        The time is in epoch seconds on the database server's clock. It is None if the offset points to a
+        logical message, because Debezium may then store the time of an earlier transaction (measured on
+        Debezium 3.7.0.Final).
         """
         at = _position(self.raw.get("ts_usec"))
         return at / 1e6 if at is not None and self.message_type in ("BEGIN", "INSERT", "COMMIT") else None
@@ -204,8 +205,8 @@ def status(body: Mapping[str, Any]) -> ConnectorStatus:
 def source_offset(body: Mapping[str, Any], server: str) -> SourceOffset | None:
     """Parse `GET /connectors/X/offsets`, and return the offset stored for `server`, or None.
 
-    `server` is the connector's `topic.prefix`. Entries under other names are ignored. A PATCH request with a
-    mistyped name, for example, leaves such an entry behind.
+    Debezium stores its offset under a server name, which is the connector's `topic.prefix`. Offsets under
+    other names are ignored; they can result from a typo in a manual PATCH request.
     """
     entries: Sequence[Mapping[str, Any]] = body.get("offsets", ())
     for entry in entries:

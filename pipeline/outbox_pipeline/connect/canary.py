@@ -60,13 +60,15 @@ def send_and_wait(
 ) -> CanaryArrival:
     """Send a canary and wait up to `timeout_seconds` for it to arrive in `definition.message_topic`.
 
-    The reader starts at the end of the topic before the canary is written. The canary is identified by its
-    WAL position, so older canaries and those of other processes are ignored. No consumer group is joined and
-    nothing is changed permanently. On an autocommit connection, no transaction is left open.
+    The canary is recognized by its WAL position, so older canaries and those of other processes are ignored.
+    Reading starts at the end of the topic, without a consumer group. Nothing is changed permanently. On an
+    autocommit connection, no transaction is left open.
 
-    Raises Failed, explaining where delivery stopped, if the canary does not arrive. Raises Unreachable if
-    Kafka cannot be read. Raises Refused before writing anything if the canary could stop the connector, that
-    is, if the connector also captures other applications' messages or its message topic is missing.
+    Raises Failed if the canary does not arrive; the error says where delivery stopped. Raises Unreachable if
+    Kafka cannot be read.
+
+    A canary could block a connector whose message topic is missing, or which also captures other
+    applications' messages. In these cases, raises Refused and sends nothing.
     """
     topic = definition.message_topic
     pattern = re.compile(re.escape(topic))
@@ -101,19 +103,18 @@ def _refuse_harmful(conn: psycopg.Connection[TupleRow], definition: Definition) 
     broken = _slot_failure(seen, definition) or _connector_failure(seen, definition.connect.connector)
     if broken is not None:
         raise Failed(f"no canary was sent: {broken[0]}", where=where, remedy=broken[1])
-    remedy = (
-        "see outboxctl plan: a canary could stop a connector whose settings differ from those that apply "
-        "writes"
-    )
+    remedy = "see outboxctl plan: a canary could block a connector that differs from the definition"
     raise Refused(f"no canary was sent: {reason}", where=where, remedy=remedy)
 
 
 def is_message_at(position: int, value: bytes | None) -> bool:
-    """Return whether a Kafka record value represents the logical message at WAL position `position`.
+    """Return whether the Kafka record `value` is the logical message written at WAL position `position`.
 
-    The message's content cannot be compared, because StringConverter replaces it with the name of a Java
-    buffer. The record does include the position, as `lsn=` in the text of a Struct or as `"lsn":` in JSON.
-    This position equals the result of pg_logical_emit_message (measured on PostgreSQL 14 to 18).
+    `position` is the result of pg_logical_emit_message. Debezium puts the same number into the record, as
+    `lsn=123` or `"lsn":123` (measured on PostgreSQL 14 to 18).
+
+    The message cannot be recognized by its content, because Connect's StringConverter replaces the content
+    with the name of a Java buffer.
     """
     return value is not None and any(int(found) == position for found in _LSN.findall(value))
 
@@ -200,10 +201,11 @@ def _delivery_failure(
         )
     if not topic_exists:
         return (
-            f"slot {name} is read, but topic {topic} does not exist",
+            f"slot {name} is being read, but topic {topic} does not exist",
             "create the topic: the producer waits for it without an error",
         )
     return (
-        f"slot {name} is read, but confirmed only up to {confirmed}; the canary is at {lsn.text(position)}",
+        f"slot {name} is being read, but is confirmed only up to {confirmed}; "
+        f"the canary is at {lsn.text(position)}",
         "wait until the backlog is delivered, or check the worker's log for a blocked producer",
     )

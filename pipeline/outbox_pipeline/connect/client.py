@@ -44,8 +44,8 @@ __all__ = [
 DEBEZIUM_POSTGRES = "io.debezium.connector.postgresql.PostgresConnector"
 DELETED_BY_ANOTHER = "was deleted by another client after it had been registered"
 OWNED_BY_ANOTHER = (
-    "if a Kubernetes operator or a repository manages the connectors of this cluster, write the "
-    "configuration there: outboxctl render prints it; then set connect.managed_by: operator"
+    "if this cluster's connectors are managed by a Kubernetes operator or from a repository, add the "
+    "output of outboxctl render there, then set connect.managed_by: operator"
 )
 
 
@@ -117,10 +117,13 @@ class ConnectClient:
     # One connector
 
     def config(self, name: str) -> dict[str, str] | None:
-        """Read a connector's configuration for comparison with the definition; None if it does not exist.
+        """Return a connector's configuration in a form that can be compared with the definition.
 
-        Only properties listed in `connect.keep` differ from what Connect stores. Those that are unset or hold
-        a `${...}` reference get their value from the definition. Plain-text secrets listed there are omitted.
+        Returns None if the connector does not exist.
+
+        The result equals `stored_config`, except for the properties that the definition lists under
+        `connect.keep`. These get their values from the definition: for example, `${env:DB_HOST}` becomes
+        `db.internal`. Plain-text secrets among them are omitted.
         """
         stored = self.stored_config(name)
         return None if stored is None else kept_properties.effective(stored, self._keep.get(name, {}))
@@ -128,9 +131,12 @@ class ConnectClient:
     def to_store(self, name: str, rendered: Mapping[str, str]) -> dict[str, str]:
         """Convert a configuration generated from the definition to the properties to send to Connect.
 
-        Properties listed in `connect.keep` get back the form they had before the connector was adopted:
-        unset, a `${...}` reference, or a plain-text secret. Such a secret is copied from the registered
-        connector. Raises Failed if Connect no longer stores it.
+        The definition's `connect.keep` lists properties that must stay as they were before `outboxctl adopt`.
+        This method restores them: for example, the host `db.internal` becomes `${env:DB_HOST}` again, and a
+        property that was unset is removed.
+
+        A plain-text secret in that list is copied from the registered connector. Raises Failed if Connect no
+        longer has the secret.
         """
         keep = self._keep.get(name, {})
         return kept_properties.to_store(rendered, keep, (self.stored_config(name) if keep else None) or {})
@@ -157,9 +163,9 @@ class ConnectClient:
             return {str(key): "" if value is None else str(value) for key, value in answer.body.items()}
 
     def create(self, name: str, config: Mapping[str, str], initial_state: str = "RUNNING") -> None:
-        """Create a connector in `initial_state` (RUNNING, PAUSED, STOPPED; Kafka 3.7 and later).
+        """Create a connector. Raises Failed if it already exists or if Connect refuses the configuration.
 
-        Raises Failed if it already exists or if Connect refuses the configuration.
+        `initial_state` is RUNNING, PAUSED or STOPPED. Connect supports it from Kafka 3.7 on.
         """
         body = {"name": name, "config": dict(config), "initial_state": initial_state}
         self._accepted(
@@ -205,9 +211,9 @@ class ConnectClient:
         return tuple(FieldError(one.field, explained(one.message, config)) for one in found)
 
     def status(self, name: str) -> ConnectorStatus | None:
-        """Read the state of a connector and its tasks; None if it does not exist.
+        """Return the state of a connector and its tasks, or None if the connector does not exist.
 
-        Waits for the status of a new connector, because Connect stores a configuration before the status.
+        A connector that was just created has no status yet. In that case, waits for the status to appear.
         """
         deadline, delays = self._clock() + time_limits.CONNECT_VISIBLE, growing_delays()
         while True:
@@ -274,8 +280,11 @@ class ConnectClient:
     def set_offset(self, name: str, lsn: int) -> None:
         """Store `lsn` as the position from which a STOPPED connector resumes.
 
-        Stores only lsn, lsn_proc and lsn_commit: Debezium needs nothing else (measured on 3.7.0.Final), and
-        cannot parse a `ts_usec` written as JSON. Raises Failed unless the connector is STOPPED.
+        Raises Failed unless the connector is STOPPED.
+
+        The new offset has only the fields lsn, lsn_proc and lsn_commit, which are all that Debezium needs
+        (measured on 3.7.0.Final). The timestamp field `ts_usec` is left out, because Debezium cannot parse it
+        when it is written as JSON.
         """
         prefix = (self.config(name) or {}).get("topic.prefix", "")
         offset = {"lsn": lsn, "lsn_proc": lsn, "lsn_commit": lsn}
@@ -355,7 +364,7 @@ class ConnectClient:
 
     def _until_visible(self, name: str) -> None:
         """Wait until a newly registered connector is visible through the REST API."""
-        problem = f"connector {name} {DELETED_BY_ANOTHER}, or the worker that answers does not show it"
+        problem = f"connector {name} {DELETED_BY_ANOTHER}, or is still not visible"
         self._until(lambda: self.config(name) is not None, problem, remedy=OWNED_BY_ANOTHER)
 
     def _until(

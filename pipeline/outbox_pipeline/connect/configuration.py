@@ -43,9 +43,9 @@ def differences(have: Mapping[str, str], want: Mapping[str, str]) -> tuple[Diffe
 def explained(message: str, config: Mapping[str, str]) -> str:
     """Add a hint to a login error if an unresolved `${...}` reference may have caused it.
 
-    Kafka does not replace a reference if no provider of that name is configured, or if the variable or key
-    does not exist (Kafka documentation, ConfigProvider). The text of the reference is then used as the
-    password.
+    If Connect cannot resolve a reference such as `${env:DB_PASSWORD}`, it sends that text itself as the
+    password. This happens if the config provider is not set up, or if the variable or key does not exist
+    (Kafka documentation, ConfigProvider).
     """
     password, user = config.get("database.password", ""), config.get("database.user", "")
     if _REFERENCE.search(user) and user in message:

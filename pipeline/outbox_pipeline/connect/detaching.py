@@ -28,9 +28,11 @@ def detach(
 ) -> None:
     """Stop the connector, wait until its slot is inactive, and call `change_offset(connector_name)`.
 
-    The connector status and the slot can both suggest that the task has exited before it really has. Connect
-    accepts an offset change only after the task has closed its producer, so a successful change proves that
-    the last record was sent. If there is no connector, this only waits for the slot. Idempotent.
+    When this function returns, the connector has sent its last record. The offset change proves this, because
+    Connect accepts it only after the task has closed its producer. A STOPPED status and an inactive slot are
+    not enough: both can appear while the task is still sending.
+
+    If there is no connector, only waits for the slot. Idempotent.
 
     Raises Failed after time_limits.SLOT_DETACH. `again` is the outboxctl subcommand that the error message
     asks the user to rerun.

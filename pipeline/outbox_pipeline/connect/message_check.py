@@ -62,13 +62,18 @@ class MessageCheck:
         return foreign or ownership.why_no_message(self._definition, self._live, prefix, self._topic_exists)
 
     def harmless(self, prefix: str) -> bool:
-        """Return whether the last check found no connector, or one that ignores this message prefix."""
+        """Return whether a logical message with this prefix would not be captured by the connector.
+
+        This is True if the connector ignores the prefix or does not exist. Uses the configuration that an
+        earlier check has read, and returns False if none was read.
+        """
         return self._seen and (self._live is None or not ownership.captures(self._live, prefix))
 
     def why_foreign(self) -> str:
-        """Return a message if the connector was not created by `apply`, or could not be read.
+        """Return the reason to treat the connector as someone else's, or "" if there is none.
 
-        Returns an empty string if `apply` created the connector or if there is no connector.
+        There is a reason if `outboxctl apply` did not create the connector, or if its configuration could not
+        be read. If the connector does not exist, the result is "".
         """
         self._look()
         if not self._seen:
@@ -131,6 +136,6 @@ def refuse(definition: Definition, prefix: str, what: str) -> None:
         raise Refused(
             f"{what} was not written: {reason}",
             where=f"pipeline {definition.pipeline}",
-            remedy="see outboxctl plan: messages could stop a connector whose settings differ from those "
-            "that apply writes",
+            remedy="see outboxctl plan: a logical message could block a connector that differs from the "
+            "definition",
         )

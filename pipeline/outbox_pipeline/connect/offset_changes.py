@@ -70,9 +70,11 @@ def plan_set(
 def plan_reset(status: ConnectorStatus | None, positions: Positions, accept_loss: bool) -> OffsetChange:
     """Plan to delete the stored offset. Pure.
 
-    Nothing is lost if the slot is usable: the server resumes at confirmed_flush_lsn, and Debezium confirms
-    only what is in Kafka. Raises Refused if the connector is not STOPPED. Unless `accept_loss` is set, also
-    raises Refused if the slot is missing or lost.
+    Raises Refused if the connector is not STOPPED. Unless `accept_loss` is set, also raises Refused if the
+    slot is missing or lost.
+
+    With a usable slot, a reset loses nothing. The connector resumes at the slot's confirmed_flush_lsn, and
+    everything before that position is already in Kafka.
     """
     _require_stopped(status)
     if (positions.slot is None or positions.slot.lost) and not accept_loss:
@@ -85,7 +87,8 @@ def plan_reset(status: ConnectorStatus | None, positions: Positions, accept_loss
     start = lsn.text(positions.confirmed) if positions.confirmed is not None else "the end of the log"
     mode = positions.config.get("snapshot.mode", "initial")
     snapshot = "" if mode == "no_data" else f"; snapshot.mode {mode} sends every row of the table again"
-    text = f"delete {_have(positions) or 'nothing'}: the connector then starts at {start}{snapshot}"
+    text = f"delete the stored offset ({_have(positions) or 'none'}): "
+    text += f"the connector then starts at {start}{snapshot}"
     return OffsetChange("reset", _have(positions), None, None, None, text)
 
 

@@ -94,12 +94,12 @@ def read(
 ) -> Positions:
     """Read the slot, the stored offset and the end of the WAL, in that order.
 
-    All three advance while the connector runs. Debezium confirms a position to the slot only after Connect
-    has stored it. Reading in this order therefore gives slot <= offset <= end for a healthy pipeline, and any
-    other result indicates a fault. Runs three queries and takes no locks.
+    The order matters, because all three advance while the connector runs. In a healthy pipeline, slot <=
+    offset <= end of the WAL: Debezium advances the slot only after Connect has stored the offset. Reading the
+    lowest position first keeps normal progress from looking like a fault.
 
-    `stored` fetches the offset from Connect. `diverged` lists offsets that are known to predate a restore or
-    failover, even if the new WAL has since grown past them.
+    `stored` is a function that fetches the offset from Connect. `diverged` lists offsets known to point into
+    WAL that a restore or failover discarded. Runs three queries and takes no locks.
     """
     name = config.get("slot.name", "debezium")
     slot = slots.read(conn, name)
@@ -111,9 +111,11 @@ def read(
 def is_diverged(conn: psycopg.Connection[Any], offset: SourceOffset | None, known: Collection[int]) -> bool:
     """Return whether the stored offset is known to point into WAL that a restore or failover discarded.
 
-    `known` lists positions already identified as such. Other offsets are compared with the server's last
-    checkpoint. WAL positions only grow, so a checkpoint with a later time but a lower position proves that
-    the WAL was rewound. This can work even after the new WAL has grown past the offset.
+    The result is True if the offset is in `known`, the list of such offsets found earlier.
+
+    It is also True if the server's last checkpoint is later in time than the offset, but at a lower WAL
+    position. WAL positions normally only grow, so the WAL must have been rewound. This test can work even
+    after the new WAL has grown past the offset.
     """
     if offset is None or offset.resume_at is None:
         return False
@@ -151,14 +153,14 @@ def peek(
     position: int,
     offset: SourceOffset | None = None,
 ) -> tuple[HeldTransaction, ...]:
-    """Read the transactions that an idle slot still holds, without consuming them.
+    """Return all transactions that an idle slot still holds, without consuming them.
+
+    This is used to predict the effect of replacing the stored `offset` with the WAL position `position`. Each
+    returned transaction therefore has two row counts: its rows up to `position`, and its rows that were
+    already delivered. The second count is 0 unless `offset` points into that transaction.
 
     Decodes all WAL that the slot retains, with a timeout of time_limits.PEEK_ALL. Raises psycopg.Error on
     timeout, if the slot is active or lost, or if the publication or a privilege is missing.
-
-    `position` and `offset` do not filter the result. For each transaction, the rows up to the proposed WAL
-    position `position` are counted. If the stored `offset` points into the transaction, the rows up to that
-    offset are counted as delivered.
     """
     with conn.transaction(), conn.cursor(row_factory=class_row(HeldTransaction)) as cursor:
         cursor.execute(sql.get("set_statement_timeout"), {"milliseconds": int(time_limits.PEEK_ALL * 1000)})
@@ -178,15 +180,18 @@ def effect(
 ) -> ResumeEffect:
     """Count the rows that resuming at `position` would skip, and those that it would repeat.
 
-    A row is skipped if it is undelivered and would not be sent. It is repeated if it would be sent again.
+    Skipped rows have not been delivered and never would be. Repeated rows would be delivered a second time.
 
-    Debezium does not send transactions that committed before `position`. If `position` points exactly at a
-    row, Debezium also omits that row and the earlier rows of its transaction. Pointing at the first row omits
-    none of them, because that row shares its position with BEGIN (measured on Debezium 3.7.0.Final).
+    After resuming, Debezium leaves out these rows (measured on Debezium 3.7.0.Final):
 
-    A row counts as already delivered if its transaction committed before the stored offset's last commit. If
-    the stored offset points into a transaction, that transaction's rows up to the offset also count as
-    delivered.
+    - All rows of the transactions that committed before `position`.
+    - A row exactly at `position`, and the earlier rows of its transaction. The first row of a transaction is
+      an exception and is still sent, because it shares its position with BEGIN.
+
+    These rows count as already delivered:
+
+    - All rows of the transactions that committed before the last commit recorded in the stored `offset`.
+    - If `offset` points into a transaction, the rows of that transaction up to `offset`.
     """
     delivered_up_to = max(confirmed, (offset.lsn_commit if offset else None) or 0)
     skipped = repeated = 0
@@ -213,7 +218,7 @@ def verdicts(positions: Positions) -> tuple[Finding, ...]:
 
 
 def state_of(positions: Positions) -> SlotAndOffset:
-    """Convert `positions` to the SlotAndOffset that `servers.positions.judge` evaluates."""
+    """Convert `positions` to the input of `servers.positions.judge`, which compares offset and slot."""
     slot, offset, config = positions.slot, positions.offset, positions.config
     state = None
     if slot is not None:

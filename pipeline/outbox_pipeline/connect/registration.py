@@ -129,12 +129,16 @@ def is_working(status: ConnectorStatus) -> bool:
 def foreign(
     live: Mapping[str, str], wanted: Mapping[str, str], definition: Definition | None
 ) -> tuple[str, ...]:
-    """Return the names of the properties that show that a connector was not created from `wanted`. Pure.
+    """Return the names of the properties that suggest that a connector belongs to another pipeline. Pure.
 
-    `live` is the connector's current configuration. The properties that select what it reads, such as
-    `table.include.list`, are compared with `wanted`. If `definition` is given, so are the properties of
-    `live` that produce a record format other than the definition's. Other differences may be ordinary edits
-    and are ignored.
+    Compares the connector's current configuration, `live`, with this pipeline's configuration, `wanted`. Only
+    two kinds of difference count:
+
+    - The connector reads something else. For example, it has a different `table.include.list`.
+    - The connector writes another record format than `definition` specifies. This is not checked if
+      `definition` is None.
+
+    Other differences may be ordinary edits and are ignored.
     """
     form = [one.key for one in deviations(live, definition)] if definition is not None else []
     source = list(_SOURCE)
@@ -153,9 +157,11 @@ def reasons_to_keep(
 ) -> tuple[str, ...]:
     """List the reasons not to replace a working connector's configuration, `live`, with `wanted`. Pure.
 
-    `findings` are the check results for `wanted`; each critical one is a reason. So is each message in
-    `blocked`, which says why `apply` cannot set up an object that the connector needs. A further reason is
-    that `live` appears to belong to a different pipeline.
+    There are three kinds of reason:
+
+    - `apply` cannot set up an object that the connector needs. `blocked` has one message per such object.
+    - `wanted` has a critical problem. `findings` holds the results of checking it.
+    - The connector appears to belong to a different pipeline.
     """
     found = [f"plan: {why}" for why in blocked]
     found += [f"{finding.cause}" for finding in findings if finding.severity is Severity.CRITICAL]
@@ -187,9 +193,10 @@ def save_copy(folder: Path, name: str, config: Mapping[str, str], now: datetime)
 
 
 def await_restart(client: ConnectClient, name: str, seconds: float = 0.0) -> None:
-    """Wait for Connect to clear the connector's stale FAILED status after a restart or update.
+    """Wait until Connect stops reporting the old FAILED status after a restart or update.
 
-    Gives up after the longer of `seconds` and RESTART_SECONDS, because the task may have failed again.
+    The task may have failed again, so the wait is limited to `seconds` or RESTART_SECONDS, whichever is
+    longer.
     """
     deadline = time.monotonic() + max(seconds, RESTART_SECONDS)
     while (status := client.status(name)) and status.failed and time.monotonic() < deadline:
@@ -204,10 +211,10 @@ def watch_start(
     sleep: Callable[[float], None] = time.sleep,
     clock: Callable[[], float] = time.monotonic,
 ) -> ConnectorStatus:
-    """Watch a connector for `seconds`, or until it or one of its tasks has FAILED; return its last status.
+    """Watch a starting connector for `seconds` and return its last status. Returns early if it fails.
 
-    Most mistakes that Connect's validation does not find make the task fail within seconds (measured: 0.3 to
-    12 s on Debezium 3.7.0.Final), so RUNNING right after a change proves little.
+    A connector with a wrong configuration often reports RUNNING at first. Most mistakes that pass Connect's
+    validation make the task fail within 0.3 to 12 s (measured on Debezium 3.7.0.Final).
     """
     deadline = clock() + seconds
     while True:
@@ -229,12 +236,12 @@ def explain(status: ConnectorStatus) -> str:
         return "delivers nothing; its replication connection stays open, and the slot keeps WAL"
     if not status.tasks:
         return (
-            "no task: it is still starting, or Debezium waits (30 minutes) for a slot that is lost; "
-            "compare with: outboxctl connectors offsets show"
+            "no task: either the connector is still starting, or Debezium is waiting up to 30 minutes for "
+            "a slot that is lost; to check the slot, run outboxctl connectors offsets show"
         )
     waiting = [task for task in status.tasks if task.state != "RUNNING"]
     return (
-        f"task {waiting[0].id} is {waiting[0].state}: the workers are rebalancing, or none is free"
+        f"task {waiting[0].id} is {waiting[0].state}: the workers are rebalancing, or no worker is free"
         if waiting
         else ""
     )

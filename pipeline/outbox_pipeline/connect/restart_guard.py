@@ -1,20 +1,20 @@
 """Refuse to restart a connector while a restart could make Debezium lose rows.
 
-In logical decoding the position of a short transaction's COMMIT can equal the position of a row of a
-longer transaction that was open at the same time. A connector that restarts from that position and receives
-the longer transaction first treats that row, and all earlier rows of its transaction, as delivered, without
-a warning (Debezium dbz#76). Whether that happens depends on the type of the stored offset (measured on
-PostgreSQL 18):
+The cause is a Debezium bug (dbz#76). When two transactions overlap, the COMMIT of one can have the same WAL
+position as a row of the other. If Debezium restarts from that position, it can mistake that row for the last
+one it delivered. It then silently skips the row and all earlier rows of the same transaction.
 
-    BEGIN     3.6.1 and 3.7.0 lose rows of the transaction that begins there (it has committed already)
-    COMMIT    3.6.1 loses rows of a transaction that is still open; 3.7.0 recognises the case
+The risk depends on the Debezium version and on what the stored offset points to (measured on PostgreSQL 18):
+
+    BEGIN              3.6.1 and 3.7.0 lose rows of the (already committed) transaction that begins there
+    COMMIT             3.6.1 loses rows of a transaction that is still open; 3.7.0 loses nothing
     INSERT, MESSAGE    nothing is lost
 
 A running connector reaches a safe offset by itself. For a stopped or stuck connector, `step_back` gives a
-position one byte earlier. No log record begins there, so no row is treated as delivered.
+safe position one byte earlier. No WAL record begins there, so no row can be mistaken for a delivered one.
 
-The guard checks once, directly before the action; it does not see an offset stored after that. A pause is not
-a restart: the task keeps its replication connection and its position in memory.
+The check runs once, directly before the restart, and does not see an offset that is stored after that.
+Pausing needs no check: the task keeps its replication connection and its position in memory.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ DROPS_SLOT = "with slot.drop.on.stop=true the task drops its slot whenever it st
 
 @dataclass(frozen=True, slots=True)
 class OpenTransaction:
-    """A transaction that has written to the outbox and may still write more, or is prepared."""
+    """A transaction that has written to the outbox and is still open, or prepared for two-phase commit."""
 
     pid: int | None  # None: a prepared transaction belongs to no process
     gid: str | None  # the name of a prepared transaction
@@ -65,8 +65,9 @@ def risky_types(debezium: Version | None) -> frozenset[str]:
 def step_back(offset: SourceOffset) -> int | None:
     """Return the position one byte before the stored offset, from which Debezium can resume safely.
 
-    WAL records are aligned to eight bytes, so no record starts there and no row is skipped or repeated.
-    Returns None if the offset contains no position.
+    Debezium can skip rows if it resumes exactly at the position of a row. WAL records are aligned to eight
+    bytes, so no row has the returned position, and none is skipped or repeated. Returns None if the offset
+    contains no position.
     """
     return None if offset.resume_at is None else offset.resume_at - 1
 
@@ -151,8 +152,8 @@ def protect_offset(
 def running_version(client: ConnectClient, name: str) -> Version | None:
     """Return the Debezium version that the connector runs.
 
-    Connect does not report this before 4.1. The fallback is the newest version installed on the worker, or
-    None if there is none.
+    Kafka Connect reports this only from version 4.1 on. For older workers, returns the newest Debezium
+    version that is installed, or None if Debezium is not installed.
     """
     status = client.status(name)
     if status is not None and status.version:
@@ -161,10 +162,10 @@ def running_version(client: ConnectClient, name: str) -> Version | None:
 
 
 def remedy(name: str, offset: SourceOffset, *, stopped: bool) -> str:
-    """Return instructions for moving the connector off an offset that is unsafe to restart from. Pure.
+    """Return advice for the user when restarting the connector from `offset` could lose rows. Pure.
 
     If the connector is running, the advice is to wait for the offset to advance. If it is `stopped`, the
-    offset must be set manually.
+    advice is a command that sets a safe offset.
     """
     position = step_back(offset)
     if position is None:

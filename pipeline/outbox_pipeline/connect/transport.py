@@ -35,7 +35,7 @@ class NotKafkaConnect(Unreachable):
 
 @dataclass(frozen=True, slots=True)
 class HttpAnswer:
-    """A status code and the JSON body of the response; None for an empty body."""
+    """The status code and parsed JSON body of a response. `body` is None if the response has no body."""
 
     status: int
     body: Any
@@ -89,7 +89,8 @@ class Transport:
         self._session = TimedSession()
         self._session.auth = _authentication(connect.auth, split.username, split.password)
         self._verify: bool | str = _file("ca_file", connect.auth.ca_file) or True
-        # requests would scan the whole environment for these at each request, a fifth of its CPU time.
+        # Read the proxy and TLS settings from the environment once. Otherwise requests reads them for every
+        # request, which takes a fifth of its CPU time.
         found = self._session.merge_environment_settings(self.url, {}, None, self._verify, None)
         self._session.proxies, self._verify = dict(found["proxies"]), found["verify"] or True
         self._session.auth = self._session.auth or requests.utils.get_netrc_auth(self.url)
@@ -114,10 +115,11 @@ class Transport:
     ) -> HttpAnswer:
         """Send a request and return the response if its status is 2xx, 400 or 404.
 
-        Retries with backoff for up to `patience` seconds while the workers are rebalancing (409), starting
-        (503) or unable to reach their leader (500). Raises Unreachable if there is no response,
-        NotKafkaConnect if another service responds, LoginFailed or AccessDenied if Connect denies access, and
-        Failed otherwise.
+        Retries with backoff while the workers are rebalancing (409), starting (503) or unable to reach their
+        leader (500). The constructor's `patience` is the time limit for these retries, in seconds.
+
+        Raises Unreachable if there is no response, and NotKafkaConnect if another service responds. Raises
+        LoginFailed or AccessDenied if Connect denies access, and Failed for any other error.
         """
         deadline, delays = self.clock() + self._patience, growing_delays()
         while True:
@@ -263,7 +265,7 @@ def _temporary_problem(answer: HttpAnswer) -> str:
 
 def _remedy_of(answer: HttpAnswer) -> str:
     if answer.status == 500:
-        return "rest.advertised.host.name and port of each worker must be reachable from the others"
+        return "check that the workers can reach each other at their rest.advertised.host.name and port"
     return "try again when the workers have finished rebalancing or starting"
 
 

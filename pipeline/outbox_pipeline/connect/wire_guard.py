@@ -1,7 +1,8 @@
-"""Check that the connector uses the definition's record format before publishing to Kafka directly.
+"""Check that outboxctl and the connector would write an event to Kafka in the same record format.
 
-The relay, replay, recover and switch commands build records in the definition's format. If the connector used
-a different format, the same event could appear with two keys, in two partitions and in two formats.
+The relay, replay, recover and switch commands write to Kafka themselves, in the format that the definition
+specifies. If the connector used a different format, the same event could appear with two keys, in two
+partitions and in two formats.
 """
 
 from __future__ import annotations
@@ -17,11 +18,13 @@ from outbox_pipeline.servers.row_format import ONLY_THE_CONNECTOR
 
 
 def refuse_other_form(definition: Definition, client: ConnectClient | None) -> None:
-    """Raise Refused if the connector's record format differs from the definition's.
+    """Raise Refused if the connector's record format differs from the format that the definition specifies.
 
-    Checks both the configuration rendered from the definition and the one registered in Connect. Pass None as
-    `client` to skip the second check when no connector is publishing. The error identifies the property and
-    its effect. Raises Unreachable if Connect does not respond.
+    Two configurations are checked: the one generated from the definition, including its overrides in
+    `connect.config`, and the one registered in Connect. If no connector is publishing, pass None as `client`
+    to skip the second.
+
+    The error names the property that differs and its effect. Raises Unreachable if Connect does not respond.
     """
     for shard in definition.shards:
         refuse(render_for_oldest(shard), shard, "connect.config")

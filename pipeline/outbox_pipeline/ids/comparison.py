@@ -33,7 +33,11 @@ CLOCK_TOLERANCE: Final = timedelta(hours=1)
 
 @dataclass(frozen=True, slots=True)
 class ComparedIds:
-    """The outbox row ids and Kafka record ids in one hash bucket. Equal ids always share a bucket."""
+    """One portion of a comparison between the ids of outbox rows and the ids of Kafka records.
+
+    To save memory, ids are split into buckets by their last byte and compared one bucket at a time. This
+    object holds the row ids and the record ids of one bucket.
+    """
 
     rows: set[bytes]
     records: list[bytes]  # in the order of the topics; an id that was published twice appears twice
@@ -50,7 +54,10 @@ class ComparedIds:
 
 
 def compare(rows: Spool, records: Spool) -> Iterator[ComparedIds]:
-    """Yield the ids of rows and records bucket by bucket, always in the same order."""
+    """Compare the ids of outbox rows with the ids of Kafka records, yielding one result per bucket of ids.
+
+    Only one bucket is in memory at a time. The buckets always come in the same order.
+    """
     for ours, theirs in zip(rows.buckets(), records.buckets(), strict=True):
         yield ComparedIds(set(ours), theirs)
 
@@ -68,10 +75,11 @@ def missing_ids(ids: set[bytes], chunks: Iterator[list[bytes]]) -> set[bytes]:
 def missing_in_topics(
     definition: Definition, shape: OutboxShape, ids: set[bytes], oldest: datetime, own: OwnTopics | None
 ) -> set[bytes]:
-    """Return the subset of `ids` not found in any of the pipeline's topics.
+    """Return the subset of `ids` not found in any of the pipeline's topics. Raises Unreachable.
 
-    `oldest` is the timestamp of the oldest of these events. The search starts shortly before that time, falls
-    back to the beginning of the topics, and stops as soon as all ids are found. Raises Unreachable.
+    `oldest` is the timestamp of the oldest event in `ids`. To save time, the topics are first read from an
+    hour before that timestamp. If ids are still missing, they are read again from the beginning. Reading
+    stops as soon as all ids are found.
     """
     missing = ids
     for begin in (oldest - CLOCK_TOLERANCE, None):
@@ -92,9 +100,9 @@ def spooled_rows(
     until: int | None = None,
     shard: CaptureShard | None = None,
 ) -> Iterator[Spool]:
-    """Yield a temporary Spool with the row ids of `tables`, read from a single snapshot.
+    """Copy the row ids of `tables` to temporary files, and yield them as a Spool.
 
-    See `in_tables.read` for the filter arguments.
+    All tables are read from a single snapshot. See `in_tables.read` for the filter arguments.
     """
     with temporary_spool() as rows:
         in_tables.read(conn, shape, tables, since, rows, until=until, shard=shard)
@@ -131,9 +139,10 @@ class SpooledTopics:
         self._opened.close()
 
     def read_on(self) -> int:
-        """Spool ids up to the current end of every topic, continuing from where the previous call stopped.
+        """Read every topic up to its current end, and add the event ids to `self.ids`.
 
-        Returns the number of ids spooled so far. Raises Unreachable.
+        Continues from where the previous call stopped. Returns the total number of ids read so far. Raises
+        Unreachable.
         """
         for chunk in self.topics.to_the_end():
             self.ids.add(chunk)

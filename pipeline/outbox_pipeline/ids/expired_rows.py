@@ -29,8 +29,12 @@ def refuse(
 ) -> None:
     """Raise Refused if rows missing from the topics may have been delivered and then removed by Kafka.
 
-    This is suspected if a missing row is older than a published row, or if all rows are missing and retention
-    has deleted records from the topics. `records` must have been read after `rows`.
+    There are two signs of this:
+
+    - A missing row is older than a row that is in a topic.
+    - All rows are missing, and retention has deleted records from the topics.
+
+    The caller must read the table's ids (`rows`) before the topics' ids (`records`).
     """
     published = _ranges(conn, shape, (part.published for part in compare(rows, records.ids)), None)
     newest = max((last for _, _, last in published), default=None)
@@ -51,7 +55,7 @@ def refuse(
             "in no topic, but Kafka may have removed their records after delivery",
             where=f"table {shape.table}",
             remedy="run the command again with --delivered-until N, where N is the position of the last "
-            "row that your consumers have received; 0 publishes them all",
+            "row that your consumers have received; use 0 to publish all of these rows",
         )
 
 

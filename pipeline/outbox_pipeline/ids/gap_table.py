@@ -27,16 +27,16 @@ from outbox_pipeline.servers import postgres, slots, trust
 
 Connection = psycopg.Connection[TupleRow]
 POLL_SECONDS = 0.1
-_NO_LATER = 2**62  # above every transaction
+_NO_LATER = 2**62  # higher than any transaction id
 Read = tuple[Any, ...] | None
 
 
 @dataclass(frozen=True, slots=True)
 class AuditedMoment:
-    """A time on the server's clock, and the range of transaction ids that may have been open at that time.
+    """The start of an audit: the server's time, and which transactions may still have been open.
 
-    It is taken at the start of an audit. The audit is sure to see the rows of transactions below `oldest`,
-    but may miss those of later ones.
+    Transactions with an id below `oldest` had ended, so the audit sees all their rows. It may miss the rows
+    of later transactions. `next` is the first transaction id that had not been assigned yet.
     """
 
     at: float  # epoch seconds, the server's clock
@@ -58,7 +58,7 @@ def create(conn: Connection, definition: Definition) -> bool:
     """Create the gap table if it is missing, and return whether it was created. Raises psycopg errors."""
     if exists(conn, definition):
         return False
-    # If two sessions create the table at once, IF NOT EXISTS lets the second fail on the catalog's index.
+    # If two sessions create the table at once, the second can fail despite IF NOT EXISTS.
     with suppress(psycopg.errors.UniqueViolation, psycopg.errors.DuplicateTable), conn.transaction():
         _run(conn, definition, "gap_create")
         _run(conn, definition, "gap_create_index")
@@ -97,13 +97,16 @@ def open_gaps(conn: Connection, definition: Definition) -> tuple[Gap, ...]:
 def diverged_offsets(conn: Connection, definition: Definition) -> frozenset[int]:
     """Return the connector offsets known to point into WAL that a restore or failover discarded.
 
-    They are read from the unresolved entries of the table `<outbox>_gap`.
+    Such offsets are recorded in the table `<outbox>_gap`. Entries that have been closed are ignored.
     """
     return frozenset(gap.position for gap in open_gaps(conn, definition) if gap.position is not None)
 
 
 def begin(conn: Connection, definition: Definition, gap: Gap, seen_at: float) -> None:
-    """Record the start of an ongoing gap. `seen_at` is the detection time on the database server's clock."""
+    """Record that a gap has begun, that is, a period in which outbox rows may be skipped.
+
+    `seen_at` is the time at which the gap was detected, on the database server's clock.
+    """
     _run(
         conn,
         definition,
@@ -123,9 +126,10 @@ def end(conn: Connection, definition: Definition, gap: Gap) -> None:
 
 
 def add(conn: Connection, definition: Definition, gap: Gap, *, closed_by: str | None = None) -> None:
-    """Record a gap that has already ended.
+    """Record a gap (a period in which rows may have been skipped) that has already ended.
 
-    If no row was skipped, pass a reason in `closed_by` to record the gap as already closed.
+    The gap is normally reported until an audit closes it. If it is certain that no row was skipped, pass the
+    reason in `closed_by`: the gap is then closed from the start.
     """
     _run(
         conn,
@@ -142,9 +146,11 @@ def add(conn: Connection, definition: Definition, gap: Gap, *, closed_by: str | 
 
 
 def add_late_publication(conn: Connection, definition: Definition) -> None:
-    """Record a gap if the slot still has to decode WAL from before the publication was created or changed.
+    """Record that rows may be skipped if the publication is newer than the slot's position.
 
-    This applies from PostgreSQL 18 on, which skips the rows in such WAL. Earlier versions raise an error.
+    If a publication was created or changed recently, the slot may still have to decode older WAL. PostgreSQL
+    18 and later can silently skip the rows in that WAL. Earlier versions report an error instead, so nothing
+    is recorded for them.
     """
     if postgres.server_major(conn) < 18 or not usable(conn, definition):
         return
@@ -156,18 +162,22 @@ def add_late_publication(conn: Connection, definition: Definition) -> None:
 
 
 def settle(conn: Connection, definition: Definition, gap: Gap) -> None:
-    """Store the recount, `gap.events`, for a period of possible event loss that seemed to have no rows.
+    """Update a stored gap after its rows have been counted a second time.
 
-    A positive count is stored, and the gap stays open. A count of zero closes the gap, unless a transaction
-    from that period may still be running. It could still commit rows, so the count becomes unknown.
+    A gap is a period in which outbox rows may have been skipped. This function is for a gap whose first count
+    was zero. `gap.events` is the second count:
+
+    - If it is positive, it is stored, and the gap stays open.
+    - If it is zero and all transactions from that period have ended, the gap is closed.
+    - Otherwise rows could still be committed, so the count is stored as unknown.
     """
     _run(conn, definition, "gap_settle", id=gap.id, events=gap.events)
 
 
 def moment(conn: Connection) -> AuditedMoment:
-    """Read the server's time and its open transactions.
+    """Return the server's current time and the range of transaction ids that may still be open.
 
-    Later queries see the rows of all transactions that had ended by then.
+    Later queries see the rows of all transactions below that range.
     """
     row = conn.execute(statements.get("gap_read_moment")).fetchone()
     assert row is not None  # a SELECT without FROM
@@ -185,7 +195,10 @@ def end_all(conn: Connection, definition: Definition) -> None:
 
 
 def move(conn: Connection, old: Definition, successor: Definition) -> None:
-    """Mark the open gaps of the retired shard `old` as ended, and reassign them to `successor`."""
+    """Move the open gaps of the shard `old` to the shard that replaces it, and mark them as ended.
+
+    A gap is a period in which rows may have been skipped. It stays open until an audit has checked it.
+    """
     if open_gaps(conn, old):
         end_all(conn, old)
         _run(conn, old, "gap_move", successor=successor.postgres.slot)
@@ -199,7 +212,11 @@ def await_writers(
     clock: Callable[[], float] = time.monotonic,
     sleep: Callable[[float], None] = time.sleep,
 ) -> None:
-    """Wait up to `seconds` for all transactions that were open at the end of the latest gap to finish."""
+    """Wait up to `seconds` for the transactions that may have written rows during a gap to finish.
+
+    A gap is a period in which rows may have been skipped. An audit can check it only after all transactions
+    from that period have ended.
+    """
     if not usable(conn, definition):
         return
     deadline = clock() + seconds
@@ -217,12 +234,16 @@ def close(
     *,
     since: datetime | None = None,
 ) -> int:
-    """Close the gaps that ended before the audit snapshot `upto`, and return how many were closed.
+    """Close the gaps that a successful audit has checked, and return how many were closed.
 
-    A gap stays open while any transaction that was open when the gap ended is still running: the audit has
-    not seen that transaction's rows, which may be missing from the topics. With `since`, only later events
-    were audited, so a gap is closed only if it began after `since` and contains no older rows. Does nothing
-    if there is no gap table. Raises psycopg errors.
+    A gap is a period in which rows may have been skipped. `upto` is the start of the audit, and `by` is
+    stored as the reason for closing. A gap is closed if all of the following are true:
+
+    - It ended before `upto`.
+    - All transactions from its period had ended by `upto`, so the audit has seen their rows.
+    - If the audit covered only events from `since` on, the gap cannot affect earlier events.
+
+    Does nothing if there is no gap table. Raises psycopg errors.
     """
     if not usable(conn, definition):
         return 0
@@ -231,9 +252,10 @@ def close(
 
 
 def close_all(conn: Connection, definition: Definition, by: str) -> None:
-    """End and close all gaps, recording `by` as the reason.
+    """Mark all gaps (periods of possibly skipped rows) as ended and resolved, with `by` as the reason.
 
-    Call this only when all rows missing from the topics are about to be published.
+    They are then no longer reported. Call this only when all rows missing from the topics are about to be
+    published.
     """
     end_all(conn, definition)
     close(conn, definition, replace(moment(conn), oldest=_NO_LATER), by)

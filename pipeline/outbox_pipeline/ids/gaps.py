@@ -61,9 +61,10 @@ class Gap:
 
     @property
     def severity(self) -> Severity:
-        """CRITICAL, or WARNING if the cause is a recreated publication or a newly created slot.
+        """The severity with which this gap is reported, normally CRITICAL.
 
-        In these two cases, only an audit can tell whether any row was written during the period.
+        It is only WARNING if the cause is a recreated publication or a newly created slot. In these two
+        cases, it is not known whether any row was written during the period; only an audit can tell.
         """
         return Severity.WARNING if self.code in _UNPROVEN else Severity.CRITICAL
 
@@ -74,7 +75,7 @@ class Gap:
 
     def __str__(self) -> str:
         rows = "rows" if self.events is None else f"up to {self.events:,} rows"
-        which = "written in that time" if self.code in IN_THE_INTERVAL else "written before"
+        which = "written in that time" if self.code in IN_THE_INTERVAL else "written before then"
         return f"{self.cause}{self._interval()}: {rows} {which} may be in no topic"
 
     def _interval(self) -> str:

@@ -1,6 +1,7 @@
 """Find which delivered events a consumer has applied, in constant memory.
 
-An event's id in the consumer's inbox can differ from its id in the outbox, so both ids are spooled as a pair.
+An event's id in the consumer's inbox can differ from its id in the outbox. Both ids are therefore written to
+temporary files as a pair.
 """
 
 from __future__ import annotations
@@ -34,7 +35,10 @@ class ExpectedEvents:
         self.ids.add(pair[ID_BYTES:] for pair in pairs)
 
     def compare(self, inbox: Spool) -> Iterator[tuple[set[bytes], set[bytes]]]:
-        """Compare the expected events with `inbox`, yielding (applied, unapplied) outbox ids per bucket."""
+        """Look up the expected events in `inbox`, and yield sets of outbox ids: (applied, not applied).
+
+        To save memory, the result comes in parts, with one pair of sets per bucket of ids.
+        """
         with temporary_spool() as applied:
             for pairs, stored in zip(
                 self.pairs.buckets(2 * ID_BYTES), map(set, inbox.buckets()), strict=True

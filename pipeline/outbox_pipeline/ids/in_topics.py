@@ -46,11 +46,12 @@ _ID, _OCCURRED_AT = HEADERS.index("id"), HEADERS.index("occurred_at")
 class Topics:
     """A context manager that reads event ids from all event topics of a pipeline.
 
-    It does not join a consumer group or commit offsets. Reading starts at the first record whose Kafka
-    timestamp is `begin` or later. `since` filters by the event's own time: earlier events are skipped.
+    It does not join a consumer group or commit offsets. The optional arguments are:
 
-    `own` excludes unrelated topics whose names also match the pipeline's topic template. `expected` collects
-    the events that are read, for a later comparison with a consumer's inbox.
+    - `begin`: start reading at this Kafka timestamp.
+    - `since`: skip events that occurred before this time, according to their headers.
+    - `own`: a filter that excludes other applications' topics with similar names.
+    - `expected`: a collection to which the events are added, to look them up in a consumer's inbox later.
     """
 
     def __init__(
@@ -68,7 +69,7 @@ class Topics:
         self._servers = f"Kafka at {definition.kafka.client.get('bootstrap.servers', '')}"
         self._since = b"" if since is None else time_text(since).encode()
         self._names = HeaderNames.of(render_for_oldest(definition), shape)
-        self._contract = shape.is_ours  # whether records may be read as those of the contract
+        self._contract = shape.is_ours  # whether records are expected to have the standard headers
         self._reasons: list[KafkaError] = []
         settings: dict[str, Any] = {
             **client_settings(definition.kafka),
@@ -153,8 +154,8 @@ class Topics:
         A later call resumes where this call stopped and includes newly created topics. Raises Unreachable if
         Kafka fails or sends nothing for time_limits.ID_READER_SILENCE seconds.
 
-        The end is detected from offsets as well as from EOF events. librdkafka reports EOF only after an
-        empty fetch, which never happens while records keep arriving within fetch.wait.max.ms.
+        A partition is finished when librdkafka reports EOF or when its end offset is reached. EOF alone is
+        not enough: it needs an empty fetch, which may never happen on a busy partition.
         """
         self._assign()
         last_answer = clock()
@@ -189,10 +190,10 @@ class Topics:
         return False
 
     def more(self, seconds: float, awaited: Container[bytes] = ()) -> list[bytes]:
-        """Wait up to `seconds` for the next batch of records, and return their event ids.
+        """Wait up to `seconds` for the next batch of records, and return all their event ids.
 
-        `awaited` does not filter the result. It holds the ids whose records are also added to `expected`, the
-        constructor's collection of events to look for in a consumer's inbox.
+        An audit uses this to wait for late events, whose ids it passes as `awaited`. Only those events are
+        added to the constructor's `expected`, the events to look up in a consumer's inbox.
         """
         return self._noted_ids(self._take(seconds), awaited)
 
@@ -209,12 +210,15 @@ class Topics:
         return [one for _, one in records]
 
     def _ids(self, messages: list[Message]) -> list[bytes]:
-        """Return the event ids of `messages`, skipping records that have no id or predate `since`."""
+        """Return the event ids of `messages`.
+
+        Skips records without an id, and events that occurred before the constructor's `since`.
+        """
         found: list[bytes] = []
         since, take, contract = self._since, found.append, self._contract
         for message in messages:
             headers: Any = read_headers(message)
-            # Records of the contract are read without a function call, which would take a third longer.
+            # The fast path for standard records is inlined: a function call would make it a third slower.
             try:
                 if not contract:
                     raise LookupError
@@ -237,10 +241,10 @@ class Topics:
         return found
 
     def _unusual(self, message: Message, headers: Headers | None) -> list[bytes]:
-        """Return a list with the event id of a record whose headers are not in the standard format.
+        """Return the event id of a record with non-standard headers, as a list of one element.
 
-        The list is empty if the record has no id or predates `since`. Partition EOF and error messages are
-        also handled here.
+        The list is empty if the record has no id or its event occurred before the constructor's `since`. If
+        `message` is a partition EOF or an error instead of a record, it is passed to `_check`.
         """
         if message.error() is not None:
             self._check(message)

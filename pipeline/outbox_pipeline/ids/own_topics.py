@@ -19,7 +19,8 @@ Connection = psycopg.Connection[TupleRow]
 class OwnTopics:
     """A filter that selects the topics belonging to one pipeline.
 
-    A topic belongs to the pipeline if its aggregate type is listed in the definition or occurs in `tables`.
+    Each aggregate type has a topic. The pipeline's topics are those of the aggregate types that are listed in
+    the definition or occur in the rows of `tables`.
     """
 
     def __init__(
@@ -36,9 +37,12 @@ class OwnTopics:
     def among(self, topics: set[str], *, again: bool = False) -> set[str]:
         """Return the subset of `topics` that belongs to this pipeline.
 
-        For a topic not seen before, queries the tables for an aggregate type that maps to it. With `again`,
-        topics that were excluded earlier are checked too, because rows may have been written since. If topic
-        names cannot be derived from aggregate types, all of `topics` is returned.
+        A topic belongs to the pipeline if one of the pipeline's aggregate types is routed to it. For an
+        unknown topic, the aggregate types are read from the outbox tables, and the answer is cached. Pass
+        `again=True` to recheck topics that were excluded earlier, because new rows may have new aggregate
+        types.
+
+        If topic names cannot be derived from aggregate types, all of `topics` is returned.
         """
         if not self._follows_template:
             return topics

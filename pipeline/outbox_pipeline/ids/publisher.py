@@ -26,7 +26,7 @@ from outbox_pipeline.servers import outbox_shape, slots, trust
 
 Connection = psycopg.Connection[TupleRow]
 SWITCH_TO_RELAY = "switch to relay"  # the stored reason during and after a switch
-TO_RELAY = "run outboxctl switch --to relay: it removes the published rows from the outbox, by id"
+TO_RELAY = "run outboxctl switch --to relay: it removes the already published rows from the outbox"
 
 
 class Publisher(StrEnum):
@@ -37,7 +37,7 @@ class Publisher(StrEnum):
 
 
 def slot_seen(slot: str) -> str:
-    """Return the reason to record when the connector becomes the publisher because its slot was found."""
+    """Return "slot NAME was seen", the stored reason for making the connector the publisher."""
     return f"slot {slot} was seen"
 
 
@@ -66,7 +66,7 @@ def create_table(conn: Connection, definition: Definition) -> None:
     """
     if _table_exists(conn, definition):
         return
-    # If two sessions create the table at once, IF NOT EXISTS lets the second fail on the catalog's index.
+    # If two sessions create the table at once, the second can fail despite IF NOT EXISTS.
     with suppress(psycopg.errors.UniqueViolation, psycopg.errors.DuplicateTable), conn.transaction():
         _run(conn, definition, "publisher_create_table")
 
@@ -74,7 +74,7 @@ def create_table(conn: Connection, definition: Definition) -> None:
 def write(conn: Connection, definition: Definition, new: Publisher, why: str) -> None:
     """Record `new` as the outbox's publisher, with `why` as the reason.
 
-    An attempt to record the relay is ignored while the connector's slot exists.
+    While the connector's slot exists, the relay cannot become the publisher, and such a call has no effect.
     """
     create_table(conn, definition)
     # Another role may have created it since this session began.
@@ -94,11 +94,14 @@ def drop_stored(conn: Connection, definition: Definition) -> None:
 
 
 def admit_relay(conn: Connection, definition: Definition, *, restored: bool = False) -> None:
-    """Record the relay as the publisher, or raise Refused if it could republish delivered rows.
+    """Record the relay as the publisher, or raise Refused if it could publish delivered rows again.
 
-    Pass `restored=True` if Kafka has newer relay batches than the database, as happens after restoring a
-    backup. The recorded publisher is then not trusted. When in doubt, this function searches the topics for
-    all ids in the outbox. Raises Unreachable.
+    The relay is refused while the connector's slot exists. It is accepted if it was already the last
+    publisher, or if the outbox is empty. Otherwise it is refused if the connector published last, or if any
+    row of the outbox is found in the topics. Raises Unreachable if Kafka cannot be read.
+
+    Pass `restored=True` if the database was restored to an earlier state. The topics are then searched even
+    if the relay was the last publisher.
     """
     refuse_relay_while_connected(conn, definition)
     found = read_stored(conn, definition)
@@ -167,7 +170,10 @@ def refuse_relay_while_connected(conn: Connection, definition: Definition) -> No
 
 
 def check_still_relay(conn: Connection, definition: Definition) -> None:
-    """Raise Refused to stop a relay worker if the connector has become the publisher since `admit_relay`."""
+    """Raise Refused if the connector has become the publisher since the relay started.
+
+    A relay worker calls this to find out whether it must stop.
+    """
     refuse_relay_while_connected(conn, definition)
     if read_stored(conn, definition) is Publisher.CDC:
         raise Refused(
@@ -178,9 +184,10 @@ def check_still_relay(conn: Connection, definition: Definition) -> None:
 
 
 def refuse_connector_while_relayed(conn: Connection, definition: Definition) -> None:
-    """Raise Refused to keep a connector from starting while a relay publishes the outbox.
+    """Raise Refused if a relay publishes the outbox, because a connector must not start in that case.
 
-    If the connector's slot exists, stores the connector as the publisher and raises nothing.
+    If the connector's slot already exists, the connector counts as the publisher. This is recorded, and no
+    error is raised.
     """
     if found := slots.find_any(conn, definition):
         store_connector(conn, definition, slot_seen(found[0]))

@@ -25,7 +25,10 @@ _TIME: Final = re.compile(rb"[+-]?\d{4,}-\d\d-\d\dT")
 
 @dataclass(frozen=True, slots=True)
 class HeaderNames:
-    """The names of headers that may hold an event's id and its time, the most likely first."""
+    """The names of the record headers that may hold an event's id and its timestamp.
+
+    Each tuple lists the most likely name first.
+    """
 
     id: tuple[str, ...] = ("id",)
     occurred_at: tuple[str, ...] = ("occurred_at",)

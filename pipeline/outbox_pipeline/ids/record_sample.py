@@ -54,7 +54,7 @@ def newest(kafka: Kafka, topics: Iterable[str]) -> list[Arrival]:
         while len(found) < MAX_RECORDS and time.monotonic() < deadline and reader.behind():
             more = reader.read(1.0)
             if found and not more:
-                break  # only markers of transactions are left
+                break  # only Kafka transaction markers are left
             found += more
     events = [arrived for arrived in found if arrived.header("id")]
     return sorted(events, key=_written_at, reverse=True)[:MAX_RECORDS]

@@ -1,7 +1,8 @@
 """The names of the relay's PostgreSQL and Kafka objects.
 
-PostgreSQL names are derived from the outbox table's name, so that two pipelines on the same table share these
-objects and detect the conflict. Kafka names are derived from the pipeline's name.
+Kafka names are derived from the pipeline's name. PostgreSQL names are derived from the outbox table's name
+instead. If two pipelines are set up on the same table by mistake, they get the same objects and can detect
+the conflict.
 """
 
 from __future__ import annotations

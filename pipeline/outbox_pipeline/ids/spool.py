@@ -1,4 +1,7 @@
-"""Store millions of ids in temporary files, bucketed by last byte, for comparison one bucket at a time."""
+"""Store millions of ids in temporary files, so that they can be compared with little memory.
+
+The ids are split into buckets by their last byte, and only one bucket is loaded at a time.
+"""
 
 from __future__ import annotations
 
@@ -15,7 +18,10 @@ _FLUSH_BYTES: Final = 1 << 16
 
 
 class Spool:
-    """An on-disk collection of ids, with one file per bucket in `folder`. Use it as a context manager."""
+    """An on-disk collection of ids. Use it as a context manager.
+
+    The ids are split into buckets by their last byte. Each bucket is one file in `folder`.
+    """
 
     def __init__(self, folder: Path) -> None:
         folder.mkdir()
@@ -62,10 +68,10 @@ class Spool:
         buffer.clear()
 
     def buckets(self, width: int = ID_BYTES) -> Iterator[list[bytes]]:
-        """Yield one list of ids per bucket, each in insertion order.
+        """Yield one list of entries per bucket, each in insertion order.
 
-        More ids can still be added afterwards. `width` is the size of an entry in bytes, including any data
-        appended to the id.
+        `width` is the size of an entry in bytes. An entry is an id, optionally followed by other data.
+        Reading does not prevent more ids from being added later.
         """
         for number, file in enumerate(self._files):
             data = (file.read_bytes() if file.exists() else b"") + self._buffers[number]

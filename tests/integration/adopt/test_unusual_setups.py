@@ -176,7 +176,7 @@ def test_an_operator_keeps_its_connector(
     file.write_text(strimzi.as_yaml(strimzi.resource(existing.name, before, "connect")), "utf-8")
     existing.run("connectors", "validate", "--file", str(file), exits=ExitCode.CRITICAL)
 
-    assert f"trusts role {role}_app" in existing.run("adopt", "--file", str(file)).err
+    assert f"marks role {role}_app as trusted" in existing.run("adopt", "--file", str(file)).err
     applied = existing.run("apply", exits=ExitCode.DIFFERENT)
     assert existing.client.config(existing.name) == before
     assert "outboxctl render --format kafkaconnector" in applied.out

@@ -264,7 +264,7 @@ def test_a_connector_that_works_is_not_replaced_by_what_may_not(pipeline: Pipeli
     pipeline.conn.execute("ALTER TABLE outbox ALTER COLUMN traceparent TYPE varchar(9)")
     refused = pipeline.outboxctl("register")
     assert refused.code == 7, refused.text
-    assert "works, and the new configuration may not: plan: table" in refused.err
+    assert "works, but the new configuration could break it: plan: table" in refused.err
     assert f"{pipeline.connector}: updated" not in refused.text
     assert pipeline.client.config(pipeline.connector) == before
     assert pipeline.outboxctl("register", "--dry-run").code == 7

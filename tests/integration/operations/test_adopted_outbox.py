@@ -157,7 +157,7 @@ def test_send(untouched: Pipeline, kind: str) -> None:
     assert f"{adopted.columns['aggregate_id']}: {key}" in sent.out
     refused = pipeline.run(*event, "--correlation-id", "a")
     assert (refused.code, refused.err.count("\n")) == (ExitCode.USAGE, 1)
-    assert "correlation_id is given, and table" in refused.err
+    assert "correlation_id is given, but table" in refused.err
     pipeline = pipeline.changed(outbox={"columns": {"event_type": ""}})
     refused = pipeline.run(*event, "--dry-run")
     if adopted is not NUMBERED:  # whose column `type` has

@@ -82,7 +82,7 @@ def test_constants_and_defaults_fill_the_other_columns(conn: psycopg.Connection[
 
 def test_a_value_without_a_column_is_refused_before_anything_is_sent(conn: psycopg.Connection[Any]) -> None:
     """A header that the table cannot hold would be lost silently."""
-    with pytest.raises(EventError, match="headers is given, and table numbered has no column for it"):
+    with pytest.raises(EventError, match="headers is given, but table numbered has no column for it"):
         outbox.add(conn, **fields(payload=b"", headers={"a": 1}), table=NUMBERED)
     with pytest.raises(UsageError, match="not supported for table numbered"):
         outbox.add(conn, **fields(payload=b""), keep=False, table=NUMBERED)
