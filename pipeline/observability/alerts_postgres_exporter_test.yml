@@ -88,7 +88,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: critical, instance: db:9187, slot_name: shop_outbox, slot_type: logical}
             exp_annotations:
-              summary: "slot shop_outbox is lost at the next checkpoint and can be saved until then"
+              summary: "slot shop_outbox will be lost at the next checkpoint; it can still be saved until then"
               runbook: outboxctl runbook OutboxSlotRescueWindow
   - name: OutboxSlotRescueWindow keeps quiet
     interval: 1m
@@ -134,7 +134,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, instance: db:9187, slot_name: shop_outbox}
             exp_annotations:
-              summary: "slot shop_outbox passes max_slot_wal_keep_size in 2h 23m 20s"
+              summary: "slot shop_outbox will exceed max_slot_wal_keep_size in 2h 23m 20s"
               runbook: outboxctl runbook OutboxSlotDiesSoon
   - name: OutboxSlotDiesSoon keeps quiet while there is time
     interval: 1m
@@ -213,7 +213,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, instance: db:9187}
             exp_annotations:
-              summary: "max_slot_wal_keep_size is -1 on db:9187: a slot that stands still fills the disk"
+              summary: "max_slot_wal_keep_size is -1 on db:9187: a slot that stops advancing will fill the disk"
               runbook: outboxctl runbook OutboxSlotUnbounded
   - name: OutboxSlotUnbounded keeps quiet
     interval: 1m

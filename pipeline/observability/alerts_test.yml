@@ -107,7 +107,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: critical, pipeline: shop}
             exp_annotations:
-              summary: "the slot of pipeline shop is lost at the next checkpoint and can be saved until then"
+              summary: "the slot of pipeline shop will be lost at the next checkpoint; it can still be saved until then"
               runbook: outboxctl runbook OutboxRescueWindow
   - name: OutboxRescueWindow keeps quiet
     interval: 1m
@@ -231,7 +231,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: critical, pipeline: shop}
             exp_annotations:
-              summary: "the connector of pipeline shop stops at every start at a message or row that is too large; outboxctl recover gets past it"
+              summary: "the connector of pipeline shop keeps failing because a message or row is too large; run outboxctl recover to get past it"
               runbook: outboxctl runbook OutboxMessageTooLarge
   - name: OutboxMessageTooLarge keeps quiet
     interval: 1m
@@ -262,7 +262,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, pipeline: shop, key: connector_paused}
             exp_annotations:
-              summary: "connector_paused in pipeline shop for an hour: resume it if it was forgotten"
+              summary: "connector_paused: the connector of pipeline shop has been paused or stopped for an hour; resume it unless that is intended"
               runbook: outboxctl runbook OutboxConnectorLeftStopped
   - name: OutboxConnectorLeftStopped keeps quiet
     interval: 1m
@@ -293,7 +293,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: critical, pipeline: shop, key: reshard_unfinished}
             exp_annotations:
-              summary: "reshard_unfinished: the live shards of pipeline shop are not those that are watched"
+              summary: "reshard_unfinished: the live shards of pipeline shop differ from the shards in its definition"
               runbook: outboxctl runbook OutboxShardsDiffer
   - name: OutboxShardsDiffer keeps quiet
     interval: 1m
@@ -370,7 +370,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, pipeline: shop}
             exp_annotations:
-              summary: "nothing keeps the slot of the quiet pipeline shop moving"
+              summary: "pipeline shop is idle and no ticks advance its slot, so WAL piles up"
               runbook: outboxctl runbook OutboxHeartbeatMissing
   - name: OutboxHeartbeatMissing keeps quiet
     interval: 1m
@@ -494,7 +494,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, pipeline: shop}
             exp_annotations:
-              summary: "events of pipeline shop could not be published and are in no topic until a person decides"
+              summary: "events of pipeline shop could not be published; requeue or discard these dead letters"
               runbook: outboxctl runbook OutboxRelayDeadLetters
   - name: OutboxRelayDeadLetters keeps quiet
     interval: 1m
@@ -525,7 +525,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: critical, pipeline: shop}
             exp_annotations:
-              summary: "a relay of pipeline shop lacks a worker, its database, or hangs"
+              summary: "a relay of pipeline shop is missing a worker, cannot reach its database, or hangs"
               runbook: outboxctl runbook OutboxRelayUnhealthy
   - name: OutboxRelayUnhealthy keeps quiet
     interval: 1m
@@ -587,7 +587,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, pipeline: shop}
             exp_annotations:
-              summary: "the watch of pipeline shop cannot run the maintenance of the outbox, which grows; its log says why"
+              summary: "the watch of pipeline shop fails to run outbox maintenance, so the outbox keeps growing; the watch's log says why"
               runbook: outboxctl runbook OutboxNotTidied
   - name: OutboxNotTidied keeps quiet
     interval: 1m
@@ -649,7 +649,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: critical, consumer: billing}
             exp_annotations:
-              summary: "consumer billing does not get past an event: 7 records wait behind it"
+              summary: "consumer billing is stuck on an event: 7 records wait behind it"
               runbook: outboxctl runbook OutboxConsumerBlocked
   - name: OutboxConsumerBlocked keeps quiet
     interval: 1m
@@ -680,7 +680,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: critical, consumer: billing}
             exp_annotations:
-              summary: "a process of consumer billing does not poll, or has no database"
+              summary: "a process of consumer billing has stopped polling or cannot reach its database"
               runbook: outboxctl runbook OutboxConsumerUnhealthy
   - name: OutboxConsumerUnhealthy keeps quiet
     interval: 1m
@@ -711,7 +711,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, consumer: billing}
             exp_annotations:
-              summary: "consumer billing has put events among the dead letters: a person must decide"
+              summary: "consumer billing has new dead letters: someone must decide what to do with them"
               runbook: outboxctl runbook OutboxConsumerDeadLetters
   - name: OutboxConsumerDeadLetters keeps quiet
     interval: 1m
@@ -742,7 +742,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, consumer: billing}
             exp_annotations:
-              summary: "consumer billing goes on parking events: their aggregates wait"
+              summary: "consumer billing keeps parking events, because earlier events of the same aggregates failed"
               runbook: outboxctl runbook OutboxConsumerParked
   - name: OutboxConsumerParked keeps quiet
     interval: 1m
@@ -804,7 +804,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, consumer: billing}
             exp_annotations:
-              summary: "jobs of durable inbox billing are dead: a person must decide"
+              summary: "jobs of durable inbox billing have failed permanently: someone must decide what to do with them"
               runbook: outboxctl runbook OutboxJobsDead
   - name: OutboxJobsDead keeps quiet
     interval: 1m
@@ -835,7 +835,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, pipeline: shop, source: kafka}
             exp_annotations:
-              summary: "the watch of pipeline shop has not seen kafka for 15 minutes"
+              summary: "the watch of pipeline shop has been unable to query kafka for 15 minutes"
               runbook: outboxctl runbook OutboxWatchBlind
   - name: OutboxWatchBlind keeps quiet
     interval: 1m

@@ -68,7 +68,7 @@ def test_a_task_that_fails_for_ever_is_given_up_and_left_to_a_person(scene: Scen
             scene.look()
             assert scene.sample is not None
             restarts.consider(facts_of(scene.history, scene.sample, scene.thresholds))
-            return any("not restarted any more" in line for line in said)
+            return any("automatic restarts are suspended" in line for line in said)
 
         until(gave_up, "it gives up", pause_seconds=0.2)
         assert restarts.done == ATTEMPTS

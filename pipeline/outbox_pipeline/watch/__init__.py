@@ -1,7 +1,7 @@
 """Report what is wrong with a pipeline, its cause, how long until events are lost, and what to do next.
 
     sources/  -> Sample      the state that the servers report at one moment
-    history   -> Point       the numbers of earlier samples that rates and durations are computed from
+    history   -> Point       measurements from earlier samples, used to compute rates and durations
     facts     -> Facts       differences, rates and ages, computed once
     forecast  -> SecondsLeft when the slot will be invalidated or the disk will be full
     rules/    -> Finding     one function per fault

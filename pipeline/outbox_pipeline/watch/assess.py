@@ -122,7 +122,7 @@ class Assessment:
     facts: Facts
     verdict: Verdict
     trend: tuple[TrendPoint, ...] = ()  # for the charts
-    shards: tuple[Assessment, ...] = ()  # if there are several; the facts above are those of the worst
+    shards: tuple[Assessment, ...] = ()  # one per shard if there are several; `facts` is the worst shard's
 
     @property
     def nothing_seen(self) -> bool:
@@ -196,11 +196,10 @@ def _in_order(facts: Facts) -> Finding:
 
 
 def _proven(facts: Facts, flow: str, evidence: dict[str, object]) -> Finding:
-    """Return a `healthy` finding if delivery to Kafka is verified, otherwise an `unproven` finding.
+    """Return the finding for a pipeline without faults: `healthy` or `unproven`.
 
-    If Kafka is not monitored, the finding is always `healthy`.
-
-    `flow` describes the current traffic, such as `12 rows/s in`, and is appended to the finding's message.
+    It is `unproven` if Kafka is monitored but recent events have not been verified to be there. `flow`
+    describes the current traffic, such as `12 rows/s in`, and is appended to the finding's message.
     """
     proof = facts.sample.proof
     if facts.sample.kafka is None:  # Kafka is not watched

@@ -137,11 +137,11 @@ class Facts:
         return self.sample.rabbitmq if isinstance(self.sample.rabbitmq, RabbitMQSample) else None
 
     def unreachable(self, source: str) -> Unseen | None:
-        """Return the failure details if a server is considered unreachable, otherwise None.
+        """Return why the server `source` is unreachable, or None if it does not count as unreachable.
 
-        This normally takes two consecutive failed samples, because a single sample can fail while a broker is
-        busy or the Connect workers rebalance. One failure is enough if the server rejected the request, or if
-        there is no other recent sample.
+        A single sample can fail while a broker is busy or the Connect workers rebalance. A server therefore
+        counts as unreachable only after two failed samples in a row. One failure is enough if the server
+        rejected the request, or if there is no recent sample to compare with.
         """
         unseen = next((u for u in self.sample.unseen if u.source == source), None)
         if unseen is None or unseen.refused or not self.sample_past:
@@ -233,10 +233,13 @@ def _without_shards(postgres: PostgresSample, names: WatchedNames) -> PostgresSa
 
 
 def retained_bytes(postgres: PostgresSample | None, slot: Slot | None) -> int | None:
-    """Return the bytes of WAL that a slot retains, or None if there is no meaningful value.
+    """Return the bytes of WAL that a slot retains.
 
-    The result is None for a lost slot (its restart_lsn may stay fixed while the WAL grows), for a slot that
-    never reserved WAL, and on a standby (its own WAL position may lag).
+    Returns None where the number would be meaningless:
+
+    - for a lost slot, whose restart_lsn may stay fixed while the WAL grows;
+    - for a slot that never reserved WAL;
+    - on a standby, whose own WAL position may lag.
     """
     if postgres is None or slot is None or slot.restart_lsn is None or slot.lost:
         return None
@@ -255,10 +258,11 @@ def unconfirmed_bytes(postgres: PostgresSample | None, slot: Slot | None) -> int
 
 
 def _undelivered(postgres: PostgresSample | None, slot: Slot | None, present: Point) -> int | None:
-    """Return the bytes of WAL beyond both the slot's confirmed position and Connect's stored offset.
+    """Return the bytes of WAL that the connector has not delivered yet.
 
-    Debezium confirms a position to the slot only with the next record, so after the last event of a burst the
-    stored offset is more accurate (seen on 3.7.0.Final without a ticker).
+    They are counted from the slot's confirmed position or from Connect's stored offset, whichever is further
+    ahead. The stored offset can be ahead because Debezium confirms a position to the slot only when the next
+    record arrives (seen on 3.7.0.Final without a ticker).
     """
     unconfirmed = unconfirmed_bytes(postgres, slot)
     if unconfirmed is None or present.offset is None or present.wal is None:
@@ -267,11 +271,11 @@ def _undelivered(postgres: PostgresSample | None, slot: Slot | None, present: Po
 
 
 def _flush_lag(points: Sequence[Point], still_from: Point | None, sender: Sender | None) -> float | None:
-    """Return the server's flush lag, or None if the confirmed position has been seen to advance.
+    """Return `flush_lag` from pg_stat_replication if it shows how long the slot has been stalled.
 
-    While the position does not advance, the lag equals the duration of the stall. Once it advances, the lag
-    is unreliable: PostgreSQL interpolates from the last position it measured (LagTrackerRead in walsender.c),
-    which may predate a long idle period.
+    That is the case as long as the slot's confirmed position is the same in all samples. Once the position
+    has advanced, returns None, because the value is then unreliable. PostgreSQL interpolates it from its last
+    measurement, which may predate a long idle period (LagTrackerRead in walsender.c).
     """
     if sender is None or still_from is None:
         return None
@@ -280,12 +284,14 @@ def _flush_lag(points: Sequence[Point], still_from: Point | None, sender: Sender
 
 
 def _counted_from(points: Sequence[Point], still_from: Point | None, lag: float | None) -> Point | None:
-    """Find the sample to use as the baseline for counting unconfirmed inserts.
+    """Find the sample from which to count the rows inserted since the slot stopped advancing.
 
-    `still_from` is the first sample with the current confirmed position. Inserts reach PostgreSQL's
-    statistics up to a second late, so a row may be confirmed before it is counted. The baseline is therefore
-    the first sample taken at least STATISTICS_SECONDS after the position stopped advancing. This can be
-    `still_from` itself if the flush lag (`lag`) shows that the position had stopped earlier.
+    Inserts reach PostgreSQL's statistics up to a second late. Counting from the moment the slot stopped would
+    therefore include rows that it had already confirmed. So this returns the first sample taken at least
+    STATISTICS_SECONDS after the slot stopped.
+
+    `still_from` is the first sample that shows the slot at its current position. `lag` is the server's flush
+    lag, which can show that the slot had stopped even before that sample.
     """
     if still_from is None:
         return None

@@ -30,11 +30,13 @@ _COUNTABLE = frozenset({GapCode.PUBLICATION_MISSING, GapCode.TABLE_NOT_PUBLISHED
 
 @dataclass(frozen=True, slots=True)
 class GapChanges:
-    """Pending updates to the recorded gaps, the periods whose rows may not have reached Kafka.
+    """Updates to the list of gaps. A gap is a period whose outbox rows may not have reached Kafka.
 
-    `begun` and `ended` hold the gaps that have just started or finished. `added` holds gaps that were already
-    over when they were detected. `settled` holds finished gaps that seemed to contain no rows and were
-    counted again, because inserts reach PostgreSQL's statistics late.
+    - `begun`: gaps that have just started.
+    - `ended`: gaps that have just finished.
+    - `added`: gaps that were already over when they were detected.
+    - `settled`: finished gaps with their final row count. A gap that seems empty is counted again a little
+      later, because inserts reach PostgreSQL's statistics late.
     """
 
     begun: tuple[Gap, ...] = ()
@@ -47,7 +49,10 @@ class GapChanges:
 
 
 def changes(facts: Facts, known: Sequence[Gap]) -> GapChanges:
-    """Compare the current sample with the `known` open gaps and return the updates to record."""
+    """Work out which gaps have begun or ended, by comparing the current sample with the `known` gaps.
+
+    A gap is a period whose outbox rows may not have reached Kafka.
+    """
     postgres = facts.postgres
     if postgres is None or postgres.server.in_recovery or facts.is_copy or facts.names.exchange:
         return GapChanges()
@@ -92,7 +97,7 @@ def _present(facts: Facts, postgres: PostgresSample) -> list[tuple[GapCode, str]
         )
     behind = position(facts, PositionCode.OFFSET_BEHIND_SLOT)
     if behind is not None and behind.severity is Severity.CRITICAL:
-        found.append((GapCode.OFFSET_BEHIND, "the stored offset lay before the WAL that the slot keeps"))
+        found.append((GapCode.OFFSET_BEHIND, "the stored offset was older than the slot's oldest WAL"))
     return found
 
 
@@ -144,10 +149,10 @@ def _server_time(facts: Facts, point: Point) -> float:
 
 
 def _between(facts: Facts, postgres: PostgresSample, under_way: dict[str, Gap]) -> list[Gap]:
-    """List the gaps that began and ended between two samples, so that neither sample shows them.
+    """List the gaps that began and ended between two samples.
 
-    A gap is a period whose rows may not have reached Kafka. `under_way` holds the ongoing gaps by code. It
-    keeps a publication that was already seen to be missing from being reported again as recreated.
+    A gap is a period whose rows may not have reached Kafka. `under_way` holds the gaps that are already known
+    and still going on, so that the same outage of the publication is not recorded twice.
     """
     found = (
         _remade(facts, postgres, under_way),
@@ -177,11 +182,11 @@ def _remade(facts: Facts, postgres: PostgresSample, under_way: dict[str, Gap]) -
 
 
 def _slot_moved(facts: Facts) -> Gap | None:
-    """Return a gap if the slot was advanced beyond the stored offset while nobody was reading it.
+    """Return a gap if the slot was recreated or advanced by hand, so that the connector skips rows.
 
-    This means that the slot was moved by hand or recreated. A move is judged one sample after it was seen.
-    The connector itself may have advanced the slot, and the matching stored offset may show up only in the
-    next sample.
+    The sign is that an inactive slot has moved beyond Connect's stored offset. This is reported one sample
+    late, to rule out that the connector moved the slot itself. In that case, the stored offset would have
+    caught up by the next sample.
     """
     points = [point for point in facts.points if point.confirmed is not None]
     if len(points) < 3 or any(point.pid is not None for point in points[-3:]):
@@ -254,7 +259,7 @@ def _stopped(connect: ConnectSample | None) -> bool:
 
 
 def _still_points(past: Sequence[Point]) -> list[Point]:
-    """Return the most recent run of points in which the slot was inactive and the offset was unchanged."""
+    """Return the latest consecutive samples in which the slot was unused and the stored offset unchanged."""
     known = [point for point in past if point.offset is not None and point.confirmed is not None]
     if not known or known[-1].pid is not None:
         return []

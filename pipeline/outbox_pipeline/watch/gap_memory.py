@@ -36,10 +36,10 @@ class StoredGaps:
         self._definition = definition
 
     def write(self, found: GapChanges, seen_at: float, *, look_back: bool) -> tuple[Gap, ...]:
-        """Write the changes and return the gaps that are open afterwards.
+        """Write the changes in `found` to the gap table, and return the gaps that are open afterwards.
 
-        With `look_back`, also checks for a gap from before the first sample: it records one if the slot still
-        has to read WAL that was written before the publication was created or changed.
+        `look_back` adds a check for rows that were skipped before the watch started. It records a gap if the
+        publication was created or changed after some of the WAL that the slot has yet to read.
 
         Raises OutboxError or psycopg.Error.
         """

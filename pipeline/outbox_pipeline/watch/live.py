@@ -172,7 +172,7 @@ class _WatchedShard:
             try:
                 history.save(self._history_file, self.state.history)
             except OSError as error:
-                self._report(f"the history cannot be kept: {error.strerror}")
+                self._report(f"the history file cannot be written: {error.strerror}")
 
 
 class RunningWatch:

@@ -33,16 +33,17 @@ def look(
     slowdown: float = 1.0,
     clock: Callable[[], float] = time.monotonic,
 ) -> Assessment:
-    """Take two samples `interval_seconds` apart and assess the second, using the history in the file.
+    """Assess a pipeline once, from two samples taken `interval_seconds` apart.
 
-    If the file holds a recent sample, only one new sample is taken, unless a server has stopped responding
-    since then. A server that hangs is reported as unreachable after at most LOOK_SECONDS, excluding the pause
-    between the samples. `slowdown` multiplies the time limits.
+    Earlier samples are loaded from `history_file`, and the new ones are saved to it if it is writable. A
+    recent sample from the file can serve as the first of the two. It is not used that way if a server has
+    stopped responding since it was taken.
 
-    A failure to write the file is ignored. The next command then has a shorter history.
+    The two samples together get LOOK_SECONDS, multiplied by `slowdown`. A server that has not answered by
+    then is reported as unreachable.
 
-    `note_gaps` is called before the verdict is chosen. It returns the facts with the known gaps added: the
-    periods whose rows may not have reached Kafka.
+    `note_gaps` adds the known gaps to the facts before the verdict is chosen. A gap is a period whose rows
+    may not have reached Kafka.
     """
     past = history.load(history_file) if history_file else History()
     began = clock()

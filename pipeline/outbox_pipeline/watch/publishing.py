@@ -1,8 +1,8 @@
 """Determine from a sample whether the connector or the relay publishes the outbox. Performs no I/O.
 
-Commands that make changes use `ids.publisher` instead. The watch may lack the privilege to read which
-publisher is recorded in the database. It then assumes the relay if relay workers are running and the slot
-does not exist.
+The database records who the publisher is, but the watch may lack the privilege to read that. It then guesses:
+the relay is the publisher if relay workers are running and the slot does not exist. Commands that make
+changes use `ids.publisher` instead of this module.
 """
 
 from __future__ import annotations
@@ -15,8 +15,9 @@ from outbox_pipeline.watch.sources.sample import PostgresSample
 def by_relay(postgres: PostgresSample, slot: str) -> bool:
     """Return whether the relay, rather than the connector, publishes the outbox.
 
-    Returns False if the slot exists, even if it is invalidated. Otherwise uses the publisher recorded in the
-    database or, failing that, the presence of relay workers.
+    If the connector's slot exists, even an invalidated one, the answer is no. Otherwise the publisher that is
+    recorded in the database decides. If no such record can be read, the answer is yes if relay workers are
+    running.
     """
     relay = postgres.relay
     if relay is None or any(found.name == slot for found in postgres.slots):
@@ -39,10 +40,14 @@ def slot_dropped_by_switch(relay: RelaySample) -> bool:
 
 
 def slot_appeared(relay: RelaySample, slot: str) -> bool:
-    """Return whether the connector's slot, which must exist, was created while the relay was the publisher.
+    """Return whether the connector's slot was created while the relay was the publisher.
 
-    This is so if the database still records the relay as the publisher, or records the connector only because
-    this slot was found. Returns False once `outboxctl switch` has chosen the connector.
+    Call this only if the slot exists. The result is True in two cases:
+
+    - The database still names the relay as the publisher.
+    - It names the connector, but only because a command found this slot and updated the entry.
+
+    After a deliberate `outboxctl switch` to the connector, the result is False.
     """
     stored = relay.stored
     return relay_is_stored(relay) or (stored is not None and stored.why == slot_seen(slot))

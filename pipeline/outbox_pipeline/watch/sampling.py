@@ -46,7 +46,7 @@ from outbox_pipeline.watch.verdict import Unseen
 PROOF_SECONDS = 3.0
 LONGEST_SECONDS = 10.0  # for a whole sample; a source that takes longer counts as unseen
 APPLICATION_NAME = "outboxctl watch sample"
-ANY_MAJOR = 18  # the properties that keep events safe do not depend on it
+ANY_MAJOR = 18  # any PostgreSQL version will do: the safety-related properties are the same for all
 TICKER_NAME = slots.TICKER_APPLICATION
 ANSWERED = (LoginFailed, AccessDenied, NotKafkaConnect)  # the server answered, but gave no sample
 
@@ -252,10 +252,10 @@ class Sampler:
 
     @property
     def login_seconds(self) -> float:
-        """The extra seconds that the first sample needs when Kafka authentication uses oauth_cb.
+        """The extra seconds that the first sample needs if Kafka authentication uses oauth_cb.
 
-        confluent-kafka (2.16) waits a full second for each client's first token. The sampler uses one client
-        per consumer group, one for topic or group metadata, and one for the delivery check.
+        Each Kafka client then waits a full second for its first token (confluent-kafka 2.16). The sampler has
+        one client per consumer group and two more: one reads metadata, and one searches for recent events.
         """
         definition = self._definition
         if definition is None or "oauth_cb" not in definition.kafka.client:
@@ -263,9 +263,9 @@ class Sampler:
         return len(definition.watch.groups) + 2.0
 
     def _prove(self, sample: Sample, deadline: Deadline) -> ArrivalProof | None:
-        """Search Kafka for recent outbox rows and return the latest delivery check result.
+        """Search Kafka for recent outbox rows, and return the result of this delivery check.
 
-        A search that exceeds its time limit continues in the background, and the previous result is returned.
+        If the search takes too long, it continues in the background, and the previous result is returned.
         """
         prover = self._prover
         if prover is None:

@@ -21,7 +21,7 @@ class Thresholds:
     stalled_critical: float = 300.0
     # A healthy connector confirms after each offset flush: Connect's default is every 60 s.
     stuck: float = 90.0
-    # A silent client is frozen after this, or half of wal_sender_timeout if that is longer.
+    # A silent client counts as frozen after this time, or after half of wal_sender_timeout if that is longer.
     frozen: float = 30.0
     # An idle server writes this much WAL by itself; a slot that is no further behind has caught up.
     quiet_bytes: int = 16 * MIB
@@ -44,7 +44,7 @@ class Thresholds:
     relay_unowned: float = 15.0  # workers take over free shards within 2.5 s
     relay_behind: float = 60.0
     group_stuck: float = 40.0  # how long a group may commit nothing in a partition in which records arrive
-    flapping: int = 3  # sessions of the consumer that began within ten minutes
+    flapping: int = 3  # this many reconnections to the slot within ten minutes count as a restart loop
 
 
 def thresholds_of(watch: WatchSection) -> Thresholds:

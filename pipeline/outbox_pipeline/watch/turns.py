@@ -13,10 +13,11 @@ SLOW_SECONDS: Final = 1.0  # after this, a pipeline is assumed to be blocked and
 
 
 class Turns:
-    """A context manager that admits AT_ONCE threads at a time.
+    """A context manager that lets at most AT_ONCE threads take a sample at the same time.
 
     A thread stops counting towards the limit after SLOW_SECONDS, so a hanging thread cannot block the others.
-    `slowdown` multiplies that time: it is 4 for a process that gets a quarter of a core.
+    On a slow machine, `slowdown` multiplies that time. For example, it is 4 for a process that gets a quarter
+    of a core.
     """
 
     def __init__(self, slowdown: float = 1.0) -> None:

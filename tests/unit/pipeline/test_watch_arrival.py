@@ -99,7 +99,7 @@ def test_a_topic_that_does_not_exist_is_named_as_the_cause() -> None:
 def test_what_arrives_again_is_said_while_earlier_events_are_missing() -> None:
     answer = verdict(replace(HEALTHY, proof=replace(MISSING, proven_at=NOW)))
     assert answer.severity is Severity.CRITICAL
-    assert "events written since then arrive" in answer.cause
+    assert "newer events are arriving again" in answer.cause
 
 
 def test_healthy_counts_and_says_when_it_was_proven() -> None:
@@ -129,7 +129,7 @@ def test_the_time_of_a_heartbeat_is_called_so() -> None:
         (replace(PROOF, proven_at=None, refused="may not read topic x"), "may not read topic x"),
         (replace(PROOF, unfound_types=("payment",)), "newest events of aggregate type payment are not"),
         (replace(PROOF, proven_at=None, ordered=False), "holds no event"),
-        (replace(PROOF, proven_at=None), "does not reach back"),
+        (replace(PROOF, proven_at=None), "older than the Kafka records"),
     ],
 )
 def test_without_a_proof_it_is_unproven_and_says_what_is_missing(

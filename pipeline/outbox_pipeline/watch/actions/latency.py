@@ -53,10 +53,11 @@ class LatencyProbe:
             self._in_flight, self._latest = {}, None
 
     def seconds(self, within: float) -> float | None:
-        """Return the latency of the most recently received tick in seconds, or None if unknown.
+        """Return how many seconds the latest tick took to reach Kafka, or None if that is unknown.
 
-        If delivery has stalled, returns the age of the oldest in-flight tick instead. Delivery counts as
-        stalled if no tick arrived in the last `within` seconds, or if a tick has been in flight for longer.
+        While delivery is stalled, the result is instead how long the oldest undelivered tick has been
+        waiting. Delivery is stalled if no tick arrived in the last `within` seconds, or if a tick is more
+        than `within` seconds old and has still not arrived.
         """
         now = self._clock()
         with self._lock:

@@ -61,8 +61,11 @@ def decide(state: RestartState, now: float, *, failed: bool) -> tuple[RestartSta
 def failed_task(facts: Facts) -> str | None:
     """Return the error line of a failed task that should be restarted, or None if there is no such task.
 
-    A task is not restarted if the relay is the publisher or if `outboxctl apply` did not create the
-    connector. Neither is a task that failed on an oversized message or row, since it would fail again.
+    A failed task is left alone in these cases:
+
+    - The relay publishes the outbox, so the connector is not needed.
+    - `outboxctl apply` did not create the connector.
+    - The task failed on an oversized message or row, so it would only fail again.
     """
     connect = facts.connect
     if connect is None or connect.state in (None, "STOPPED") or relayed(facts) or facts.sample.foreign:
@@ -109,8 +112,8 @@ class FailedTaskRestarts:
         self._state, due = decide(before, self._clock(), failed=trace is not None)
         if self._state.given_up and not before.given_up:
             self._announce(
-                f"connector {self._connector} failed again after {ATTEMPTS} restarts; it is not restarted "
-                f"any more until it has run for {duration(STEADY_SECONDS)}: {trace}"
+                f"connector {self._connector} failed again after {ATTEMPTS} restarts; automatic restarts "
+                f"are suspended until it has run for {duration(STEADY_SECONDS)} without failing: {trace}"
             )
         if due and trace is not None:
             attempt = self._state.attempts

@@ -34,10 +34,11 @@ def repeat(
     report: Callable[[str], None],
     runs: ScheduledRuns,
 ) -> None:
-    """Run a job every `every_seconds` until `stopped()` is true, the first time within FIRST_SECONDS.
+    """Run `job` every `every_seconds` until `stopped()` is true.
 
-    Any failure of the job is reported in one line and counted, and the job runs again when it is next due.
-    Its result is reported unless it is empty. `wait` should return early when a stop is requested.
+    The first run starts after at most FIRST_SECONDS. The job's result is passed to `report` unless it is
+    empty. A failure is reported and counted in `runs`, and the job runs again when it is next due. `wait`
+    should return early when a stop is requested.
     """
     wait(min(every_seconds, FIRST_SECONDS))
     while not stopped():

@@ -66,12 +66,14 @@ def run(
 ) -> Ticks:
     """Send a tick every `interval_seconds` until `stopped()` is true, reconnecting as needed.
 
-    `why_not` is called before every tick. If it returns a reason, the tick is skipped and the connection is
-    closed. The check is repeated after one interval or LONGEST_PAUSE_SECONDS, whichever is shorter.
+    After a database error, the tick is retried with backoff until it succeeds. The callbacks are:
 
-    `connect` must return an autocommit connection. Unreachable and psycopg.Error are retried indefinitely
-    with backoff. `report` is called for each new reason to skip, for the first of a series of failures, and
-    on recovery. `ticked` receives each tick's LSN. `sleep` should return early when a stop is requested.
+    - `connect` opens an autocommit connection.
+    - `why_not` is asked before every tick, and returns a reason to skip it or an empty string. While ticks
+      are skipped, the connection is closed and `why_not` is asked at least every LONGEST_PAUSE_SECONDS.
+    - `report` receives a log line when ticks stop, and another when they resume.
+    - `ticked` receives the LSN of each tick.
+    - `sleep` should return early when a stop is requested.
     """
     ticks = ticks or Ticks()
     conn: psycopg.Connection[Any] | None = None

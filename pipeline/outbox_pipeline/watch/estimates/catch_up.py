@@ -11,12 +11,16 @@ from collections.abc import Sequence
 
 from outbox_pipeline.watch.past.points import Point
 
-ROW_BYTES = 16 * 1024  # WAL of a row and its index entries; more than this is not explained by rows
+ROW_BYTES = 16 * 1024  # the most WAL that one row and its index entries are assumed to take
 SHARE = 10.0  # a backlog that is gone in a tenth of the time left is not a danger
 
 
 def by_positions(undelivered: int | None, drain_rate: float | None, wal_rate: float | None) -> float | None:
-    """Estimate the seconds until the consumer reaches the end of the WAL, or None if it is not gaining."""
+    """Estimate the seconds until the slot's consumer reaches the end of the WAL.
+
+    It has `undelivered` bytes left to read. It reads `drain_rate` bytes per second, while the server writes
+    `wal_rate`. Returns None unless it is known to read faster than the server writes.
+    """
     if undelivered is None or drain_rate is None:
         return None
     gain = drain_rate - (wal_rate or 0.0)
@@ -31,15 +35,16 @@ def by_rows(
     *,
     fresh: bool,
 ) -> float | None:
-    """Estimate the seconds until the backlog is cleared, by comparing row and record counts.
+    """Estimate the seconds until the connector has caught up, from row and record counts.
 
-    `rows` is the number of rows written since the slot last advanced. Returns None if the backlog
-    (`unconfirmed` bytes of WAL) is too large to consist of these rows.
+    The estimate is the number of outbox rows that are not in Kafka yet, divided by the records that arrive
+    per second (`produced_rate`). Rolled-back rows are counted too, which can only make it longer.
 
-    `fresh` means that the slot advanced recently. If no row is waiting, the result is then 0 instead of None,
-    because the connector may simply not have confirmed its latest records yet.
+    This works only if the backlog consists of outbox rows. So the result is None if the `unconfirmed` bytes
+    of WAL are too many for the `rows` that were written since the slot last advanced.
 
-    PostgreSQL's statistics include rolled-back rows, which can lengthen the estimate but never shorten it.
+    If all rows are already in Kafka, the result depends on whether the slot advanced recently (`fresh`). If
+    it did, the connector merely has yet to confirm them, and the result is 0. Otherwise it is None.
     """
     if not unconfirmed or not rows or unconfirmed > rows * ROW_BYTES:
         return None
@@ -66,9 +71,9 @@ def catch_up_seconds(positions: float | None, rows: float | None) -> float | Non
 def gone_in_time(eta: float | None, earliest: float | None, at_present_rate: float | None) -> bool:
     """Return whether the backlog will be cleared well before the slot is lost or the disk fills up.
 
-    `eta`, the time needed to clear the backlog, must be at most a tenth of the time left. The time left is
-    the longer of two forecasts, `earliest` and `at_present_rate`. If either is None, the time is unlimited.
-    Always returns False if `eta` is None.
+    `eta` is the seconds needed to clear the backlog. `earliest` and `at_present_rate` are two forecasts of
+    the seconds left, where None means unlimited. The result is True if `eta` is known and is at most a tenth
+    of the longer forecast.
     """
     if eta is None:
         return False

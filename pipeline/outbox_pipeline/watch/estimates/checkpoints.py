@@ -1,9 +1,12 @@
-"""Forecast when the next checkpoints start and end. Pure.
+"""Forecast when the next checkpoints start and end. Performs no I/O.
 
-A checkpoint starts after checkpoint_timeout, or after max_wal_size / (1 + checkpoint_completion_target) bytes
-of WAL (measured with a max_wal_size of 200 MB: 120-140 MB on PostgreSQL 13, 100-120 MB on 18). It paces its
-writes to finish within the fraction checkpoint_completion_target of both that time and that amount of WAL,
-and ends earlier if it has little to write (PostgreSQL docs, WAL configuration).
+A checkpoint starts when checkpoint_timeout has passed, or earlier if enough WAL has been written. That amount
+is max_wal_size / (1 + checkpoint_completion_target). With a max_wal_size of 200 MB, we measured 120-140 MB on
+PostgreSQL 13 and 100-120 MB on PostgreSQL 18.
+
+A checkpoint spreads out its writes. With a checkpoint_completion_target of 0.9, it aims to end when 90% of
+the timeout has passed or 90% of that amount of WAL has been written, whichever comes first. It ends earlier
+if it has little to write (PostgreSQL docs, WAL configuration).
 """
 
 from __future__ import annotations
@@ -32,10 +35,11 @@ def next_start(server: ServerSample, rate: float | None) -> float:
 def end_after(
     seconds: float, server: ServerSample, wal: WalPattern, duration: float, points: Sequence[Point] = ()
 ) -> float:
-    """Forecast the seconds until a checkpoint ends, ignoring any that end within the next `seconds`.
+    """Forecast the end of the first checkpoint that ends at least `seconds` from now.
 
-    `duration` is the normal length of a checkpoint, which heavy WAL traffic shortens. `points` are used to
-    estimate when a running checkpoint started. Without them, a constant WAL rate is assumed.
+    The result is in seconds from now. `duration` is how long a checkpoint normally takes; heavy WAL traffic
+    shortens it. The earlier samples in `points` help to estimate when a running checkpoint started. Without
+    them, the past WAL rate is assumed to have been constant.
     """
     ends = _ends(server, wal, points, duration, _distance(server))
     return next((end for end in ends if end >= seconds), seconds)
@@ -44,11 +48,13 @@ def end_after(
 def earliest_end_after(
     seconds: float, server: ServerSample, wal: WalPattern, duration: float | None, points: Sequence[Point]
 ) -> float:
-    """Return the fewest seconds until a checkpoint ends, ignoring those sure to end within `seconds`.
+    """Forecast the earliest possible end of the first checkpoint that may last until `seconds` from now.
 
-    Each upcoming checkpoint has an earliest and a latest end. With ends of 20-40 s and 90-130 s from now, the
-    result is 20 for `seconds=30` and 90 for `seconds=50`. Returns 0 if `duration`, the normal length of a
-    checkpoint, is unknown.
+    For example, suppose that one checkpoint will end in 20-40 s and the next in 90-130 s. With `seconds=30`,
+    the first may still be running by then, so the result is 20. With `seconds=50`, the first is certainly
+    over, so the result is 90.
+
+    `duration` is how long a checkpoint normally takes. If it is None, the result is 0.
     """
     if duration is None:
         return 0.0

@@ -1,17 +1,18 @@
 """Forecast the time until a slot is invalidated and until the disk is full.
 
-Both happen after a known number of bytes of WAL has been written, so the question is how fast WAL
-will be written. The rate follows patterns (quiet nights, batch jobs, full-page writes after each
-checkpoint). Each forecast has two values:
+Both happen after a known amount of WAL has been written, so the question is how fast WAL will be written. The
+rate often follows a pattern: quiet nights, batch jobs, or full-page writes after each checkpoint. Each
+forecast has two values.
 
-expected  extrapolates any repeating bursts of the last half hour, or else assumes that yesterday repeats.
-          Without either pattern, it uses the current rate or the half-hour average, whichever is higher.
-          If the current rate is far above all earlier rates, it is used instead of the pattern.
-earliest  is `expected` less a safety margin while writes follow the pattern. Otherwise it is the worst case
-          seen so far: the shortest time in which that much WAL was written in the last day or half hour.
+`expected` is the likely case. It assumes that the bursts of the last half hour repeat, or else that yesterday
+repeats. If there is no such pattern, it uses the current rate or the half-hour average, whichever is higher.
+A current rate far above all earlier rates overrides the pattern.
 
-A slot is invalidated not when `safe_wal_size` reaches zero, but at the end of the next checkpoint
-after that (measured on PostgreSQL 13 to 18), so checkpoints are forecast too.
+`earliest` is the worst case. While the writes follow the pattern, it is `expected` minus a safety margin.
+Otherwise it assumes that WAL will be written as fast as in the busiest period of the last day or half hour.
+
+A slot is not invalidated as soon as `safe_wal_size` reaches zero. That happens at the end of the next
+checkpoint (measured on PostgreSQL 13 to 18), so checkpoints are forecast too.
 """
 
 from __future__ import annotations
@@ -188,9 +189,10 @@ def earliest_seconds(rates: Rates, now: float, headroom: float) -> float | None:
 
 
 def _worst(profile: Sequence[float], headroom: float) -> float:
-    """Return the length of the shortest window in which `headroom` bytes were written.
+    """Return the fewest consecutive intervals in which `headroom` bytes of WAL were written.
 
-    `profile` holds the bytes written per interval and is treated as cyclic. The result is in intervals.
+    `profile` lists the bytes written in each interval, and is assumed to repeat. For example, with the
+    profile [1, 5, 5, 1], writing 10 bytes takes at least 2 intervals. The result can be fractional.
     """
     day = sum(profile)
     if day <= 0:
@@ -244,10 +246,9 @@ def forecasts(
 def _invalidation(rates: Rates, points: Sequence[Point], server: ServerSample, safe: int) -> SecondsLeft:
     """Forecast when the slot will be invalidated for exceeding max_slot_wal_keep_size.
 
-    This happens at the end of the first checkpoint after the limit is exceeded.
-
-    Until a checkpoint's duration has been observed, assumes that a running checkpoint may end at any moment.
-    Does not account for CHECKPOINT commands or restarts.
+    The slot exceeds the limit after `safe` more bytes of WAL, and is invalidated when the next checkpoint
+    ends. As long as it is unknown how long checkpoints take, a running one is assumed to end at any moment.
+    Manual CHECKPOINT commands and server restarts are not taken into account.
     """
     pattern, followed = _pattern(rates, server.clock, float(safe))
     duration = checkpoints.observed_duration(points, server)

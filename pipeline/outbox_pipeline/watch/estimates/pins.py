@@ -17,7 +17,7 @@ from outbox_pipeline.watch.sources.sample import Holder, PostgresSample, Slot
 from outbox_pipeline.watch.thresholds import Thresholds
 from outbox_pipeline.watch.verdict import SecondsLeft
 
-SNAPSHOT_SECONDS = 20.0  # a transaction that is open for longer is in a list of running transactions
+SNAPSHOT_SECONDS = 20.0  # after this time, PostgreSQL has logged an open transaction as running
 STANDS_SECONDS = 30.0  # restart_lsn can stall for this long, even if it usually advances more often
 FIRST_STEP_SECONDS = 90.0  # used until an advance is observed: Connect stores offsets every minute by default
 PART = 3.0  # never wait for longer than a third of the time left
@@ -47,7 +47,10 @@ def oldest_writer(postgres: PostgresSample) -> Holder | None:
 
 
 def restart_age(points: Sequence[Point], slot: Slot, retained: int, wal_rate: float | None) -> float:
-    """Return a lower bound on the age of the WAL at restart_lsn, in seconds."""
+    """Estimate how many seconds ago the WAL at the slot's restart_lsn was written.
+
+    The result is a lower bound.
+    """
     restart, now = slot.restart_lsn, points[-1].at
     if restart is None:
         return 0.0
@@ -60,12 +63,12 @@ def restart_age(points: Sequence[Point], slot: Slot, retained: int, wal_rate: fl
 
 
 def young_limit(left: SecondsLeft | None, thresholds: Thresholds) -> float:
-    """Return the age in seconds at which an open transaction is blamed for retaining WAL.
+    """Return how many seconds a transaction must have been open before it is blamed for retaining WAL.
 
-    This is usually `thresholds.pinned`. If `left` forecasts a lost slot or a full disk within
-    `thresholds.warn_left`, the age is capped at a third of the time left and at SNAPSHOT_SECONDS. PostgreSQL
-    writes a list of running transactions to the WAL about every 15 s. A transaction older than
-    SNAPSHOT_SECONDS is on such a list, and so holds back restart_lsn.
+    Normally this is `thresholds.pinned`. It is shorter if the forecast `left` says that the slot will soon be
+    lost or the disk will soon be full. It is then SNAPSHOT_SECONDS or a third of the time left, whichever is
+    less. After SNAPSHOT_SECONDS, PostgreSQL has logged the transaction as running, and from then on the
+    transaction holds back restart_lsn.
     """
     if left is None or left.earliest is None or left.earliest >= thresholds.warn_left:
         return thresholds.pinned
@@ -81,11 +84,12 @@ def pin_of(
     ends: Sequence[SecondsLeft],
     thresholds: Thresholds,
 ) -> Pin | None:
-    """Find the transaction that has held back a slot's restart_lsn for long enough to be reported.
+    """Find the open transaction that keeps a slot's restart_lsn from advancing.
 
-    `ends` forecasts when the slot is invalidated or the disk is full. If either is near, a younger
-    transaction is reported. `retained` (bytes of WAL) and `wal_rate` (bytes per second) help to estimate how
-    long restart_lsn has been held back.
+    Returns None unless the transaction has done so for long enough to be reported. That waiting time is
+    shorter if the forecasts in `ends` say that the slot will soon be lost or the disk will soon be full.
+    `retained` (bytes of WAL) and `wal_rate` (bytes per second) help to estimate how long restart_lsn has been
+    held back.
     """
     writer = oldest_writer(postgres)
     if writer is None or slot.lost:
@@ -107,11 +111,12 @@ def usual_step(points: Sequence[Point]) -> float | None:
 
 
 def standing_limit(points: Sequence[Point], standing: float, left: SecondsLeft | None) -> float:
-    """Return how many seconds an active slot's restart_lsn can stall before the stall is reported.
+    """Return how many seconds an active slot's restart_lsn may stall before this is reported.
 
-    The limit is normally longer than the usual pause between advances. It shrinks if `left` forecasts that
-    the slot will soon be invalidated or the disk will be full. It is at most half the sum of the stall so far
-    (`standing`) and the time left: after a stall of 10 s with 30 s left, at most 20 s.
+    Normally the limit is somewhat longer than the usual pause between two advances. It is shorter if the
+    forecast `left` says that the slot will soon be lost or the disk will soon be full. The stall is then
+    reported no later than halfway between its start and that moment. `standing` is how many seconds it has
+    lasted so far.
     """
     step, earliest = usual_step(points), left.earliest if left else None
     least = FIRST_STEP_SECONDS if step is None else STANDS_SECONDS
@@ -143,11 +148,14 @@ def left_of(
     standing: float,
     thresholds: Thresholds,
 ) -> SecondsLeft | None:
-    """Return the most urgent forecast in `ends` if the slot is accumulating WAL, otherwise None.
+    """Return the time left until the slot is lost or the disk is full, if the slot is accumulating WAL.
 
-    `ends` forecasts when the slot is invalidated or the disk is full. A slot accumulates WAL if it is
-    inactive or an open transaction (`pin`) holds it back. It also does if it keeps a significant amount
-    (`retained` bytes) and its restart_lsn has not advanced for unusually long (`standing` seconds).
+    The result is the most urgent of the forecasts in `ends`, or None if no WAL is accumulating. A slot
+    accumulates WAL in any of these cases:
+
+    - It is inactive.
+    - An open transaction (`pin`) holds it back.
+    - It keeps a lot of WAL (`retained` bytes) and has not advanced for unusually long (`standing` seconds).
     """
     end = nearest(ends)
     if slot is None or end is None:

@@ -69,7 +69,10 @@ def interpolated(xs: Sequence[float], ys: Sequence[float], x: float) -> float:
 
 @lru_cache(maxsize=1)  # `outboxctl slots` repeats the same call for every slot
 def period_of(steps: tuple[float, ...]) -> int | None:
-    """Return the period of a series in steps; None unless the series contains at least two cycles."""
+    """Return after how many steps the series `steps` repeats itself.
+
+    Returns None unless the series contains at least two full cycles.
+    """
     smooth = [before + after for before, after in pairwise(steps)]  # a burst may be split between two steps
     mean = sum(smooth) / max(1, len(smooth))
     swings = [value - mean for value in smooth]

@@ -1,5 +1,5 @@
-# Alert rules for the metrics of `outboxctl watch --serve`, pipeline $pipeline. Each has a runbook of its
-# name (outboxctl runbook) and a unit test. The verdict names the cause, so there is one alert per cause.
+# Alert rules for the metrics of `outboxctl watch --serve`, pipeline $pipeline. Each alert has a unit test
+# and a runbook (outboxctl runbook ALERT). The verdict names the cause, so there is one alert per cause.
 groups:
   - name: outbox-$pipeline
     rules:
@@ -21,7 +21,7 @@ groups:
         expr: max by (pipeline, shard) (outbox_finding{pipeline="$pipeline", key="rescue_window"}) == 2
         labels: {severity: critical}
         annotations:
-          summary: "the slot of pipeline {{ $$labels.pipeline }} is lost at the next checkpoint and can be saved until then"
+          summary: "the slot of pipeline {{ $$labels.pipeline }} will be lost at the next checkpoint; it can still be saved until then"
           runbook: outboxctl runbook OutboxRescueWindow
 
       - alert: OutboxEndIsNear
@@ -60,7 +60,7 @@ groups:
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: "the connector of pipeline {{ $$labels.pipeline }} stops at every start at a message or row that is too large; outboxctl recover gets past it"
+          summary: "the connector of pipeline {{ $$labels.pipeline }} keeps failing because a message or row is too large; run outboxctl recover to get past it"
           runbook: outboxctl runbook OutboxMessageTooLarge
 
       - alert: OutboxConnectorLeftStopped
@@ -68,7 +68,7 @@ groups:
         for: 1h
         labels: {severity: warning}
         annotations:
-          summary: "{{ $$labels.key }} in pipeline {{ $$labels.pipeline }} for an hour: resume it if it was forgotten"
+          summary: "{{ $$labels.key }}: the connector of pipeline {{ $$labels.pipeline }} has been paused or stopped for an hour; resume it unless that is intended"
           runbook: outboxctl runbook OutboxConnectorLeftStopped
 
       - alert: OutboxShardsDiffer
@@ -76,7 +76,7 @@ groups:
         for: 5m
         labels: {severity: critical}
         annotations:
-          summary: "{{ $$labels.key }}: the live shards of pipeline {{ $$labels.pipeline }} are not those that are watched"
+          summary: "{{ $$labels.key }}: the live shards of pipeline {{ $$labels.pipeline }} differ from the shards in its definition"
           runbook: outboxctl runbook OutboxShardsDiffer
 
       - alert: OutboxPinned
@@ -92,7 +92,7 @@ groups:
         for: 30m
         labels: {severity: warning}
         annotations:
-          summary: "nothing keeps the slot of the quiet pipeline {{ $$labels.pipeline }} moving"
+          summary: "pipeline {{ $$labels.pipeline }} is idle and no ticks advance its slot, so WAL piles up"
           runbook: outboxctl runbook OutboxHeartbeatMissing
 
       - alert: OutboxGroupBehind
@@ -124,7 +124,7 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "events of pipeline {{ $$labels.pipeline }} could not be published and are in no topic until a person decides"
+          summary: "events of pipeline {{ $$labels.pipeline }} could not be published; requeue or discard these dead letters"
           runbook: outboxctl runbook OutboxRelayDeadLetters
 
       - alert: OutboxRelayUnhealthy
@@ -132,7 +132,7 @@ groups:
         for: 5m
         labels: {severity: critical}
         annotations:
-          summary: "a relay of pipeline {{ $$labels.pipeline }} lacks a worker, its database, or hangs"
+          summary: "a relay of pipeline {{ $$labels.pipeline }} is missing a worker, cannot reach its database, or hangs"
           runbook: outboxctl runbook OutboxRelayUnhealthy
 
       - alert: OutboxHousekeeping
@@ -147,7 +147,7 @@ groups:
         expr: max by (pipeline) (outbox_watch_failed_tidies_in_a_row{pipeline="$pipeline"}) >= 2
         labels: {severity: warning}
         annotations:
-          summary: "the watch of pipeline {{ $$labels.pipeline }} cannot run the maintenance of the outbox, which grows; its log says why"
+          summary: "the watch of pipeline {{ $$labels.pipeline }} fails to run outbox maintenance, so the outbox keeps growing; the watch's log says why"
           runbook: outboxctl runbook OutboxNotTidied
 
       - alert: OutboxSlow
@@ -163,7 +163,7 @@ groups:
         for: 10m
         labels: {severity: critical}
         annotations:
-          summary: "consumer {{ $$labels.consumer }} does not get past an event: {{ $$value }} records wait behind it"
+          summary: "consumer {{ $$labels.consumer }} is stuck on an event: {{ $$value }} records wait behind it"
           runbook: outboxctl runbook OutboxConsumerBlocked
 
       - alert: OutboxConsumerUnhealthy
@@ -171,14 +171,14 @@ groups:
         for: 5m
         labels: {severity: critical}
         annotations:
-          summary: "a process of consumer {{ $$labels.consumer }} does not poll, or has no database"
+          summary: "a process of consumer {{ $$labels.consumer }} has stopped polling or cannot reach its database"
           runbook: outboxctl runbook OutboxConsumerUnhealthy
 
       - alert: OutboxConsumerDeadLetters
         expr: sum by (consumer) (increase(outbox_consumer_events_total{outcome="dead_letters"}[15m])) > 0
         labels: {severity: warning}
         annotations:
-          summary: "consumer {{ $$labels.consumer }} has put events among the dead letters: a person must decide"
+          summary: "consumer {{ $$labels.consumer }} has new dead letters: someone must decide what to do with them"
           runbook: outboxctl runbook OutboxConsumerDeadLetters
 
       - alert: OutboxConsumerParked
@@ -186,7 +186,7 @@ groups:
         for: 30m
         labels: {severity: warning}
         annotations:
-          summary: "consumer {{ $$labels.consumer }} goes on parking events: their aggregates wait"
+          summary: "consumer {{ $$labels.consumer }} keeps parking events, because earlier events of the same aggregates failed"
           runbook: outboxctl runbook OutboxConsumerParked
 
       - alert: OutboxConsumerFailing
@@ -201,7 +201,7 @@ groups:
         expr: sum by (consumer) (increase(outbox_durable_jobs_total{outcome="dead"}[15m])) > 0
         labels: {severity: warning}
         annotations:
-          summary: "jobs of durable inbox {{ $$labels.consumer }} are dead: a person must decide"
+          summary: "jobs of durable inbox {{ $$labels.consumer }} have failed permanently: someone must decide what to do with them"
           runbook: outboxctl runbook OutboxJobsDead
 
       - alert: OutboxWatchBlind
@@ -209,7 +209,7 @@ groups:
         for: 15m
         labels: {severity: warning}
         annotations:
-          summary: "the watch of pipeline {{ $$labels.pipeline }} has not seen {{ $$labels.source }} for 15 minutes"
+          summary: "the watch of pipeline {{ $$labels.pipeline }} has been unable to query {{ $$labels.source }} for 15 minutes"
           runbook: outboxctl runbook OutboxWatchBlind
 
       - alert: OutboxWatchGone

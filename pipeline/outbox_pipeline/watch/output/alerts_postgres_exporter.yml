@@ -1,5 +1,6 @@
-# Alert rules for people who run postgres_exporter 0.20 or later and not `outboxctl watch`, slot $slot.
-# They see less: not why, and a time left from the last hour alone. Older exporters say pg_replication_slot_*.
+# Alert rules for slot $slot, if you run postgres_exporter 0.20 or later instead of `outboxctl watch`.
+# These alerts cannot name a cause, and they estimate the time left from the last hour only.
+# Older versions of postgres_exporter call the metrics pg_replication_slot_*.
 groups:
   - name: outbox-slot-$slot
     rules:
@@ -22,7 +23,7 @@ groups:
         expr: (pg_replication_slots_safe_wal_size_bytes{slot_name="$slot"} <= 0) and on (instance, slot_name) (pg_replication_slots_wal_status{wal_status="unreserved"} == 1)
         labels: {severity: critical}
         annotations:
-          summary: "slot {{ $$labels.slot_name }} is lost at the next checkpoint and can be saved until then"
+          summary: "slot {{ $$labels.slot_name }} will be lost at the next checkpoint; it can still be saved until then"
           runbook: outboxctl runbook OutboxSlotRescueWindow
 
       - alert: OutboxSlotDiesSoon
@@ -30,7 +31,7 @@ groups:
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "slot {{ $$labels.slot_name }} passes max_slot_wal_keep_size in {{ $$value | humanizeDuration }}"
+          summary: "slot {{ $$labels.slot_name }} will exceed max_slot_wal_keep_size in {{ $$value | humanizeDuration }}"
           runbook: outboxctl runbook OutboxSlotDiesSoon
 
       - alert: OutboxSlotUnused
@@ -46,5 +47,5 @@ groups:
         for: 1h
         labels: {severity: warning}
         annotations:
-          summary: "max_slot_wal_keep_size is -1 on {{ $$labels.instance }}: a slot that stands still fills the disk"
+          summary: "max_slot_wal_keep_size is -1 on {{ $$labels.instance }}: a slot that stops advancing will fill the disk"
           runbook: outboxctl runbook OutboxSlotUnbounded

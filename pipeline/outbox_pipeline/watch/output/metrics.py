@@ -112,7 +112,11 @@ def _watch(counts: WatchCounts) -> Iterator[Metric]:
         ("ticks", "Ticks written to the WAL.", counts.ticks),
         ("failed_ticks", "Failed attempts to send a tick.", counts.failed_ticks),
         ("restarts", "Failed tasks restarted by --restart-failed.", counts.restarts),
-        ("refused_restarts", "Restarts that the restart guard refused.", counts.refused_restarts),
+        (
+            "refused_restarts",
+            "Restarts that were skipped because the safety check failed.",
+            counts.refused_restarts,
+        ),
         ("tidies", "Successful maintenance runs of the outbox.", counts.maintenance_runs),
         ("failed_tidies", "Failed maintenance runs of the outbox; see the log.", counts.maintenance_failures),
     ):
@@ -245,8 +249,8 @@ def _outbox(facts: Facts) -> Iterator[Metric]:
         ("outbox_table_bytes", "Size of the outbox table.", outbox.bytes),
         (
             "outbox_oldest_event_seconds",
-            "Maximum age of the oldest event that is not on Kafka, according to slot and stored offset; "
-            "with the relay, the age of its oldest row by occurred_at. 0: none.",
+            "Age of the oldest event that is not in Kafka yet; 0 if there is none. With the connector, this "
+            "is an upper bound. With the relay, it is measured from occurred_at.",
             oldest_event_seconds(facts),
         ),
     )

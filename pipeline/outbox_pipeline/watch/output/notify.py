@@ -28,7 +28,7 @@ WEBHOOK_SECONDS = 10.0
 
 @dataclass(frozen=True, slots=True)
 class NotificationState:
-    """The last notification, and the verdict that may be reported next."""
+    """The verdict that was last sent in a notification, and the verdict that was seen most recently."""
 
     notified: VerdictKey | None = None
     severity: Severity = Severity.OK
@@ -49,13 +49,13 @@ class Notice:
 def decide(
     state: NotificationState, at: float, verdict: Verdict, *, repeat_seconds: float = REPEAT_SECONDS
 ) -> tuple[NotificationState, Notice | None]:
-    """Return the updated state and the notification to send, which is None if none is due.
+    """Decide whether a verdict calls for a notification. Return the new state, and the notification or None.
 
     Call this function with every verdict. It has no side effects.
 
-    A verdict is reported once it has lasted SETTLE_SECONDS, and no sooner than STORM_SECONDS after the last
-    notification. A critical verdict skips both waits if it is worse than the last one reported, or if little
-    time is left.
+    A new verdict is normally reported once it has lasted SETTLE_SECONDS. Notifications are also kept
+    STORM_SECONDS apart. A critical verdict is reported at once if the last one reported was less severe, or
+    if events may soon be lost.
 
     Changes between verdicts of severity ok (healthy, idle, catching up) are not reported.
     """
@@ -79,10 +79,10 @@ def decide(
 
 
 def _cannot_wait(verdict: Verdict, quiet_seconds: float) -> bool:
-    """Return whether a verdict is too urgent to delay its notification any longer.
+    """Return whether events may be lost so soon that the notification must be sent now.
 
-    It is too urgent once `quiet_seconds`, the time since the last notification, reaches a tenth of the time
-    left until events may be lost.
+    Notifications are held back for at most a tenth of the time left. With 100 s left, for example, this is
+    true once the previous notification is 10 s old. `quiet_seconds` is the age of that notification.
     """
     left = verdict.seconds_left.earliest if verdict.seconds_left else None
     return left is not None and quiet_seconds >= left * NOTICE_SHARE

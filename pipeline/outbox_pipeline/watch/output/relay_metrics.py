@@ -31,8 +31,8 @@ def collected(facts: Facts) -> Iterator[Metric]:
             ("dead_letter_rows", "Rows that could not be published, 10000 at most.", relay.dead_letters),
             (
                 "oldest_unpublished_seconds",
-                "Age of the oldest row that the relay has not published, by occurred_at and the server's "
-                "clock; 0: none.",
+                "Age of the oldest row that the relay has not published; 0 if there is none. Measured from "
+                "occurred_at on the database server's clock.",
                 waits if relayed(facts) else None,
             ),
         )

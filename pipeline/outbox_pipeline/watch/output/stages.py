@@ -65,7 +65,10 @@ def tree(facts: Facts) -> list[Stage]:
 
 
 def judged(answer: Assessment) -> list[Stage]:
-    """List the stages in tree order, raising each stage's severity to that of its worst finding."""
+    """List the pipeline's stages in tree order, each with the severity of the worst finding about it.
+
+    A stage keeps its own severity if that is higher.
+    """
     verdict = answer.verdict
     findings = [(verdict.key.value, verdict.severity), *((f.code, f.severity) for f in verdict.findings)]
 

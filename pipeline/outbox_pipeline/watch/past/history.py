@@ -96,7 +96,7 @@ def _buckets_with(history: History, point: Point) -> tuple[Bucket, ...]:
 
 
 def _shares(start: float, end: float) -> list[tuple[int, float]]:
-    """Split a time span at the bucket boundaries into pairs of bucket number and seconds."""
+    """Split a time span into five-minute buckets, and return (bucket number, seconds in it) for each."""
     cuts = []
     number = int(start // BUCKET_SECONDS)
     while start < end:
@@ -108,10 +108,11 @@ def _shares(start: float, end: float) -> list[tuple[int, float]]:
 
 
 def comparable(past: Sequence[Point], present: Point) -> tuple[tuple[Point, ...], tuple[str, ...]]:
-    """Return the points since the last discontinuity, and notes describing it and any server restarts.
+    """Return the points that can be compared with `present`, and notes for the user.
 
-    A discontinuity is an event such as a failover, a restore or a new slot. Earlier points would give
-    negative rates and wrong durations. Points without PostgreSQL data are kept as a record of the outage.
+    Points from before a failover, a restore or a new slot are left out, because they would give negative
+    rates and wrong durations. The notes mention that event, and any server restarts since then. Points taken
+    while PostgreSQL was unreachable are kept, as a record of the outage.
     """
     kept = [present]
     notes = []

@@ -33,12 +33,12 @@ class Point:
     redo: int | None = None
     confirmed: int | None = None
     restart: int | None = None
-    other_restart: int | None = None  # the oldest of the slots that are not ours
+    other_restart: int | None = None  # the oldest restart_lsn among the slots that are not ours
     pid: int | None = None
     spill_bytes: int | None = None
     total_txns: int | None = None
     reply_at: float | None = None
-    reply_age: float | None = None  # the difference between two clocks, the server's and the client's
+    reply_age: float | None = None  # the server's clock minus `reply_at`, so it includes clock skew
     inserted: int | None = None
     publication: int | None = None  # its oid
     offset: int | None = None

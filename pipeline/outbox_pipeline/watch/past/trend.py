@@ -23,9 +23,10 @@ HOURS = TrendPeriod(6 * 3600, 120)
 
 @dataclass(frozen=True, slots=True)
 class TrendPoint:
-    """The peak values and final counter values of the interval that ends at time `at`.
+    """One point of the charts, which summarizes the interval that ends at time `at`.
 
-    A value is None if it was not observed.
+    `retained` and `lags` are the peaks within the interval. `inserted` and `produced` are the counter values
+    at its end. A value is None if it was not observed.
     """
 
     at: float

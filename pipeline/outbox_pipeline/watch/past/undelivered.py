@@ -1,12 +1,12 @@
-"""Compute the age of the oldest event that is not on Kafka, from the samples of the watch. Pure.
+"""Compute the age of the oldest event that is not in Kafka yet, from the watch's samples. Performs no I/O.
 
-Each sample is kept as a `Point` with its time, the end of the WAL and the outbox's insert count. Two times
-are derived from the points:
+Each sample is kept as a `Point`, which holds its time, the end of the WAL and the outbox's insert count. Two
+times are derived from the points:
 
-- `delivered_at`: the time of the newest point whose WAL position the connector has reached. The connector
-  delivers in WAL order, so everything written before this time is in Kafka.
-- `waiting_from`: the last time at which the insert count was still the same as at `delivered_at`. No
-  undelivered row was written before this time.
+- `delivered_at`: everything written before this time is in Kafka. It is the time of the newest point whose
+  WAL position the connector has reached. This works because the connector delivers in WAL order.
+- `waiting_from`: the oldest undelivered row was written after this time. It is the time of the last point
+  that has the same insert count as the point at `delivered_at`.
 
 Both times are copied to each new point, because an outage can last longer than points are kept.
 """
@@ -24,13 +24,13 @@ QUIET_SECONDS = 5.0
 
 
 def carried(points: Sequence[Point]) -> Point:
-    """Return the newest of `points`, with fields added that say how far delivery has come.
+    """Return the newest of `points`, with the fields filled in that say how far delivery has come.
 
-    The `delivered_*` fields hold the time and counters of the latest earlier sample whose WAL the connector
-    has delivered. `waiting_from` is the last sample time before further rows were inserted.
+    Everything written before `delivered_at` is in Kafka. `delivered_inserted` and `delivered_produced` are
+    the row and record counts at that time. The oldest undelivered row was written after `waiting_from`. These
+    fields stay None until the connector has delivered all WAL written before the first point.
 
-    `points` must be ordered oldest first, with no discontinuity such as a failover. If the slot already had a
-    backlog at the first point, the fields stay None until that backlog has been delivered.
+    `points` must be ordered oldest first, and must not span a failover or a similar break.
     """
     *past, present = points
     if present.wal is None:
@@ -92,10 +92,10 @@ def oldest_seconds(points: Sequence[Point]) -> float | None:
 
 
 def _all_arrived(points: Sequence[Point]) -> bool:
-    """Return whether Kafka's record count has caught up with the insert count and both are stable.
+    """Return whether the row and record counts show that every inserted row has reached Kafka.
 
-    The confirmed position cannot show that everything was delivered. After the last event, the connector does
-    not confirm the end of the WAL until the next tick.
+    Kafka's record count must have caught up with the insert count, and both must have stopped changing. The
+    slot's position cannot answer this question, because after the last event it lags until the next tick.
     """
     present = points[-1]
     inserted, produced = present.inserted, present.produced

@@ -43,17 +43,18 @@ class _Read:
 
     @property
     def gaps(self) -> bool:
-        """Whether some offsets read had no record, due to compaction, retention or transaction markers."""
+        """Whether the offsets read have holes, left by compaction, retention or transaction markers."""
         return self.next - self.start > self.records
 
 
 class ArrivalReader:
-    """Searches Kafka for selected outbox rows ("probes"), reading only the relevant partitions.
+    """Searches Kafka for the records of selected outbox rows, which are called probes.
 
-    It never joins a group, commits offsets or fetches between searches. Each search is limited by SECONDS,
-    RECORDS and BYTES, and the next search resumes from there. Not thread-safe.
+    It reads only the relevant partitions, and only during a search. It never joins a group or commits
+    offsets. A search stops at the limits SECONDS, RECORDS and BYTES, and the next one resumes from there. Not
+    thread-safe.
 
-    A search took 10 to 50 ms with eight probes, 1,000 events/s and a search every 2 s on two busy cores.
+    Measured cost: 10 to 50 ms per search (eight probes, 1,000 events/s, a search every 2 s, two busy cores).
     """
 
     def __init__(
@@ -189,9 +190,13 @@ def _partitions(
 ) -> dict[bytes, tuple[int, ...]]:
     """Map the id of each outbox row in `probes` to the partitions in which to search for its record.
 
-    Normally this is the one partition that its key maps to. All partitions are searched if that one cannot be
-    computed (`plain_keys` is false), or if the record was not found there. The latter case uses `fresh`, the
-    partition counts just fetched for each topic. A topic that does not exist has no partitions.
+    Normally only the partition that the row's key maps to is searched. All partitions are searched if:
+
+    - `plain_keys` is false, so that the partition cannot be computed from the key; or
+    - an earlier search did not find the record. The topic's partition count then comes from `fresh`, which
+      was just fetched from Kafka.
+
+    A topic that does not exist has no partitions.
     """
     counts: dict[str, int] = {}
     for topic, _ in ends:
@@ -205,10 +210,10 @@ def _partitions(
 
 
 def _removed(probe: Probe, parts: Sequence[int], ends: Offsets, starts: Offsets) -> bool:
-    """Return whether retention or topic deletion removed records not yet searched for an outbox row.
+    """Return whether the record of the outbox row `probe` may have been deleted before it could be found.
 
-    `probe` is the row, and `parts` are the partitions to check. Returns False if the row has already been
-    declared missing.
+    This is so if retention or a topic deletion has removed the offset at which the search would resume, in
+    any of the partitions `parts`. Always returns False for a row that has already been declared missing.
     """
     return not probe.concluded and any(_begins_behind(probe, number, ends, starts) for number in parts)
 
@@ -232,9 +237,9 @@ def _reads(
 ) -> dict[Partition, _Read]:
     """Plan which partitions to read for the outbox rows in `probes`, and from which offsets.
 
-    `parts` maps each row's id to its partitions. A partition without new records is normally skipped. If it
-    is read, all rows expected in it are looked for, because their records may have arrived since the end
-    offsets (`ends`) were fetched.
+    `parts` maps each row's id to the partitions that may hold its record. A partition is normally read only
+    if its end offset in `ends` shows new records for at least one row. It is then searched for the other rows
+    too, because their records may have arrived since `ends` was fetched.
     """
     found: dict[Partition, _Read] = {}
     needed: set[Partition] = set()

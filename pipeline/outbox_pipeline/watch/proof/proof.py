@@ -1,23 +1,26 @@
 """Choose outbox rows to look up in Kafka, and decide whether they were delivered. Performs no I/O.
 
-Each sample picks a few rows that have just become visible, with a WAL position after their commits. Once the
-slot and the stored offset have passed that position, Kafka has acknowledged every record of these rows to
-Kafka Connect (`lsn.flush.mode=connector`), so the records are in the topics, whatever was retried. The search
-starts at the offsets that the topics had before anybody could see the rows. A row that is found proves that
-events arrive. A row that was acknowledged but is not found is missing.
+Each sample picks a few rows that have just become visible, and notes a WAL position after their commits. The
+search for their records starts at the end offsets that the topics had before the rows were visible. A row
+that is found proves that events arrive.
 
-A row counts as missing only if that is certain. Nothing is concluded from rows
+Once the slot and the stored offset have passed the noted WAL position, Kafka has acknowledged the records
+(`lsn.flush.mode=connector` guarantees this, even after retries). A row that is still not found is missing.
 
-- of transactions that rolled back or have not ended: no snapshot sees them;
-- that were visible before the offsets were noted (first sample, or a subtransaction that was open then);
-- whose records may have been removed by retention, compaction or the deletion of the topic: the partition now
-  begins after the noted offset, ends before it, or has gaps and a later record with the same key;
-- from before a failover, a restore, a restart (an asynchronous commit may be lost) or a new slot;
-- of a connector that `apply` did not create, whose records may carry their ids elsewhere.
+A row is declared missing only if that is certain. The following rows are therefore never declared missing:
 
-If ids are UUIDv7, the primary key gives the newest rows. Otherwise it gives the rows with the largest ids,
-which are rarely new. In that case only row and record counts can be compared (`rules.arrival`). The same
-applies if rows cannot be read or are deleted immediately.
+- Rows of open or rolled-back transactions. The watch cannot see them.
+- Rows that were already visible when the end offsets were noted. This affects the first sample, and
+  subtransactions that were open at that moment.
+- Rows whose records may have been removed by retention, compaction or a topic deletion. One sign is that the
+  starting offset is now outside the partition. Another is a hole in the offsets together with a later record
+  that has the same key.
+- Rows from before a failover, a restore, a new slot or a restart. A restart can lose an asynchronous commit.
+- Rows of a connector that `outboxctl apply` did not create. Its records may carry their ids elsewhere.
+
+The newest rows are found through the primary key, which works if the ids are UUIDv7. With random ids, the
+rows with the largest ids are rarely new, so only row and record counts can be compared (`rules.arrival`). The
+same applies if rows cannot be read or are deleted immediately.
 """
 
 from __future__ import annotations
@@ -112,11 +115,11 @@ def watch_for(
     topic_of: Callable[[str], str],
     exact: bool,
 ) -> ProofState:
-    """Choose a few newly visible outbox rows to search for in Kafka, and return the state with them added.
+    """Choose a few newly visible outbox rows to search for in Kafka, and add them to the returned state.
 
-    Rows that can no longer be checked after a failover, a restart, a dropped slot or a deleted topic are
-    removed. `topic_of` maps an aggregate type to its topic. If `exact` is False, finding a new row still
-    proves delivery, but a row that is not found is never reported as missing.
+    Rows chosen earlier are dropped if they can no longer be checked, for example after a failover or a topic
+    deletion. `topic_of` maps an aggregate type to its topic. If `exact` is False, the new rows can prove that
+    events arrive, but they are never reported as missing.
     """
     state = _of_these_topics(_of_this_history(state, postgres, slot), kafka.ends)
     recent = postgres.recent
@@ -184,8 +187,9 @@ def _fresh(
 ) -> list[Probe]:
     """Choose a few outbox rows that became visible since the previous sample, to search for in Kafka.
 
-    If there is no previous sample, the newest rows are used. A chosen row can later be declared missing only
-    if `exact` is true and Kafka's end offsets were noted before the row became visible.
+    In the first sample, the newest rows are chosen instead. A row can later be declared missing only if
+    Kafka's end offsets were noted before it became visible. Passing `exact=False` rules that out for all
+    rows.
     """
     room = min(PROBES, PENDING - len(state.pending))
     waited = state.probed_at is None or at - state.probed_at >= PROBE_SECONDS
@@ -239,10 +243,10 @@ def wanted(state: ProofState) -> tuple[Probe, ...]:
 
 
 def conclude(state: ProofState, searched: Searched, confirmed: int | None, at: float) -> ProofState:
-    """Update the state with the result of a search.
+    """Return the state updated with a search result: each outbox row is found, still awaited, or missing.
 
-    `confirmed` is the WAL position up to which Kafka had acknowledged all records before the search began, or
-    None if unknown.
+    A row can be declared missing only if it was committed before `confirmed`. That is the WAL position up to
+    which Kafka had acknowledged all records when the search began, or None if it is unknown.
     """
     pending, missing, found = [], [], 0
     found_types, unfound_types = set(state.found_types), set(state.unfound_types)
@@ -279,20 +283,23 @@ def conclude(state: ProofState, searched: Searched, confirmed: int | None, at: f
 
 
 def _oldest_and_newest(missing: Sequence[Probe]) -> tuple[Probe, ...]:
-    """Limit the missing rows to KEPT_MISSING, keeping the oldest and the newest.
+    """Shorten the list of rows missing from Kafka to KEPT_MISSING, keeping the oldest and the newest.
 
-    Both ends are needed because a recovery that is still running has published only the oldest rows.
+    A recovery republishes the oldest rows first. Without the newest rows, it would look complete too early.
     """
     half = KEPT_MISSING // 2
     return (*missing[:half], *missing[half:][-half:])
 
 
 def earlier_places(before: ProofState, after: ProofState) -> list[Probe]:
-    """Prepare a second search, in older records, for rows that are missing in `after` but not in `before`.
+    """Prepare a second search, in older Kafka records, for outbox rows that were just declared missing.
 
-    It begins up to TAIL offsets before the first search did, because a record can be in Kafka before its row
-    is visible. PostgreSQL sends a transaction to a slot as soon as its commit is flushed, but the rows stay
-    invisible while the commit waits for a synchronous standby (measured on PostgreSQL 18).
+    These are the rows that are missing in the state `after` but not in `before`. The second search starts up
+    to TAIL offsets earlier than the first.
+
+    It is needed because a record can reach Kafka before its row is visible. This happens while a commit waits
+    for a synchronous standby: the slot has already received the transaction, but other sessions cannot see it
+    yet (measured on PostgreSQL 18).
     """
     known = {probe.id for probe in before.missing}
     return [

@@ -26,7 +26,7 @@ from outbox_pipeline.watch.sources.sample import (
     Slot,
 )
 
-ANY_MAJOR = 14  # the names of headers are the same on every server
+ANY_MAJOR = 14  # any PostgreSQL version will do: the header names are the same for all
 
 
 class Prover:
@@ -79,11 +79,11 @@ class Prover:
     def _searched(
         self, state: ProofState, sample: Sample, kafka: KafkaSample, settled: int | None
     ) -> ProofState:
-        """Search Kafka for the pending and missing rows, and return the updated state.
+        """Search Kafka for the outbox rows that have not been found yet, and return the updated state.
 
-        `settled` is the WAL position up to which Kafka has acknowledged every record. Only a row committed
-        before it can be declared missing. Before that happens, older records are searched too, because a
-        record can be in Kafka before its row becomes visible.
+        Only a row committed before `settled` can be declared missing. That is the WAL position up to which
+        Kafka has acknowledged every record. Such a row is first searched for in older records too, because a
+        record can reach Kafka before its row becomes visible.
         """
         search = partial(self._reader.search, ends=kafka.ends, starts=kafka.starts, names=self._names(sample))
         searched = search(proof.wanted(state))
@@ -115,9 +115,10 @@ class Prover:
 def _settled(sample: Sample, slot: Slot | None) -> int | None:
     """Return the WAL position up to which Kafka has acknowledged every record, or None if unknown.
 
-    This is the lower of the stored offset and the slot's confirmed position. Connect stores an offset only
-    after all earlier records are acknowledged. Debezium confirms the most recently acknowledged record, even
-    if an earlier one is still in flight (see the source of Connect 4.3 and Debezium 3.7).
+    This is the lower of Connect's stored offset and the slot's confirmed position. The slot alone is not
+    enough, because Debezium confirms an acknowledged record even while an earlier one is still in flight.
+    Connect, in contrast, stores an offset only after all earlier records are acknowledged (see the source of
+    Connect 4.3 and Debezium 3.7).
     """
     if slot is None or slot.confirmed_lsn is None or not isinstance(sample.connect, ConnectSample):
         return None

@@ -12,7 +12,7 @@ from outbox_pipeline.watch.sources.sample import ArrivalProof
 from outbox_pipeline.watch.verdict import VerdictKey
 
 DRIFT_SHOWN = 3
-FRESH_SECONDS = 30.0  # the last proof may be this old while events are written
+FRESH_SECONDS = 30.0  # while events are written, one must have been found in Kafka within this time
 OVERDUE_SECONDS = 20.0  # an event that is not found for this long makes the verdict `unproven`
 DELIVERY_SECONDS = 10.0  # rows written more recently than this are not compared by count
 
@@ -59,7 +59,7 @@ def _visible_cause(facts: Facts, proof: ArrivalProof) -> str:
 def _again(proof: ArrivalProof) -> str:
     until = proof.missing_until
     arrives = proof.proven_at is not None and until is not None and proof.proven_at > until
-    return "; events written since then arrive" if arrives else ""
+    return "; newer events are arriving again" if arrives else ""
 
 
 def _bring_back(facts: Facts, proof: ArrivalProof) -> str:
@@ -93,11 +93,13 @@ def configuration_drift(facts: Facts) -> Finding | None:
 
 
 def restore(facts: Facts, *, lost: bool) -> str:
-    """Return the commands that restore the connector's configuration.
+    """Return the commands that restore the connector's configuration, for the user to run.
 
-    If `lost` is true, they also republish the lost events. The first command is normally `outboxctl apply`.
-    But `apply` does not change a connector that looks like someone else's, for example because it reads from
-    a different source. In that case the command is `outboxctl connectors register --force`.
+    Normally this is `outboxctl apply`. However, `apply` refuses to change a connector that looks like someone
+    else's, such as one that reads from another source. For such a connector, the command is `outboxctl
+    connectors register --force`.
+
+    If events were lost (`lost`), `outboxctl recover` is added to republish them.
     """
     name = facts.names.connector
     guarded = facts.sample.drift_guarded
@@ -109,9 +111,9 @@ def restore(facts: Facts, *, lost: bool) -> str:
 class Balance:
     """The number of outbox rows inserted and Kafka records produced during the same period.
 
-    Both numbers are approximate, so the lookup by event id takes precedence. `rows` includes rolled-back
-    inserts and may omit the last second. `records` includes duplicates and other producers' transaction
-    markers.
+    Both numbers are approximate. `rows` includes rolled-back inserts and may omit the last second. `records`
+    includes duplicates and other producers' transaction markers. Looking up event ids in Kafka is more
+    reliable than comparing these numbers, and takes precedence.
     """
 
     seconds: float
@@ -122,11 +124,11 @@ class Balance:
 def balance(facts: Facts, *, until: float | None = None) -> Balance | None:
     """Count the outbox rows inserted and the Kafka records produced over the sample history.
 
-    The period starts no earlier than the last reset of PostgreSQL's counters, for example by a failover or a
-    crash. With `until`, only rows counted by that time are included.
+    If a failover or a crash has reset PostgreSQL's counters, counting starts after that. If `until` is given,
+    rows counted after that time are left out.
 
-    Returns None if fewer than two samples cover both servers, or if a count decreased, as it does when a
-    topic is deleted.
+    Returns None unless at least two samples have data from both PostgreSQL and Kafka. Also returns None if a
+    count went down, as it does when a topic is deleted.
     """
     seen = [point for point in facts.points if point.inserted is not None and point.produced is not None]
     if len(seen) < 2:
@@ -153,9 +155,10 @@ def closed(facts: Facts, proof: ArrivalProof) -> bool:
 
 
 def _written_since(points: tuple[Point, ...], proven_at: float, at: float) -> bool:
-    """Return whether rows were inserted after `proven_at` and more than OVERDUE_SECONDS before `at`.
+    """Return whether rows that should be in Kafka by now were inserted since delivery was last verified.
 
-    `proven_at` is when a row was last found in Kafka, and `at` is the current time.
+    `proven_at` is when a row was last found in Kafka, and `at` is the current time. A row should be in Kafka
+    once it is OVERDUE_SECONDS old.
     """
     known = [p for p in points if p.at >= proven_at + STATISTICS_SECONDS and p.inserted is not None]
     return any(p.inserted != known[0].inserted for p in known if at - p.at > OVERDUE_SECONDS)
@@ -196,10 +199,10 @@ def lacking(facts: Facts, proof: ArrivalProof | None) -> str:
             f"the rows of {facts.names.table} cannot be read by this role, so their ids are unknown{counts}"
         )
     if not proof.ordered and facts.names.shard:
-        return "none of the newest events can be searched for through this shard"
+        return "this shard has no recent event that can be searched for in Kafka"
     if not proof.ordered:
         return f"table {facts.names.table} holds no event that can be searched for in Kafka"
     return (
-        "the search in Kafka does not reach back to the last events written; the next event will show "
-        "whether events arrive"
+        "the last events written are older than the Kafka records that were searched; the next event will "
+        "show whether events arrive"
     )

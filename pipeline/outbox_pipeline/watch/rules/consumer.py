@@ -38,9 +38,9 @@ def slot_taken(facts: Facts) -> Finding | None:
     return Finding(
         VerdictKey(found.code),
         found.severity,
-        f"{held}; the connector cannot use it, and what that process confirms never reaches Kafka"
+        f"{held}; the connector cannot use it, and events which that process consumes never reach Kafka"
         if found.severity is Severity.CRITICAL
-        else f"{held}; whether that is connector {names.connector} cannot be seen",
+        else f"{held}; it is not known whether that process is connector {names.connector}",
         found.next_step,
         evidence={
             "pid": sender.pid,
@@ -53,9 +53,9 @@ def slot_taken(facts: Facts) -> Finding | None:
 
 
 def unknown_holder(facts: Facts) -> str:
-    """Return a note if the Debezium process on the slot cannot be identified as this pipeline's connector.
+    """Return a note for the user if it is unclear whose Debezium connector is reading the slot.
 
-    Otherwise returns an empty string.
+    Returns an empty string if there is nothing to note.
     """
     sender = facts.sender
     found = (
@@ -66,9 +66,8 @@ def unknown_holder(facts: Facts) -> str:
     if not found.task_runs:
         return ""  # a finding reports it
     return (
-        f"slot {facts.names.slot} is read by {found.process}: whether that is connector "
-        f"{facts.names.connector} cannot be seen; compare the user with the value of the connector's "
-        "database.user"
+        f"slot {facts.names.slot} is read by {found.process}: it is not known whether that process is "
+        f"connector {facts.names.connector}; to find out, compare its user with the connector's database.user"
     )
 
 
@@ -181,7 +180,7 @@ def consumer_frozen(facts: Facts) -> Finding | None:
         f"the consumer of slot {slot.name} (process {sender.pid}, {sender.application or 'unknown'}, "
         f"from {sender.client or 'this host'}) has not answered for {duration(silent)}: its process "
         f"hangs or the network is cut{ending}{waiting(facts)}{time_left(facts)}",
-        "outboxctl connectors status  # if it does not answer, restart the worker; else check the network",
+        "outboxctl connectors status  # no answer: restart the Connect worker; otherwise check the network",
         evidence={"reply_seconds": silent, "wait_event": sender.wait_event, "flush_lag": sender.flush_lag},
     )
 
@@ -189,10 +188,12 @@ def consumer_frozen(facts: Facts) -> Finding | None:
 def silent_seconds(facts: Facts, postgres: PostgresSample) -> float:
     """Return the seconds since the replication client last sent a status update.
 
-    `reply_time` comes from the client's clock (PostgreSQL docs), so its age must be corrected for clock skew.
-    The skew is estimated as the smallest reply age observed, which is at most one status interval too high
-    (10 s in pgjdbc). If only one reply was observed, an age far above wal_sender_timeout is attributed to
-    skew, because the server would otherwise have closed the connection.
+    The time of that update, `reply_time`, comes from the client's clock (PostgreSQL docs), which may differ
+    from the server's. The difference is estimated as the smallest age that any update has had in the samples.
+    This estimate is too high by at most the interval between updates, which is 10 s in pgjdbc.
+
+    With only one update there is no such estimate. If that update seems much older than wal_sender_timeout,
+    its time is ignored: the server would have closed a connection that was silent for so long.
     """
     present = facts.present
     if present.reply_at is None or present.reply_age is None:
@@ -235,7 +236,7 @@ def decode_loop(facts: Facts) -> Finding | None:
         f"{rounds} rounds "
         f"within {duration(standing)}, and the position has not moved{waiting(facts)}{time_left(facts)}",
         psql("ALTER SYSTEM SET wal_sender_timeout = '10min'") + " -c 'SELECT pg_reload_conf()'"
-        "  # and raise logical_decoding_work_mem; find the transaction that is so large",
+        "  # also raise logical_decoding_work_mem, and find the large transaction that causes this",
         evidence={"rounds": rounds, "spilled_bytes": spilled, "spill_bytes": slot.spill_bytes},
     )
 
@@ -256,7 +257,7 @@ def consumer_flapping(facts: Facts) -> Finding | None:
         "consumer is stopped or fails again and again, "
         + ("but makes progress in between" if moved else "and has confirmed nothing in that time")
         + f"{waiting(facts)}{time_left(facts)}",
-        "outboxctl connectors status  # then the worker's log and PostgreSQL's: what ended the session",
+        "outboxctl connectors status  # then see the worker and PostgreSQL logs for why the sessions end",
         evidence={"sessions": restarts.sessions, "seconds": restarts.seconds},
     )
 
@@ -302,15 +303,18 @@ def consumer_down(facts: Facts) -> Finding | None:
 
 def _why_down(connect: ConnectSample | None, name: str) -> tuple[str, str]:
     if connect is None:
-        return "the reason is not known, because Kafka Connect was not queried", "outboxctl connectors status"
+        return (
+            "the reason is unknown, as Kafka Connect's status is unavailable",
+            "outboxctl connectors status",
+        )
     if connect.state is None:
         return f"there is no connector {name} on Kafka Connect", "outboxctl connectors register"
     if connect.state == "STOPPED":
         return f"connector {name} is stopped", "outboxctl connectors resume"
     tasks = f"task {', '.join(task.state for task in connect.tasks)}" if connect.tasks else "no task"
     return (
-        f"connector {name} is {connect.state}, {tasks}, yet not connected to PostgreSQL",
-        "outboxctl connectors status  # then the worker's log: the reason is only there",
+        f"connector {name} is {connect.state}, {tasks}, but it is not connected to PostgreSQL",
+        "outboxctl connectors status  # then read the worker's log: only the log shows the reason",
     )
 
 
@@ -359,10 +363,11 @@ def _rows_waiting(facts: Facts) -> int | None:
 
 
 def _topic_missing(facts: Facts) -> Finding | None:
-    """Report a missing topic that Connect will not create, even if no event is blocked yet.
+    """Report a missing topic that Connect will not create, even before an event is waiting for it.
 
-    With `topic.creation.*`, Connect creates a topic on its first event. It does not recreate a topic that is
-    deleted while the task is running, and the producer then waits forever (measured on Connect 4.3.1).
+    Connect creates a topic on its first event only if `topic.creation.*` is configured. Even then, it does
+    not recreate a topic that is deleted while the task is running. Its producer waits for that topic forever
+    (measured on Connect 4.3.1).
     """
     config = facts.connect.config if facts.connect else None
     created_by_connect = config is None or any(key.startswith("topic.creation.") for key in config)
@@ -380,8 +385,8 @@ def _topic_missing(facts: Facts) -> Finding | None:
     return Finding(
         VerdictKey.SINK_NOT_ACKING,
         urgency(facts, Severity.WARNING, standing),
-        f"topic {missing[0]}{others} does not exist: its next event blocks Connect's producer forever, "
-        f"and all later events wait behind it{waits}{waiting(facts)}{time_left(facts)}",
+        f"topic {missing[0]}{others} does not exist: the next event for it blocks Connect's producer "
+        f"forever, and all later events wait behind it{waits}{waiting(facts)}{time_left(facts)}",
         f"{APPLY} && {RECOVER}",  # recover publishes the events of the deleted topic again, from the table
         evidence={"missing_topics": missing, "standing_seconds": standing},
     )
@@ -423,7 +428,7 @@ def heartbeat_missing(facts: Facts) -> Finding | None:
         return None
     lag = facts.flush_lag
     long_enough = facts.confirmed_still >= facts.thresholds.stuck or (lag or 0.0) >= facts.thresholds.stuck
-    # WAL of another database only: nothing was sent, so there is no lag and no transaction counted.
+    # If only other databases write WAL, the slot sends nothing: it has no lag and decodes no transactions.
     unsent = lag is None and facts.decoded_since == 0
     unsent = unsent and facts.confirmed_still >= facts.thresholds.stuck / 3
     if not (long_enough or unsent):

@@ -20,7 +20,10 @@ SAMPLE_SECONDS = 5.0
 
 
 def diverged(facts: Facts) -> bool:
-    """Return whether earlier samples or recorded gaps show that the offset predates a restore or failover."""
+    """Return whether Connect's stored offset dates from before a restore or failover of PostgreSQL.
+
+    The evidence comes from earlier samples and from the gap table.
+    """
     offset = facts.present.offset
     if offset is None:
         return False
@@ -38,7 +41,10 @@ def diverged(facts: Facts) -> bool:
 
 
 def remembered(facts: Facts) -> tuple[Gap, ...]:
-    """Return the open gaps tracked by this process, falling back to those read from the gap table."""
+    """Return the open gaps: the periods whose outbox rows may still be missing from Kafka.
+
+    If this process does not track gaps itself, the sampled contents of the gap table are used.
+    """
     if facts.sample.gaps is not None:
         return facts.sample.gaps
     table = facts.postgres.gap_table if facts.postgres else None

@@ -29,7 +29,10 @@ def events_missing(facts: Facts) -> Finding | None:
 
 
 def _counted(facts: Facts, gap: Gap) -> Gap:
-    """Return an ongoing gap with `events` set to the rows written so far. Other gaps are unchanged."""
+    """Return the gap with `events` set to the number of rows written since it began.
+
+    A gap is a period whose rows may not have reached Kafka. One that has already ended is returned unchanged.
+    """
     now = facts.present.inserted
     if gap.ended_at is not None or gap.inserted_before is None or now is None or now < gap.inserted_before:
         return gap
@@ -37,10 +40,10 @@ def _counted(facts: Facts, gap: Gap) -> Gap:
 
 
 def _step(facts: Facts, gaps: list[Gap]) -> str:
-    """Return the commands that recover the events missed during the gaps.
+    """Return the commands that republish the events which did not reach Kafka during the `gaps`.
 
-    Any remaining cause is fixed first, because `outboxctl recover` republishes only the events missed before
-    it runs.
+    If rows are still being skipped, the first command fixes the cause. Otherwise more events would go missing
+    after `outboxctl recover` has run.
     """
     causes = {gap.code for gap in gaps if gap.ended_at is None}
     if GapCode.PUBLICATION_MISSING in causes:

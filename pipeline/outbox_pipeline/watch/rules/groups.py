@@ -31,7 +31,7 @@ def group_stopped(facts: Facts) -> Finding | None:
         f"consumer group {group.group.name} {problem}; {count(group.lag, 'record')} waiting{age}",
         _look_at_record(facts, group.stuck)
         if group.stuck is not None and group.group.members
-        else "start the consumer, or look at its log for the event it does not get past",
+        else "start the consumer, or check its log for the event on which it is stuck",
         evidence={
             "lag": group.lag,
             "state": group.group.state,
@@ -99,8 +99,8 @@ def _look_at_record(facts: Facts, stuck: StuckPartition) -> str:
     return (
         f"kafka-console-consumer.sh --bootstrap-server {servers} "
         f"--topic {stuck.topic} --partition {stuck.number} --offset {stuck.committed} --max-messages 1 "
-        "--property print.key=true --property print.headers=true  # the record; the consumer's log says why "
-        "it fails, and the consumer's retry limit decides when it becomes a dead letter"
+        "--property print.key=true --property print.headers=true  # prints the record. The consumer's log "
+        "says why it fails. It becomes a dead letter when the consumer's retry limit is reached"
     )
 
 
@@ -120,7 +120,7 @@ def group_lagging(facts: Facts) -> Finding | None:
         return None
     worst = max(behind, key=lambda group: group.lag)
     age = f", the oldest {duration(worst.lag_seconds)} old" if worst.lag_seconds is not None else ""
-    trend = ", and it grows" if worst.growing else ""
+    trend = ", and the lag is growing" if worst.growing else ""
     return Finding(
         VerdictKey.GROUP_LAGGING,
         Severity.WARNING,

@@ -12,9 +12,10 @@ from outbox_pipeline.watch.verdict import VerdictKey
 
 
 def others_are_live(facts: Facts) -> bool:
-    """Return whether the live pipeline uses different slots than the definition's shard count implies.
+    """Return whether the pipeline is running on other slots than the ones its definition names.
 
-    In that case, findings about the definition's slots would be misleading.
+    This happens if the number of shards differs. Findings about the definition's slots would then be
+    misleading.
     """
     return facts.postgres is not None and not facts.postgres.layout.serves(facts.names.shard_count)
 

@@ -21,13 +21,13 @@ def look_at(holder: Holder) -> str:
     """
     if holder.kind == "prepared":
         return (
-            f"{psql(_PREPARED.replace('$1', quoted(holder.gid or '')))}  # who prepared it, and when; let "
-            "its transaction manager commit it or roll it back: a rollback by hand can undo one part of a "
-            "distributed transaction whose other parts are committed"
+            f"{psql(_PREPARED.replace('$1', quoted(holder.gid or '')))}  # shows who prepared it, and when. "
+            "Let its transaction manager commit it or roll it back: a rollback by hand can undo one part of "
+            "a distributed transaction whose other parts are committed"
         )
     return (
-        f"{psql(_SESSION.replace('$1', str(holder.pid)))}  # shows which program owns the transaction, "
-        "which ends when that program commits, rolls back or disconnects. "
+        f"{psql(_SESSION.replace('$1', str(holder.pid)))}  # shows which program owns the transaction. "
+        "The transaction ends when that program commits, rolls back or disconnects. "
         f"pg_terminate_backend({holder.pid}) rolls it back and "
         "ends the session: check with its owner first"
     )

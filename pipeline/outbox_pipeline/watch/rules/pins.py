@@ -80,7 +80,7 @@ def pinned_by_transaction(facts: Facts) -> Finding | None:
 def _many(facts: Facts) -> int:
     """Return how many bytes of WAL a transaction must hold back before it is reported.
 
-    This threshold applies only while neither the slot nor the disk is close to its limit.
+    If the slot will soon be lost or the disk will soon be full, the caller ignores this threshold.
     """
     cap = facts.postgres.server.settings.slot_cap_bytes if facts.postgres else None
     limit = facts.thresholds.pinned_bytes
@@ -100,7 +100,7 @@ def wal_kept_by_other_slot(facts: Facts) -> Finding | None:
         VerdictKey.WAL_KEPT_BY_OTHER_SLOT,
         severity,
         f"{slot_title(other, postgres)} keeps {size(kept_by(other, postgres))} of WAL and does not move"
-        f"{worded(end)}, which stops every database of this server, this pipeline's too",
+        f"{worded(end)}, which stops every database on this server, including this pipeline's",
         look_at_slot(other),
         evidence={"slot": other.name, "retained": kept_by(other, postgres), "pid": other.active_pid},
     )
@@ -116,7 +116,7 @@ def time_running_out(facts: Facts) -> Finding | None:
         return None
     seen = list(_seen(facts, slot, left))
     words = "; ".join(said for said, _ in seen) or "no cause was found"
-    step = seen[0][1] if seen else "outboxctl slots  # which slot keeps WAL; this command only reads"
+    step = seen[0][1] if seen else "outboxctl slots  # shows which slot keeps WAL; changes nothing"
     return Finding(
         VerdictKey.TIME_RUNNING_OUT,
         severity,
@@ -128,7 +128,10 @@ def time_running_out(facts: Facts) -> Finding | None:
 
 
 def without_explained(findings: list[Finding]) -> list[Finding]:
-    """Drop `time_running_out` if another finding that is at least as urgent explains it."""
+    """Drop the general `time_running_out` finding if another finding already says why WAL piles up.
+
+    It is kept if it is more severe than all such findings.
+    """
     others = [found for found in findings if found.code in EXPLAINED]
     worst = max((rank(found.severity) for found in others), default=-1)
     return [
@@ -156,5 +159,5 @@ def _seen(facts: Facts, slot: Slot, left: SecondsLeft) -> Iterator[tuple[str, st
         yield (
             f"its consumer (process {slot.active_pid}) has not confirmed {size(facts.unconfirmed)}{when}, "
             f"and its position has not moved for {duration(facts.confirmed_still)}",
-            "outboxctl connectors status  # then the worker's log",
+            "outboxctl connectors status  # then read the worker's log",
         )

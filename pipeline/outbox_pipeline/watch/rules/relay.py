@@ -66,7 +66,7 @@ def switch_unfinished(facts: Facts) -> Finding | None:
         return Finding(
             VerdictKey.SWITCH_UNFINISHED,
             Severity.OK,
-            "a switch to the connector is under way, started elsewhere",
+            "another process is switching the outbox to the connector",
         )
     if relay.switch_begun and facts.slot is not None:
         to = "cdc"
@@ -94,9 +94,9 @@ def two_publishers(facts: Facts) -> Finding | None:
         return Finding(
             VerdictKey.TWO_PUBLISHERS,
             Severity.WARNING if facts.slot.active and not relay.workers else Severity.CRITICAL,
-            f"slot {names.slot} was created while the relay published outbox {names.table}: the relay "
-            f"stops, and connector {names.connector} repeats rows that the relay has published and skips "
-            "those that were waiting when the slot was created",
+            f"slot {names.slot} was created while the relay published outbox {names.table}, so the relay "
+            f"stops. Connector {names.connector} repeats rows that the relay has already published. It also "
+            "skips the rows that were still unpublished when the slot was created",
             "outboxctl switch --to relay  # removes the published rows from the outbox and drops the slot; "
             "then start the relay",
             evidence={"workers": relay.workers, "slot_active": facts.slot.active},
@@ -128,10 +128,10 @@ def relay_not_running(facts: Facts) -> Finding | None:
 
 
 def _confirmed(facts: Facts) -> bool:
-    """Return whether the absence of relay workers is certain enough to report.
+    """Return whether the relay's workers have been gone for long enough to report it.
 
-    It is not if the relay was publishing and had workers in the previous sample: they may just be restarting.
-    A previous sample older than SECOND_LOOK_SECONDS is ignored.
+    If they were publishing in the previous sample, they may just be restarting, so the result is False. That
+    sample is ignored if it is older than SECOND_LOOK_SECONDS.
     """
     before = facts.sample_past[-1] if facts.sample_past else None
     if before is None or facts.sample.at - before.at > SECOND_LOOK_SECONDS:
@@ -140,7 +140,10 @@ def _confirmed(facts: Facts) -> bool:
 
 
 def severity_by_wait(facts: Facts, relay: RelaySample) -> Severity:
-    """Return CRITICAL if a publishable row has waited `stalled_critical` seconds or more, else WARNING."""
+    """Return the severity of a relay fault: CRITICAL if rows have waited too long, otherwise WARNING.
+
+    The limit is `thresholds.stalled_critical`. Rows that wait behind a dead letter do not count.
+    """
     waited = relay.oldest_free_seconds or 0.0
     return Severity.CRITICAL if waited >= facts.thresholds.stalled_critical else Severity.WARNING
 
@@ -209,7 +212,7 @@ def _why_behind(facts: Facts) -> tuple[str, str]:
     if arriving:
         return (
             f"{number(facts.insert_rate or 0.0)} rows/s come in, {number(arriving)} records/s arrive",
-            "outboxctl relay  # one more process; the shards are divided among all",
+            "outboxctl relay  # starts one more process; the processes divide the shards among them",
         )
     return (
         "nothing arrives on Kafka",
@@ -230,7 +233,7 @@ def relay_dead_letters(facts: Facts) -> Finding | None:
         Severity.WARNING,
         f"{more}{count(relay.dead_letters, 'event')} of outbox {facts.names.table} could not be published "
         f"and {are} in no {'queue' if facts.names.exchange else 'topic'}{behind}",
-        "outboxctl dead-letters outbox list  # the cause of each; then requeue or discard them",
+        "outboxctl dead-letters outbox list  # shows why each one failed; then requeue or discard them",
         evidence={"dead_letters": relay.dead_letters, "blocking": relay.blocking},
     )
 

@@ -27,7 +27,7 @@ def postgres_unreachable(facts: Facts) -> Finding | None:
     return Finding(
         VerdictKey.POSTGRES_UNREACHABLE,
         Severity.CRITICAL if gone >= facts.thresholds.stuck else Severity.WARNING,
-        f"{unseen.reason}{since(gone)}; nothing is known of the {subject}",
+        f"{unseen.reason}{since(gone)}; the state of the {subject} is unknown",
         unseen.remedy,
     )
 
@@ -77,7 +77,7 @@ def wal_unbounded(facts: Facts) -> Finding | None:
         "PostgreSQL "
         f"stops; slot {slot.name} keeps {size(facts.retained or 0)} now{time_left(facts)}{_kept_most(facts)}",
         f"{psql('ALTER SYSTEM SET max_slot_wal_keep_size = ' + quoted('10GB'))} -c 'SELECT pg_reload_conf()'"
-        "  # use at most half of the free disk space, but more than is written in the longest outage",
+        "  # choose more than the WAL written in your longest outage, but at most half the free disk space",
         evidence={
             "retained": facts.retained,
             "wal_status": slot.wal_status,
@@ -87,11 +87,14 @@ def wal_unbounded(facts: Facts) -> Finding | None:
 
 
 def _kept_most(facts: Facts) -> str:
-    """Return a message suffix that identifies another slot if it retains the most WAL, or an empty string."""
+    """Return a message suffix that names the slot with the most retained WAL, if it is not this pipeline's.
+
+    Otherwise returns an empty string.
+    """
     if facts.other is None or facts.postgres is None:
         return ""
     other, postgres = facts.other, facts.postgres
-    return f"; most is kept by {slot_title(other, postgres)}, {size(kept_by(other, postgres))}"
+    return f"; the most WAL is kept by {slot_title(other, postgres)}, {size(kept_by(other, postgres))}"
 
 
 def unexplained_wal(facts: Facts) -> Finding | None:
@@ -116,8 +119,8 @@ def unexplained_wal(facts: Facts) -> Finding | None:
         + (
             "account for: archive_command fails"
             if failing
-            else "account for: the cause may be a base backup, slow archiving, or a server "
-            "so idle that only a transaction frees its WAL"
+            else "account for: the cause may be a base backup, slow archiving, or an idle server "
+            "that will not free its WAL until a transaction runs"
         ),
         psql("SELECT * FROM pg_stat_archiver")
         if failing
@@ -154,9 +157,9 @@ def outbox_not_vacuumable(facts: Facts) -> Finding | None:
     return Finding(
         VerdictKey.OUTBOX_NOT_VACUUMABLE,
         Severity.WARNING,
-        f"{table(facts.names.table)} has {count(outbox.dead, 'dead row')} beside "
+        f"{table(facts.names.table)} has {count(outbox.dead, 'dead row')} and only "
         f"{count(outbox.live, 'live one')} "
-        f"({size(outbox.bytes)}), and {title} keeps them from being removed{ran}",
+        f"({size(outbox.bytes)}); {title} keeps vacuum from removing the dead rows{ran}",
         step,
         evidence={"dead": outbox.dead, "live": outbox.live, "bytes": outbox.bytes, **evidence},
     )
@@ -165,11 +168,11 @@ def outbox_not_vacuumable(facts: Facts) -> Finding | None:
 def _vacuum_holder(facts: Facts, postgres: PostgresSample) -> tuple[str, str, dict[str, object]] | None:
     """Find the oldest transaction or slot that prevents vacuum from removing the outbox's dead rows.
 
-    Returns (description, next step, evidence), or None if there is none.
+    Returns (description, next step, evidence), or None if nothing prevents it.
 
-    An open or prepared transaction in the same database blocks vacuum, as does a physical slot's xmin
-    (hot_standby_feedback). A session in another database does not (measured), nor does a logical slot's
-    catalog_xmin.
+    The candidates are open or prepared transactions in the same database, and physical slots with an xmin
+    (from hot_standby_feedback). Sessions in other databases do not block this vacuum (measured). Neither does
+    a logical slot's catalog_xmin.
     """
     found: list[tuple[int, Holder | Slot]] = []
     for holder in postgres.holders:
@@ -207,7 +210,7 @@ def catalog_xmin_old(facts: Facts) -> Finding | None:
         Severity.CRITICAL if age >= limits.catalog_xmin_critical else Severity.WARNING,
         f"the catalog_xmin of slot {slot.name} is {number(age / 1e6)} million transactions old: the system "
         "catalogs bloat, query plans get worse, and in the end PostgreSQL stops to avoid wraparound",
-        "outboxctl connectors status  # consuming the slot frees it; so does dropping it",
+        "outboxctl connectors status  # catalog_xmin is released when the slot is consumed or dropped",
         evidence={"catalog_xmin_age": age},
     )
 
@@ -251,9 +254,8 @@ def failover_not_ready(facts: Facts) -> Finding | None:
         return Finding(
             VerdictKey.FAILOVER_NOT_READY,
             urgency(facts, Severity.WARNING, facts.confirmed_still),
-            f"synchronized_standby_slots lists {', '.join(absent)}, which no standby uses: every "
-            f"failover slot, "
-            f"{slot.name} included, waits for it and sends nothing{time_left(facts)}",
+            f"synchronized_standby_slots lists {', '.join(absent)}, which no standby uses: all failover "
+            f"slots, including {slot.name}, send nothing until that standby connects{time_left(facts)}",
             "start the standby, or take it out of synchronized_standby_slots and reload",
             evidence={"waits_for": absent},
         )
@@ -288,12 +290,12 @@ def _standby(facts: Facts, slot: Slot | None) -> Finding | None:
     if slot is not None:
         step = (
             psql(f"SELECT pg_drop_replication_slot({quoted(slot.name)}) WHERE pg_is_in_recovery()")
-            + "  # on the standby; it is copied again"
+            + "  # run it on the standby; the slot is then copied again"
         )
     return Finding(
         VerdictKey.FAILOVER_NOT_READY,
         Severity.WARNING,
-        f"{problem}; if it is promoted now, later events must be published from the table",
+        f"{problem}; if the standby is promoted now, later events must be recovered from the outbox table",
         step,
         evidence={"slot": identifier(facts.names.slot), "synced": slot.synced if slot else None},
     )

@@ -40,7 +40,7 @@ def slot_lost(facts: Facts) -> Finding | None:
 
 
 def _conflicts(slot: Slot) -> bool:
-    # On 16 `conflicting` is true for wal_removed too, but that case alone clears restart_lsn.
+    # On PostgreSQL 16, `conflicting` is also true for wal_removed. Only that reason clears restart_lsn.
     return bool(slot.conflicting) and slot.restart_lsn is not None
 
 
@@ -91,8 +91,8 @@ def rescue_window(facts: Facts) -> Finding | None:
     return Finding(
         VerdictKey.RESCUE_WINDOW,
         Severity.CRITICAL,
-        f"slot {slot.name} is {_beyond(slot)}past what {limit} ({size(allowed)}) allows; it is lost at the "
-        f"end of the next checkpoint, {_due(due)}, and can be saved until then",
+        f"slot {slot.name} is {_beyond(slot)}past what {limit} ({size(allowed)}) allows; it can still be "
+        f"saved, but it will be lost at the end of the next checkpoint, {_due(due)}",
         f"{raise_cap} -c 'SELECT pg_reload_conf()'  # look at the free disk space first, and do not run "
         f"CHECKPOINT",
         evidence={
@@ -245,12 +245,14 @@ def offset_behind_slot(facts: Facts) -> Finding | None:
         VerdictKey(found.code),
         found.severity,
         f"connector {facts.names.connector} has stored position {lsn.text(connect.offset_lsn)}, but slot "
-        f"{slot.name} starts at {lsn.text(confirmed)}: the {size(confirmed - connect.offset_lsn)} between "
+        f"{slot.name} starts at {lsn.text(confirmed)}: the {size(confirmed - connect.offset_lsn)} of WAL in "
+        "between "
         + (
             "are gone from the slot (it was recreated, or another consumer read it), and the connector "
             "will not start"
             if gone
-            else "will be skipped; harmless if an older offset was restored, otherwise events are missing"
+            else "will be skipped; this is harmless if an older offset was restored, otherwise events are "
+            "missing"
         ),
         found.next_step,
         evidence={

@@ -35,7 +35,10 @@ def position(facts: Facts, code: PositionCode) -> Finding | None:
 
 
 def state_of(facts: Facts, postgres: PostgresSample) -> SlotAndOffset:
-    """Collect the slot and offset state for `positions.judge`, allowing for their different read times."""
+    """Collect the state of the slot and the stored offset, in the form that `positions.judge` checks.
+
+    The two were read at slightly different moments, so the positions are adjusted to avoid false alarms.
+    """
     config = facts.connect.config if facts.connect else None
     return SlotAndOffset(
         facts.names.slot,
@@ -57,7 +60,8 @@ def seen_before(facts: Facts) -> bool:
 def confirmed_before(facts: Facts) -> int | None:
     """Return the slot's confirmed position in the previous sample, or None if unknown.
 
-    Unlike the current position, it is certain to have been read before the current stored offset.
+    Use this for comparisons with Connect's stored offset. The current sample may have read the slot after the
+    offset, which would make the slot seem to be ahead.
     """
     before = [point.confirmed for point in facts.past if point.confirmed is not None]
     return before[-1] if before else None
@@ -127,8 +131,9 @@ def _offset(connect: ConnectSample | None) -> StoredOffset | None:
 def _log_end(facts: Facts, postgres: PostgresSample) -> int:
     """Return the highest WAL position that a valid stored offset could have.
 
-    This is the end of the WAL plus a margin, because the offset may have been stored after PostgreSQL was
-    sampled. No margin is added if the offset in the previous sample was already beyond the current end.
+    This is normally the end of the WAL plus a margin. The margin is needed because Connect may have stored
+    the offset just after PostgreSQL was sampled. That cannot explain an offset from the previous sample. So
+    if that older offset is also beyond the end of the WAL, no margin is added.
     """
     end = postgres.server.wal_position
     stored = [point.offset for point in facts.sample_past if point.offset is not None]

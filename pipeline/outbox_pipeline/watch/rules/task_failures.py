@@ -171,7 +171,7 @@ _MEANINGS: Mapping[FailureCause, tuple[str, str]] = {
         f"{RESTART}  # once the worker reaches database.hostname and database.port",
     ),
     FailureCause.PUBLICATION_MISSING: ("the publication was missing", APPLY),
-    FailureCause.OFFSET_GONE: ("the slot no longer has the WAL from the stored offset on", RECOVER),
+    FailureCause.OFFSET_GONE: ("the slot no longer has the WAL at the stored offset", RECOVER),
     FailureCause.OFFSET_UNREADABLE: ("the stored offset holds no numeric WAL position", RECOVER),
     FailureCause.COLUMN_MISSING: ("the connector asks for a column that the rows do not have", APPLY),
     FailureCause.RECORD_REFUSED: (f"a converter or transformation refuses a record: {_CONFIGURATION}", APPLY),
@@ -191,7 +191,7 @@ _MEANINGS: Mapping[FailureCause, tuple[str, str]] = {
     ),
     FailureCause.TOPIC_MISSING: ("its topic does not exist", APPLY),
     FailureCause.TOPIC_CREATION: ("Connect could not create the topic", APPLY),
-    FailureCause.CLUSTER_RIGHT: ("the user of the connector's producer lacks a right on the cluster", ""),
+    FailureCause.CLUSTER_RIGHT: ("the user of the connector's producer lacks an ACL on the cluster", ""),
 }
 
 

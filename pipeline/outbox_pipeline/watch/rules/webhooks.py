@@ -20,7 +20,10 @@ _ERROR_BYTES = 200
 
 
 def webhook_failing(facts: Facts) -> Finding | None:
-    """Report endpoints in state `suspended` or `gone` or, if there are none, endpoints with dead letters."""
+    """Report webhook endpoints that are in state `suspended` or `gone`.
+
+    If there are none, report the endpoints that have dead letters.
+    """
     sample = facts.sample.webhooks
     if not isinstance(sample, WebhooksSample):
         return None

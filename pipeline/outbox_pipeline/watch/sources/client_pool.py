@@ -1,4 +1,7 @@
-"""Share Kafka clients among the pipelines and shards of a process. Each costs three threads and 400 kB."""
+"""Share Kafka clients among the pipelines and shards of a process.
+
+This saves resources, because each client costs three threads and 400 kB.
+"""
 
 from __future__ import annotations
 

@@ -123,7 +123,7 @@ class PostgresSource:
             self.close()
             problem = " ".join(str(error).split()) or type(error).__name__
             kind = AccessDenied if isinstance(error, errors.InsufficientPrivilege) else Unreachable
-            raise kind(f"PostgreSQL did not answer the sample: {problem}") from error
+            raise kind(f"PostgreSQL did not answer the status query: {problem}") from error
 
     def close(self) -> None:
         """Close the connection. The next sample opens a new one."""
@@ -160,8 +160,9 @@ class PostgresSource:
     def _look(self, conn: psycopg.Connection[Any]) -> PostgresSample:
         """Run the sampling queries in one round trip, skipping any for which the role lacks privileges.
 
-        Each statement is prepared on first use. By default psycopg (3.3) prepares a statement after five
-        uses, and then fails to notice if an aborted pipeline has prevented the preparation.
+        Each statement is prepared on first use, to avoid a problem in psycopg 3.3. By default, psycopg
+        prepares a statement only after five uses. If the batch of queries is aborted at that moment, psycopg
+        wrongly believes that the statement has been prepared.
         """
         major = conn.info.server_version // 10000
         main, publication, found, wal, gaps, oldest, recent = (psycopg.Cursor(conn) for _ in range(7))
@@ -239,11 +240,12 @@ class PostgresSource:
         )
 
     def _gaps(self, conn: psycopg.Connection[Any], found: Any, gaps: Any) -> GapTable:
-        """Return the state of the table that records periods whose rows may not have reached Kafka.
+        """Return the state of the gap table, which records periods whose rows may not have reached Kafka.
 
-        `found` is the table's catalog entry, or None if it does not exist. `gaps` holds its rows. They are
-        used only after an earlier sample has checked that the table is safe to read, because reading a view,
-        or a table with a policy, runs its owner's code.
+        `found` is the table's catalog entry, or None if the table does not exist. `gaps` holds its rows.
+
+        Reading a view, or a table with a row-security policy, runs code written by its owner. A new table is
+        therefore first checked for safety, and its rows are used only from the next sample on.
         """
         name = gap_table.name_of(self._table).as_string(None)
         if found is None:

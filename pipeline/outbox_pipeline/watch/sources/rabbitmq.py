@@ -75,7 +75,7 @@ class RabbitMQSource:
         )
         content = limited_content(response)
         if response.status_code != 200:
-            remedy = "check it, and that the user has the tag management"
+            remedy = "check the URL, and that the RabbitMQ user has the management tag"
             raise Unreachable(f"answers with HTTP {response.status_code}", remedy=remedy)
         return json.loads(content or b"")
 

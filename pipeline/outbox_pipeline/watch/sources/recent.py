@@ -1,7 +1,7 @@
 """Data classes for the newest outbox rows and the PostgreSQL snapshot in which they were read.
 
-The query took 0.16 ms and read three cached pages (PostgreSQL 18, an outbox of 30,000 rows). It is part of
-the sample's single round trip, which it lengthens from 3.8 ms to 4.1 ms on a server with 50 slots.
+Reading these rows is cheap. On PostgreSQL 18 with 30,000 rows in the outbox, the query took 0.16 ms and read
+three cached pages. On a server with 50 slots, it lengthened a whole sample from 3.8 ms to 4.1 ms.
 """
 
 from __future__ import annotations
@@ -36,7 +36,8 @@ class Visibility:
     def saw(self, xid: int) -> bool:
         """Return whether transaction `xid` had finished when the snapshot was taken.
 
-        Also returns True for a running subtransaction older than `next`, because snapshots do not list those.
+        A subtransaction that was still running can wrongly count as finished, because snapshots do not list
+        subtransactions.
         """
         return xid < self.next and xid not in self.running
 

@@ -18,9 +18,8 @@ from outbox_pipeline.watch.sources.relay_sample import DEAD_LETTERS_COUNTED, Rel
 class RelaySource:
     """Queries the relay's state in PostgreSQL and parses the results.
 
-    A query on a missing table would fail, so only tables found by the previous sample are read. A newly
-    created table therefore takes two samples to read, for example after the relay is set up or after a
-    switch.
+    A query on a missing table would fail. So one sample finds out which relay tables exist, and the next
+    sample reads them. This delay occurs after the relay is set up or after a switch of the publisher.
     """
 
     def __init__(self, names: RelayNames) -> None:
@@ -56,9 +55,9 @@ class RelaySource:
     ) -> None:
         """Send the queries that read the relay's tables and the oldest waiting outbox row.
 
-        Reading a view, or a table with a policy, runs its owner's code. Nothing is sent unless `trusted` says
-        that the tables are safe to read. The outbox is queried only if `readable` says that this role may
-        read it.
+        Nothing is sent unless `trusted` is true, which means that the tables are safe to read. This matters
+        because reading a view, or a table with a row-security policy, runs code written by its owner. The
+        outbox is queried only if this role may read it (`readable`).
         """
         self._sent = self._known if trusted else ()
         if not readable:
@@ -88,10 +87,11 @@ class RelaySource:
         return oldest, {"shards": self._shards}
 
     def read(self, *, trusted: bool, readable: bool) -> tuple[RelaySample | None, bool]:
-        """Parse the query results. Return the relay's state and whether to take another sample.
+        """Parse the query results. Return the relay's state, and whether to take another sample right away.
 
-        Another sample is needed if the tables that may be read now differ from those that were queried. No
-        table may be read unless `trusted` is true. The outbox also requires `readable`.
+        Another sample is needed if the set of readable tables has changed, for example because the relay was
+        just set up. `trusted` says whether the tables are safe to read, and `readable` whether this role may
+        read the outbox.
         """
         objects = first(self._objects)
         if objects is None:

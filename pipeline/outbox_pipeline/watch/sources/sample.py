@@ -119,10 +119,10 @@ class Slot:
 
     @property
     def lost(self) -> bool:
-        """Whether the slot can never be used again.
+        """Whether the slot has been invalidated and can never be used again.
 
-        `conflicting` is ignored: it is true for every lost slot on PostgreSQL 16, but false for some on 17
-        (measured).
+        The column `conflicting` is not a reliable sign of this. It is true for every lost slot on PostgreSQL
+        16, but false for some on 17 (measured).
         """
         return self.wal_status == "lost" or self.invalidation_reason is not None
 
@@ -145,7 +145,10 @@ class Sender:
 
 @dataclass(frozen=True, slots=True)
 class Holder:
-    """A transaction that holds back WAL (it has an xid), vacuum (it has an xmin or xid), or both."""
+    """An open transaction that keeps PostgreSQL from removing old WAL or dead rows.
+
+    A transaction with an xid holds back both. One with only an xmin holds back only the dead rows.
+    """
 
     kind: str  # backend or prepared
     pid: int | None
