@@ -99,20 +99,25 @@ class Consumer:
 
     `record` describes the record format of a third-party outbox. It is a RecordLayout or the name of a
     predefined layout ("debezium", "cloudevents-binary", "cloudevents-structured"). If only the names of the
-    type and id headers differ, set `type_header` and `id_header` instead. `untyped` sets the policy for
-    records without a type. With "stop", such a record follows the `unknown` policy, except that the consumer
-    stops instead of skipping it if no record since startup has had a type.
+    type and id headers differ, set `type_header` and `id_header` instead.
 
-    An id that is not a UUID is unique only within its scope. By default each topic is a scope of its own;
-    `id_scope` sets one scope for all topics, or for some: {"orders": "shop", "payments": "shop"}. Earlier
-    versions had no scopes. `unscoped_ids` lists the topics that were consumed with such a version, so that
-    the events it handled are recognised as duplicates. Pass () if there are none. If `unscoped_ids` is not
-    set, the consumer stops when it finds an id in the inbox that was stored without a scope.
+    `untyped` sets the policy for records without a type. The default, "stop", treats them like events without
+    a handler (see `unknown`), but guards against a wrong type header: until the consumer has read a record
+    that has a type, it stops rather than skip a record that has none.
+
+    An id that is not a UUID, such as 42, is unique only within a scope. By default each topic is its own
+    scope. `id_scope="shop"` puts all topics in one scope, and `id_scope={"orders": "shop", "payments":
+    "shop"}` only those two.
+
+    Earlier versions of this package stored such ids without a scope. List the topics that you consumed with
+    those versions in `unscoped_ids`, so that events handled back then still count as duplicates. Pass () if
+    there are none. If `unscoped_ids` is not set, the consumer stops at the first event that matches such an
+    old inbox entry.
 
     Times are in seconds. `lock_timeout` limits the wait for another transaction's claim or row, and
     `idle_timeout` limits how long a frozen process may keep its transaction open. `commit_timeout` applies
-    only with group.protocol=consumer: a member fetches no more records once Kafka has not accepted its offset
-    commits for that long. Set it to the group's session time-out on the broker (45 by default).
+    only with group.protocol=consumer: if Kafka accepts no offset commit for that long, the consumer pauses
+    fetching. Set it to the group's session time-out on the broker (45 by default).
 
     Set `pooler` if `dsn` points to a pooler that assigns a server connection for each transaction, such as
     PgBouncer with pool_mode=transaction. The consumer then leaves no settings in the session, but it cannot
@@ -210,8 +215,8 @@ class Consumer:
 
         `on_failure` sets the policy for a failed event. "block" blocks its partition and retries forever.
         "park" moves the event to a table and retries it from there, so that only later events with its key
-        wait. Once the attempts of the RetryStrategy are used up (5 if it sets none), "dead_letter" makes the
-        event a dead letter and "stop" stops the consumer.
+        wait. "dead_letter" and "stop" first retry like "block", up to the RetryStrategy's `max_attempts` (5
+        if not set). Then "dead_letter" makes the event a dead letter, and "stop" stops the consumer.
 
         `version` is the version of `event.data` that the handler expects. Older payloads are upcast to it,
         and payloads that cannot be converted are rejected. If `version` is omitted, all upcasts are applied.
@@ -286,7 +291,7 @@ class Consumer:
         Fleet(roles, lambda name: None, STOP_SECONDS, listen).run(self._stop)
 
     def role(self) -> Role:
-        """Return the callbacks and health source needed to run, stop and monitor a consumer process."""
+        """Return this consumer as a `Role`: the functions that run and stop it, plus its health checks."""
         return Role(lambda name: self._consume(), self.stop, self.watched)
 
     def _consume(self) -> None:
@@ -324,8 +329,9 @@ class Consumer:
         `wait` is how many seconds to wait for a batch to become full. The loop ends after `stop`. Installs no
         signal handlers. Raises the same errors as `run`.
 
-        Creates no dead letters, because only `run` delivers them after a redrive. For an event older than the
-        inbox's retention window, `batch.transaction` raises Stopped unless `stale` is "process" or "skip".
+        This mode creates no dead letters, because it could never handle them again: only `run` picks up
+        redriven events. So an event that is too old for the inbox to check for duplicates makes
+        `batch.transaction` raise Stopped. Set `stale` to "process" or "skip" to avoid that.
         """
         self._stop.clear()
         database = located(self._database)
@@ -406,8 +412,9 @@ class Consumer:
     def test(self, events: Iterable[Event], conn: psycopg.Connection[Any]) -> Result:
         """Run events through the handlers on a test connection, without Kafka, commits or retries.
 
-        Needs an open transaction and the inbox table. Each event gets one attempt in a savepoint, so the
-        test sees the effects and rolls them back. Asynchronous handlers need `testing.connection`.
+        Needs an open transaction and the inbox table. Each event gets one attempt, in a savepoint. The test
+        can then query the handlers' writes and roll them back. For asynchronous handlers, open `conn` with
+        `testing.connection`.
         """
         return trial.run(self._routes, self.name, self._database.table, conn, events)
 
@@ -417,7 +424,7 @@ class Consumer:
 
     @property
     def watched(self) -> MonitoredConsumer:
-        """The health and metrics of this consumer, for `health.serving`."""
+        """The health and metrics of this consumer, in the form that its HTTP health port serves."""
         limit = 3 * self._loop_settings.budget
         return MonitoredConsumer(self.name, self.counters, self._state, limit, self._clock.now)
 
@@ -430,9 +437,9 @@ class Consumer:
         return retention.window_of(retentions(self._settings, self.topics), keep)
 
     def subscription(self) -> Subscription:
-        """Return the topics, event types and id rules that determine which ids this consumer stores.
+        """Return the topics and event types that this consumer handles, and how it derives event ids.
 
-        A consumer without handlers (see `batches`) stores the ids of all event types.
+        If the consumer has no handlers because it uses `batches`, the result covers all event types.
         """
         types = frozenset(self._routes.by_type if self._routes.fallback is None else ())
         return Subscription(self.topics, types, self._naming, self._layout, self._unscoped_ids or ())

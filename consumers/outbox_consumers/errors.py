@@ -114,10 +114,11 @@ class UntypedRecords(Stopped):
 
 
 class UndeclaredIds(Stopped):
-    """An event's non-UUID id matches an inbox entry that an earlier version stored without a scope.
+    """The consumer cannot tell whether an event was already handled, because `unscoped_ids` is not set.
 
-    The entry may belong to this event or to an event of another topic. Handling the event could repeat its
-    effect, and skipping it could lose it, so the application has to set `unscoped_ids`.
+    Earlier versions of this package stored non-UUID ids, such as 42, without their topic. The inbox has such
+    an entry for this event's id, but it may come from an event of another topic. Handling the event could
+    repeat its effect, and skipping it could lose it.
     """
 
 

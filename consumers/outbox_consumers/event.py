@@ -28,13 +28,13 @@ from outbox_consumers.identity import (
     type_of,
 )
 
-# Means that the reader has not stored the type in the event, because the record has our outbox's layout.
+# Marks an event whose type has not been decoded yet. The reader skips that step for our outbox's own records.
 _NOT_READ: Final[Any] = object()
 _SHOWN_TYPE_BYTES: Final = 300
 
 
 def about(event: Event, attempt: int | None = None) -> dict[str, object]:
-    """Return the `extra` fields of a log line about an event: its identity, its position, its attempt."""
+    """Return the fields that describe an event in a log entry, to be passed as `extra=` to the logger."""
     topic, partition, offset = event.position
     key = event.raw_key
     return {
@@ -100,8 +100,8 @@ class Event:
     def of(cls, message: Message, naming: IdentityRules = USUAL) -> Event:
         """Create an event from a Kafka record, decoding only its id and type. Never raises.
 
-        If the headers of the record cannot be read, the event has no type, and an id derived from its
-        position.
+        If the record's headers cannot be read, the event has no type. Its id is then derived from the
+        record's topic, partition and offset.
         """
         event = cls.__new__(cls)
         event.message = message
@@ -131,7 +131,8 @@ class Event:
     def id(self) -> UUID:
         """The id that the writer gave the event: the same on every delivery, replay and redrive.
 
-        If that id is not a UUID, this is a UUID derived from its text and scope.
+        If the writer's id is not a UUID, such as "42", this is a UUID derived from that id and its scope (by
+        default, the topic).
         """
         return UUID(bytes=self.packed_id)
 

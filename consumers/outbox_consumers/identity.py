@@ -35,8 +35,9 @@ _BLANK: Final = b" \t\r\n\v\f\0"
 class IdentityRules:
     """The names of the id and type headers, and the scope within which non-UUID ids are unique.
 
-    `scope` is one name for all topics, or a mapping from some topics to names; every other topic is its own
-    scope. Raises UsageError for names that are empty or contain NUL.
+    By default each topic is its own scope. `scope="shop"` puts all topics in one scope, and `scope={"orders":
+    "shop"}` sets the scope of the listed topics only. Raises UsageError if a header name or a scope is empty
+    or contains NUL.
     """
 
     id_header: str = ID_HEADER
@@ -52,7 +53,7 @@ class IdentityRules:
         scopes = [self.scope] if isinstance(self.scope, str) else list(self.scope.values())
         if any(not isinstance(scope, str) or not scope or "\0" in scope for scope in scopes):
             raise UsageError(
-                f"id_scope={self.scope!r}: a scope is a non-empty text",
+                f"id_scope={self.scope!r}: each scope must be a non-empty string",
                 remedy='write id_scope="shop", or id_scope={"orders": "shop"}',
             )
 
@@ -64,7 +65,9 @@ class IdentityRules:
     def scope_of(self, topic: str, source: bytes | None = None) -> str:
         """Return the scope within which a topic's non-UUID ids are unique.
 
-        If the record has a `source` field, the source is used instead of the topic name.
+        This is the scope configured for the topic, or else the topic name. If the record names its producer
+        in a `source` field, as CloudEvents do, the scope combines the configured scope with that source and
+        ignores the topic name.
         """
         given = self.scope if isinstance(self.scope, str) else self.scope.get(topic, "")
         return f"{given}/{source.hex()}" if source else given or topic
@@ -94,9 +97,11 @@ def identify(headers: Headers, position: tuple[str, int, int], naming: IdentityR
 def identity_of(text: bytes | None, scope: str, headers: Headers, position: tuple[str, int, int]) -> Identity:
     """Derive a record's inbox id from `text`, the raw value of its id field. Never raises.
 
-    A UUID is used as is, and other text is hashed with `scope`. If the id is missing or a placeholder such as
-    "null", one is derived from `position` (topic, partition, offset). A record copied from the dead letter
-    topic has its original inbox id in `headers`; that id is used instead of deriving one.
+    A UUID is used as is. Any other id is hashed together with `scope`. If the id is missing or is a
+    placeholder such as "null", it is derived from `position` (topic, partition, offset).
+
+    A record that was republished from the dead letter topic carries its original inbox id in `headers`. That
+    id takes precedence over a hashed or derived one.
     """
     packed = packed_uuid(text or b"")
     if packed and packed != NIL:
@@ -119,8 +124,9 @@ def unless_blank(text: bytes | None) -> bytes | None:
 def packed_uuid(text: bytes) -> bytes:
     """Convert a UUID string to 16 bytes, or return empty bytes if the text is not a UUID.
 
-    Case is ignored. 32 hexadecimal digits without hyphens could also be a zero-padded number. They count as a
-    UUID only if their version and variant bits are valid (RFC 9562), or if all of them are zero.
+    Case is ignored. A string of 32 hexadecimal digits without hyphens is ambiguous, because it could also be
+    a zero-padded number. It counts as a UUID only if it has valid version and variant bits (RFC 9562) or is
+    all zeros.
     """
     try:
         packed = unhexlify(text.replace(b"-", b""))
@@ -146,7 +152,10 @@ def scoped_id(scope: str, text: bytes) -> bytes:
 
 
 def unscoped_id(text: bytes) -> bytes:
-    """Derive an inbox id from `text` alone, as this package did before ids had scopes."""
+    """Derive an inbox id from the raw id `text` alone, without a scope such as the topic.
+
+    Earlier versions of this package stored all ids this way.
+    """
     try:
         packed = unhexlify(text.replace(b"-", b""))
     except ValueError:

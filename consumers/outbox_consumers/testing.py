@@ -98,14 +98,18 @@ def crash_matrix(
     patience: float = 30.0,
     before_each: Callable[[str], None] = lambda step: None,
 ) -> list[Crash]:
-    """Run the application MODULE:APP once for each step and kill it there, then let one process finish.
+    """Test crash recovery by killing an application with SIGKILL at each of the given `steps`.
 
-    `reference` is MODULE:APP: a Consumer, or a DurableInbox. For a DurableInbox, the step determines whether
-    a worker or the receiver is run.
+    `reference` names a Consumer or DurableInbox as MODULE:APP. For each step, a new process is started and
+    killed when it reaches that step. With `nths=(1, 3)`, each step is tested twice: the first time and the
+    third time that it is reached. For a DurableInbox, the step determines whether a worker or the receiver
+    runs.
 
-    `done` returns whether everything is handled. `before_each` can send more events, so that every process
-    has something to do. A process that does not reach its step within `patience` seconds is killed and
-    reported with `killed` False. Raises TimeoutError if the final process does not finish.
+    `before_each` can send more events, so that every process has something to do. A process that does not
+    reach its step within `patience` seconds is stopped, and its result has `killed=False`.
+
+    Finally, one more process runs until `done()` returns true. Raises TimeoutError if that takes longer than
+    `patience` seconds.
     """
     crashes = []
     for step in steps:
@@ -147,8 +151,8 @@ def _died(child: subprocess.Popen[bytes], patience: float) -> bool:
 def _kill_at(place: tuple[type, str, str], nth: int) -> None:
     """Patch a method so that its `nth` call kills this process with SIGKILL.
 
-    `place` is (class, method name, "before" or "after" the call). For the methods in _MAY_BE_EMPTY, a call
-    with an empty result does not count.
+    `place` is (class, method name, when), where `when` is "before" or "after" the call. For methods that poll
+    for work (_MAY_BE_EMPTY), calls that return nothing are not counted.
     """
     owner, name, when = place
     original = getattr(owner, name)

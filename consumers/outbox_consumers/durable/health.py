@@ -24,7 +24,7 @@ class WorkerHealth:
 class MonitoredWorker:
     """The health and metrics of one worker.
 
-    `renewal` is a callable that returns the worker's LeaseRenewal, or None before the worker has started.
+    `renewal` is a function that returns the worker's LeaseRenewal. It returns None until the worker starts.
     """
 
     def __init__(self, name: str, counters: WorkCounters, renewal: Callable[[], LeaseRenewal | None]) -> None:

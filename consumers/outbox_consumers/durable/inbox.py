@@ -60,11 +60,12 @@ class DurableInbox(JobApplication):
 
         durable.run(workers=4)
 
-    Events are claimed and written into the table in one transaction. Their offsets are stored once the commit
-    is confirmed, so handlers never delay the consumer group. A handler's writes through `conn` are committed
-    in the transaction that marks the job as done, and only if the worker still holds the job, so they take
-    effect exactly once. External effects (HTTP, mail) may be repeated after a crash. Include `event.id` in
-    them so that the recipient can detect duplicates.
+    Each Kafka event is deduplicated and stored as a job in one transaction. Its offset is stored right after
+    that commit, so slow handlers never delay the consumer group.
+
+    A handler's writes through `conn` take effect exactly once. They are committed in the transaction that
+    marks the job as done, and only if the worker still holds the job. External effects (HTTP, mail) may be
+    repeated after a crash. Include `event.id` in them so that the recipient can detect duplicates.
 
     Jobs with the same key are handled one at a time and in order; a failed job delays only its own key. A
     worker that has not renewed its lease for `lease` seconds is considered dead: its session is terminated
@@ -107,7 +108,7 @@ class DurableInbox(JobApplication):
         if lease < 1 or grace < 0 or keep < 0:
             raise UsageError(
                 f"lease={lease:g}, grace={grace:g}, keep={keep:g}: "
-                "lease must be 1 or more, grace and keep 0 or more seconds"
+                "lease must be at least 1 second, and grace and keep must not be negative"
             )
         super().__init__(name, Database(Secret(dsn), name, table, lock_timeout, idle_timeout=0), grace)
         self._retry = retry or RetryStrategy()
@@ -143,11 +144,12 @@ class DurableInbox(JobApplication):
         other exception, the job is retried after the delay of the RetryStrategy. After `max_attempts`
         failures (by default the RetryStrategy's limit, or 10), the job is marked as dead and the next job
         with the same key can run. `timeout` is the time limit of a call in seconds. A call that exceeds it
-        loses the job: its running statement is cancelled, and its writes are never committed.
+        counts as a failure: its running statement is cancelled, and its writes are never committed.
 
-        `together=True` is for handlers that are always quick: as long as their calls take less than 10 ms
-        they share transactions of about 20 ms, which is about four times as fast. If one fails, the
-        transaction is rolled back and each handler is called again in its own transaction.
+        `together=True` is for handlers that are always quick. Calls that take less than 10 ms then share a
+        transaction, which is committed after about 20 ms. That is about four times as fast as one transaction
+        per job. If one call fails, the shared transaction is rolled back and each job is handled again in its
+        own.
 
         `version` is the version of `event.data` that the handler takes: older payloads are upcast to it, and
         newer ones are rejected. If `version` is omitted, all upcasts are applied.
@@ -186,9 +188,9 @@ class DurableInbox(JobApplication):
         return register
 
     def _receive_type(self, receiver: Consumer, event_type: str) -> None:
-        """Register an event type with the Kafka consumer that stores incoming events as jobs.
+        """Make the Kafka consumer `receiver` store events of this type as jobs.
 
-        All types share one route, so a single statement can store events of different types.
+        All event types share one batch handler, so a single INSERT can store events of different types.
         """
         known = receiver._routes.by_type
         if known:
@@ -309,9 +311,9 @@ class DurableInbox(JobApplication):
 
 
 def _claim_first(id: UUID, fresh: set[UUID]) -> bool:
-    """Remove `id` from `fresh` and return whether it was present.
+    """Return True the first time that this is called for an id in `fresh`, and False otherwise.
 
-    If several jobs share an id, only the first is therefore treated as new.
+    The id is removed from `fresh`. So if several jobs have the same id, only the first counts as new.
     """
     if id not in fresh:
         return False

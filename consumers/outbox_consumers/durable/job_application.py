@@ -45,13 +45,14 @@ class JobApplication(ABC):
         self._receiver: Consumer | None = None
 
     def run(self, workers: int = 4, listen: Address | None = None) -> None:
-        """Run a receiver (when there are topics) and `workers` workers, each in a process of its own.
+        """Run `workers` worker processes, plus a receiver process that stores Kafka events as jobs.
 
-        Runs until SIGTERM, SIGINT or `stop`. Each worker then has `grace` seconds to finish its current job,
-        and returns its other jobs to the queue. A process that dies is restarted, and its jobs become
-        available to other workers immediately. With `listen` (host and port) each process serves its health
-        and metrics: the first worker on that port, the others on the following ports, the receiver on the
-        last one. Raises Unreachable, ReadOnlyDatabase, InboxUnusable or Failed if startup fails.
+        The receiver is started only if the application has topics. Runs until SIGTERM, SIGINT or `stop`. Each
+        worker then has `grace` seconds to finish its current job, and returns its other jobs to the queue. A
+        process that dies is restarted, and its jobs become available to other workers immediately. With
+        `listen` (host and port) each process serves its health and metrics: the first worker on that port,
+        the others on the following ports, the receiver on the last one. Raises Unreachable, ReadOnlyDatabase,
+        InboxUnusable or Failed if startup fails.
         """
         if workers < 1:
             raise UsageError(f"workers={workers}: must be at least one")
@@ -88,8 +89,9 @@ class JobApplication(ABC):
     def window(self, keep: timedelta | None = None) -> timedelta | None:
         """Return how long the inbox must keep event ids, or None if it must keep them forever.
 
-        The ids must outlive the records in the topics. `keep` asks for a longer time; one that is too short
-        raises RefusedWindow. An application without topics returns `keep` unchanged.
+        Ids must be kept longer than the topics keep their records. Pass `keep` to ask for more than that
+        minimum. Raises RefusedWindow if `keep` is below it. Without topics there is no minimum, and `keep` is
+        returned unchanged.
         """
         return keep if self._receiver is None else self._receiver.window(keep)
 

@@ -1,7 +1,7 @@
 """The database session of one worker: a transaction begins with a handler's first statement, not before.
 
-A handler that takes minutes mostly waits for other systems. Until its first statement there is no open
-transaction that would hold back vacuum or be ended by an idle time-out.
+A handler that takes minutes spends most of that time waiting for other systems. A transaction that was open
+meanwhile would hold back vacuum, and an idle time-out could end it.
 """
 
 from __future__ import annotations
@@ -25,7 +25,10 @@ from outbox_consumers.handlers.session import (
 
 
 class LazyConnection(HandlerConnection):
-    """The connection passed to a job handler, whose writes commit when the job is marked as done."""
+    """The connection passed to a job handler.
+
+    The handler's writes are committed in the transaction that marks the job as done.
+    """
 
     def begin(self) -> None:
         """Begin a transaction if none is open."""
@@ -35,7 +38,8 @@ class LazyConnection(HandlerConnection):
     def wait_for(self, function: Callable[..., Coroutine[Any, Any, object]], argument: object) -> object:
         """Run an asynchronous handler to completion, on an AsyncConnection in the job's transaction.
 
-        The transaction begins before the call; otherwise `async with conn.transaction()` would commit it.
+        The job's transaction is begun first. That way, `async with conn.transaction()` in the handler creates
+        a savepoint and cannot commit the handler's writes too early.
         """
         self.begin()
         return super().wait_for(function, argument)
@@ -44,10 +48,10 @@ class LazyConnection(HandlerConnection):
     def transaction(
         self, savepoint_name: str | None = None, force_rollback: bool = False
     ) -> Iterator[psycopg.Transaction]:
-        """Open a savepoint, even if no statement has been executed yet.
+        """Open a savepoint in the job's transaction, beginning that transaction first if necessary.
 
-        Otherwise psycopg would begin a transaction for this block and commit it at the end, before the worker
-        has checked its fencing token and marked the job as done.
+        If no transaction were open, psycopg would start one for this block and commit it at the end. The
+        handler's writes would then be committed before the worker has checked that it still holds the job.
         """
         self.begin()
         with super().transaction(savepoint_name, force_rollback) as part:

@@ -78,7 +78,11 @@ class Job:
 
 @dataclass(frozen=True, slots=True)
 class LeasedJob:
-    """A job leased by a worker. `token` is a fencing token that changes each time the job is leased."""
+    """A job leased by a worker.
+
+    `token` changes each time the job is leased. Every update of the job checks it, so a worker that has lost
+    the job can no longer change it.
+    """
 
     position: int
     token: int
@@ -98,7 +102,10 @@ def leased_job(found: dict[str, Any], layout: RecordLayout | None) -> LeasedJob:
 
 
 def queue_of(event: Event) -> bytes | None:
-    """Return an event's queue name, built from its topic and key, or None if it has no key."""
+    """Return the name of the queue that keeps jobs with this event's topic and key in order.
+
+    Returns None for an event without a key, which needs no ordering.
+    """
     key = event.raw_key
     if not key:
         return None

@@ -1,15 +1,20 @@
-"""Keep jobs with the same key in order: each key has a queue, and workers can take only its head.
+"""Keep jobs with the same key in order.
 
-A job with a key is inserted as `new`. A sorting pass then makes it the head of its queue or sets it to
-`waiting`. The worker that finishes a head promotes the next job in the same transaction. Sorting and
-promotion can safely run concurrently:
+Each key has a queue. Workers can take only the first job of a queue, called its head. Two operations maintain
+the queues:
 
-- A job is set to `waiting` only while its head is locked, so the worker that later finishes the head sees
-  the waiting job. If the head is being finished and cannot be locked, the job stays new until the next pass.
+- Sorting: a job with a key is inserted in the state `new`. A worker later makes it the head if its queue is
+  empty, and otherwise sets it to `waiting`.
+- Promotion: the worker that finishes a head makes the next job the head, in the same transaction.
+
+The two can safely run at the same time:
+
+- Sorting locks the head before it sets a job to `waiting`. The worker that finishes the head afterwards is
+  therefore sure to see that job. If the head is already locked, the job stays `new` and is sorted later.
 - Only one worker sorts at a time, so a queue without a head gets exactly one.
 - A unique index guarantees that no queue has two heads.
 
-Sorting never waits for a row lock. Each statement is simple enough to get the same good plan with any
+Sorting never waits for a row lock. Its statements are kept simple, so that their query plans do not depend on
 table statistics.
 """
 
@@ -40,14 +45,15 @@ class JobPlacement:
 
 
 def place_jobs(new: Sequence[tuple[int, bytes]], heads: dict[bytes, int], locked: set[int]) -> JobPlacement:
-    """Decide which new jobs become the head of their key's queue and which must wait.
+    """Decide which new jobs are first in their key's queue (its head), and which must wait.
 
-    `new` holds (position, queue) pairs sorted by position. `heads` maps each queue to the position of its
-    current head. `locked` holds the heads that this transaction has locked, which no worker can finish before
-    it commits.
+    Jobs are identified by their `position` column. `new` lists the new jobs as (position, queue), oldest
+    first. `heads` maps each queue to its current head. `locked` holds the heads that this transaction was
+    able to lock.
 
-    If a queue's head is not in `locked`, its new jobs are left out of the result. A worker may be finishing
-    that head right now, and would not see that they wait for it.
+    If a head could not be locked, another worker may be finishing it right now. That worker could miss a job
+    that starts waiting at this moment. New jobs in such a queue are therefore left out of the result, and are
+    placed later.
     """
     made: dict[bytes, int] = {}
     behind: list[int] = []
@@ -97,7 +103,10 @@ class KeyQueues:
         return len(new)
 
     def advance(self, conn: psycopg.Connection[Any], queues: Sequence[bytes | None]) -> None:
-        """Promote the next job in each queue to head, after this transaction finished the previous head."""
+        """Let the next job in each of these queues run.
+
+        Call this after finishing a queue's first job, in the same transaction. None entries are ignored.
+        """
         named = [queue for queue in queues if queue is not None]
         if named:
             values = {"consumer": self._consumer, "queues": named}

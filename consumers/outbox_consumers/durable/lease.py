@@ -37,7 +37,8 @@ EXIT_OVERDUE: Final = 70
 class Lease:
     """The duration of a lease in seconds, and what to do about a handler that does not return.
 
-    If `kill` is true, the process exits if a handler has not returned `grace` seconds after its time limit.
+    With `kill=True`, a handler that is still running `grace` seconds after its time limit makes the process
+    exit.
     """
 
     seconds: float = 30.0
@@ -111,7 +112,7 @@ class LeaseRenewal:
         return self._jobs.running_seconds(self._clock())
 
     def wait(self, seconds: float) -> None:
-        """Wait up to `seconds` for a notification of new jobs, for released jobs, or for `wake`."""
+        """Sleep for up to `seconds`. Return early if jobs become available or `wake` is called."""
         self._woken.wait(seconds)
         self._woken.clear()
 
@@ -155,7 +156,7 @@ class LeaseRenewal:
                 purging = self._queue.purge(conn) == PURGE_AT_ONCE
 
     def _extend(self, conn: psycopg.Connection[Any]) -> None:
-        """Extend the lease, unless the worker was removed."""
+        """Extend the lease. If it has expired and the worker is no longer registered, stop renewing it."""
         worker, begun = self._worker, self._clock()
         if worker is not None:
             values = {"worker": worker, "lease": self._lease.seconds}
@@ -181,7 +182,10 @@ class LeaseRenewal:
             self._woken.set()
 
     def _check_running(self, conn: psycopg.Connection[Any]) -> None:
-        """Release the worker's other jobs if the running job is slow, and enforce that job's time limit."""
+        """Enforce the time limit of the running job.
+
+        If that job is slow, also release the worker's other jobs, so that they do not wait for it.
+        """
         worker, now = self._worker, self._clock()
         if worker is None:
             return
@@ -197,9 +201,9 @@ class LeaseRenewal:
             raise
 
     def _release_others(self, conn: psycopg.Connection[Any], worker: int) -> None:
-        """Return the worker's unstarted jobs to the queue and mark its handled jobs as done.
+        """Free the jobs that are held up while a slow handler keeps the worker busy.
 
-        This is called while a slow handler keeps the worker busy, so that these jobs need not wait for it.
+        Jobs that have not started go back to the queue. Jobs whose handlers have returned are marked as done.
         """
         waiting, handled = self._jobs.take_waiting(), self._jobs.take_handled()
         with conn.transaction():

@@ -31,8 +31,8 @@ PURGE_AT_ONCE: Final = 1000
 class JobQueue:
     """The jobs of one consumer.
 
-    Statements are not prepared: a plan made while the table was empty would be kept for the whole session,
-    even when the table has a million rows.
+    Its queries do not use prepared statements. PostgreSQL could plan a prepared statement while the table is
+    empty, and keep using that plan after the table has grown to a million rows.
     """
 
     def __init__(self, consumer: str, table: str, keep: float, layout: RecordLayout | None = None) -> None:

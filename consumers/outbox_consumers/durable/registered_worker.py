@@ -89,7 +89,10 @@ class RegisteredWorker(ABC):
         """Complete or release the jobs that this worker still holds."""
 
     def _ensure_registered(self) -> None:
-        """Register this worker, unless it is registered on this connection and still holds its lease."""
+        """Make sure that this worker is registered in the database and holds a lease.
+
+        It registers again after a reconnect, and after its lease has expired.
+        """
         conn = self._session.connection()
         if conn is self._registered_conn and self.renewal.is_held():
             return

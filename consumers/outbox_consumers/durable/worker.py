@@ -4,13 +4,13 @@
                                      |     --wrote nothing--> mark as done in a batch
                                      |raised
                                      v
-                              ROLLBACK, then state later or dead
+                              ROLLBACK, then schedule a retry or mark as dead
 
 Quick handlers registered with `together=True` share a transaction. If it fails, each handler is called again
 in its own transaction.
 
-The statement that marks a job as done runs in the handler's transaction and checks the worker's id and the
-fencing token. A worker that has lost its lease therefore commits nothing, however late it resumes.
+The statement that marks a job as done runs in the handler's transaction and checks that this worker still
+holds the job. A worker that has lost its lease therefore commits nothing, however late it resumes.
 """
 
 from __future__ import annotations
@@ -121,7 +121,11 @@ class JobWorker(RegisteredWorker):
 
     @contextmanager
     def _in_progress(self, job: LeasedJob, route: Route) -> Iterator[LazyConnection]:
-        """Record the running job for the lease renewal thread, and time its handler."""
+        """Mark a job as running for the duration of the block, and yield the connection for its handler.
+
+        The lease renewal thread uses this to enforce the job's time limit. The duration of the block also
+        updates the route's estimate of how long its handler takes.
+        """
         conn, begun = self._session.connection(), self._time.now()
         self._jobs.begin(RunningJob(job, begun, route.timeout, route.max_attempts))
         try:
@@ -188,7 +192,7 @@ class JobWorker(RegisteredWorker):
         self._redo_alone()
 
     def _flush_handled(self) -> None:
-        """Mark the jobs whose handlers wrote nothing as done, and commit.
+        """Mark as done the jobs whose handlers made no database writes, and commit.
 
         Do not call this while `together=True` handlers have uncommitted writes: it would commit them too.
         """
@@ -218,8 +222,8 @@ class JobWorker(RegisteredWorker):
     def _redo_alone(self) -> None:
         """Roll back the transaction that several jobs share, and handle each job again in its own.
 
-        This is safe even if a COMMIT that seemed to fail took effect. The jobs are then already done. Marking
-        one as done again matches no row, so the worker rolls back the repeated writes.
+        This is safe even if the shared transaction was in fact committed, for example just before the
+        connection broke. The worker then finds each job already done, and rolls back the repeated writes.
         """
         self._session.rollback()
         self._group, jobs = [], self._group
@@ -293,8 +297,8 @@ class JobWorker(RegisteredWorker):
     def _record_outcome(self, job: LeasedJob, record: Callable[[LazyConnection], bool]) -> None:
         """Call `record` to write a job's outcome, and commit.
 
-        `record` returns whether this worker still held the job. A database error is logged, not raised. The
-        job then stays leased until this worker's lease ends.
+        `record` must return False if this worker no longer holds the job. If a database error occurs, it is
+        only logged, and the job stays leased until this worker's lease ends.
         """
         try:
             still_held = record(self._session.connection())
@@ -310,7 +314,7 @@ class JobWorker(RegisteredWorker):
     def _defer_unknown(self, job: LeasedJob) -> None:
         """Release a job that this worker has no handler for. During a rollout, another worker may run it."""
         if not self._counters.unknown:
-            log.warning("no handler for %r here; giving back such jobs for other workers", job.event)
+            log.warning("this worker has no handler for %r; leaving such jobs to other workers", job.event)
         self._counters.unknown += 1
         self._give_back([job], UNKNOWN_SECONDS)
 
@@ -333,14 +337,15 @@ class JobWorker(RegisteredWorker):
 
     def _count_fenced(self, jobs: int) -> None:
         if jobs:
-            log.warning("the lease of %d jobs was lost; their effects were rolled back", jobs)
+            log.warning("this worker lost its lease on %d jobs; their effects were rolled back", jobs)
             self._counters.fenced += jobs
 
     def _adapt_take_size(self, jobs: int, seconds: float) -> None:
-        """Choose how many jobs to take next, given that the last `jobs` jobs took `seconds`.
+        """Adjust how many jobs the worker leases at a time, based on how long the last batch took.
 
-        A job that is taken cannot go to an idle worker. So the number shrinks if the jobs took longer than
-        TAKE_SECONDS. It doubles, up to MAX_TAKE, if a full batch was finished in time.
+        `jobs` is the size of that batch and `seconds` its duration. A slow batch holds jobs that idle workers
+        could run, so the size shrinks if the batch took longer than TAKE_SECONDS. If a full batch was faster
+        than that, the size doubles, up to MAX_TAKE.
         """
         if seconds > TAKE_SECONDS:
             self._take_size = max(1, int(jobs * TAKE_SECONDS / (2 * seconds)))

@@ -1,15 +1,16 @@
 """Handling of failed events: retries, parking, dead letters and redrives.
 
-`classification` determines whether an error is event-specific, transient, an outage or fatal. From this
-result, the handler's `on_failure` and the attempts so far, `destination` chooses where the event goes:
+The module `classification` decides whether an error is specific to the event, transient, an outage or fatal.
+The module `destination` then chooses one of four outcomes. It considers the kind of error, the handler's
+`on_failure` setting and the number of attempts so far.
 
-- its partition's backlog (`loop.backlog`), where it is retried and the partition waits: `on_failure="block"`;
-- `parked`: a table, in a queue per aggregate, where only events of its key wait: `on_failure="park"`;
-- `dead_letter`: a table of events that are not retried any more, after `Reject` or too many attempts;
-- `dead_letter_topic`: a copy of each dead letter on a Kafka topic, if one is configured;
-- nowhere, because the consumer stops: `on_failure="stop"`, or too many dead letters (`DeadLetterLimit`).
+- Retry (`on_failure="block"`): the event stays in memory and its partition waits. See `loop.backlog`.
+- Park (`on_failure="park"`): the event moves to a table, and only events with its key wait. See `parked`.
+- Dead letter (after `Reject` or too many attempts): the event moves to a table and is not retried. See
+  `dead_letter`, and `dead_letter_topic` for the optional copy in Kafka.
+- Stop the consumer (`on_failure="stop"`). Too many dead letters also stop it; see `DeadLetterLimit`.
 
-An event that crashes the process raises no error: `process_crashes` finds it at the next start and makes it a
-dead letter after three crashes. `administration` lists, redrives and discards both dead letters and the dead
-jobs of durable inboxes.
+An event that crashes the process raises no error. The module `process_crashes` finds it at the next start,
+and makes it a dead letter after three crashes. The module `administration` lists, redrives and discards dead
+letters and the dead jobs of durable inboxes.
 """

@@ -87,7 +87,7 @@ class DeadLetterLimiter:
             )
         if self._bad >= self.MIN_DEAD_LETTERS and self._bad / (self._good + self._bad) > self._limit.ratio:
             raise TooManyDeadLetters(
-                f"more than {self._limit.ratio:.0%} of the last events became dead letters",
+                f"more than {self._limit.ratio:.0%} of the recent events became dead letters",
                 remedy="repair the handler or what it depends on, then start again: no event is lost",
             )
 
@@ -151,15 +151,16 @@ class DeadLetters:
         log.error("dead letter %r after %d attempts: %s", event, history.attempts, error, extra=extra)
 
     def note_handled(self, events: int) -> None:
-        """Count successfully handled events for the dead letter limit's calculation."""
+        """Count successfully handled events, which the dead letter limit weighs against the dead letters."""
         self._limiter.note_handled(events)
 
 
 def row(consumer: str, event: Event, history: FailureHistory, error: str) -> dict[str, object]:
-    """Return the column values for storing an event; `message_of` rebuilds the record from them.
+    """Return the column values for storing an event in a table. `message_of` does the reverse.
 
-    The column `key` holds the event's key, which is used to order and find rows. If the Kafka record has a
-    different key (see RecordLayout), the record's key is appended to the stored headers.
+    The `key` column holds the event's key. With a custom RecordLayout, that can differ from the key of the
+    Kafka record. The record's key is then saved as an extra header, so that the record can be restored
+    exactly.
     """
     topic, partition, offset = event.position
     key, headers = event.raw_key, event.record_headers
@@ -232,11 +233,11 @@ def _bytes(value: object) -> bytes | None:
 
 @dataclass(frozen=True, slots=True)
 class ListCursor:
-    """Where the next page of a listing of dead letters and dead jobs begins.
+    """A pagination cursor for the combined list of dead letters and dead jobs.
 
-    They are in two tables, so the cursor marks a place in each. `letter` and `job` are the row ids
-    (`position`) of the last ones listed. Jobs are sorted by the time they died, so `job_microseconds` holds
-    that time for `job`.
+    The two kinds are in separate tables, so the cursor has a place in each. `letter` is the row id of the
+    last dead letter listed, and `job` that of the last dead job. `job_microseconds` is when that job died,
+    which is needed because jobs are sorted by that time.
     """
 
     letter: int = 0

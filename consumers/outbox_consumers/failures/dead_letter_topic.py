@@ -42,8 +42,9 @@ class DeadLetterTopic:
     def send(self, event: Event, history: FailureHistory, error: BaseException) -> None:
         """Send a copy and wait until the brokers acknowledge it. Raises NotDelivered if they do not.
 
-        A copy that is too large would block the event's partition forever, so it is sent again without the
-        content of the original record, and marked by the header OMITTED_HEADER.
+        If Kafka refuses the copy as too large, a short one is sent instead, so that the event does not block
+        its partition forever. The short copy omits the original record's content and has the header
+        OMITTED_HEADER.
         """
         headers = dead_letter_headers(event, history, error, self._group)
         problem = self._deliver(event.message.value(), event.message.key(), headers)

@@ -58,9 +58,9 @@ def queue_of(event: Event) -> bytes:
 class Parked:
     """Reads and writes the parked events of one consumer.
 
-    `queues` caches the names of the non-empty per-aggregate queues as of the last `read_queues`. If another
-    process has since emptied a queue, the only consequence is that this process parks an event which it could
-    have handled.
+    Each aggregate's parked events form a queue. `queues` caches the names of the queues that are not empty,
+    and `read_queues` refreshes it. The cache may still list a queue that another process has emptied. That is
+    harmless: at worst, an event is parked although it could have been handled at once.
     """
 
     def __init__(self, consumer: str, table: str, naming: IdentityRules, layout: RecordLayout | None) -> None:
@@ -79,9 +79,9 @@ class Parked:
     def read_queues(self, cursor: psycopg.Cursor[Any]) -> None:
         """Reload `queues`, the names of the per-aggregate queues that contain parked events.
 
-        After a rebalance or a failure, call this after claiming the events, not before. The partition's
-        previous owner may still be parking some of them. The claim waits for that transaction to end, so only
-        a later read is sure to see what it parked.
+        Call this after claiming a batch of events, not before. After a rebalance, the partition's previous
+        owner may still be parking some of those events. Claiming them waits until its transaction ends, so a
+        read after the claim is sure to see what it parked.
         """
         self.queues = {queue for (queue,) in cursor.execute(self._queues, {"consumer": self._consumer})}
 
@@ -109,7 +109,11 @@ class Parked:
         cursor.execute(self._park, values)
 
     def take(self, conn: psycopg.Connection[Any]) -> ParkedEvent | None:
-        """Lock and return a parked event that is due and first in its queue, or None if none is free."""
+        """Lock and return the next parked event to retry, or None if there is none.
+
+        An event qualifies if it is due, is first in its aggregate's queue, and is not locked by another
+        process.
+        """
         cursor = psycopg.Cursor(conn, row_factory=dict_row)
         found = cursor.execute(self._take, {"consumer": self._consumer}).fetchone()
         if found is None:
@@ -120,11 +124,14 @@ class Parked:
         return ParkedEvent(found["position"], event, found["queue"], history)
 
     def identified(self, conn: psycopg.Connection[Any], stored: Event) -> Event | None:
-        """Return the event to pass to the handler, or None if `stored` turns out to be a duplicate.
+        """Prepare a parked event for its handler. Return None if it turns out to be a duplicate.
 
-        A record that was stored without a type is decoded again, because the layout or decoder may have been
-        fixed since. If this yields a different id, the new id is claimed in the caller's transaction. If the
-        record is still unreadable, the decoding error is raised.
+        An event that has a type is returned unchanged. If no type could be read when the event was stored,
+        its record is decoded again, because the layout or decoder may have been fixed since. If decoding
+        still fails, the error is raised.
+
+        Decoding can reveal the event's real id. That id is then claimed in the caller's transaction. If the
+        inbox already has it, the event is a duplicate.
         """
         if stored.raw_type is not None:
             return stored

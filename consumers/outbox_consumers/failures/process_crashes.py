@@ -1,10 +1,12 @@
 """Identify events that crash the consumer process and turn them into dead letters.
 
-Attempts counted in memory are lost in a crash, and counting each one in the database would cost a commit per
-event. So each process keeps a row while it runs and holds an advisory lock for it in its session. A process
-that starts and finds a row without a lock knows that its owner crashed. The new process then handles the next
-batch of events one by one, recording each attempt in the database beforehand. An event that has caused
-MAX_CRASHES crashes becomes a dead letter.
+Attempt counts in memory are lost in a crash, but counting every attempt in the database would cost a commit
+per event. So attempts are counted in the database only after a crash.
+
+To detect crashes, each running process registers itself in a table and holds an advisory lock. A registration
+whose lock is free belongs to a process that crashed. A new process that finds one handles its first batch one
+event at a time, and records each attempt beforehand. An event that has caused MAX_CRASHES crashes becomes a
+dead letter.
 """
 
 from __future__ import annotations
@@ -30,10 +32,12 @@ class CrashedTooOften(Exception):
 
 
 class ProcessCrashes:
-    """Detects crashed processes of a consumer and counts attempts on events that may have crashed them.
+    """Detects that a consumer process has crashed, and helps to find the event that caused it.
 
-    `suspects` is the number of upcoming events that may have caused a crash. Set `disabled` when using a
-    transaction pooler, because detection needs a session-level advisory lock.
+    After a crash, the next events are handled one at a time, and each attempt is counted in the database.
+    `suspects` is the number of events still to be handled that way.
+
+    Set `disabled` when using a transaction pooler, because detection needs a session-level advisory lock.
     """
 
     def __init__(
@@ -53,9 +57,10 @@ class ProcessCrashes:
         self._statements = {name: sql.compose(name, **parts) for name in _STATEMENTS}
 
     def join(self, conn: psycopg.Connection[Any]) -> None:
-        """Register this process. To be called on every new connection, in autocommit mode.
+        """Register this process as running, so that a later crash of it can be detected.
 
-        Also deletes the attempt counts that were left behind when the previous connection was lost.
+        Call this on every new connection, in autocommit mode. If the previous connection was lost while an
+        event was being tried, that event's attempt count is deleted, because the process did not crash.
         """
         if not self._disabled:
             self._run(conn, "join_members", member=self._member)
@@ -74,7 +79,10 @@ class ProcessCrashes:
         crashed = self._run(conn, "remove_crashed_members", member=self._member).fetchall()
         if crashed:
             self.suspects = self._batch_size
-            log.warning("crashed processes of this consumer: %d; handling events one by one", len(crashed))
+            log.warning(
+                "found %d crashed process(es) of this consumer; handling events one by one to find the cause",
+                len(crashed),
+            )
 
     def leave(self, conn: psycopg.Connection[Any]) -> None:
         """Unregister this process on a clean shutdown, so that its exit is not mistaken for a crash."""
@@ -82,7 +90,7 @@ class ProcessCrashes:
             self._run(conn, "leave_members", member=self._member)
 
     def not_handled(self, conn: psycopg.Connection[Any], events: Sequence[Event]) -> list[Event]:
-        """Return the events that are not handled yet. A handled event cannot be the cause of a crash."""
+        """Return the events that are not in the inbox yet. Only these can have caused a crash."""
         ids = PackedIds.of([event.packed_id for event in events])
         cursor = cursor_of(conn).execute(
             self._statements["seen_events"], {"consumer": self._consumer, "ids": ids}, binary=True

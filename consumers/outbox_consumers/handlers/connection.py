@@ -135,8 +135,8 @@ def transaction_ended() -> TransactionEndedByHandler:
 def ends_transaction(query: object) -> bool:
     """Return whether the statement would commit, roll back or restart the transaction.
 
-    Only the first three words are checked. A COMMIT after a comment or a semicolon is detected afterwards by
-    the state of the transaction.
+    Only the first three words are checked, so a COMMIT that follows a comment or another statement is missed.
+    The consumer detects that case later, when it finds that the transaction is no longer open.
     """
     if isinstance(query, psycopg.sql.SQL):
         query = query.as_string(None)

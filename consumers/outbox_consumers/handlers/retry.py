@@ -35,9 +35,11 @@ TRANSIENT_CLASSES = frozenset({"08", "53", "58"})  # connection, insufficient re
 class RetryStrategy:
     """The retry delays, in seconds, and the maximum number of attempts for a failed event.
 
-    Before attempt n + 1 the event waits `wait + linear_wait * n + exponential_wait ** n` seconds, at most
-    `max_wait`, randomised by `jitter` (0.25: between 75 % and 125 %). An `exponential_wait` of 0 adds
-    nothing. If `max_attempts` is None, the strategy does not limit the number of attempts.
+    After its n-th failure, an event waits `wait + linear_wait * n + exponential_wait ** n` seconds, but at
+    most `max_wait`. The defaults give 2, 4, 8, ... up to 60 seconds. Set `exponential_wait` to 0 to drop the
+    last term. `jitter` randomises the delay: 0.25 means between 75 % and 125 % of it.
+
+    If `max_attempts` is None, the strategy does not limit the number of attempts.
     """
 
     max_attempts: int | None = None
@@ -50,7 +52,7 @@ class RetryStrategy:
     def __post_init__(self) -> None:
         numbers = (self.wait, self.linear_wait, self.exponential_wait, self.max_wait)
         if min(numbers) < 0 or not 0 <= self.jitter < 1:
-            raise UsageError("RetryStrategy takes waits of 0 or more, and a jitter of at least 0 and below 1")
+            raise UsageError("RetryStrategy: waits must be 0 or more; jitter must be at least 0 and below 1")
         if self.max_attempts is not None and self.max_attempts < 1:
             raise UsageError(f"RetryStrategy(max_attempts={self.max_attempts}): must be at least 1")
 
@@ -85,7 +87,8 @@ def is_transient(error: BaseException) -> bool:
 def _is_stale_plan(error: psycopg.Error) -> bool:
     """Return whether the error is "cached plan must not change result type".
 
-    It occurs when a table is altered after a statement was prepared, and psycopg prepares the statement again
-    on retry. The check uses the server's source function because the message text may be localised.
+    This error occurs when a table is altered after a statement was prepared. A retry succeeds, because
+    psycopg then prepares the statement again. The message text may be translated, so the error is recognised
+    by the name of the PostgreSQL function that raised it.
     """
     return error.sqlstate == "0A000" and error.diag.source_function == "RevalidateCachedQuery"

@@ -58,19 +58,19 @@ class Route:
         self.function(conn, [event] if self.batch_of else event)
 
     def note_duration(self, seconds: float) -> None:
-        """Update the estimated duration of a handler call.
+        """Update the estimate of how long a call of this handler takes.
 
-        A longer call replaces the estimate; a shorter call lowers it by at most 10 %.
-
-        Job workers use the estimate to batch the commits of quick handlers only.
+        The estimate rises at once after a slower call, and falls by at most 10 % after a faster one. Job
+        workers use it to recognise quick handlers, whose jobs they commit in batches.
         """
         self.seconds = seconds if self.seconds == _NOT_CALLED else max(seconds, 0.9 * self.seconds)
 
     def gives_up(self, attempts: int, retry: RetryStrategy) -> bool:
-        """Return whether a Consumer should stop retrying after `attempts` failures.
+        """Return whether a Consumer should give up on an event after `attempts` failures.
 
-        With on_failure="block" it never stops. Otherwise the limit is `retry.max_attempts`. If that is None,
-        "dead_letter" and "stop" use DEFAULT_ATTEMPTS, and "park" has no limit.
+        With on_failure="block" it never gives up. With any other policy it gives up after
+        `retry.max_attempts`. If that is not set, "dead_letter" and "stop" allow DEFAULT_ATTEMPTS attempts,
+        and "park" retries forever.
         """
         if self.on_failure in ("dead_letter", "stop") and retry.max_attempts is None:
             return attempts >= DEFAULT_ATTEMPTS
@@ -101,21 +101,32 @@ class Upcasts:
 class Routes:
     """The handlers of one Consumer or DurableInbox by event type, and the upcasts of their payloads.
 
-    `fallback` handles event types without a handler. `untyped` handles records without a type. `stale`
-    handles events older than the inbox's retention window. If one of these routes is None, its events are
-    skipped. If `stops_untyped` is true, a record without a type stops the consumer, unless a record with a
-    type has been read.
+    Three special routes take the events that no regular handler gets. If one of them is None, its events are
+    skipped.
+
+    - `fallback`: events whose type has no handler.
+    - `untyped`: records without a type.
+    - `stale`: events so old that the inbox no longer remembers their ids.
+
+    `stops_untyped` guards against a wrong type header. If it is true, the consumer stops when none of the
+    records it has read so far has a type.
     """
 
     def __init__(
         self, unknown: Unknown = "skip", stale: Stale = "dead_letter", untyped: Untyped = "stop"
     ) -> None:
         if unknown not in get_args(Unknown):
-            raise UsageError(f"unknown={unknown!r}", remedy="use skip, dead_letter or fail")
+            raise UsageError(
+                f"unknown={unknown!r} is not a valid policy", remedy="use skip, dead_letter or fail"
+            )
         if stale not in get_args(Stale):
-            raise UsageError(f"stale={stale!r}", remedy="use dead_letter, process or skip")
+            raise UsageError(
+                f"stale={stale!r} is not a valid policy", remedy="use dead_letter, process or skip"
+            )
         if untyped not in get_args(Untyped):
-            raise UsageError(f"untyped={untyped!r}", remedy="use stop, skip or dead_letter")
+            raise UsageError(
+                f"untyped={untyped!r} is not a valid policy", remedy="use stop, skip or dead_letter"
+            )
         self.by_type: dict[object, Route] = {}  # by the header's bytes
         self.upcasts = Upcasts()
         self.fallback = {"skip": None, "dead_letter": _REJECT_UNKNOWN, "fail": _FAIL_UNKNOWN}[unknown]
@@ -134,7 +145,9 @@ class Routes:
             raise UsageError("a handler needs an event type", remedy='write handler("OrderPlaced")')
         if route.on_failure not in get_args(OnFailure):
             choices = ", ".join(get_args(OnFailure))
-            raise UsageError(f"on_failure={route.on_failure!r}", remedy=f"use one of {choices}")
+            raise UsageError(
+                f"on_failure={route.on_failure!r} is not a valid policy", remedy=f"use one of {choices}"
+            )
         if route.max_attempts < 1:
             raise UsageError(f"max_attempts={route.max_attempts}: must be at least 1")
         if route.timeout is not None and route.timeout <= 0:
@@ -153,7 +166,7 @@ class Routes:
         self.by_type[key] = route
 
     def add_fallback(self, route: Route) -> None:
-        """Register a handler that also gets the events of all types without a handler of their own."""
+        """Register a handler, and also use it for every event type that has no handler of its own."""
         self.add(route)
         self.fallback = route
 
@@ -196,7 +209,7 @@ def _reject_unreadable(conn: Connection[Any], event: Event) -> None:
 
 
 def _fail_unknown(conn: Connection[Any], event: Event) -> None:
-    raise UnknownEventType(f"no handler for {event!r}", remedy="add one, or skip unknown types")
+    raise UnknownEventType(f"no handler for {event!r}", remedy='add a handler, or set unknown="skip"')
 
 
 def _reject_stale(conn: Connection[Any], event: Event) -> None:

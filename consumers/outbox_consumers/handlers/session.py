@@ -117,12 +117,13 @@ class ConsumerSession:
         return Status.UNKNOWN if self._conn is None else Status(self._conn.pgconn.transaction_status)
 
     def commit(self) -> None:
-        """Commit the transaction and verify that it was durably committed.
+        """Commit the transaction and verify that it was really committed.
 
-        The state before COMMIT must be INTRANS. INERROR means that a handler caught a database error, and
-        PostgreSQL would answer COMMIT with a ROLLBACK that psycopg does not report. IDLE means that the
-        transaction has ended already. Afterwards the command tag must be COMMIT. Raises
-        SwallowedDatabaseError, TransactionEndedByHandler or UnprovenTransaction.
+        Raises SwallowedDatabaseError if the transaction has already failed because a handler caught a
+        database error. PostgreSQL would turn the COMMIT into a ROLLBACK, and psycopg would not report that.
+
+        Raises TransactionEndedByHandler if no transaction is open any more, and UnprovenTransaction if
+        PostgreSQL does not confirm the COMMIT.
         """
         status = self.status()
         if status == Status.INERROR:
@@ -133,7 +134,7 @@ class ConsumerSession:
         if status == Status.IDLE:
             raise transaction_ended()
         if status != Status.INTRANS or self._conn is None:
-            raise psycopg.OperationalError(f"the connection is {status.name} before COMMIT")
+            raise psycopg.OperationalError(f"cannot commit: the transaction status is {status.name}")
         cursor = cursor_of(self._conn)
         cursor.execute("COMMIT")
         if cursor.statusmessage != "COMMIT":
@@ -142,9 +143,9 @@ class ConsumerSession:
     def rollback(self) -> None:
         """Roll back the open transaction, or close the connection if the rollback fails. Never raises.
 
-        After an error, psycopg's own rollback is used, because it also discards psycopg's list of prepared
-        statements. When a pipeline is aborted, psycopg (3.3) may have listed a statement that was never
-        prepared, and using its name would fail in every later transaction.
+        A failed transaction is rolled back with psycopg's `rollback` method, because that also clears
+        psycopg's cache of prepared statements. After an error in pipeline mode, psycopg 3.3 may have cached a
+        statement that the server never prepared. Every later use of that statement would fail.
         """
         status = self.status()
         if status == Status.IDLE or self._conn is None:
@@ -155,7 +156,7 @@ class ConsumerSession:
             elif status == Status.INTRANS:
                 cursor_of(self._conn).execute("ROLLBACK")  # nothing failed, so prepared statements are kept
             else:
-                raise psycopg.OperationalError(f"the connection is left {status.name}")
+                raise psycopg.OperationalError(f"cannot roll back: the transaction status is {status.name}")
         except psycopg.Error as error:
             log.warning("closing the database connection: %s", error)
             self.close()
@@ -168,10 +169,11 @@ class ConsumerSession:
 
 
 def located(database: Database) -> Database:
-    """Return `database` with its inbox table name schema-qualified, using a new session's search_path.
+    """Return a copy of `database` whose inbox table name includes the schema, such as `public.inbox`.
 
-    This is needed because a handler may change search_path, for example to the schema of a tenant. Connects
-    only if the name has no schema yet. Raises the same errors as `ConsumerSession.open`.
+    The consumer needs the full name because a handler may change search_path, for example to a tenant's
+    schema. If the name has no schema yet, it is looked up on a new connection. Raises the same errors as
+    `ConsumerSession.open`.
     """
     if "." in database.table:
         return database
@@ -230,7 +232,7 @@ def refuse_pooler(conn: psycopg.Connection[Any], settings: dict[str, Any]) -> No
         raise SharedSession(
             "the dsn points to a pooler that gives its server sessions to other clients between transactions",
             remedy="use Consumer(..., pooler=True), or a dsn that points directly to the server; "
-            "DurableInbox always needs the latter",
+            "DurableInbox always needs a direct connection",
         )
 
 
@@ -280,13 +282,13 @@ def _check_inbox(found: dict[str, Any], table: str) -> None:
     if found["key"] != ["event_id", "consumer"]:
         key = ", ".join(found["key"]) or "none"
         raise InboxUnusable(
-            f"table {table} has the primary key ({key}), an inbox has (event_id, consumer)",
+            f"table {table} has the primary key ({key}), but an inbox needs (event_id, consumer)",
             remedy="use a different table, or recreate this one with outboxctl inbox init",
         )
     if found["refused"]:
         raise InboxDenied(
             f"missing rights on {_unquoted(found['refused'])}: SELECT, INSERT, UPDATE and DELETE are needed"
-            " (on the journal SELECT and INSERT)",
+            " (the journal table needs only SELECT and INSERT)",
             remedy="run outboxctl inbox init --grant <this role>",
         )
 

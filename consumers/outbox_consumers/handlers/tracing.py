@@ -1,7 +1,10 @@
-"""A span around each handler call, as a child of the span that wrote the event. Needs the extra `otel`.
+"""Wrap each handler call in an OpenTelemetry span. Requires the `otel` extra.
 
-The consumer imports this module only when its application has imported OpenTelemetry; without it handlers
-are called directly. Names follow OpenTelemetry's semantic conventions for messaging.
+The span is a child of the span in which the event was written. Span and attribute names follow
+OpenTelemetry's semantic conventions for messaging.
+
+The consumer imports this module only if the application has imported OpenTelemetry. Otherwise it calls
+handlers directly.
 """
 
 from __future__ import annotations
@@ -52,7 +55,7 @@ def _traced(tracer: Tracer, attributes: Attributes, route: Route) -> Route:
 
 
 def _around_event(tracer: Tracer, event_type: str, attributes: Attributes, function: Handler) -> Handler:
-    """Return a handler that runs in a span, a child of the span in which its event was written."""
+    """Wrap a handler so that each call runs in a span that continues the trace of its event."""
 
     def handle(conn: Any, event: Event) -> object:
         with _span(tracer, event_type, attributes | _about(event), parent=_context(event)):

@@ -98,8 +98,9 @@ def claim(
     order. A malformed record is returned as an event whose `data` raises Reject. Any other decoder error is
     raised before anything is claimed.
 
-    Raises UsageError outside a transaction, for another driver's connection, and for a placeholder id (empty,
-    blank, `null`, the nil UUID). Raises InboxUnusable if the inbox table is missing.
+    Raises UsageError if no transaction is open on an autocommit connection, if `conn` is not a psycopg 3
+    connection, or if an id is a placeholder (empty, blank, `null`, the nil UUID). Raises InboxUnusable if the
+    inbox table is missing.
     """
     _check_transaction(conn, psycopg.Connection)
     if record is not None:
@@ -187,7 +188,7 @@ def _packed(value: UUID | str, scope: str) -> bytes:
     text = str(value).encode("utf-8", "backslashreplace")
     if says_nothing(text):
         raise UsageError(
-            f"claim() was given the id {str(value)!r}, which identifies nothing",
+            f"claim() was given the id {str(value)!r}, a placeholder that identifies nothing",
             remedy="pass an id that is different for every event",
         )
     return (packed_uuid(text) or scoped_id(scope, text)) if scope else unscoped_id(text)
@@ -211,13 +212,16 @@ def _check_transaction(
 
 
 def _connection_inside(conn: object, kind: type[object]) -> str:
-    """Return a hint on how to get a psycopg 3 connection when `conn` is a wrapper or another driver's."""
+    """Return advice for a caller who passed something other than a psycopg 3 connection.
+
+    The advice depends on what `conn` is, for example a SQLAlchemy session or a psycopg2 connection.
+    """
     module = type(conn).__module__.partition(".")[0]
     if module == "psycopg2":
         return "open the connection with psycopg 3"
     if module == "sqlalchemy":
         inside = "session.connection().connection" if hasattr(conn, "get_bind") else "conn.connection"
-        return f"pass {inside}.driver_connection, of an engine with postgresql+psycopg://"
+        return f"pass {inside}.driver_connection, and use an engine URL with postgresql+psycopg://"
     if isinstance(getattr(conn, "connection", None), kind):
         return "pass its .connection"
     return "pass psycopg 3's own connection"
@@ -247,8 +251,9 @@ class Inbox:
     There are two claim statements. A plain INSERT fails on a duplicate. An INSERT with ON CONFLICT skips
     duplicates and returns the new ids, but costs PostgreSQL twice as much.
 
-    The second one is used while `careful` is true. The flag is set at the start, when a duplicate is found,
-    and by the caller after a rebalance, when Kafka redelivers records. A batch without duplicates clears it.
+    The slower statement is used while `careful` is true, which means that duplicates are likely. `careful`
+    starts as true, and becomes false after a batch without duplicates. It becomes true again when a duplicate
+    is found. The caller also sets it after a rebalance, because Kafka then redelivers records.
     """
 
     def __init__(
@@ -265,8 +270,9 @@ class Inbox:
     def claim(self, cursor: psycopg.Cursor[Any], events: Sequence[Event]) -> Sequence[Event]:
         """Claim a batch of events and return the ones that are not duplicates.
 
-        This must be the first operation in the transaction. The fast path assumes that all events are new. If
-        one is not, this method rolls back and tries again in a new transaction.
+        This must be the first operation in the transaction. The method may first try a fast INSERT that fails
+        on any duplicate. In that case it rolls back, begins a new transaction and uses an INSERT that skips
+        duplicates.
         """
         values = self._values(events)
         if not self.careful:

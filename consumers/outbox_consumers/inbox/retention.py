@@ -39,7 +39,11 @@ class Partition:
 
 @dataclass(frozen=True, slots=True)
 class RetentionPlan:
-    """The days that need a partition, the partitions to drop, and the time before which rows are deleted."""
+    """What one maintenance run of the inbox has to do.
+
+    `create` lists the days that need a partition, and `drop` the partitions that have expired. Rows of the
+    default partition are deleted if they were received earlier than `before`.
+    """
 
     create: tuple[date, ...]
     drop: tuple[Partition, ...]
@@ -60,9 +64,10 @@ def day_of(identifier: UUID) -> date:
 
 
 def is_stale(packed_id: bytes, window: bytes) -> bool:
-    """Return whether an id is a UUIDv7 older than `window`, the lowest id that the inbox retains.
+    """Return whether an event is too old for the inbox to know if it was already handled.
 
-    The inbox cannot determine whether such an event was already handled.
+    `window` is the oldest UUIDv7 that the inbox still keeps. Only UUIDv7 ids contain a time, so other ids are
+    never stale.
     """
     return packed_id < window and packed_id[6] >> 4 == 7
 
@@ -78,7 +83,8 @@ def window_of(retentions: Mapping[str, timedelta | None], keep: timedelta | None
     if endless:
         if keep is not None:
             raise RefusedWindow(
-                f"topic {endless[0]} keeps its records forever: forgetting ids would repeat effects",
+                f"topic {endless[0]} keeps its records forever, so ids must be kept forever too: "
+                "otherwise a redelivered event would be handled twice",
                 remedy="set retention.ms on the topic, or leave --keep out",
             )
         return None
@@ -86,8 +92,8 @@ def window_of(retentions: Mapping[str, timedelta | None], keep: timedelta | None
     if keep is not None and keep < needed:
         longest = max(retentions, key=lambda topic: retentions[topic] or timedelta(0))
         raise RefusedWindow(
-            f"keeping ids for {_words(keep)} is too short for topic {longest}: its retention and a day's "
-            f"margin are {_words(needed)}, and a reset of the offsets would repeat effects",
+            f"keeping ids for {_words(keep)} is too short for topic {longest}: its retention plus one day "
+            f"of margin is {_words(needed)}, so old events would be handled twice after an offset reset",
             remedy=f"keep {_words(needed)} or longer",
         )
     return keep or needed
@@ -112,10 +118,10 @@ def partitions(conn: psycopg.Connection[Any], table: str) -> tuple[Partition, ..
 
 
 def window_start(conn: psycopg.Connection[Any], table: str) -> bytes:
-    """Return the UUIDv7, as bytes, below which the inbox no longer remembers handled events.
+    """Return the oldest UUIDv7, as bytes, that the inbox can still recognise as a duplicate.
 
-    UUIDv7 values sort by time, so this bound rises whenever old daily partitions are dropped. Returns empty
-    bytes if none has been dropped yet.
+    Older ids were in daily partitions that have been dropped. Returns empty bytes if no partition has been
+    dropped yet.
     """
     cursor = psycopg.Cursor(conn, row_factory=tuple_row)
     row = cursor.execute(sql.compose("read_window", journal=sql.journal(table)), binary=True).fetchone()
@@ -201,10 +207,12 @@ def forget(
     since: datetime | None = None,
     until: datetime | None = None,
 ) -> int:
-    """Delete claims so that their events are handled again, and record the reason in the journal.
+    """Delete event ids from a consumer's inbox, so that it handles these events again if they arrive.
 
-    Deletes the claims of `ids`, or, if `ids` is empty, all claims whose UUIDv7 timestamp is in the range
-    [`since`, `until`). Runs in the caller's transaction. Returns the number of deleted claims.
+    Pass either `ids`, or a time range from `since` (inclusive) to `until` (exclusive). The range refers to
+    the timestamp inside UUIDv7 ids. The deletion is logged with `reason` in the inbox's journal table.
+
+    Runs in the caller's transaction. Returns the number of ids deleted.
     """
     if ids:
         values: dict[str, object] = {"consumer": consumer, "ids": list(ids)}

@@ -1,7 +1,8 @@
 """Restrict roles that share an inbox to the rows of their own consumers.
 
-Every table gets one permissive policy for all roles, and a restrictive one for each restricted role. A row
-has to pass both kinds (PostgreSQL docs, CREATE POLICY), so other roles keep the rights that they had.
+This uses PostgreSQL's row-level security. Each table gets a permissive policy that allows every row to every
+role, so roles that are not restricted keep their access. Each restricted role also gets a restrictive policy,
+which limits it to the rows of its consumers (PostgreSQL docs, CREATE POLICY).
 """
 
 from __future__ import annotations
@@ -83,5 +84,8 @@ def _replace_policy(create: str, table: str, policy: str, **parts: Composable) -
 
 
 def _policy_of(role: str) -> str:
-    """Return a role's policy name, with a hash that keeps it unique if truncated to 63 bytes."""
+    """Return the name of a role's row-level security policy.
+
+    The name includes a hash of the role, so it stays unique even if PostgreSQL truncates it to 63 bytes.
+    """
     return f"outbox_{hashlib.sha256(role.encode()).hexdigest()[:8]}_{role}"

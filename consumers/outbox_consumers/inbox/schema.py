@@ -22,7 +22,7 @@ RELATIONS = ("table", "partition", "index", "view")  # steps of other kinds are 
 
 @dataclass(frozen=True, slots=True)
 class Step:
-    """One statement, and the object that it creates."""
+    """One SQL statement that sets up the inbox, with the kind and name of the object that it creates."""
 
     kind: str
     name: str

@@ -39,7 +39,8 @@ class Backlog:
     def hold(self, messages: list[Message], due: float, history: FailureHistory = NO_FAILURES) -> None:
         """Append records from a single partition to its backlog.
 
-        `due` and `history` are ignored if the partition already has a backlog.
+        `due` is the time of the next attempt, and `history` holds the failures of the first record. Both are
+        ignored if the partition already has a backlog.
         """
         partition = partition_of(messages[0])
         held = self._held.get(partition)

@@ -48,11 +48,11 @@ class Batch:
         """Claim the events and commit at the end of the block; an exception rolls back.
 
         Yields the connection and the events to handle, in order. Raises SwallowedDatabaseError,
-        TransactionEndedByHandler or UnprovenTransaction when the commit cannot be confirmed. The batch is
-        then yielded again.
+        TransactionEndedByHandler or UnprovenTransaction when the commit cannot be confirmed. The loop over
+        the batches then gets the same batch again.
 
-        Raises Stopped before the block begins if an event is older than the inbox's retention window, unless
-        the consumer has stale="process" or stale="skip".
+        If an event is too old for the inbox to check for duplicates, Stopped is raised before the block
+        begins. Create the consumer with stale="process" or stale="skip" to avoid that.
         """
         try:
             current = self._remove_stale(self.events)

@@ -39,7 +39,8 @@ _LONGEST_NUMBER: Final = 20  # digits; a sequence has no longer numbers
 class RecordBatch:
     """A batch of Kafka records in delivery order, with an event for each record that has a handler.
 
-    `Event._place` is the index of an event's record, so a batch can be split at an event without a search.
+    Each event stores the index of its record in `_place`, which makes it cheap to split the batch at an
+    event.
     """
 
     records: Sequence[Message]
@@ -52,11 +53,13 @@ class RecordBatch:
 
 @dataclass(slots=True)
 class RecordsSeen:
-    """What the consumer has seen in records since it started, used for checks and warnings.
+    """Facts about the records that the consumer has read since it started, for checks and warnings.
 
-    `typed` becomes true at the first record with an event type, and `derived` at the first id that is not a
-    UUID. `untyped_topics` are the topics that had a record without a type. `highest` tracks each partition's
-    highest numeric id, and `falling` holds the partitions in which a lower one followed.
+    - `typed`: at least one record had an event type.
+    - `derived`: at least one record had an id that is not a UUID.
+    - `untyped_topics`: the topics in which a record had no type.
+    - `highest`: for each partition, the last offset read and the highest numeric id so far.
+    - `falling`: the partitions in which a numeric id was lower than an earlier one.
     """
 
     typed: bool = False
@@ -79,7 +82,10 @@ class EventReader:
         self._type_location = f"header {naming.type_header}"
 
     def forget_below(self, window: bytes) -> None:
-        """Set the lowest id that the inbox retains. Events with an older UUIDv7 are treated as stale."""
+        """Tell the reader the oldest UUIDv7 that the inbox still keeps.
+
+        Events with an older id cannot be checked for duplicates, so the `stale` policy applies to them.
+        """
         self._window = max(window, _ABOVE_NIL)
 
     def read(self, messages: Sequence[Message]) -> RecordBatch:
@@ -154,8 +160,9 @@ class EventReader:
     def remove_stale(self, events: Sequence[Event]) -> list[Event]:
         """Apply the `stale` policy for `Consumer.batches` and return the events to handle.
 
-        A stale event is so old that the inbox cannot tell whether it was handled. With stale="dead_letter" it
-        raises Stopped, because `batches` would never receive the dead letter after a redrive.
+        An event is stale if it is so old that the inbox cannot tell whether it was handled. The policy
+        "process" keeps such an event and "skip" drops it. "dead_letter" raises Stopped, because
+        `Consumer.batches` does not support dead letters.
         """
         current = []
         for event in events:
@@ -184,11 +191,13 @@ class EventReader:
         return True
 
     def _read_foreign(self, message: Message, place: int, events: list[Event]) -> Message | None:
-        """Read a record that `read` cannot handle itself, and append its event, if any, to `events`.
+        """Read one record on the slow path of `read`, and append its event to `events` unless it is skipped.
 
-        Such a record has other headers than this project's outbox writes, or a type without a handler.
-        `place` is its index in the batch. Returns the record if it has no type and that may be a reason to
-        stop the consumer, otherwise None.
+        The slow path is for records that were not written by this project's outbox, or whose type has no
+        handler. `place` is the record's index in the batch.
+
+        Normally returns None. If the record has no type and the consumer is set to stop at such records, the
+        record is returned, so that `read` can name it in the error.
         """
         headers = read_headers(message)
         kind = None if headers is None else type_of(headers, self._naming)
@@ -210,7 +219,11 @@ class EventReader:
         return message if self._routes.stops_untyped else None
 
     def _require_types(self, events: Sequence[Event], untyped: Message | None) -> None:
-        """Raise UntypedRecords if an untyped record was read and no record so far has had a type."""
+        """Raise UntypedRecords if none of the records read so far has an event type.
+
+        `untyped` is a record without a type, which the error shows as an example. If it is None, nothing is
+        raised.
+        """
         self.seen.typed = any(event.raw_type is not None for event in events)
         if untyped is None or self.seen.typed:
             return
@@ -218,7 +231,7 @@ class EventReader:
         likely = [name for name in dict.fromkeys(names) if _may_be_type(name)]
         raise UntypedRecords(
             f"no record so far has an event type: {_place(untyped)} has no "
-            f"{self._type_location}, {_listed(names)}",
+            f"{self._type_location}; {_listed(names)}",
             remedy=f"{self._type_remedy(likely[0] if len(likely) == 1 else None)}, "
             'or set untyped="skip" or "dead_letter" if these records are not meant for this consumer',
         )
@@ -234,7 +247,7 @@ class EventReader:
             return
         self.seen.untyped_topics.add(topic)
         names = _listed([name for name, _ in headers])
-        log.warning("%s has no event type (%s), %s", _place(message), self._type_location, names)
+        log.warning("%s has no event type (%s); %s", _place(message), self._type_location, names)
 
     def _note_missing_id(self, event: Event) -> None:
         if not self._counters.without_id:
@@ -271,11 +284,13 @@ class EventReader:
 
 
 def is_internal(message: Message, headers: Headers) -> bool:
-    """Return whether a record without a type is certainly not an event.
+    """Return whether a record without a type is a housekeeping record rather than an event.
 
-    This is true for records of internal topics (`__...`), such as Debezium's heartbeats; for Debezium's
-    logical messages (`<prefix>.message`, no headers); and for tombstones that only delete a key from a
-    compacted topic.
+    There are three kinds:
+
+    - records of topics that begin with `__`, such as Debezium's heartbeats;
+    - logical messages that Debezium forwards to the topic `<prefix>.message`, without headers;
+    - tombstones without headers, which only delete a key from a compacted topic.
     """
     topic = message.topic() or ""
     return topic.startswith("__") or (not headers and (message.value() is None or topic.endswith(".message")))

@@ -48,10 +48,11 @@ def partition_of(message: Message) -> Partition:
 class CommitWatch:
     """Detects when Kafka has stopped accepting offset commits.
 
-    With group.protocol=consumer the client has no session timer of its own. A member whose heartbeats do not
-    reach the group coordinator is replaced without noticing it, and continues to handle the same records as
-    its successor for as long as it can fetch (measured on Kafka 4.3: 677 of 677 records in 34 s, without any
-    callback).
+    This is a sign that the group has replaced this member. With group.protocol=consumer, a member that cannot
+    reach the group coordinator is not told when it is replaced. It keeps fetching, and handles the same
+    records as its successor.
+
+    In a test on Kafka 4.3, such a member fetched all 677 records that arrived in 34 s, and no callback ran.
     """
 
     def __init__(self, limit: float, clock: Callable[[], float]) -> None:
@@ -118,8 +119,8 @@ class GroupMember:
     def fetch(self, limit: int, timeout: float) -> list[Message]:
         """Return up to `limit` records, waiting at most `timeout` seconds for the first.
 
-        `consume` is called with a time-out of 0, since it would wait the whole time-out to fill the list.
-        Raises FencedConsumer or Unreachable for permanent errors.
+        After the first record, it adds only those that the client has already received, and does not wait for
+        more. Raises FencedConsumer or Unreachable for permanent errors.
         """
         client = self._required()
         self._pause_while_commits_stall(client)
@@ -187,12 +188,14 @@ class GroupMember:
     def close(self) -> None:
         """Commit the stored offsets and leave the group. Waits up to LEAVE_SECONDS.
 
-        The client waits for a broker that does not answer: 45 seconds with group.protocol=consumer
-        (librdkafka 2.16), forever with the classic protocol while an offset commit is in flight
-        (librdkafka#3740; seen in 1 of 150 members whose broker was killed). Process managers do not wait that
-        long, so the client is closed in a background thread that is abandoned after LEAVE_SECONDS. The group
-        then detects the missing member by its session time-out, and events whose offsets were not committed
-        are detected as duplicates by the inbox.
+        Closing the Kafka client can hang if a broker does not answer. It is therefore closed in a background
+        thread, which is abandoned after LEAVE_SECONDS. The group then removes this member when its session
+        times out. Events whose offsets were not committed are redelivered, and the inbox detects them as
+        duplicates.
+
+        With group.protocol=consumer, the client hangs for 45 seconds (librdkafka 2.16). With the classic
+        protocol, it can hang forever if an offset commit is in flight (librdkafka#3740). That happened to 1
+        of 150 members whose broker was killed.
         """
         if self._client is None:
             return
@@ -262,7 +265,10 @@ class GroupMember:
         log.info("revoked %s", names)
 
     def _pause_while_commits_stall(self, client: Consumer) -> None:
-        """Pause fetching while offset commits are stalled, since the partitions may have been reassigned."""
+        """Pause fetching while Kafka accepts no offset commits, and resume when it does again.
+
+        When commits stall, the group may already have given this member's partitions to another one.
+        """
         stalled = self._watch.stalled()
         if stalled and self._paused_by_stall:
             self._request_commit(client)

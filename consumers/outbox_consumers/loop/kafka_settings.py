@@ -65,8 +65,9 @@ _CALLBACKS: Final = ("error_cb", "stats_cb", "throttle_cb", "log_cb", "on_commit
 def defaults(batch_size: int) -> dict[str, Any]:
     """Return the default Kafka properties of a consumer.
 
-    A small prefetch queue needs a short fetch backoff: with the default of one second the client stalls for
-    a second whenever the queue was full (measured: 18,000 instead of 86,000 events/s).
+    The prefetch queue is kept small, so it is often full. By default, librdkafka then pauses fetching for a
+    whole second, so fetch.queue.backoff.ms is lowered. In a measurement, that raised throughput from 18,000
+    to 86,000 events/s.
     """
     return {
         "auto.commit.interval.ms": 1000,
@@ -147,8 +148,8 @@ def _refusal(name: str, key: str, value: object, reason: str, remedy: str) -> Re
 def quiet(name: str, callback: Callable[..., object]) -> Callable[..., None]:
     """Wrap a callback so that its exceptions are logged instead of propagating into the Kafka client.
 
-    When a callback raises, the client discards the records that it has just taken from its queue, and the
-    next stored offset skips past them (measured: 2,150 of 2,150 events skipped).
+    An exception in a callback would lose events. The client discards the records that it was about to return,
+    and the next stored offset skips past them. In a test, all 2,150 such events were skipped.
     """
 
     def call(*arguments: object) -> None:

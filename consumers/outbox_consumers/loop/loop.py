@@ -191,12 +191,13 @@ class Loop:
             self._isolate(messages, late, failure)
 
     def _apply_batch(self, messages: Sequence[Message], late: Late) -> Failure | None:
-        """Process records in one transaction and store their offsets.
+        """Process records in one transaction and store their offsets. Return the Failure, or None on success.
 
-        Returns None on success, otherwise the Failure. After a process crash, a batch with events that may
-        have caused the crash fails immediately, so that the caller tries them individually.
+        If `late()` becomes true midway, the work so far is committed and the remaining records are kept for
+        later.
 
-        Once `late()` returns true, the work so far is committed and the other records are kept for later.
+        After a crash of the process, one of these events may be the cause. The batch then fails without being
+        tried, so that the caller handles its events one by one.
         """
         batch = self._reader.read(messages)
         if batch.events:
@@ -365,13 +366,17 @@ class Loop:
         return counters.failures + counters.transient + counters.dead_letters
 
     def _note_pipeline_failure(self, cause: Failure) -> None:
-        """Count a batch that failed in psycopg's pipeline mode although its events succeeded separately.
+        """Count a failed batch whose events all succeeded when they were retried in smaller groups.
 
-        Pipeline mode is turned off after MAX_PIPELINE_FAILURES such batches.
+        The likely cause is a handler that does not work in psycopg's pipeline mode. That mode is therefore
+        turned off after MAX_PIPELINE_FAILURES such batches.
         """
         if cause.kind in _NO_EVENTS_FAULT or not self._transaction.pipelines:
             return
         self._pipeline_failures += 1
         if self._pipeline_failures >= MAX_PIPELINE_FAILURES:
             self._transaction.pipelines = False
-            log.warning("handlers need each statement's result at once; pipeline mode is off from now on")
+            log.warning(
+                "several batches failed in psycopg's pipeline mode although their events succeeded "
+                "separately; pipeline mode is off from now on"
+            )

@@ -64,8 +64,9 @@ class MappedReader(EventReader):
     def _identified(self, messages: Sequence[Message]) -> list[MappedEvent]:
         """Create an event for each record and decode its id, type and key.
 
-        After a decoder error other than Reject, the remaining events are marked with the same error without
-        being decoded, because each call might wait for the same time-out.
+        A decoder can fail for a reason outside the record, such as an unreachable schema registry. The
+        remaining records then get the same error without being decoded, because each of them might wait for
+        the same time-out.
         """
         events = [MappedEvent(message, self._layout) for message in messages]
         error: Exception | None = None
@@ -90,8 +91,8 @@ class MappedReader(EventReader):
     def _has_type(self, event: Event) -> bool:
         """Return whether a record has an event type.
 
-        A layout may fall back to the topic name when a record's type is missing. Every record would then seem
-        to have a type. So such a name counts only if a handler is registered for it.
+        Some layouts use the topic name as the type if the record has none. That would make every record look
+        typed. So a type that comes from this fallback counts only if a handler is registered for it.
         """
         kind = event.raw_type
         if kind is None or kind in self._routes.by_type:

@@ -89,7 +89,8 @@ class OneByOne:
             else:
                 self._transaction.apply_one(event, history)
         finally:
-            # Whatever was raised, the process has not crashed. After a lost connection, `join` clears up.
+            # Whatever was raised, the process has not crashed. If the connection was lost,
+            # `ProcessCrashes.join` deletes the attempt count after reconnecting.
             if self._session.usable():
                 self._crashes.clear_attempts(self._session.connection(), [event])
 
@@ -126,10 +127,11 @@ class OneByOne:
         return False
 
     def _move(self, event: Event, failure: Failure, history: FailureHistory, delay: float) -> bool:
-        """Park a failed event, make it a dead letter, or raise Stopped, as the failure policy requires.
+        """Carry out the failure policy for a failed event: park it, make it a dead letter, or raise Stopped.
 
-        A parked event is retried after `delay` seconds. Returns False, and does nothing, if the event should
-        instead stay in memory and be retried while its partition waits.
+        Returns True if the event was parked or became a dead letter. A parked event is retried after `delay`
+        seconds. Returns False if the policy is to block the partition and retry, which the caller must
+        arrange.
         """
         route: Route = event._route
         exhausted = route.gives_up(history.attempts, self._strategy)

@@ -39,9 +39,9 @@ class TopicListing:
     def names(self, wanted: Iterable[str]) -> set[str]:
         """Return the topics that this user can see.
 
-        Kafka does not list topics that the user is not allowed to access. Raises AccessDenied if a topic in
-        `wanted` is hidden for this reason; patterns cannot be checked. Also raises Unreachable and
-        LoginFailed.
+        Kafka hides topics that the user is not allowed to access. Raises AccessDenied if that applies to a
+        topic in `wanted`. Regular expressions in `wanted` are not checked. Also raises Unreachable or
+        LoginFailed if the connection fails.
         """
         known = self._listed()
         for name in wanted:
@@ -52,8 +52,9 @@ class TopicListing:
     def require_dead_letter_topic(self, name: str) -> None:
         """Raise Failed if the dead letter topic does not exist.
 
-        Without the topic, the first dead letter would block its partition. If access to the topic is denied,
-        its existence is unknown and the check passes. The missing ACL is logged when a dead letter is sent.
+        Without the topic, the first dead letter would block its partition. The check passes if Kafka denies
+        access to the topic, because Kafka then does not reveal whether it exists. The missing ACL is logged
+        later, when a dead letter is sent.
         """
         if name not in self._listed() and not self._is_forbidden(name):
             remedy = 'create it, or correct dead_letter="..."'
@@ -82,7 +83,10 @@ class TopicListing:
 
 
 def refused_client(error: Exception, where: str) -> OutboxError:
-    """Build the error for a client that cannot be created: a property is wrong, or oauth_cb gave no token."""
+    """Build the error for a Kafka client that could not be created.
+
+    Either a Kafka property is invalid, or the `oauth_cb` callback returned no token.
+    """
     while isinstance(error, SystemError) and isinstance(error.__cause__, Exception):
         error = error.__cause__  # a callback ran while the client was raising it
     reason = error.args[0] if isinstance(error, KafkaException) else None

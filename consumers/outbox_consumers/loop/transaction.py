@@ -71,15 +71,18 @@ class EventTransaction:
         self._claims.careful = True
 
     def read_window(self) -> None:
-        """Tell the event reader the oldest UUIDv7 that the inbox can still recognise as a duplicate."""
+        """Look up how far back the inbox remembers event ids, and pass that limit to the event reader."""
         self._reader.forget_below(self._stores.window(self._session.connection()))
 
     def apply_batch(self, events: Sequence[Event], late: Callable[[], bool]) -> int | None:
         """Claim and handle the events of a RecordBatch in one transaction.
 
-        Returns None if all events were processed. If `late()` becomes true between handler calls, this method
-        releases the claims of the remaining events, commits, and returns the index of the first unprocessed
-        record. An error from a handler or PostgreSQL rolls the transaction back and is re-raised.
+        Returns None if all events were processed. An error from a handler or PostgreSQL rolls the transaction
+        back and is re-raised.
+
+        `late` is checked between handler calls, and returns true when time is up. The batch then ends early:
+        the handled events are committed, the others are left unclaimed, and the index of the first
+        unprocessed record is returned.
         """
         counters = self._counters
         with _rollback_on_error(self._session):
@@ -213,10 +216,11 @@ class EventTransaction:
     def _park_behind(
         self, cursor: psycopg.Cursor[Any], waiting: Sequence[Event], cut: int | None
     ) -> Sequence[Event]:
-        """Park events whose aggregate already has a parked event, and return those that were parked.
+        """Park events that must wait behind an earlier parked event with their key. Return the parked ones.
 
-        If the batch was ended early, `cut` is the index of its first unprocessed record. Events from there on
-        are not parked. Their claims are released, so that they can be processed later.
+        `cut` is None unless the batch ended early. It is then the index of the first unprocessed record.
+        Events from that index on are not parked: their claims are released, so that they can be processed
+        later.
         """
         done = [event for event in waiting if cut is None or event._place < cut]
         left = waiting[len(done) :]
@@ -304,9 +308,10 @@ def _rollback_on_error(session: ConsumerSession) -> Iterator[None]:
 
 
 def _end_of_run(events: Sequence[Event], start: int, limit: int) -> int:
-    """Return the exclusive end index of the consecutive events from `start` that can run as a group.
+    """Return `end` such that `events[start:end]` can be handled as one group. `end` is at most `limit`.
 
-    A group shares one batch handler, or has single-event handlers with the same `pipeline` setting.
+    Consecutive events form a group if they go to the same batch handler. Events for ordinary handlers form a
+    group if these handlers have the same `pipeline` setting.
     """
     first: Route = events[start]._route
     end, limit = start + 1, min(limit, len(events))

@@ -47,9 +47,12 @@ class Unparker:
     def handle_next(self) -> bool:
         """Handle the next parked event that is due, in its own transaction. Return False if none is due.
 
-        An event that fails is postponed or becomes a dead letter. Errors that are not specific to the event
-        are re-raised after a rollback: a lost connection, any database error before an event is taken, and
-        errors that stop the consumer (FailureKind.FATAL), for example UnknownEventType with unknown="fail".
+        If the event fails, it is postponed or becomes a dead letter. Errors that are not the event's fault
+        are re-raised after a rollback:
+
+        - a lost connection;
+        - any error that occurs before a parked event has been read;
+        - an error that must stop the consumer, such as UnknownEventType.
         """
         parked: ParkedEvent | None = None
         try:

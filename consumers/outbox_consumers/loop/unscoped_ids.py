@@ -1,8 +1,8 @@
 """Recognise events handled by earlier versions of this package, which stored non-UUID ids without a topic.
 
-Such an id in the inbox is ambiguous: it may belong to this event, or to an event of another topic with the
-same id. The application must therefore list the topics that it consumed with such a version in
-`unscoped_ids`. Until it does, the consumer stops at such an id.
+Suppose the inbox has such an old entry for the id 42, and an event with the id 42 arrives. It may be a
+duplicate, or the entry may come from another topic. To decide, the consumer needs `unscoped_ids`: the list of
+topics that it consumed with the earlier version. If that setting is missing, it stops at such an event.
 """
 
 from __future__ import annotations
@@ -31,10 +31,13 @@ def checked_topics(topics: Sequence[str] | None) -> tuple[str, ...] | None:
 
 
 class ScopedClaims:
-    """Claims events and filters out duplicates that an earlier package version stored under unscoped ids.
+    """Claims events, and also detects duplicates that were handled by an earlier version of this package.
 
-    `topics` lists the topics consumed with that version, as names or as patterns that begin with `^`. It is
-    None if they are unknown. The check costs one extra statement for each batch with non-UUID ids.
+    Earlier versions stored non-UUID ids without their topic, so a normal claim does not find them. Looking
+    for them costs one extra statement for each batch with non-UUID ids.
+
+    `topics` lists the topics that were consumed with such a version, as names or as patterns that begin with
+    `^`. It is None if the application has not said which they are.
     """
 
     def __init__(
@@ -58,7 +61,8 @@ class ScopedClaims:
     def claim(self, cursor: psycopg.Cursor[Any], events: Sequence[Event]) -> Sequence[Event]:
         """Claim a batch of events and return the ones that are not duplicates.
 
-        Raises UndeclaredIds if an event may have been handled already and `topics` is None.
+        Raises UndeclaredIds if an event matches an inbox entry of an earlier package version, and the
+        application has not set `unscoped_ids` to say which topics that version consumed.
         """
         fresh = self._claims.claim(cursor, events)
         if not self._seen.derived or self._topics == ():
@@ -81,7 +85,7 @@ class ScopedClaims:
         self._claims.give_back(cursor, events)
 
     def _may_be_old(self, event: Event) -> bool:
-        """Return whether an earlier version of this package may have stored this event's id unscoped."""
+        """Return whether the inbox may hold this event's id in the old format, without its topic."""
         if not getattr(event, "id_text", b""):
             return False
         return self._topics is None or includes_topic(self._topics, event.position[0])

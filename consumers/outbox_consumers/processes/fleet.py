@@ -52,7 +52,7 @@ class Role:
 
 @dataclass(slots=True)
 class _Place:
-    """A role in the fleet and the state of the child process that currently runs it."""
+    """The state of the child process that runs one role. It persists across restarts."""
 
     role: Role
     listen: Address | None
@@ -90,8 +90,8 @@ class Fleet:
     def run(self, stop: threading.Event) -> None:
         """Run until `stop` is set or SIGTERM or SIGINT arrives, then stop all processes.
 
-        Raises Failed if a child reports a fatal error. An unreachable server is fatal only at a child's first
-        start. After a restart it counts as a temporary outage, and the child is started again later.
+        Raises Failed if a child reports a fatal error. A server that is unreachable when a child first starts
+        is such an error. If a restarted child cannot reach the server, it is simply started again later.
         """
         supervisor = Supervisor(
             list(self._places),
@@ -151,7 +151,9 @@ class Fleet:
             self._on_exit(name)
         except Exception as error:
             log.warning(
-                "%s: its lease could not be ended and will expire: %s", name, " ".join(str(error).split())
+                "could not release the jobs of %s; they are freed when its lease expires: %s",
+                name,
+                " ".join(str(error).split()),
             )
 
 

@@ -11,9 +11,9 @@ from contextlib import contextmanager
 def rare_collections(objects: int) -> Iterator[None]:
     """Run Python's garbage collector less often inside the block.
 
-    A batch holds about ten small objects per event. With the default threshold of 700 the collector visits
-    them several times per batch and frees nothing, which raises the cost of reading headers from 0.9 to 2.1
-    us (measured).
+    The collector runs only after `objects` new objects, instead of Python's default of 700. A batch holds
+    about ten small objects per event, so the default would scan them several times per batch without freeing
+    anything. In a measurement, that slowed reading a record's headers from 0.9 to 2.1 microseconds.
     """
     before, frozen = gc.get_threshold(), gc.get_freeze_count()
     gc.set_threshold(max(objects, before[0]), *before[1:])

@@ -79,8 +79,9 @@ class MonitoredConsumer:
     def health(self) -> Health:
         """Report the consumer as healthy if it has polled recently and can reach the database.
 
-        A loop that has not polled within max.poll.interval.ms has lost its partitions. A fenced member gets
-        no callback from Kafka. Its loop exits, which also closes the health port.
+        The last poll must be within max.poll.interval.ms, because after that Kafka reassigns the consumer's
+        partitions. A consumer that Kafka has removed permanently is not reported here: it exits, which closes
+        its health port.
         """
         state = self.state
         silent = self._clock() - state.polled_at if state.polled_at else 0.0

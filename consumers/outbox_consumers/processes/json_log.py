@@ -13,7 +13,7 @@ _OWN: Final = frozenset(vars(logging.makeLogRecord({}))) | {"message", "asctime"
 class JsonLines(logging.Formatter):
     """Formats a log record as one line: time (UTC), level, logger, process, message, and its `extra` fields.
 
-    A line of the consumer about an event carries `event_id`, `event_type`, `aggregate`, `attempt`, `topic`,
+    A line about an event also has the fields `event_id`, `event_type`, `aggregate`, `attempt`, `topic`,
     `partition` and `offset`. A traceback is in `exception`.
     """
 

@@ -1,8 +1,10 @@
-"""Histograms of the time from an event's `occurred_at` to its Kafka record, and to its committed effect.
+"""Latency histograms: how long an event takes to reach Kafka, and how long until its effect is committed.
 
-Three clocks are involved: `occurred_at` is set by the writer before its commit, the record's timestamp by the
-publisher (Debezium or relay) when it makes the record, and the time of the effect by the consumer after its
-commit. Clock differences are not corrected; a negative latency counts as 0.
+Both latencies start at the event's `occurred_at`, which the writer sets before its commit. The first ends at
+the Kafka record's timestamp, which Debezium or the relay sets. The second ends after the consumer's commit.
+
+These times come from three different clocks, and clock differences are not corrected. A negative latency
+counts as 0.
 """
 
 from __future__ import annotations
@@ -16,7 +18,8 @@ from confluent_kafka import TIMESTAMP_NOT_AVAILABLE, Message
 from prometheus_client.core import HistogramMetricFamily
 
 BOUNDS: Final = (0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0, 60.0, 300.0, 1800.0, 7200.0)
-# Events measured in each batch, evenly spread. Reading the header takes as long as calling a handler.
+# The number of events measured in each batch, evenly spread. Measuring all of them would be costly: reading
+# an event's `occurred_at` header takes as long as calling a handler.
 SAMPLED: Final = 16
 
 

@@ -18,8 +18,8 @@ from outbox_consumers.records.record_layout import RecordLayout
 class MappedEvent(Event):
     """An event whose fields are read according to a RecordLayout.
 
-    `error` holds the exception if the id, type or key could not be read. Such an event has no type and an id
-    derived from its position, and `data` raises the error.
+    If the id, type or key could not be read, `error` holds the exception, and reading `data` raises it. The
+    event then has no type, and its id is derived from the record's topic, partition and offset.
     """
 
     __slots__ = ("_fields", "_raw_key", "error")
@@ -62,7 +62,7 @@ class MappedEvent(Event):
 
     @property
     def raw_key(self) -> bytes | None:
-        """The key at the location set in the layout, falling back to the Kafka record's key."""
+        """The event's key as bytes, read from where the layout says. Defaults to the Kafka record's key."""
         return self._raw_key
 
     @property
@@ -96,9 +96,10 @@ class MappedEvent(Event):
 
 
 def read_event(message: Message, naming: IdentityRules, layout: RecordLayout | None) -> Event:
-    """Create an event from a record, even if the record is malformed.
+    """Create an event from a record.
 
-    An error from one of the layout's decoders is raised unless it indicates a malformed record.
+    A malformed record still gives an event. Other errors from the layout's decoders, such as an unreachable
+    schema registry, are raised.
     """
     if layout is None:
         return Event.of(message, naming)
@@ -118,6 +119,7 @@ def as_message(record: Any) -> Message:
             headers = list(record.headers or ())
             return Message(record.topic, record.partition, record.offset, record.key, record.value, headers)
     raise UsageError(
-        f"record= is set, but a {type(record).__name__} is not a Kafka record with key and value as bytes",
+        f"a {type(record).__name__} is not a Kafka record with a key and value in bytes, "
+        "which record= requires",
         remedy="pass the records of confluent-kafka or aiokafka, without deserializers",
     )

@@ -57,15 +57,23 @@ class RecordLayout:
 
         RecordLayout(id="value:meta.id", type="header:eventType", data="value:payload")
 
-    A location is `header:NAME`, `value`, `value:MEMBER`, `key`, `key:MEMBER`, `topic`, `topic:PREFIX*SUFFIX`
-    (the text matched by `*`) or `constant:TEXT`. Nested members are written `a.b`, or `/a/b` if a name
-    contains a dot. If a field has several locations, the first one present in the record is used. None means
-    that records do not have the field. `data` may also be `base64:MEMBER`, for bytes in a member of the
-    value. `source` is the scope of ids that are not UUIDs.
+    Each field takes a location, which is one of:
+
+    - `header:NAME`: a record header.
+    - `value` or `key`: the whole value or key of the record.
+    - `value:MEMBER` or `key:MEMBER`: a member of it. Write nested members as `a.b`, or as `/a/b` if a name
+      contains a dot.
+    - `topic`: the topic name. `topic:PREFIX*SUFFIX` gives only the part that `*` matches.
+    - `constant:TEXT`: a fixed text.
+    - `base64:MEMBER`, for `data` only: a member of the value that holds Base64-encoded bytes.
+
+    Given a list of locations, the first one present in the record is used. None means that the records do not
+    have the field. `source` identifies the producer: ids that are not UUIDs need to be unique only per
+    source.
 
     The encoding "connect_json" reads the output of Kafka Connect's StringConverter and JsonConverter. It
-    accepts quoted or unquoted text and JSON that may be nested in a JSON string, with or without a `schema`
-    envelope.
+    removes the quotes and the `schema` envelope that JsonConverter may add, and parses a payload that arrives
+    as a JSON string.
 
     `decode` and `decode_key` override the value and key encodings. Each is a function that takes bytes, or a
     confluent-kafka deserializer. If it raises Reject or an error that indicates malformed input (such as
@@ -114,7 +122,10 @@ class RecordLayout:
 
 
 def foreign_layout(record: RecordLayout | str) -> RecordLayout | None:
-    """Resolve the `record=` argument to a layout, or to None for the native layout, which has a fast path."""
+    """Return the RecordLayout for a `record=` argument, which is a layout or the name of one.
+
+    Returns None for the layout of this project's own outbox, whose records are read by faster code.
+    """
     layout = record if isinstance(record, RecordLayout) else RecordLayout.named(record)
     return None if layout == _NAMED["outbox"] else layout
 

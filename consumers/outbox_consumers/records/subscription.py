@@ -28,13 +28,14 @@ class Subscription:
     unscoped: tuple[str, ...] = ()
 
     def inbox_ids(self, message: Message) -> tuple[bytes, ...]:
-        """Return the ids under which the inbox may store this record; empty if the consumer skips it.
+        """Return the ids to look for in the inbox to find out whether the consumer has handled this record.
 
-        Usually there is one id. A non-UUID id on a topic listed in `unscoped` has a second form, the one that
-        earlier versions of this package stored. Once the record is handled, the inbox holds one of the two.
+        Usually there is one id. There are two for a non-UUID id on a topic in `unscoped`, because earlier
+        versions of this package stored such ids in another form. Finding either one is enough.
 
-        A record without a type does not count as skipped here. Errors of the layout's decoders propagate,
-        unless they indicate a malformed record.
+        The result is empty if the consumer does not subscribe to the record's topic or event type. Records
+        that are malformed or have no type still get an id. Other errors from the layout's decoders are
+        raised.
         """
         topic = message.topic() or ""
         if self.topics and not includes_topic(self.topics, topic):

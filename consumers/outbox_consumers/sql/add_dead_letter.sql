@@ -1,4 +1,4 @@
--- Add a dead letter; nothing happens if the event is one already.
+-- Add a dead letter, unless the event already is one.
 INSERT INTO {dead_letter} (
     consumer, event_id, event_type, topic, partition, "offset", key, payload, headers,
     attempts, first_failed_at, last_failed_at, error

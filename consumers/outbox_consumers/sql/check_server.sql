@@ -1,4 +1,5 @@
--- Check whether a consumer can work here: the server is writable, the tables exist, their key and our rights.
+-- Read what a consumer checks at startup.
+-- It needs a writable server, all inbox tables, the right primary key, and enough rights on the tables.
 SELECT pg_is_in_recovery() AS standby,
        current_setting('transaction_read_only') = 'on' AS read_only,
        current_setting('synchronous_commit') AS synchronous_commit,

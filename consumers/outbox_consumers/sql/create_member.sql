@@ -1,4 +1,5 @@
--- Create the table of running processes; a row whose lock is not held belongs to one that crashed. Needs CREATE on the schema.
+-- Create the table of running processes. Needs CREATE on the schema.
+-- Each process holds an advisory lock for its row. If that lock is free, the process has crashed.
 CREATE TABLE IF NOT EXISTS {member} (
     member uuid NOT NULL PRIMARY KEY,
     consumer text COLLATE "C" NOT NULL,

@@ -1,2 +1,2 @@
--- Leave all rows to the roles that have rights on the table and no restrictive policy.
+-- Allow access to all rows, so that only roles with a restrictive policy are limited.
 CREATE POLICY {policy} ON {table} USING (true)

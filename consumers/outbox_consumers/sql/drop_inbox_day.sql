@@ -1,2 +1,2 @@
--- Drop the partition of one day. Locks the inbox for a moment; needs its ownership.
+-- Drop the partition of one day. Briefly locks the inbox. The role must own the inbox.
 DROP TABLE {partition}

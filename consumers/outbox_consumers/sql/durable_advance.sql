@@ -1,4 +1,5 @@
--- Make the first waiting job of each of these queues its head. Run it after the statement that ended the previous head, so that it sees jobs added meanwhile.
+-- Make the first waiting job the head of each of these queues.
+-- Run this after the statement that ended the previous head, so that it sees jobs added in the meantime.
 UPDATE {job}
 SET state = CASE WHEN due_at > now() THEN 'later' ELSE 'ready' END
 WHERE position = ANY(ARRAY(

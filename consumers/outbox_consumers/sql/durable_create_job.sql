@@ -1,4 +1,6 @@
--- Create the table of jobs. Free space on each page keeps the versions of a row together; vacuum starts after a fixed number of dead rows, whatever the size of the table. Needs CREATE on the schema.
+-- Create the table of jobs. Needs CREATE on the schema.
+-- Each page keeps free space, so that an updated row can stay on its page.
+-- Vacuum starts after a fixed number of dead rows, whatever the size of the table.
 CREATE TABLE IF NOT EXISTS {job} (
     position bigint NOT NULL GENERATED ALWAYS AS IDENTITY PRIMARY KEY,
     due_at timestamptz NOT NULL,

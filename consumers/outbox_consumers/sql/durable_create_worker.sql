@@ -1,4 +1,5 @@
--- Create the table of workers and their leases. Only the lease of a row changes and it is in no index, so renewals are HOT updates. Needs CREATE on the schema.
+-- Create the table of workers and their leases. Needs CREATE on the schema.
+-- A renewal changes only the lease column, which is not indexed, so it is a cheap HOT update.
 CREATE TABLE IF NOT EXISTS {worker} (
     id bigint NOT NULL GENERATED ALWAYS AS IDENTITY PRIMARY KEY,
     since timestamptz NOT NULL DEFAULT now(),

@@ -1,4 +1,6 @@
--- Remove finished jobs that this worker still holds: of two workers that finish the same job, one matches no row. Only leased jobs have a worker; without a condition on state, the planner cannot choose an index on states.
+-- Delete finished jobs that this worker still holds. If two workers finish a job, only one matches its row.
+-- There is deliberately no condition on `state`, so that the planner cannot choose an index on states.
+-- None is needed, because only leased jobs have a worker.
 DELETE FROM {job} AS job
 USING unnest(%(positions)b::bigint[], %(tokens)b::integer[]) AS mine(position, taken)
 WHERE job.position = mine.position AND job.taken = mine.taken

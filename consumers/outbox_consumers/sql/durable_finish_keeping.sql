@@ -1,4 +1,5 @@
--- Mark finished jobs that this worker still holds as done: of two workers that finish the same job, one matches no row.
+-- Mark finished jobs as done if this worker still holds them.
+-- If two workers finish the same job, only one matches its row.
 UPDATE {job} AS job
 SET state = 'done', ended_at = now(), worker = NULL, error = NULL
 FROM unnest(%(positions)b::bigint[], %(tokens)b::integer[]) AS mine(position, taken)

@@ -1,4 +1,5 @@
--- List dead jobs in the order in which they died. A filter that is NULL matches all. Only whole ones have payload, headers, and all of a long key or type.
+-- List dead jobs in the order in which they died. A filter that is NULL matches all.
+-- If `whole` is false, payload and headers are left out, and long keys and types are truncated.
 SELECT position, consumer, event_id, topic, partition, "offset", attempts,
        CASE WHEN %(whole)s THEN event_type ELSE substring(event_type FOR 2000) END AS event_type,
        CASE WHEN %(whole)s THEN key ELSE substring(key FOR 2000) END AS key,

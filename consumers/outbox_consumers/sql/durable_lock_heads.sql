@@ -1,4 +1,5 @@
--- Lock these heads so that they cannot end before this transaction does, and return those that were locked; skip those that are being ended.
+-- Lock these queue heads, so that no worker can finish them during this transaction.
+-- Returns the heads that were locked. Heads that another transaction has locked are skipped.
 SELECT position
 FROM {job}
 WHERE position = ANY(%(positions)b::bigint[]) AND state IN ('ready', 'later', 'leased')

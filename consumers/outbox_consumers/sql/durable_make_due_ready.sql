@@ -1,4 +1,4 @@
--- Make jobs ready that are due, the longest overdue first.
+-- Mark delayed jobs that are now due as ready, the longest overdue first.
 UPDATE {job}
 SET state = 'ready'
 WHERE position = ANY(ARRAY(

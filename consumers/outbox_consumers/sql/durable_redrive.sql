@@ -1,4 +1,5 @@
--- Make dead jobs ready again with all attempts and in their old order, one more every interval.
+-- Requeue dead jobs in their original order, and reset their attempt counts.
+-- They become due one after another, `interval` seconds apart.
 WITH again AS (
     SELECT position AS place,
            now() + make_interval(secs => (row_number() OVER (ORDER BY position) - 1) * %(interval)s) AS due

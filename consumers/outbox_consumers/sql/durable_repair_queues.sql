@@ -1,4 +1,5 @@
--- Make the first waiting job of each queue without a head new again, so that it is sorted. Only rows deleted by hand leave such queues.
+-- Repair queues that have no head: set their first waiting job back to 'new', so that it is sorted again.
+-- A queue loses its head only if rows are deleted by hand.
 UPDATE {job} AS job
 SET state = 'new'
 WHERE position = ANY(ARRAY(

@@ -1,4 +1,5 @@
--- Make the leased jobs of removed workers ready again. The second worker in a row that dies with a job counts as an attempt: the job may be the cause.
+-- Make the leased jobs of removed workers ready again.
+-- A job may be what kills its workers, so from the second death in a row, each one counts as an attempt.
 UPDATE {job} AS job
 SET state = 'ready', worker = NULL, attempts = attempts + suspect::integer, suspect = true,
     error = 'its worker died'

@@ -1,4 +1,5 @@
--- Lease the first ready jobs for a registered worker. How often a job was taken is its fencing token.
+-- Lease the first ready jobs for a registered worker.
+-- The column `taken` counts a job's leases and serves as its fencing token.
 UPDATE {job}
 SET state = 'leased', worker = %(worker)s, taken = taken + 1
 WHERE position = ANY(ARRAY(

@@ -1,4 +1,4 @@
--- Find those of the roles to which row-level security on a table does not apply, or who can turn it off.
+-- Find which of these roles bypass a table's row-level security or can turn it off.
 SELECT r.rolname::text
 FROM pg_roles AS r, pg_class AS c
 WHERE r.rolname = ANY(%(roles)s::name[]) AND c.oid = to_regclass(%(table)s)::oid

@@ -1,4 +1,5 @@
--- Set for one transaction what is otherwise set for the session: time-outs, the date format of psycopg, and a durable commit.
+-- Apply the consumer's session settings to this transaction only, for use behind a pooler.
+-- They are the time-outs, the date format that psycopg needs, and a durable commit.
 SELECT set_config('lock_timeout', %(lock_timeout)s, true),
        set_config('idle_in_transaction_session_timeout', %(idle_timeout)s, true),
        set_config('DateStyle', 'ISO', true),

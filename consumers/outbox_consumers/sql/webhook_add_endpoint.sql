@@ -1,4 +1,5 @@
--- Add an endpoint. One that exists gets the URL and event types, if it is to be replaced and has this secret.
+-- Add an endpoint.
+-- If it exists with the same secret and `replace` is set, update its URL and event types instead.
 INSERT INTO {endpoint} AS e (name, url, events, secret)
 VALUES (%(name)s, %(url)s, %(events)s, %(secret)s)
 ON CONFLICT (name) DO UPDATE SET url = excluded.url, events = excluded.events

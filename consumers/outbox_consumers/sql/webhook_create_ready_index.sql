@@ -1,3 +1,3 @@
--- Index the ready jobs of each endpoint, so that the backlog of one does not slow down taking those of another.
+-- Index the ready jobs by endpoint, so that one endpoint's backlog does not slow down the others.
 CREATE INDEX IF NOT EXISTS {index} ON {job} (topic, due_at, position)
 WHERE state = 'ready' AND consumer = {consumer}

@@ -1,4 +1,4 @@
--- Find the dead jobs of an endpoint; with ids, its dead and delivered jobs of these events.
+-- Find an endpoint's dead jobs. If event ids are given, find those events' dead or delivered jobs instead.
 SELECT position, event_id
 FROM {job}
 WHERE consumer = {consumer} AND topic = %(name)s AND state IN ('done', 'dead')

@@ -1,2 +1,3 @@
--- Pause an endpoint, unless it is gone and therefore collects no events.
+-- Pause an endpoint. One in the state 'gone' is left alone, because it must not start collecting events
+-- again.
 UPDATE {endpoint} SET state = 'paused' WHERE name = %(name)s AND state <> 'gone'

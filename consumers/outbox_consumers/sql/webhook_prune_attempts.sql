@@ -1,4 +1,4 @@
--- Delete those of the first rows of the delivery log that were kept long enough. Reads no other rows.
+-- Delete expired rows of the delivery log. Only the oldest `limit` rows are examined.
 DELETE FROM {attempt}
 WHERE position = ANY(ARRAY(
     SELECT position

@@ -1,2 +1,2 @@
--- Read where these endpoints are and which secrets sign for them.
+-- Read the URLs and secret references of these endpoints.
 SELECT name, url, secret, previous_secret, previous_until FROM {endpoint} WHERE name = ANY(%(names)s::text[])

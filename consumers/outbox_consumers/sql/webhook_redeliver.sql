@@ -1,4 +1,4 @@
--- Queue dead or delivered jobs again, with all attempts. They count as waiting from now on.
+-- Requeue dead or delivered jobs, and reset their attempt counts. Their waiting time starts again now.
 UPDATE {job}
 SET state = CASE WHEN queue IS NULL THEN 'ready' ELSE 'new' END,
     attempts = 0, suspect = false, created_at = now(), due_at = now(), ended_at = NULL

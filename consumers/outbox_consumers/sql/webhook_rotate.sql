@@ -1,4 +1,5 @@
--- Give an endpoint a new secret; the one before it signs as well for the overlap. If it has that secret already, only the overlap is set.
+-- Give an endpoint a new secret. Requests are also signed with the previous secret until the overlap ends.
+-- If the endpoint already has this secret, only the overlap is updated.
 UPDATE {endpoint}
 SET previous_secret = CASE
         WHEN secret <> %(secret)s THEN secret WHEN previous_until > now() THEN previous_secret

@@ -1,4 +1,5 @@
--- Lease ready jobs for a registered worker: of each active endpoint as many as it has free requests. The endpoints are shuffled, so that the total limit favours none.
+-- Lease ready jobs for a registered worker, up to each active endpoint's number of free requests.
+-- The endpoints are shuffled, so that the total limit favours none of them.
 UPDATE {job}
 SET state = 'leased', worker = %(worker)s, taken = taken + 1
 WHERE position = ANY(ARRAY(

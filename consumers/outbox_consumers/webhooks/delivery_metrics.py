@@ -64,7 +64,10 @@ class DeliveryCounts:
 
 
 class MonitoredDeliveries(MonitoredWorker):
-    """The health and metrics of a delivery worker. `status` reads the endpoints at each scrape."""
+    """The health and metrics of a webhook delivery worker.
+
+    `status` is a function that returns each endpoint's state and backlog. It is called at every scrape.
+    """
 
     def __init__(
         self,

@@ -87,7 +87,7 @@ class AttemptResult:
 
 
 class AttemptOutcome(StrEnum):
-    """The outcome of a delivery attempt for its job, as shown in the delivery log and the metrics."""
+    """What happens to a job after a delivery attempt, as shown in the delivery log and the metrics."""
 
     DELIVERED = "delivered"
     RETRY = "retry"

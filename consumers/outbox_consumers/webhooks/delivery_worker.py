@@ -96,7 +96,7 @@ class DeliveryWorker(RegisteredWorker):
     def _round(self, *, take: bool) -> bool:
         """Record finished attempts and, if `take` is set, start new ones.
 
-        Returns True if more jobs may be waiting, because this round queued or leased a full batch.
+        Returns True if this round reached its batch limit, so that more jobs may be waiting.
         """
         conn, now = self._session.connection(), datetime.fromtimestamp(self._clock(), UTC)
         changed, taken, held, new = [], [], 0, 0
@@ -147,11 +147,11 @@ def _log_failure(attempt: DeliveryAttempt) -> None:
     event, retried = attempt.job.event, attempt.outcome is AttemptOutcome.RETRY
     log.log(
         logging.WARNING if retried else logging.ERROR,
-        "event %s to endpoint %s failed, attempt %d, %s: %s",
+        "delivery of event %s to endpoint %s failed, attempt %d, %s: %s",
         event.id,
         attempt.endpoint,
         attempt.number,
-        f"again in {attempt.delay:.0f} s" if retried else "not tried again",
+        f"trying again in {attempt.delay:.0f} s" if retried else "not tried again",
         excerpt(str(attempt.result), _LOGGED_BYTES),
         extra=about(event),
     )
@@ -160,5 +160,8 @@ def _log_failure(attempt: DeliveryAttempt) -> None:
 def _log_state(health: EndpointHealth) -> None:
     name = health.name
     log.error(
-        "endpoint %s is %s and gets no requests until outboxctl webhooks resume %s", name, health.state, name
+        "endpoint %s is %s and gets no requests until you run outboxctl webhooks resume %s",
+        name,
+        health.state,
+        name,
     )

@@ -50,9 +50,9 @@ class Webhooks(JobApplication):
     with the event's id as `webhook-id`, and in order for each endpoint and key. A slow or failing endpoint
     does not delay the others. Endpoints are registered per inbox `table` (see `Endpoints`).
 
-    The delivery log and the delivered jobs, which can be redelivered, are kept for `keep` seconds. `resolve`
-    returns the IP addresses of a host name, and `clock` returns the time in epoch seconds. The other
-    arguments are the same as for `DurableInbox`.
+    The delivery log and delivered jobs are kept for `keep` seconds. During that time, an event can be
+    redelivered. `resolve` returns the IP addresses of a host name, and `clock` returns the time in epoch
+    seconds. The other arguments are the same as for `DurableInbox`.
     """
 
     def __init__(
@@ -76,7 +76,8 @@ class Webhooks(JobApplication):
             raise UsageError("webhooks need a name", remedy='write Webhooks("shop-webhooks", ...)')
         if lease < 1 or keep < 0:
             raise UsageError(
-                f"lease={lease:g}, keep={keep:g}: lease must be 1 or more, keep 0 or more seconds"
+                f"lease={lease:g}, keep={keep:g}: "
+                "lease must be at least 1 second, and keep must not be negative"
             )
         self._policy = policy or DeliveryPolicy()
         database = Database(Secret(dsn), CONSUMER, table, idle_timeout=0)

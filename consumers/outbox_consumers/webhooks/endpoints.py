@@ -81,7 +81,8 @@ class Endpoints:
         if not self._execute("webhook_add_endpoint", **values, replace=replace).rowcount:
             raise UsageError(
                 f"endpoint {name} exists with other settings",
-                remedy="change URL and events with --replace, the secret with outboxctl webhooks rotate",
+                remedy="use --replace to change its URL and events, "
+                "or outboxctl webhooks rotate to change its secret",
             )
 
     def find(self, names: Collection[str]) -> dict[str, Endpoint]:
@@ -128,7 +129,8 @@ class Endpoints:
         self.get(name)
         with self._conn.transaction():
             self._execute("webhook_remove_endpoint", name=name)
-            while True:  # a worker that records attempts locks these jobs in another order
+            # Retry after a deadlock: a worker that records attempts locks these jobs in another order.
+            while True:
                 with suppress(psycopg.errors.DeadlockDetected), self._conn.transaction():
                     self._execute("webhook_remove_jobs", name=name)
                     return
@@ -157,8 +159,8 @@ class Endpoints:
         """Requeue events for an endpoint and return how many were requeued.
 
         `ids` can include both dead letters and delivered events. By default, all dead letters are requeued.
-        The events keep their ids, and arrive after any newer events with the same key that have already been
-        delivered.
+        The events keep their ids. They may arrive out of order, because newer events with the same key may
+        already have been delivered.
         """
         self.get(name)
         found = self._execute("webhook_find_ended", name=name, ids=list(ids)).fetchall()

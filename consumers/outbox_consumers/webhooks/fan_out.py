@@ -55,7 +55,7 @@ def _jobs(events: Sequence[Event], subscribers: Mapping[str, Sequence[str]]) -> 
 def body_of(event: Event) -> bytes:
     """Build the JSON request body for an event.
 
-    The event type goes in the body because the id and timestamp are the only signed headers. Raises
+    The event type goes in the body, where the signature covers it. In a header it would not be signed. Raises
     UnreadablePayload if the payload is not valid JSON.
     """
     try:

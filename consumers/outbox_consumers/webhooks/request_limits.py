@@ -17,9 +17,9 @@ class RequestLimits:
     An endpoint starts with a limit of one request. Each success adds one, up to `highest`. Each failure
     halves the limit, so a hanging endpoint is soon down to one connection.
 
-    The busy endpoints also share half of TOTAL_LIMIT equally: with 8 of them, each gets at most 32 requests.
-    When the total nears TOTAL_LIMIT, only endpoints without a request in progress may start one. This keeps
-    RESERVED requests available to them, even if many others hang.
+    Two more rules keep hanging endpoints from using up TOTAL_LIMIT, the worker's overall limit. First, the
+    endpoints with requests in progress share half of it equally: if there are 8, each gets at most 32
+    requests. Second, the last RESERVED requests are kept for endpoints that have no request in progress.
     """
 
     def __init__(self, highest: int) -> None:

@@ -68,9 +68,10 @@ def steps(table: str = DEFAULT_TABLE, roles: Sequence[str] = ()) -> tuple[Step, 
 def execute(
     conn: psycopg.Connection[Any], table: str, statement: str, **values: object
 ) -> psycopg.Cursor[dict[str, Any]]:
-    """Execute the named webhook SQL statement, unprepared (see JobQueue), and return the cursor.
+    """Execute the webhook SQL statement with the name `statement`, and return the cursor.
 
-    Raises InboxUnusable if the webhook tables are missing, and InboxDenied if a privilege is missing.
+    It is not run as a prepared statement; `JobQueue` explains why. Raises InboxUnusable if the webhook tables
+    are missing, and InboxDenied if a privilege is missing.
     """
     cursor = psycopg.Cursor(conn, row_factory=dict_row)
     try:

@@ -111,6 +111,6 @@ def test_a_durable_inbox_refuses_a_pooler(jobs_db: JobDatabase, tmp_path: Path) 
         durable = new_inbox(dsn)
         durable.handler("Work")(write_job_effect)
         before = left_in(dsn)
-        with pytest.raises(SharedSession, match="DurableInbox always needs the latter"):
+        with pytest.raises(SharedSession, match="DurableInbox always needs a direct connection"):
             durable.work()
         assert left_in(dsn) == before

@@ -31,7 +31,7 @@ def test_a_missing_inbox_names_the_command_that_makes_one(bench: Bench) -> None:
 
 def test_an_inbox_with_another_definition(bench: Bench) -> None:
     bench.run("DROP TABLE inbox; CREATE TABLE inbox (event_id uuid PRIMARY KEY, consumer text)")
-    assert "has the primary key (event_id), an inbox has (event_id, consumer)" in refusal(
+    assert "has the primary key (event_id), but an inbox needs (event_id, consumer)" in refusal(
         bench.applying(), InboxUnusable
     )
 
@@ -44,7 +44,8 @@ def test_an_inbox_without_rights(bench: Bench) -> None:
         text = refusal(bench.applying(dsn=dsn), InboxUnusable)
         assert text == (
             "missing rights on inbox, inbox_dead_letter, inbox_parked, inbox_journal, inbox_member, "
-            "inbox_attempt: SELECT, INSERT, UPDATE and DELETE are needed (on the journal SELECT and INSERT); "
+            "inbox_attempt: SELECT, INSERT, UPDATE and DELETE are needed "
+            "(the journal table needs only SELECT and INSERT); "
             "run outboxctl inbox init --grant <this role>"
         )
     finally:

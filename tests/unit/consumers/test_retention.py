@@ -42,7 +42,7 @@ def test_the_window_is_the_longest_retention_and_a_day() -> None:
 
 def test_a_shorter_window_is_refused() -> None:
     with pytest.raises(
-        RefusedWindow, match="too short for topic a: its retention and a day's margin are 8 days"
+        RefusedWindow, match="too short for topic a: its retention plus one day of margin is 8 days"
     ):
         window_of({"a": 7 * DAY, "b": DAY}, 7 * DAY)
     with pytest.raises(RefusedWindow, match="topic b keeps its records forever"):
