@@ -22,7 +22,7 @@ postgres:
     database: shop
     user: shop_cdc            # created with LOGIN and REPLICATION, which can read all data of the server
     password: ${env:OUTBOX_CDC_PASSWORD}            # read by the Connect worker, each time it starts a task
-    role_password: ${OUTBOX_CDC_PASSWORD:-}         # read once, to create the role; empty: the role exists
+    role_password: ${OUTBOX_CDC_PASSWORD:-}         # used to create the role; leave empty if it exists
     sslmode: ${OUTBOX_CDC_SSLMODE:-prefer}          # in production verify-full, with ssl.sslrootcert
 
   slot: shop_outbox           # a failover slot on PostgreSQL 17 and later, unless `failover: false`
@@ -42,7 +42,7 @@ kafka:
   defaults:
     partitions: 6
     replication_factor: 1     # use 3 if there are at least three brokers
-    config: {retention.ms: 1209600000}  # longer than outbox.keep, or prune keeps rows
+    config: {retention.ms: 1209600000}  # must exceed outbox.keep, or old rows cannot be pruned
   aggregates:                 # topics that apply creates; others are created by their first event
     order: {}
     payment: {partitions: 3}
@@ -51,7 +51,7 @@ connect:
   url: ${OUTBOX_CONNECT_URL:-http://connect:8083}
 
 watch:
-  ticker: 10s                 # `outboxctl watch` sends the heartbeat; `off`: the connector sends its own
+  ticker: 10s                 # heartbeat interval of `outboxctl watch`; with `off`, the connector sends them
   warn: {seconds_left: 4h}    # time left until the slot is invalidated or the disk is full
   critical: {seconds_left: 1h}
   groups: [billing]           # consumer groups to watch

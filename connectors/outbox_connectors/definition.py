@@ -103,9 +103,10 @@ class CaptureShard:
 
     @classmethod
     def named(cls, name: str, base: str) -> Self | None:
-        """Parse the shard from a slot or publication name such as `<base>_1of4`.
+        """Parse a slot or publication name and return the shard that it belongs to.
 
-        `base` alone means shard 1 of 1. Returns None if `name` is not derived from `base`.
+        With the `base` "shop", the name `shop_1of4` is shard 1 of 4, and `shop` itself is shard 1 of 1.
+        Returns None for a name that fits neither form.
         """
         if name == base:
             return cls(1, 1)
@@ -204,7 +205,7 @@ class Kafka:
     topic: str  # template with {aggregate_type}
     defaults: TopicSpec  # name is the template
     aggregates: Mapping[str, TopicSpec]  # by aggregate type, defaults already applied
-    only_aggregates: bool = False  # other topics that the template matches belong to others
+    only_aggregates: bool = False  # ignore topics that match the template but are not in `aggregates`
 
     def topic_of(self, aggregate_type: str) -> str:
         """Return the name of the topic for events of this aggregate type."""
@@ -232,10 +233,10 @@ class ManagedBy(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class KeptProperty:
-    """An entry of `connect.keep`: a connector property that must be written back as it was found.
+    """An entry of `connect.keep`: a property of an adopted connector that updates must leave as it is.
 
-    A connector taken over with `outboxctl adopt` may leave a property unset, or hold a literal secret or a
-    `${provider:...}` reference in it. Updates of the connector preserve that.
+    When `outboxctl adopt` takes over an existing connector, some of its properties do not hold a plain value.
+    They are unset, or hold a secret or a `${provider:...}` reference. `stored` records which case applies.
     """
 
     stored: str  # `absent`, `secret` or a `${provider:...}` reference
@@ -296,9 +297,8 @@ class WatchSection:
     """
 
     ticker: timedelta | None
-    roles: tuple[
-        str, ...
-    ]  # roles that send the heartbeat, besides the administrator; empty: the outbox's writers
+    # The roles that send the heartbeat, besides the administrator. If empty, the outbox's writers do.
+    roles: tuple[str, ...]
     warn_left: timedelta
     critical_left: timedelta
     groups: tuple[str, ...]
@@ -326,7 +326,7 @@ class Definition:
     def shards(self) -> tuple[Definition, ...]:
         """One definition per shard, each with its own slot, publication and connector.
 
-        Contains only this definition if it is unsharded or already describes a single shard.
+        A definition that is unsharded, or that already describes a single shard, returns `(self,)`.
         """
         count = self.postgres.shards
         if count == 1 or self.shard is not None:

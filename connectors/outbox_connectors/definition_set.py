@@ -74,9 +74,10 @@ def _claim_names(definition: Definition, owners: dict[tuple[str, str], str]) -> 
 
 
 def _unique_names(definition: Definition) -> Iterator[tuple[str, str]]:
-    """Yield (name, server) pairs for the pipeline, slot and connector names that must be unique.
+    """Yield the names that no other definition may use, as (name, server) pairs.
 
-    `server` is the scope of uniqueness. It is empty for the pipeline name, which must be globally unique.
+    A slot name must be unique on its PostgreSQL server, and a connector name on its Connect cluster. The
+    pipeline name must be unique everywhere, so its server is an empty string.
     """
     login = definition.postgres.connector
     yield f"pipeline {definition.pipeline}", ""

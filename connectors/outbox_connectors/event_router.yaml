@@ -1,14 +1,14 @@
 # Every property of the connector that we set, in the order they are rendered, and why.
 #
 # value     {name} is filled in by profile.py from the definition and the versions found
-# why       one sentence: the reason for the value, or what happens with another one
-# set_by    the key of the definition file this follows; change it there, not in connect.config
-# form      only in this heartbeat form: ticker (`watch.ticker` is a period) or heartbeat (`off`)
-# payload   only for this type of the payload column
+# why       the reason for the value, or what happens with another one
+# set_by    the key of the definition file that sets this property; change it there, not in connect.config
+# form      set only if outboxctl watch sends the heartbeats (ticker), or only if the connector does (heartbeat)
+# payload   set only if the payload column has this type
 # since     the first Debezium version for which it is set; absent: 3.6, the oldest that is supported
 # until     the first Debezium version for which it is no longer set; absent: it is set for all later ones
 # protects  overriding it can lose events, or stop the pipeline without an error
-# routes    decides which rows become records and in which topic: with another value events do not arrive
+# routes    decides which rows are published, and to which topic; with another value, events do not arrive
 #
 # Facts were measured on Debezium 3.6.1.Final and 3.7.0.Final with Kafka Connect 4.3.1 and
 # PostgreSQL 15 to 18, unless a sentence names another source.
@@ -23,8 +23,8 @@
 # -- the database --
 - {key: database.hostname, value: "{host}", set_by: postgres.connector.host, why: "The database's host, as Connect's workers reach it."}
 - {key: database.port, value: "{port}", set_by: postgres.connector.port, why: "The database's port, as Connect's workers reach it."}
-- {key: database.user, value: "{user}", set_by: postgres.connector.user, why: A role with REPLICATION and SELECT on the outbox only.}
-- {key: database.password, value: "{password}", set_by: postgres.connector.password, why: "A reference that the worker resolves: Connect's REST API would show a literal."}
+- {key: database.user, value: "{user}", set_by: postgres.connector.user, why: "The connector's role. It needs only REPLICATION, and SELECT on the outbox."}
+- {key: database.password, value: "{password}", set_by: postgres.connector.password, why: "A reference that the worker resolves, because Connect's REST API would show a plaintext password."}
 - {key: database.dbname, value: "{database}", set_by: postgres.connector.database, why: A slot belongs to one database.}
 - {key: database.sslmode, value: "{sslmode}", set_by: postgres.connector.sslmode, why: "Debezium's default, prefer, falls back to an unencrypted connection and does not verify the server."}
 - {key: database.sslrootcert, value: "{sslrootcert}", set_by: postgres.connector.ssl.sslrootcert, why: A path on every worker.}
@@ -37,7 +37,7 @@
   value: "{topic_prefix}"
   set_by: connect.topic_prefix
   protects: true
-  why: Stored offsets are keyed by it; another prefix starts without offsets.
+  why: Connect stores the connector's offsets under this prefix. With another prefix, the connector starts without offsets.
 - key: plugin.name
   value: pgoutput
   protects: true
@@ -50,23 +50,23 @@
 - key: slot.failover
   value: "{failover}"
   set_by: postgres.failover
-  why: Documents the setting (PostgreSQL 17 and later); it takes effect when apply creates the slot.
+  why: For information only. On PostgreSQL 17 and later, outboxctl apply sets the failover option when it creates the slot.
 - key: slot.drop.on.stop
   value: "false"
   protects: true
-  why: With true every rebalance, update and restart drops the slot and loses the rows written until it exists again.
+  why: If this is true, every rebalance, update and restart drops the slot. Rows written before it is recreated are lost.
 - key: slot.max.retries
   value: "15"
-  why: Fifteen attempts, 2 s apart, give an old WAL sender half a minute to end.
+  why: After a restart, the previous connection may still hold the slot. Fifteen attempts, 2 s apart, give it half a minute to end.
 - key: slot.retry.delay.ms
   value: "2000"
-  why: A restart waits 2 s while its old WAL sender is still active; by default 10 s.
+  why: If the previous connection still holds the slot after a restart, the connector tries again after 2 s. The default is 10 s.
 - key: publication.name
   value: "{publication}"
   set_by: postgres.publication
   protects: true
   routes: true
-  why: apply creates it before the slot, because a slot cannot decode rows written before its publication.
+  why: outboxctl apply creates the publication before the slot, because a slot cannot decode rows that are older than its publication.
 - key: publication.autocreate.mode
   value: disabled
   protects: true
@@ -76,16 +76,16 @@
   set_by: outbox.table
   protects: true
   routes: true
-  why: A list of regular expressions, hence the escaped dot; a wrong name gives no error and no rows.
+  why: The value is a regular expression, so the dot is escaped. With a wrong name, no rows are captured and no error is reported.
 - key: skipped.operations
   value: u,d,t
   why: Only inserts reach the router, even if the publication includes other operations.
 - key: guardrail.collections.max
   value: "1"
-  why: A wrong include list fails instead of publishing the whole database.
+  why: If the include list matches more than one table by mistake, the connector fails instead of publishing them all.
 - key: guardrail.collections.limit.action
   value: fail
-  why: The default only warns.
+  why: By default, Debezium only logs a warning when guardrail.collections.max is exceeded.
 
 # -- snapshot and offsets --
 - key: snapshot.mode
@@ -95,62 +95,62 @@
 - key: offset.mismatch.strategy
   value: no_validation
   protects: true
-  why: The trust_* strategies recreate a lost slot without an error; a misspelt value means this default, without an error.
+  why: The trust_* strategies silently recreate a lost slot, which hides the loss. Debezium treats a misspelt value as no_validation.
 - key: lsn.flush.mode
   value: connector
   protects: true
-  why: connector_and_driver lets the slot overtake the stored offset, and the next restart then fails; manual never advances the slot.
+  why: With connector_and_driver, the slot can get ahead of the stored offset, and the next restart fails. With manual, the slot never advances.
 - key: provide.transaction.metadata
   value: "false"
   protects: true
-  why: With true, offsets of type BEGIN are stored, after which every version loses rows of interleaved transactions (dbz#76).
+  why: If this is true, the connector stores offsets at the BEGIN of transactions. In every Debezium version, a restart from such an offset loses rows of interleaved transactions (dbz#76).
 
 # -- what keeps the slot moving --
 - key: heartbeat.interval.ms
   value: "0"
   form: ticker
   protects: true
-  why: The connector's own heartbeat stores offsets of type COMMIT or BEGIN, after which rows are lost (dbz#76); outboxctl watch sends the heartbeat instead.
+  why: The connector's own heartbeat is off, because it stores offsets from which a restart can lose rows (dbz#76). outboxctl watch sends the heartbeat instead.
 - key: message.prefix.include.list
   value: "{tick_pattern},{canary_pattern}"
   form: ticker
   protects: true
-  why: A heartbeat advances the stored offset only if it is captured; messages of other tools are excluded.
+  why: Heartbeats and canaries must be captured, or they do not advance the stored offset. Logical messages of other tools are left out.
 - key: heartbeat.interval.ms
   value: "1000"
   form: heartbeat
   until: "3.7"
   protects: true
-  why: On 3.6 the time between a commit and the next heartbeat message is the time in which a crash can lose rows; keep it short.
+  why: On Debezium 3.6, a crash between a commit and the next heartbeat can lose rows. A short interval keeps that window small.
 - key: heartbeat.interval.ms
   value: "10000"
   form: heartbeat
   since: "3.7"
   protects: true
-  why: Rows are lost only when a heartbeat falls between BEGIN and first row and the worker then crashes; make it rare.
+  why: A crash can lose rows if the last heartbeat fell between a transaction's BEGIN and its first row. A long interval makes that rare.
 - key: heartbeat.action.query
   value: SELECT pg_logical_emit_message(false, '{tick_prefix}', '')
   form: heartbeat
   protects: true
-  why: Since PostgreSQL 15, transactions on other tables send nothing to the connector; this message reaches it, and needs no table or grant.
+  why: Since PostgreSQL 15, the connector receives nothing while only other tables change, so the slot stalls. This logical message advances it, and needs no table or grant.
 - key: message.prefix.include.list
   value: "{canary_pattern}"
   form: heartbeat
   protects: true
-  why: The canary must be captured; heartbeats need not be, and messages of other tools are excluded.
+  why: Only canaries, the logical messages that test delivery, need to be captured. Heartbeats and the messages of other tools are left out.
 
 # -- errors stop the connector instead of losing events --
 - key: errors.tolerance
   value: none
   protects: true
   routes: true
-  why: With all, a row that cannot be routed, converted or produced is dropped, and the state stays RUNNING.
+  why: With errors.tolerance=all, a row that cannot be routed, converted or produced is dropped, while the connector stays RUNNING.
 - key: errors.max.retries
   value: "30"
-  why: The default retries without end while Connect reports RUNNING; 30 retries of 5 s outlast a restart or failover of the server.
+  why: By default, the connector retries forever while Connect reports RUNNING. Thirty retries, 5 s apart, are enough for a restart or failover of the server.
 - key: retriable.restart.connector.wait.ms
   value: "5000"
-  why: The pause between retries; 30 of them outlast a restart or failover of the server.
+  why: The pause between retries. Thirty such pauses are enough for a restart or failover of the server.
 - key: errors.log.enable
   value: "true"
   why: Logs which record failed.
@@ -161,7 +161,7 @@
   value: fail
   protects: true
   routes: true
-  why: warn and skip lose the event.
+  why: The other values, warn and skip, lose the event.
 - key: event.converting.failure.handling.mode
   value: fail
   protects: true
@@ -169,25 +169,26 @@
   why: The default turns a value that cannot be converted into NULL, so a payload becomes a tombstone.
 
 # -- speed and memory --
-# The producer's linger.ms keeps Kafka's default of 5. In seven rounds on a busy machine, 0 reduced the p50 from 23 to
-# 16 ms and the p99 from 87 to 80 ms, but also the throughput of a backlog by up to a third. Where only latency matters,
-# set connect.config {producer.override.linger.ms: 0}. A poll.interval.ms of 5 did not help further and cost more CPU.
+# The producer's linger.ms keeps Kafka's default of 5. We measured linger.ms=0 in seven rounds on a busy machine. It
+# reduced the p50 latency from 23 to 16 ms and the p99 from 87 to 80 ms, but cut the throughput on a backlog by up to
+# a third. If only latency matters, set connect.config {producer.override.linger.ms: 0}.
+# A poll.interval.ms of 5 did not help further and cost more CPU.
 - key: poll.interval.ms
   value: "10"
-  why: Also the pause of the reading thread; p50 from commit to consumer is 626 ms with the default and 25 ms with this.
+  why: This interval delays every event. The median time from commit to consumer is 25 ms with this value, and 626 ms with the default.
 - key: max.queue.size.in.bytes
   value: "67108864"
-  why: The default bounds the queue by rows only; 8,192 large payloads are 8 GB.
+  why: By default, the queue is limited only by its number of rows, and 8,192 large payloads can take 8 GB.
 - key: producer.override.compression.type
   value: lz4
-  why: Smaller requests and topics; the worker's override policy allows it by default.
+  why: Compression makes requests and topics smaller. Connect workers allow this override by default.
 
 # -- topics --
 - key: topic.creation.default.partitions
   value: "{partitions}"
   set_by: kafka.defaults.partitions
   protects: true
-  why: Without partitions and replication factor, one row of a new aggregate type stops the whole outbox, and the state stays RUNNING.
+  why: Lets Connect create missing topics. Otherwise, the first row of a new aggregate type can block all events, while the connector stays RUNNING.
 - key: topic.creation.default.replication.factor
   value: "{replication_factor}"
   set_by: kafka.defaults.replication_factor
@@ -203,7 +204,7 @@
   value: org.apache.kafka.connect.storage.StringConverter
   payload: jsonb
   protects: true
-  why: Writes the text of the jsonb unchanged; a JSON converter encodes it a second time, and writes a tombstone as the text null.
+  why: Writes the JSON payload unchanged. A JSON converter would encode it a second time, and would turn a tombstone into the text null.
 - key: value.converter
   value: io.debezium.converters.BinaryDataConverter
   payload: bytea
@@ -213,11 +214,11 @@
   value: org.apache.kafka.connect.json.JsonConverter
   payload: bytea
   protects: true
-  why: Writes heartbeat and message records; without it the task fails at the first of them.
+  why: This converter writes the records of heartbeats and logical messages. Without it, the task fails on the first such record.
 - key: value.converter.delegate.converter.type.schemas.enable
   value: "false"
   payload: bytea
-  why: Heartbeat and message records need no schema in every record.
+  why: The records of heartbeats and logical messages do not need an embedded schema.
 - key: binary.handling.mode
   value: bytes
   payload: bytea
@@ -226,7 +227,7 @@
 - key: header.converter
   value: org.apache.kafka.connect.storage.SimpleHeaderConverter
   protects: true
-  why: Plain text, and null for NULL; a JSON converter would wrap each header in a schema.
+  why: Writes each header as plain text, and a NULL column as a null header. A JSON converter would wrap each header in a schema.
 - key: extended.headers.enabled
   value: "false"
   why: By default Debezium adds four headers of its own to every record.
@@ -239,23 +240,23 @@
   value: isOutbox
   protects: true
   routes: true
-  why: Heartbeats, messages and any second table are not routed; the router fails on a table that is not an outbox.
+  why: The predicate limits the router to outbox rows. The router would fail on the rows of any other table.
 - key: predicates.isOutbox.type
   value: org.apache.kafka.connect.transforms.predicates.TopicNameMatches
   protects: true
   routes: true
-  why: Selects the rows of the outbox by the topic that Debezium gives their table.
+  why: Recognises outbox rows by their original topic, which Debezium names after the table.
 - key: predicates.isOutbox.pattern
   value: "{topic_pattern}"
   set_by: outbox.table
   protects: true
   routes: true
-  why: The topic that Debezium gives the table before routing; rows stay in it if the pattern does not match.
+  why: Matches the original topic, which Debezium names after the outbox table. If the pattern does not match, rows go to that topic instead of the event topics.
 - key: transforms
   value: outbox
   protects: true
   routes: true
-  why: Without it rows go to the table's own topic, and the state stays RUNNING.
+  why: Without the router, rows go to a topic named after the table instead of the event topics, while the connector stays RUNNING.
 - key: transforms.outbox.type
   value: io.debezium.transforms.outbox.EventRouter
   protects: true
@@ -265,11 +266,11 @@
   value: isOutbox
   protects: true
   routes: true
-  why: Without it the router also receives heartbeats and messages, and the rows of other tables, on which it fails.
+  why: Without the predicate, the router also receives heartbeats, logical messages and the rows of other tables. It fails on those rows.
 - key: transforms.outbox.table.field.event.key
   value: aggregate_id
   protects: true
-  why: Order is kept per aggregate.
+  why: The aggregate id is the record's key, so the events of one aggregate stay in order.
 - key: transforms.outbox.route.by.field
   value: aggregate_type
   protects: true
@@ -288,4 +289,4 @@
 - key: transforms.outbox.table.fields.additional.placement
   value: "{placement}"
   protects: true
-  why: The headers of the contract, in its order; `id` is added before them by the router itself.
+  why: The standard headers, in their standard order. The router itself adds the `id` header before them.

@@ -41,7 +41,7 @@ def load(path: Path, environ: Mapping[str, str]) -> Definition:
         with path.open("rb") as file:
             content = file.read(MAX_FILE_BYTES + 1)
     except FileNotFoundError:
-        remedy = "run outboxctl init PIPELINE, or name another with -f FILE or $OUTBOX_FILE"
+        remedy = "run outboxctl init PIPELINE, or name another file with -f FILE or $OUTBOX_FILE"
         raise DefinitionError("no such file", where=where, remedy=remedy) from None
     except IsADirectoryError:
         raise DefinitionError("is a directory", where=where, remedy="name the file in it") from None
@@ -88,10 +88,11 @@ def loads(text: str, *, source: str, environ: Mapping[str, str]) -> Definition:
 
 
 def _with_kept_values(definition: Definition) -> Definition:
-    """Return the definition with `value` set on each entry of `connect.keep`.
+    """Return a copy of the definition in which each entry of `connect.keep` has its `value` filled in.
 
-    In the file, an entry says only how Kafka Connect stores a property, for example as a `${provider:...}`
-    reference. `value` is taken from the connector configuration that the definition renders.
+    `connect.keep` lists the connector properties that updates must leave as they are. The file gives only
+    their stored form, such as `${env:DB_HOST}`. This function adds the actual value, such as `db.internal`,
+    which it derives from the rest of the definition.
     """
     connect = definition.connect
     if not connect.keep:
@@ -109,7 +110,10 @@ def _syntax_error(error: yaml.MarkedYAMLError, source: str) -> DefinitionError:
     if "\\t" in problem:
         problem, remedy = "a tab where YAML expects spaces", "indent with spaces"
     elif "but got '{'" in problem:
-        problem, remedy = "a { inside { } or [ ]", "put a ${...} there in quotes"
+        problem, remedy = (
+            "an unquoted { inside a {...} mapping or [...] list",
+            "put quotes around any ${...} variable there",
+        )
     elif "cannot start any token" in problem:
         remedy = "put the value in quotes"
     elif any(word in problem for word in ("alias", "anchor", "tag")):
@@ -136,7 +140,7 @@ class _Tree:
         if id(node) in self._done:
             return self._done[id(node)]
         if id(node) in self._open:
-            raise DefinitionError("an alias points into itself", where=self._where(node))
+            raise DefinitionError("a YAML alias refers to a value that contains it", where=self._where(node))
         self._open.add(id(node))
         made = self._made(node)
         self._open.discard(id(node))
@@ -146,7 +150,11 @@ class _Tree:
     def _made(self, node: yaml.Node) -> Node:
         where = self._where(node)
         if node.tag not in _KINDS and node.tag not in _COLLECTIONS:
-            raise DefinitionError("a YAML tag (!) is not used here", where=where, remedy="put it in quotes")
+            raise DefinitionError(
+                "YAML tags (values that start with !) are not supported",
+                where=where,
+                remedy="put it in quotes",
+            )
         if isinstance(node, yaml.SequenceNode):
             return Items(where, tuple(self.node(item) for item in node.value))
         if isinstance(node, yaml.MappingNode):
@@ -186,7 +194,11 @@ class _Tree:
         written: str = node.value
         kind = _KINDS.get(node.tag)
         if kind is None:
-            raise DefinitionError("a YAML tag (!) is not used here", where=where, remedy="put it in quotes")
+            raise DefinitionError(
+                "YAML tags (values that start with !) are not supported",
+                where=where,
+                remedy="put it in quotes",
+            )
         try:
             text = interpolate(written, self._environ)
         except MissingVariable as missing:
@@ -195,5 +207,7 @@ class _Tree:
             raise DefinitionError(f"variable {name} is not set", where=where, remedy=remedy) from None
         except BrokenReference:
             remedy = "write ${NAME}, ${NAME:-default} or ${provider:path:key}; $${ is a plain ${"
-            raise DefinitionError("a ${ that is not a reference", where=where, remedy=remedy) from None
+            raise DefinitionError(
+                "${ does not start a valid variable or reference", where=where, remedy=remedy
+            ) from None
         return Scalar(where, kind, written, text, interpolated=text != written)

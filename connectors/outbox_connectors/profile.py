@@ -40,7 +40,10 @@ MESSAGE_TOPIC_RETENTION_MS: Final = 86_400_000
 
 @dataclass(frozen=True, slots=True, order=True)
 class Version:
-    """A Debezium version. `3.7.0.Beta1` comes before `3.7.0.Final`, an absent qualifier is Final."""
+    """A Debezium version that can be compared with other versions.
+
+    `3.7.0.Beta1` is older than `3.7.0.Final`, and `3.7.0` means `3.7.0.Final`.
+    """
 
     major: int
     minor: int
@@ -66,7 +69,7 @@ class Version:
 
 OLDEST: Final = Version(3, 6)
 OLDEST_POSTGRES: Final = 14
-# The first version that recognises a false match for offsets of type COMMIT (dbz#76).
+# The first version that loses no rows when it resumes from an offset stored at a COMMIT (dbz#76).
 FIXES_COMMIT_OFFSETS: Final = Version(3, 7)
 # The first version that resumes a page of COPY at the right row (dbz#1554).
 FIXES_COPY_PAGES: Final = Version(3, 7, 1)
@@ -74,7 +77,10 @@ FIXES_COPY_PAGES: Final = Version(3, 7, 1)
 
 @dataclass(frozen=True, slots=True)
 class Property:
-    """A connector property listed in `event_router.yaml`, whose header comment explains the fields."""
+    """One entry of `event_router.yaml`: a connector property, its value and the reason for that value.
+
+    The comment at the top of that file explains each field.
+    """
 
     key: str
     value: str
@@ -101,7 +107,7 @@ class Property:
 
 @dataclass(frozen=True, slots=True)
 class Reason:
-    """A property of a rendered configuration with the reason for its value. Secrets are masked."""
+    """A connector property with its value and the reason for that value, for display. Secrets are masked."""
 
     key: str
     value: str
@@ -193,17 +199,17 @@ def _flag(value: bool) -> str:
 def pattern(name: str) -> str:
     """Return a Java regular expression that matches exactly this name.
 
-    Python's `re.escape` is not suitable: it also escapes blanks and hyphens, and Debezium's lists are
-    compared and shown as text.
+    Python's `re.escape` would also escape spaces and hyphens. That is avoided because the result goes into
+    the connector's configuration, which is compared as text and shown to users.
     """
     return re.sub(r"([\\^$.|?*+()\[\]{}])", r"\\\1", name)
 
 
 def _topic_creation(definition: Definition) -> dict[str, str]:
-    """Render the connector's `topic.creation.*` properties.
+    """Render the `topic.creation.*` properties, which tell Kafka Connect how to create missing topics.
 
-    They consist of the defaults, a group for the logical message topics, and a group for each aggregate type
-    with non-default topic settings. The result is empty for an adopted connector.
+    Besides the defaults, there is one group of settings for the heartbeat and canary topics, and one for each
+    aggregate type that has its own topic settings. The result is empty for an adopted connector.
     """
     if definition.connect.adopted:
         return {}
@@ -251,9 +257,12 @@ def reasons(definition: Definition, *, debezium: Version, postgres_major: int) -
         if overridden:
             why = "Set by connect.config."
         elif key in creation:
-            why = "Topics that Connect creates when needed: from kafka.defaults and kafka.aggregates."
+            why = (
+                "Settings for topics that Connect creates on demand, taken from kafka.defaults and "
+                "kafka.aggregates."
+            )
         elif prop is None or key in of_format:
-            why = "Follows outbox.columns, record and kafka.topic."
+            why = "Derived from the definition's outbox.columns, record and kafka.topic."
         else:
             why = prop.why
         protects = prop.protects if prop else key in creation
@@ -278,7 +287,7 @@ def protected_overrides(
             remedy = f"set {prop.set_by} instead: other settings are derived from it too"
         elif prop.protects:
             cause = f"connect.config sets {prop.key}={shown(prop.key, own[prop.key])}. {prop.why}"
-            remedy = f"remove it: the profile sets {value}"
+            remedy = f"remove it: outboxctl then sets {value}"
         else:
             continue
         found.append(Finding("protected-override", Severity.WARNING, cause, remedy, "event_router.yaml"))
@@ -296,12 +305,12 @@ def known_losses(definition: Definition, *, debezium: Version) -> tuple[Finding,
     remedy = "set watch.ticker (10s) and run `outboxctl watch`: that setup has no known loss"
     if debezium < FIXES_COMMIT_OFFSETS:
         cause = (
-            f"Debezium {debezium} with its own heartbeat: a crash within one heartbeat interval after a"
-            " commit can lose rows of a transaction that was open at that time"
+            f"Debezium {debezium} sends its own heartbeat: a crash between a commit and the next heartbeat "
+            "can lose rows of another transaction that was open during that commit"
         )
         return (Finding("heartbeat-loss", Severity.WARNING, cause, remedy, "Debezium dbz#76"),)
     cause = (
-        f"Debezium {debezium} with its own heartbeat: a heartbeat between BEGIN and the first row of"
-        " a transaction, followed by a crash, can lose rows of another transaction"
+        f"Debezium {debezium} sends its own heartbeat: if a heartbeat falls between a transaction's BEGIN"
+        " and its first row, a crash right afterwards can lose rows of another transaction"
     )
     return (Finding("heartbeat-loss", Severity.WARNING, cause, remedy, "Debezium dbz#76"),)

@@ -1,7 +1,7 @@
 """The contract: the exact formats of an event, its outbox row and the resulting Kafka record.
 
-Two programs must produce the same record from the same row: Debezium's EventRouter as `profile`
-configures it, and the relay. This module contains everything they have to agree on, and nothing else.
+A row can be published either by the Debezium connector or by the relay, and both must produce the same
+record. This module contains everything they have to agree on, and nothing else.
 """
 
 from __future__ import annotations
@@ -140,7 +140,8 @@ class Record:
 class Row(NamedTuple):
     """An outbox row as text, as PostgreSQL prints it with `TimeZone=UTC` and `DateStyle=ISO`.
 
-    `payload` is the text of a jsonb or the bytes of a bytea. `position` is not part of the contract.
+    `payload` is a string for a jsonb column and bytes for a bytea column. The table's `position` column is
+    left out, because it does not appear in the Kafka record.
     """
 
     id: str

@@ -27,10 +27,13 @@ DEFAULT_ROUTE: Final = "outbox.event.${routedByValue}"
 
 
 def headers_of(definition: Definition) -> tuple[Placement, ...]:
-    """Return the column-to-header mappings for all record headers that follow `id`, in order.
+    """Return the columns that become record headers, each with its header name, in order.
 
-    If `outbox.columns` is set and `record.headers` is not, only columns listed in `outbox.columns` become
-    headers. This is because the router fails on a column that the table lacks.
+    The `id` header is not included, because the EventRouter always adds it.
+
+    `record.headers` sets the list explicitly. By default, the standard headers are used. For a custom table,
+    the default is limited to the columns named in `outbox.columns`, because the router fails on a missing
+    column.
     """
     if definition.record.headers is not None:
         return definition.record.headers

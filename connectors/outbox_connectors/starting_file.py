@@ -43,7 +43,8 @@ def scalar(name: str) -> str:
 def _check_names(pipeline: str, database: str) -> None:
     """Raise UsageError if the pipeline or database name is invalid.
 
-    The names are validated separately so that the error does not point to a line of the template.
+    The names are checked by loading a minimal definition that contains them. The error has no file or line
+    number, because the user has no file yet.
     """
     connector = {"database": database, "host": "localhost", "user": f"{pipeline}_cdc", "password": "${env:X}"}
     minimal = {
@@ -76,7 +77,9 @@ def write(path: Path, content: str) -> None:
             file.write(content)
     except FileExistsError:
         raise UsageError(
-            "the file exists already", where=str(path), remedy="give another one with -f, or remove it"
+            "the file exists already",
+            where=str(path),
+            remedy="choose another file name with -f, or remove the file",
         ) from None
     except OSError as error:
         raise UsageError(f"cannot be written: {error.strerror}", where=str(path)) from error

@@ -18,11 +18,11 @@ postgres:
     database: <database>
     user: <pipeline>_cdc      # created with LOGIN and REPLICATION, which can read all data of the server
     password: ${env:OUTBOX_CDC_PASSWORD}            # read by the Connect worker, each time it starts a task
-    role_password: ${OUTBOX_CDC_PASSWORD:-}         # read once, to create the role; empty: the role exists
+    role_password: ${OUTBOX_CDC_PASSWORD:-}         # used to create the role; leave empty if it exists
     sslmode: prefer           # in production verify-full, with ssl.sslrootcert
 
 outbox:
-  table: public.outbox        # better outbox.outbox: a schema in which nobody else may create objects
+  table: public.outbox        # safer: a schema in which nobody else may create objects, as in outbox.outbox
   writers: []                 # roles of your services: each gets INSERT; they must exist
   payload: jsonb              # or bytea, for Avro, Protobuf and other binary payloads
   partition: none             # or daily: old rows are then removed with DROP TABLE, not DELETE
@@ -31,11 +31,11 @@ outbox:
 kafka:
   client:                     # any property of librdkafka, passed to Python clients unchanged
     bootstrap.servers: ${OUTBOX_KAFKA_BOOTSTRAP:-localhost:9092}
-  topic: <topic_scope>.event.{aggregate_type}   # a prefix of its own keeps the topics of two pipelines apart
+  topic: <topic_scope>.event.{aggregate_type}   # the prefix keeps the topics of different pipelines apart
   defaults:
     partitions: 6
     replication_factor: 1     # use 3 if there are at least three brokers
-    config: {retention.ms: 1209600000}  # longer than outbox.keep, or prune keeps rows
+    config: {retention.ms: 1209600000}  # must exceed outbox.keep, or old rows cannot be pruned
   aggregates:                 # topics that apply creates; others are created by their first event
     order: {}                 # an example: put your aggregate types here
 
@@ -43,7 +43,7 @@ connect:
   url: ${OUTBOX_CONNECT_URL:-http://localhost:8083}
 
 watch:
-  ticker: 10s                 # `outboxctl watch` sends the heartbeat; `off`: the connector sends its own
+  ticker: 10s                 # heartbeat interval of `outboxctl watch`; with `off`, the connector sends them
   warn: {seconds_left: 4h}    # time left until the slot is invalidated or the disk is full
   critical: {seconds_left: 1h}
   groups: []                  # consumer groups to watch

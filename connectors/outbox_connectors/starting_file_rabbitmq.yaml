@@ -18,4 +18,4 @@ relay:
   exchange_type: topic
   routing_key: "{aggregate_type}"  # an event for which no queue is bound becomes a dead letter
   declare: true
-  management_url: ${OUTBOX_RABBITMQ_MANAGEMENT_URL:-}  # with it, status shows the queues
+  management_url: ${OUTBOX_RABBITMQ_MANAGEMENT_URL:-}  # if set, outboxctl status shows the queues

@@ -1,8 +1,8 @@
 """Check a connector's configuration for mistakes that Connect's own validation does not find.
 
 The checks contact no server. They take the configuration, the server versions and the table's columns, and
-return findings. A configuration rendered by `profile` has no findings, whereas a handwritten configuration
-usually has several.
+return findings. A configuration that this project generates has no findings. A handwritten one usually has
+several.
 """
 
 from __future__ import annotations
@@ -46,10 +46,11 @@ def check(
 ) -> list[Finding]:
     """Return the mistakes found in a connector's configuration, most severe first.
 
-    A finding of kind `differs` only reports a difference from this project's record format and has severity
-    `ok`. An unknown version (None) is treated as the newest known version, so it causes no finding. The live
-    table is checked only if `table` is given. Pass `own_format=True` if the connector intentionally uses a
-    custom record format.
+    The versions and `table`, the live outbox table, are optional. A missing version is taken to be the newest
+    one. Without `table`, the checks of the table are skipped.
+
+    Pass `own_format=True` if the connector uses a custom record format on purpose. A setting that works but
+    differs from this project's is reported with kind `differs` and severity `ok`.
     """
     view = View(config, debezium, postgres_major, table)
     found = [finding for rule in _RULES for finding in rule(view)]
@@ -128,8 +129,14 @@ def releases(*, debezium: Version | None, postgres_major: int | None) -> list[Fi
             Finding("old-debezium", Severity.CRITICAL, cause, "upgrade to 3.7 or later", "Debezium releases")
         )
     elif debezium is not None and debezium < FIXES_COMMIT_OFFSETS:
-        cause = f"Debezium {debezium} loses rows of interleaved transactions and of COPY at restarts"
-        remedy = "upgrade to 3.7 or later; until then keep watch.ticker on and the outbox's row trigger"
+        cause = (
+            f"Debezium {debezium} can lose rows at a restart if they were written by interleaved "
+            "transactions or by COPY"
+        )
+        remedy = (
+            "upgrade to 3.7 or later; until then, leave watch.ticker on and do not drop the outbox's row "
+            "trigger"
+        )
         found.append(Finding("old-debezium", Severity.WARNING, cause, remedy, "Debezium dbz#76 and dbz#1554"))
     if postgres_major is not None and postgres_major < 14:
         cause = f"PostgreSQL {postgres_major} is older than 14, the oldest tested version"

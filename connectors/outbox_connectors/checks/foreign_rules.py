@@ -1,8 +1,7 @@
-"""Adapt remedies for connectors that use a different table layout or record format from this project's.
+"""Adapt the advice in findings for a connector that has its own table layout or record format.
 
-Such a connector may work correctly, and the standard remedy could break it or change the records that its
-consumers receive. Remedies that are not safe for every table are therefore replaced with advice to
-investigate first.
+Such a connector may work correctly. Our usual advice could break it, or change the records that its consumers
+receive. Any advice that carries this risk is replaced with a hint on what to investigate first.
 """
 
 from __future__ import annotations
@@ -16,7 +15,7 @@ from outbox_connectors.profile import PLACEMENT
 from outbox_connectors.record import COLUMNS, Place
 
 _READERS: Final = "leave it if consumers expect this format: a change would alter the records that they get"
-_KEYS: Final = f"{_READERS}; another key can move an aggregate to another partition"
+_KEYS: Final = f"{_READERS}; a changed key can move an aggregate to another partition"
 _OFFSETS: Final = (
     "compare offset and slot first (outboxctl connectors offsets show): with {}, the connector starts only "
     "if the stored offset is not older than the slot's restart_lsn"
@@ -35,7 +34,7 @@ _FAILING: Final = (
     "the first such row stops the connector"
 )
 
-# code -> (severity, or None to keep it; what to find out first, or "" to keep the remedy)
+# Maps a finding's code to its new severity and advice. None and "" keep the original ones.
 FOREIGN_REMEDIES: Final[dict[str, tuple[Severity | None, str]]] = {
     "contract-columns": (Severity.WARNING, _READERS),
     "contract-headers": (Severity.WARNING, _READERS),
@@ -49,17 +48,24 @@ FOREIGN_REMEDIES: Final[dict[str, tuple[Severity | None, str]]] = {
         "find out whether payloads have null members or mixed arrays; without expansion, JsonConverter "
         "writes the payload as a quoted string",
     ),
-    "no-router": (Severity.WARNING, "find out what routes its rows; it may be another transformation"),
+    "no-router": (
+        Severity.WARNING,
+        "find out how this connector routes its rows; another transformation may do it",
+    ),
     "unlisted-alias": (
         Severity.WARNING,
-        "find out whether it should be active; if not, nothing needs to be done",
+        "find out whether this alias should be active; if not, nothing needs to be done",
     ),
     "unknown-router-key": (Severity.WARNING, ""),
-    "unwrap-before-router": (None, "find out whether its predicate excludes the outbox: then it is correct"),
+    "unwrap-before-router": (
+        None,
+        "find out whether this transformation has a predicate that excludes the outbox; if so, nothing "
+        "needs to be done",
+    ),
     "no-predicate": (
         None,
-        "find out whether it captures one table only; otherwise give the router a predicate that matches the "
-        "outbox's topic, <topic.prefix>.<schema>.<table>",
+        "find out whether the connector captures other tables too; if so, give the router a predicate that "
+        "matches the outbox's topic, <topic.prefix>.<schema>.<table>",
     ),
     "predicate-pattern": (
         None,
@@ -70,7 +76,10 @@ FOREIGN_REMEDIES: Final[dict[str, tuple[Severity | None, str]]] = {
         "find out whether the application updates rows of the table: with the value fatal, the first "
         "UPDATE stops the connector",
     ),
-    "route-regex": (None, "find out which types go to which topic: a new expression can reroute them"),
+    "route-regex": (
+        None,
+        "find out which aggregate types go to which topic: a new expression can reroute them",
+    ),
     "plugin-name": (
         Severity.WARNING,
         "keep the plug-in that the slot was created with: SELECT plugin FROM pg_replication_slots",
@@ -87,7 +96,10 @@ FOREIGN_REMEDIES: Final[dict[str, tuple[Severity | None, str]]] = {
         "count the tables that table.include.list matches: a guardrail.collections.max below that number "
         "stops the connector",
     ),
-    "tombstones-on-delete": (None, "find out whether it captures a table whose topic is compacted"),
+    "tombstones-on-delete": (
+        None,
+        "find out whether the connector captures a table whose topic is compacted",
+    ),
     "topic-prefix": (
         None,
         "find out which prefix the stored offsets are keyed by, and set topic.prefix to that value",
@@ -97,8 +109,8 @@ FOREIGN_REMEDIES: Final[dict[str, tuple[Severity | None, str]]] = {
     "table-include-list": (None, "find out which tables should be captured, and list them as schema\\.table"),
     "snapshot-mode": (
         None,
-        "find out whether an offset is stored (outboxctl connectors offsets show): if so, no_data changes "
-        "nothing; if not, it skips the rows that the table already contains",
+        "find out whether an offset is stored (outboxctl connectors offsets show): if so, "
+        "snapshot.mode=no_data changes nothing; if not, it skips the rows that the table already contains",
     ),
     "slot-retry-delay": (
         None,
@@ -106,7 +118,7 @@ FOREIGN_REMEDIES: Final[dict[str, tuple[Severity | None, str]]] = {
     ),
     "unlimited-retries": (
         None,
-        "leave it if the slot is monitored (outboxctl status); with a limit the task fails in a "
+        "leave it if the slot is monitored (outboxctl status); if you set a limit, the task fails during a "
         "longer outage",
     ),
     "skipped-inserts": (
@@ -117,7 +129,7 @@ FOREIGN_REMEDIES: Final[dict[str, tuple[Severity | None, str]]] = {
         Severity.WARNING,
         "find out whether the brokers create topics (auto.create.topics.enable)",
     ),
-    "unchecked-option": (None, "find out what it is for before it is changed"),
+    "unchecked-option": (None, "find out what it is for before you change it"),
     "no-tls": (None, "find out whether the server offers TLS (SHOW ssl) before setting verify-full"),
     "bare-heartbeat": (None, _HEARTBEAT.format("<topic.prefix>.message")),
     "heartbeat-query": (
@@ -127,10 +139,13 @@ FOREIGN_REMEDIES: Final[dict[str, tuple[Severity | None, str]]] = {
     "heartbeat-query-unused": (None, _HEARTBEAT.format("__debezium-heartbeat.<topic.prefix>")),
     "excluded-ticks": (Severity.WARNING, _HEARTBEAT.format("<topic.prefix>.message")),
     "no-heartbeat": (None, _HEARTBEAT.format("<topic.prefix>.message")),
-    "foreign-messages": (None, "find out which prefixes its readers need, and name them"),
+    "foreign-messages": (
+        None,
+        "find out which message prefixes your consumers need, and list them in message.prefix.include.list",
+    ),
     "no-row-trigger": (None, "find out whether the table is written with COPY; nothing to do if not"),
 }
-# Findings that are about the contract of this project only, or about a default of Debezium that works.
+# These findings are harmless with a custom format: they concern only our own format, or a workable default.
 _DIFFERS: Final = frozenset(
     (
         "binary-mode",

@@ -20,7 +20,10 @@ def _bare_heartbeat(view: View) -> Iterator[Finding]:
     if not view.heartbeats or view.get(_QUERY):
         return
     if view.older_than(FIXES_COMMIT_OFFSETS):
-        cause = f"{_INTERVAL} without a query stores unsafe offsets: Debezium 3.6 loses rows at a restart"
+        cause = (
+            f"{_INTERVAL} is set without a heartbeat query: Debezium 3.6 then stores unsafe offsets, and "
+            "loses rows at a restart"
+        )
         remedy = f"set {_INTERVAL}=0 and run outboxctl watch, or set {_QUERY}"
         yield Finding("bare-heartbeat", C, cause, remedy, "Debezium dbz#76")
         return
@@ -41,11 +44,15 @@ def _query(view: View) -> Iterator[Finding]:
     message = re.search(r"pg_logical_emit_message\s*\(\s*(\w+)", query, re.IGNORECASE)
     if message is None:
         cause = (
-            f"{_QUERY} writes a table, which has no effect unless the role may write it and it is published"
+            f"{_QUERY} writes a table; that advances the slot only if the table is published and the "
+            "connector's role may write to it"
         )
         yield Finding("heartbeat-query", W, cause, f"use {_MESSAGE}", MEASURED)
     elif message[1].lower() not in ("false", "f"):
-        cause = f"{_QUERY} sends transactional messages, which store offsets of type COMMIT"
+        cause = (
+            f"{_QUERY} sends transactional messages; the connector then stores offsets at a COMMIT, and a "
+            "restart from there can lose rows"
+        )
         yield Finding("heartbeat-query", W, cause, f"use {_MESSAGE}", "Debezium dbz#76")
 
 
@@ -65,13 +72,16 @@ def _nothing_moves(view: View) -> Iterator[Finding]:
         return
     if view.get("message.prefix.exclude.list"):
         cause = (
-            f"message.prefix.exclude.list without {_INTERVAL}: heartbeats that are not captured do not "
-            "advance the slot"
+            f"message.prefix.exclude.list is set and {_INTERVAL} is not: a heartbeat message that the list "
+            "excludes does not advance the slot"
         )
         remedy = "use message.prefix.include.list with the heartbeat's prefix"
         yield Finding("excluded-ticks", C, cause, remedy, MEASURED)
     elif not view.get("message.prefix.include.list"):
-        cause = "no heartbeat and no message prefix: WAL accumulates while only other tables change"
+        cause = (
+            "the connector neither sends heartbeats nor lists a prefix for heartbeat messages: WAL "
+            "accumulates while only other tables change"
+        )
         remedy = "set message.prefix.include.list and run outboxctl watch, or set a heartbeat"
         yield Finding("no-heartbeat", W, cause, remedy, MEASURED)
 
@@ -82,7 +92,7 @@ def _prefixes(view: View) -> Iterator[Finding]:
         cause = "message.prefix.include.list and .exclude.list are mutually exclusive"
         yield Finding("message-prefixes", C, cause, "keep the include list", MEASURED)
     elif not include and not exclude:
-        cause = "logical messages of all other tools on the database become records"
+        cause = "the connector also publishes the logical messages that other tools write to this database"
         yield Finding("foreign-messages", W, cause, "set message.prefix.include.list", MEASURED)
 
 

@@ -1,7 +1,8 @@
 """Find properties, values and classes that were renamed or removed in Debezium 2.x and 3.x.
 
-Debezium silently ignores unknown properties. None of the old property names appear in the classes of Debezium
-3.7.0.Final. The release given for each removal is approximate and has not been verified.
+Debezium silently ignores unknown properties, so an outdated name is easy to miss. We verified that Debezium
+3.7.0.Final knows none of the old property names. We did not verify which release removed each one, so the
+release numbers are approximate.
 """
 
 from __future__ import annotations
@@ -95,7 +96,7 @@ def _finding(key: str, release: str, new: str, *, present: bool) -> Finding:
         cause += ", and Connect refuses a configuration without its new name"
     remedy = "remove it"
     if new:
-        remedy = f"remove it: {new}, its new name, is set" if present else f"it is now {new}"
+        remedy = f"remove it: its replacement {new} is already set" if present else f"it is now {new}"
     return Finding("renamed-option", severity, cause, remedy, SOURCE)
 
 

@@ -73,10 +73,15 @@ def _option(view: View, alias: str, key: str) -> str:
 
 def _no_router(view: View) -> Iterator[Finding]:
     if not view.routers:
-        cause = "no EventRouter in transforms: rows go to the table's own topic, and the state is RUNNING"
+        cause = (
+            "no EventRouter in transforms: rows go to a topic named after the table, while the connector "
+            "stays RUNNING"
+        )
         kind = FindingKind.DIFFERS if view.names("transforms") else FindingKind.STOPS
         kind = FindingKind.STOPS if ROUTER in view.config.values() else kind
-        yield Finding("no-router", C, cause, f"list an alias of type {ROUTER}", MEASURED, kind=kind)
+        yield Finding(
+            "no-router", C, cause, f"add a transformation of type {ROUTER} to transforms", MEASURED, kind=kind
+        )
 
 
 def _undefined_aliases(view: View) -> Iterator[Finding]:
@@ -110,7 +115,10 @@ def _predicate(view: View) -> Iterator[Finding]:
             several = len(view.names("table.include.list")) > 1 or view.get("signal.data.collection")
             severity = C if several else W
             cause = "EventRouter has no predicate: the first row of any other table fails the task"
-            remedy = f"set transforms.{alias}.predicate to a TopicNameMatches of the outbox"
+            remedy = (
+                f"set transforms.{alias}.predicate to a TopicNameMatches predicate that matches the outbox's "
+                "topic"
+            )
             yield Finding("no-predicate", severity, cause, remedy, MEASURED)
         elif name not in view.names("predicates"):
             cause = f"predicate {name} is not listed in predicates, which fails the task"
@@ -132,9 +140,14 @@ def _pattern(view: View, alias: str, name: str) -> Iterator[Finding]:
         return
     topic = f"{view.get('topic.prefix')}.{_ESCAPED.sub(_PLAIN, tables[0])}"
     if matches(pattern, topic) is negated:
-        cause = f"predicates.{name}.pattern does not match {topic}: rows go there unrouted"
+        cause = (
+            f"predicates.{name}.pattern does not match {topic}: rows bypass the router and go to that topic"
+        )
         if negated:
-            cause = f"transforms.{alias}.negate=true excludes {topic} from the router: rows go there unrouted"
+            cause = (
+                f"transforms.{alias}.negate=true excludes {topic} from the router: rows go to that topic "
+                "instead of the event topics"
+            )
         remedy = "match <topic.prefix>.<schema>.<table>, the topic before routing"
         yield Finding("predicate-pattern", C, cause, remedy, MEASURED)
 
@@ -154,7 +167,7 @@ def _placements(view: View) -> Iterator[Finding]:
             elif place != "header":
                 yield from _other_place(entry, place)
             elif parts[-1] == "id":
-                cause = f"placement {entry} adds a second header id"
+                cause = f"placement {entry} adds a second header named id"
                 yield Finding("placement", C, cause, "remove it, the router adds one", MEASURED)
             placed.append(f"{parts[0]}:{place}:{parts[2] if len(parts) == 3 else parts[0]}")
         missing = [entry for entry in PLACEMENT.split(",") if entry not in placed]
@@ -170,7 +183,10 @@ def _placements(view: View) -> Iterator[Finding]:
 
 def _other_place(entry: str, place: str) -> Iterator[Finding]:
     if place == "envelope":
-        cause = f"placement {entry} wraps the payload: the value is no longer what was written"
+        cause = (
+            f"placement {entry} wraps the payload in an envelope: the record's value is no longer the plain "
+            "payload"
+        )
     else:
         cause = f"placement {entry} chooses the partition: a nonexistent partition blocks the connector"
     yield Finding("placement", C, cause, "place it as a header", MEASURED)
@@ -185,7 +201,7 @@ def _enums(view: View) -> Iterator[Finding]:
                 yield Finding("router-value", C, cause, nearest(value, words), MEASURED)
         behavior = _option(view, alias, "table.op.invalid.behavior") or "warn"
         if behavior.lower() in ("warn", "error"):
-            cause = "an UPDATE of the outbox is dropped with a line in the log"
+            cause = "an UPDATE of an outbox row is only logged and then ignored"
             remedy = f"set transforms.{alias}.table.op.invalid.behavior=fatal"
             yield Finding("op-invalid-behavior", W, cause, remedy, "Debezium documentation")
 
@@ -199,8 +215,8 @@ def _routing(view: View) -> Iterator[Finding]:
             yield Finding("route-regex", C, cause, "remove it", MEASURED)
         elif not known:
             cause = (
-                f"route.topic.regex={regex} does not match every type: other rows go to a topic named after "
-                "their type"
+                f"route.topic.regex={regex} does not match every aggregate type: rows that it misses go to a "
+                "topic named after their type"
             )
             yield Finding("route-regex", W, cause, "remove it", MEASURED, kind=FindingKind.DIFFERS)
         replacement = _option(view, alias, "route.topic.replacement")
@@ -211,7 +227,7 @@ def _routing(view: View) -> Iterator[Finding]:
         for key, (default, column) in _CONTRACT.items():
             value = _option(view, alias, key) or default
             if value != column:
-                cause = f"{key} is {value}, this project's column is {column}"
+                cause = f"{key} is {value}, but this project's column is {column}"
                 remedy = f"set transforms.{alias}.{key}={column}"
                 yield Finding("contract-columns", C, cause, remedy, "the contract")
 
@@ -229,7 +245,13 @@ def _shapes(view: View) -> Iterator[Finding]:
             live is not None and "with time zone" in live.sql_type
         ):
             cause = f"table.field.event.timestamp={column} is a timestamptz, which fails the task"
-            yield Finding("timestamp-column", C, cause, "remove it: occurred_at is a header", MEASURED)
+            yield Finding(
+                "timestamp-column",
+                C,
+                cause,
+                "remove it: the event's time is sent in the occurred_at header",
+                MEASURED,
+            )
 
 
 def _before_the_router(view: View) -> Iterator[Finding]:
@@ -283,7 +305,7 @@ def _value_converter(view: View) -> Iterator[Finding]:
             )
         else:
             severity = W if converter else C
-            text = "does not write the payload unchanged, or the payload may be binary"
+            text = "may not write the payload unchanged; the right converter depends on the payload's type"
             yield Finding("value-converter", severity, f"{shown} {text}", _ASK_TYPE, MEASURED)
     if converter in _BINARY and not view.get("value.converter.delegate.converter.type"):
         cause = "BinaryDataConverter without a delegate fails the task at the first heartbeat or message"

@@ -16,7 +16,7 @@ _SPELLINGS: Final = {"timestamptz": "timestamp with time zone", "int": "integer"
 def _missing_columns(_: View, table: CapturedTable) -> Iterator[Finding]:
     for column in COLUMNS:
         if column.place is not Place.NOWHERE and table.column(column.name) is None:
-            cause = f"column {column.name} is missing, and the router fails on the first row without it"
+            cause = f"column {column.name} is missing, so the router fails on the first row"
             yield Finding("missing-column", Severity.CRITICAL, cause, "run outboxctl plan", "EventRouter")
 
 
@@ -58,14 +58,17 @@ def _row_trigger(view: View, table: CapturedTable) -> Iterator[Finding]:
         return
     loses = view.older_than(FIXES_COPY_PAGES)
     severity = Severity.CRITICAL if loses else Severity.WARNING
-    cause = "without a row trigger, rows of one COPY page share a position in the log"
-    cause += ", and a restart in the middle loses the rest of the page" if loses else ""
+    cause = "the outbox has no row trigger, so rows that COPY writes to the same page share one WAL position"
+    cause += "; a restart in the middle of such a page loses its remaining rows" if loses else ""
     yield Finding("no-row-trigger", severity, cause, "run outboxctl apply", "Debezium dbz#1554")
 
 
 def _partition_root(_: View, table: CapturedTable) -> Iterator[Finding]:
     if table.partitioned and not table.publishes_via_root:
-        cause = "rows are published under the names of partitions, which no filter matches: nothing arrives"
+        cause = (
+            "rows are published under the names of the table's partitions, which the connector does not "
+            "capture: no event arrives"
+        )
         remedy = "ALTER PUBLICATION ... SET (publish_via_partition_root = true)"
         yield Finding("partition-root", Severity.CRITICAL, cause, remedy, "PostgreSQL CREATE PUBLICATION")
 
@@ -85,7 +88,7 @@ def _configured_columns(view: View, table: CapturedTable) -> Iterator[Finding]:
             wanted |= {f"placement {entry}": entry.partition(":")[0] for entry in placed}
         for key, column in wanted.items():
             if table.column(column) is None:
-                cause = f"{key} is {column}, which the table does not have: the first row fails the task"
+                cause = f"{key} is {column}, but the table has no such column: the first row fails the task"
                 remedy = f"find out which of its columns is meant: {names}"
                 yield Finding("missing-column", Severity.CRITICAL, cause, remedy, "EventRouter")
 

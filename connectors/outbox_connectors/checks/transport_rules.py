@@ -18,8 +18,11 @@ def sslmode_findings(host: str, mode: str, *, prefix: str) -> Iterator[Finding]:
     container on the same machine and is not reported.
     """
     if mode.lower() != "verify-full" and ("." in host or ":" in host) and not _is_local(host):
-        cause = f"{prefix}sslmode={mode} to {host} sends the password to an unverified server"
-        remedy = f"set verify-full and {prefix}sslrootcert"
+        cause = (
+            f"with {prefix}sslmode={mode}, the password is sent to {host} without verifying that server's "
+            "identity"
+        )
+        remedy = f"change it to verify-full, and set {prefix}sslrootcert"
         yield with_kind(Finding("no-tls", Severity.WARNING, cause, remedy, "libpq documentation"))
 
 

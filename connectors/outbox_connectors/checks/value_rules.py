@@ -21,7 +21,10 @@ MEASURED: Final = "measured on Debezium 3.7.0.Final"
 
 @dataclass(frozen=True, slots=True)
 class Expectation:
-    """A property and its acceptable values. `default` is the value Debezium uses when it is absent."""
+    """A rule that lists the acceptable values (`good`) of one connector property.
+
+    `default` is the value that Debezium uses if the property is not set.
+    """
 
     code: str
     key: str
@@ -44,17 +47,17 @@ EXPECTATIONS: Final = (
     ),
     Expectation(
         "slot-drop-on-stop", "slot.drop.on.stop", ("false",), "false", C,
-        "drops the slot at every rebalance, update and restart; rows written until it exists again are lost",
+        "drops the slot at every rebalance, update and restart; rows written before it is recreated are lost",
     ),
     Expectation(
         "publication-autocreate", "publication.autocreate.mode", ("disabled",), "all_tables", C,
-        "publishes or changes tables on its own: all_tables breaks UPDATE on tables without a key, filtered"
-        " removes tables that were added by hand",
+        "lets Debezium manage the publication: all_tables breaks UPDATE on tables without a key, and "
+        "filtered removes tables that were added by hand",
     ),
     Expectation(
         "lsn-flush-mode", "lsn.flush.mode", ("connector",), "connector", C,
-        "lets the slot overtake the stored offset, and the next restart fails; with manual, the slot never"
-        " advances",
+        "is unsafe: with connector_and_driver, the slot gets ahead of the stored offset and the next "
+        "restart fails; with manual, the slot never advances",
     ),
     Expectation(
         "flush-lsn-source", "flush.lsn.source", ("true",), "true", C,
@@ -62,7 +65,7 @@ EXPECTATIONS: Final = (
     ),
     Expectation(
         "lsn-flush-timeout", "lsn.flush.timeout.action", ("fail",), "fail", W,
-        "hides that the slot does not advance",
+        "lets the connector keep running when it cannot advance the slot",
     ),
     Expectation(
         "transaction-metadata", "provide.transaction.metadata", ("false",), "false", C,
@@ -71,7 +74,7 @@ EXPECTATIONS: Final = (
     ),
     Expectation(
         "errors-tolerance", "errors.tolerance", ("none",), "none", C,
-        "drops rows that cannot be routed, converted or produced, and the state stays RUNNING",
+        "drops rows that cannot be routed, converted or produced, while the connector stays RUNNING",
     ),
     Expectation(
         "event-failures", "event.processing.failure.handling.mode", ("fail",), "fail", C,
@@ -106,18 +109,19 @@ EXPECTATIONS: Final = (
     ),
     Expectation(
         "producer-idempotence", "producer.override.enable.idempotence", ("true",), "true", C,
-        "lets a retried request overtake a later one: order is lost",
+        "lets a retried request arrive after a later one, so events can be reordered",
         "Kafka documentation",
     ),
     Expectation(
         "key-converter", "key.converter", ("org.apache.kafka.connect.storage.StringConverter",), "", C,
-        "encodes the key differently, which changes its partition: order is lost if both formats exist",
+        "encodes the key differently, which changes its partition: events can be reordered if a topic "
+        "holds keys in both formats",
     ),
     Expectation(
         "header-converter", "header.converter",
         ("org.apache.kafka.connect.storage.SimpleHeaderConverter",),
         "org.apache.kafka.connect.storage.SimpleHeaderConverter", C,
-        "writes headers in another format than this project's",
+        "writes headers in a format that differs from this project's",
     ),
 )  # fmt: skip
 
@@ -143,7 +147,7 @@ def _identity(view: View) -> Iterator[Finding]:
         if not view.get(key) and not renamed:
             severity = W if default else C
             cause = f"{key} is absent" + (
-                f", so it is {default}, as in every other connector that does not set it" * bool(default)
+                f", so it defaults to {default}, which other connectors may use too" * bool(default)
             )
             yield Finding(code, severity, cause, f"set {key}", MEASURED)
     slot = view.get("slot.name")
@@ -165,7 +169,10 @@ def _include_list(view: View) -> Iterator[Finding]:
         yield Finding("table-include-list", C, cause, "name the outbox", MEASURED)
     for name in names:
         if "." not in name:
-            cause = f"table.include.list has {name} without a schema: no row is captured, without an error"
+            cause = (
+                f"table.include.list has {name} without a schema: no row is captured, and no error is "
+                "reported"
+            )
             remedy = "write schema\\.table"
             yield Finding("table-include-list", C, cause, remedy, MEASURED, kind=FindingKind.LOSES_EVENTS)
         elif re.search(r"(?<![\\\])])\.(?![*+?])", name):
@@ -175,7 +182,7 @@ def _include_list(view: View) -> Iterator[Finding]:
 
 def _skipped_operations(view: View) -> Iterator[Finding]:
     if "c" in view.names("skipped.operations"):
-        cause = "skipped.operations has c: inserts are skipped, but they are the events"
+        cause = "skipped.operations contains c: the connector skips inserts, and therefore every event"
         yield Finding("skipped-inserts", C, cause, "set skipped.operations=u,d,t", "Debezium documentation")
 
 
@@ -185,7 +192,11 @@ def _snapshot(view: View) -> Iterator[Finding]:
     causes = {
         "initial": (W, kinds.DIFFERS, "sends every row of the outbox again if the stored offset is missing"),
         "always": (W, kinds.SLOW, "sends every row of the outbox again at every start"),
-        "when_needed": (C, kinds.LOSES_EVENTS, "hides a lost slot: rows pruned meanwhile are lost silently"),
+        "when_needed": (
+            C,
+            kinds.LOSES_EVENTS,
+            "replaces a lost slot without an error: undelivered rows that were already pruned are lost",
+        ),
         "initial_only": (C, kinds.STOPS, "stops after the snapshot, and the task stays RUNNING"),
     }
     if mode in causes:
@@ -203,7 +214,8 @@ def _offset_strategy(view: View) -> Iterator[Finding]:
     remedy = "set offset.mismatch.strategy=no_validation"
     if strategy.lower() not in known:
         cause = (
-            f"offset.mismatch.strategy={strategy} is unknown and treated as no_validation without an error"
+            f"offset.mismatch.strategy={strategy} is not a known value, so Debezium silently uses "
+            "no_validation"
         )
         remedy = nearest(strategy, known)
         yield Finding("offset-mismatch-strategy", W, cause, remedy, MEASURED, kind=FindingKind.STOPS)
@@ -217,14 +229,17 @@ def _offset_strategy(view: View) -> Iterator[Finding]:
 
 def _limits(view: View) -> Iterator[Finding]:
     if (delay := view.number("slot.retry.delay.ms", 10_000)) > 2000:
-        cause = "slot.retry.delay.ms above 2000 (default 10000): a restart waits for the old WAL sender"
+        cause = (
+            "slot.retry.delay.ms is above 2000 (the default is 10000): a restart waits that long if the "
+            "previous connection still holds the slot"
+        )
         remedy, kind = "set slot.retry.delay.ms=2000", _slow(delay, 10_000)
         yield Finding("slot-retry-delay", W, cause, remedy, MEASURED, kind=kind)
     if view.number("errors.max.retries", -1) < 0:
         cause = "errors.max.retries is unlimited: a task that always fails stays RUNNING"
         yield Finding("unlimited-retries", W, cause, "set errors.max.retries=30", MEASURED)
     if (interval := view.number("poll.interval.ms", 500)) > 50:
-        cause = "poll.interval.ms above 50 (default 500) also delays events"
+        cause = "poll.interval.ms is above 50 (the default is 500), which delays events"
         remedy, kind = "set poll.interval.ms=10", _slow(interval, 500)
         yield Finding("poll-interval", W, cause, remedy, MEASURED, kind=kind)
     if view.number("max.queue.size.in.bytes", 0) <= 0:
@@ -249,12 +264,17 @@ def _slow(value: int, default: int) -> FindingKind:
 
 def _record_limits(view: View) -> Iterator[Finding]:
     if view.number("producer.override.max.request.size", 1_048_576) < 1_048_576:
-        cause = "producer.override.max.request.size is below the size limit of the outbox"
+        cause = (
+            "producer.override.max.request.size is too small for the largest event that the outbox accepts"
+        )
         yield Finding("request-limit", C, cause, "remove it", MEASURED)
     for key in view.config:
         topic_limit = key.startswith("topic.creation.") and key.endswith(".max.message.bytes")
         if topic_limit and view.number(key, 1_048_588) < 1_048_588:
-            cause = f"{key} is below the size limit of the outbox: one large row stops the connector"
+            cause = (
+                f"{key} is too small for the largest event that the outbox accepts: one large row stops the "
+                "connector"
+            )
             yield Finding("topic-limit", C, cause, "remove it", MEASURED)
     if view.get("producer.override.max.block.ms"):
         cause = "producer.override.max.block.ms makes a broker outage fail the task"
@@ -275,7 +295,7 @@ def _topic_creation(view: View) -> Iterator[Finding]:
 def _secrets(view: View) -> Iterator[Finding]:
     for key, value in view.config.items():
         if is_literal_secret(key, value):
-            cause = f"{key} is a literal that is readable through Connect's REST API"
+            cause = f"{key} holds a plaintext secret that is readable through Connect's REST API"
             remedy = "let Connect resolve it: ${env:VARIABLE} or ${file:/path:key}"
             yield Finding("literal-secret", C, cause, remedy, MEASURED)
 
@@ -287,7 +307,10 @@ def _tls(view: View) -> Iterator[Finding]:
 
 def _overridden_streams(view: View) -> Iterator[Finding]:
     for key, cause in (
-        ("slot.stream.params", "overrides the options that Debezium passes to pgoutput, without a check"),
+        (
+            "slot.stream.params",
+            "overrides the options that Debezium passes to pgoutput, and is not validated",
+        ),
         ("converters", "changes values before the router sees them"),
         ("column.include.list", "can remove a column that the router needs"),
         ("column.exclude.list", "can remove a column that the router needs"),
@@ -299,7 +322,9 @@ def _overridden_streams(view: View) -> Iterator[Finding]:
 def _misspelt(view: View) -> Iterator[Finding]:
     for key, known in (("read.only", ("true", "false")),):
         if view.get(key) and view.get(key).lower() not in known:
-            cause = f"{key}={view.get(key)} is neither true nor false, which no validation reports"
+            cause = (
+                f"{key}={view.get(key)} is neither true nor false; Connect's validation does not report this"
+            )
             yield Finding("misspelt-value", W, cause, f"set {key}=false", MEASURED)
     ours = {prop.key for prop in profile.properties()}
     for key in view.config:
@@ -326,7 +351,9 @@ def _letters(key: str) -> str:
 def _old_bug(view: View) -> Iterator[Finding]:
     filtered = view.get("publication.autocreate.mode") == "filtered"
     if filtered and view.get("skipped.operations") and view.older_than(Version(3, 7)):
-        cause = "skipped.operations with publication.autocreate.mode=filtered makes 3.6 send invalid SQL"
+        cause = (
+            "skipped.operations with publication.autocreate.mode=filtered makes Debezium 3.6 send invalid SQL"
+        )
         remedy = "set publication.autocreate.mode=disabled"
         yield Finding("filtered-publication", C, cause, remedy, "measured on Debezium 3.6.3.Final")
 

@@ -10,7 +10,7 @@ from outbox_connectors.record import Event, Row, wire_time
 MAX_SHORT_STRING: Final = 255  # bytes of a routing key or a property (AMQP 0-9-1, section 4.2.5.3)
 # Properties have to fit into one frame, 131,072 bytes by default; a character takes up to four bytes.
 MAX_HEADER_CHARACTERS: Final = 30_000
-# The cause of a dead letter whose message the broker has returned begins with this.
+# If the broker returns a message because no queue takes it, the dead letter's cause starts with this word.
 UNROUTABLE: Final = "unroutable"
 
 

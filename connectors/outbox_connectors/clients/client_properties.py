@@ -1,7 +1,8 @@
 """Detect librdkafka properties that conflict with each other or belong to a different Kafka client.
 
-Without a SASL security.protocol librdkafka ignores every sasl property and connects in plain text. Without a
-mechanism it uses GSSAPI, which its Python wheels do not support (librdkafka CONFIGURATION.md).
+Two SASL mistakes are easy to make (see librdkafka's CONFIGURATION.md). If security.protocol does not select
+SASL, librdkafka ignores all sasl.* properties and connects without logging in. If sasl.mechanism is missing,
+it uses GSSAPI, which its Python wheels do not support.
 """
 
 from __future__ import annotations

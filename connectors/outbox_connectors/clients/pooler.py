@@ -1,9 +1,9 @@
 """Detect a connection pooler in transaction mode without changing any server session state.
 
-Any pooler reports its own process id to the client, because cancel requests must pass through the pooler
-(observed with PgBouncer 1.18). The process id alone therefore cannot distinguish transaction mode from
-session mode, which is as safe as a direct connection. Only in transaction mode can a second client be given
-the first client's server session while the first client is still connected.
+A pooler is easy to detect: it reports its own process id at login, which differs from `pg_backend_pid()`
+(observed with PgBouncer 1.18). But a pooler in session mode is as safe as a direct connection, so the mode
+matters too. To find it, this module opens a second connection. Only in transaction mode can two open
+connections be served by the same PostgreSQL backend.
 """
 
 from __future__ import annotations

@@ -49,9 +49,9 @@ def read_headers(message: Carrier) -> Headers | None:
 def give_up_headers(message: Carrier) -> None:
     """Mark a record's headers as unreadable, so that reading them again cannot crash the process.
 
-    Call this whenever the client raises one of HEADER_ERRORS. On a second read, confluent-kafka (2.16.1)
-    returns a list with NULL pointers in place of the undecodable names. Accessing such a name causes a
-    segmentation fault.
+    Call this after reading the headers has failed because a header name is not UTF-8 (see HEADER_ERRORS).
+    Otherwise, confluent-kafka 2.16.1 would answer the next read with a list that contains NULL pointers, and
+    using that list causes a segmentation fault.
     """
     message.set_headers(_UNREADABLE)
 
@@ -59,7 +59,8 @@ def give_up_headers(message: Carrier) -> None:
 def header_value(headers: Headers, name: str, expected_at: int) -> bytes | None:
     """Return the value of the header `name`, or None if it is missing.
 
-    The index `expected_at` is tried first. Otherwise the first header with that name is used.
+    `expected_at` is the header's usual index in the list, and is checked first to save a search. If the
+    header is not there, the first header with that name is used.
     """
     if len(headers) > expected_at and headers[expected_at][0] == name:
         value = headers[expected_at][1]

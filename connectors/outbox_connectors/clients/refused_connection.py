@@ -12,7 +12,7 @@ from outbox_connectors.errors import AccessDenied, LoginFailed, Unreachable
 _REMEDIES: Final = (
     ("certificate expired", "renew the client certificate (sslcert in {dsn}, PGSSLCERT)"),
     ("valid client certificate", "give sslcert and sslkey in {dsn}, or PGSSLCERT and PGSSLKEY"),
-    ("alert unknown ca", "use a client certificate (sslcert) of an authority that the server trusts"),
+    ("alert unknown ca", "use a client certificate (sslcert) signed by an authority that the server trusts"),
     ("does not match host name", "connect by a name that is in the server's certificate ({dsn}, PGHOST)"),
     ("no encryption", "the server wants TLS: add sslmode=require (or verify-full with sslrootcert)"),
     ("server does not support SSL", "the server has no TLS: use sslmode=disable or give it a certificate"),

@@ -1,8 +1,11 @@
-"""Load SQL statements from a package's `.sql` files: one statement per file, its purpose in the first line.
+"""Load SQL statements from a package's `.sql` files.
 
-Values are `%(name)s` parameters, identifiers are `{name}` placeholders that callers fill with
-`psycopg.sql`. A statement that differs between server versions has a file per variant:
-`slot_status.sql` for every version, `slot_status_pg17.sql` from PostgreSQL 17 on.
+Each file holds one statement, and its first line says what the statement is for. Values are written as
+`%(name)s` parameters. Identifiers are written as `{name}` placeholders, which callers fill with
+`psycopg.sql`.
+
+A statement can have variants for newer servers. For example, `slot_status_pg17.sql` replaces
+`slot_status.sql` on PostgreSQL 17 and later.
 """
 
 from __future__ import annotations

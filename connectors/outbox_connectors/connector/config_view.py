@@ -1,4 +1,4 @@
-"""The input of the checks: a connector's configuration, the versions, the outbox table."""
+"""Data classes that hold what the configuration checks examine: a connector's properties and its table."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ class TableColumn:
 
 @dataclass(frozen=True, slots=True)
 class CapturedTable:
-    """The live outbox table: the properties that the checks need."""
+    """A description of the outbox table as it exists in the database, for the configuration checks."""
 
     columns: tuple[TableColumn, ...]
     has_row_trigger: bool = True
@@ -61,7 +61,11 @@ class View:
         object.__setattr__(self, "routers", tuple(routers))
 
     def get(self, key: str, default: str = "") -> str:
-        """Return a property's stripped value, or an empty string if it contains `${provider:...}`."""
+        """Return a property's value without surrounding whitespace.
+
+        Returns an empty string if the value contains a `${provider:...}` reference, because only a Connect
+        worker can resolve it.
+        """
         value = self.config.get(key, default).strip()
         return "" if holds_reference(value) else value
 

@@ -27,7 +27,10 @@ class _NotExpandable(ValueError):
 
 
 def dumps(value: Any) -> str:
-    """Write a value as JsonConverter does: no spaces, Java's notation of floats, emoji as escapes."""
+    """Serialize a value to JSON exactly as Kafka Connect's JsonConverter does.
+
+    It adds no spaces, writes floats in Java's notation, and escapes characters such as emoji.
+    """
     if isinstance(value, str):
         return f'"{_ESCAPED.sub(_escape, value)}"'
     if isinstance(value, dict):
@@ -58,12 +61,14 @@ def _java_double(number: float) -> str:
 
 
 def expand(payload: str, column: str) -> tuple[Any, ConnectSchema] | None:
-    """Parse a JSON payload as `table.expand.json.payload` does, and return (value, Connect schema).
+    """Parse a JSON payload as Debezium's Event Router does with `table.expand.json.payload=true`.
 
-    Returns None if the Event Router would leave the payload as a string. Null members and empty arrays are
-    dropped. All objects in an array get the same set of members. If the objects had different members,
-    Debezium orders the members arbitrarily, whereas this function orders them by first appearance. Raises
-    NoRecord.
+    Returns the parsed value and its Connect schema, or None if the router would leave the payload as a
+    string. Raises NoRecord if the router would fail, or if its output cannot be predicted.
+
+    Like the router, this drops null fields and empty arrays, and gives all objects in an array the same
+    fields. If those objects had different fields, the field order may not match: Debezium's is arbitrary, and
+    this function uses the order of first appearance.
     """
     if not payload.startswith(("{", "[")):
         return None
@@ -113,7 +118,9 @@ def _item_schema(items: Sequence[Any], path: str) -> ConnectSchema:
     fields: dict[str, ConnectSchema] = {}
     for field in (field for schema in schemas for field in schema["fields"]):
         if fields.setdefault(field["field"], field) != field:
-            raise NoRecord("the objects of an array in the payload have a member with different types")
+            raise NoRecord(
+                "an array in the payload holds objects in which the same field has different types"
+            )
     alike = all(schema == schemas[0] for schema in schemas)
     return {**schemas[0], "fields": list(fields.values()), "optional": alike}
 

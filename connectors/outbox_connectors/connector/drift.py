@@ -1,8 +1,8 @@
-"""Detect safety-critical differences between a live connector and the configuration that `apply` renders.
+"""Detect dangerous changes that someone has made to a live connector's configuration. Performs no I/O.
 
-`event_router.yaml` marks safety-critical properties with `protects`. It adds `routes` if a property also
-determines which rows are published, and to which topic. Unlike `plan`, which shows every difference, this
-module reports only differences that can lose events or silently stop the pipeline. It performs no I/O.
+The live configuration is compared with the one that `outboxctl apply` would set. Only safety-critical
+properties are compared: those whose change can lose events or silently stop the pipeline. They are marked
+with `protects` in `event_router.yaml`. To see every difference, use `outboxctl plan`.
 """
 
 from __future__ import annotations
@@ -45,16 +45,18 @@ class Drift:
     why: str  # from the profile
 
     def __str__(self) -> str:
-        return f"{self.key} is {self.have or 'absent'}, the definition's is {self.want or 'absent'}"
+        return f"{self.key} is {self.have or 'absent'}, but should be {self.want or 'absent'}"
 
 
 def drift(definition: Definition, live: Mapping[str, str], postgres_major: int) -> tuple[Drift, ...]:
     """Return the safety-critical properties in which a live connector differs from its definition.
 
-    Properties that affect routing come first. The result is empty for a connector that `apply` did not
-    create. A value is accepted if it matches the configuration rendered for either the oldest or the newest
-    Debezium version, including `connect.config` overrides. `${provider:...}` references are skipped, because
-    only a worker can resolve them.
+    Properties that affect the routing of events come first. The result is empty if the configuration is so
+    different that `apply` cannot have created the connector.
+
+    The expected values include the overrides in `connect.config`. A few of them depend on the Debezium
+    version, so the values for both the oldest and the newest version are accepted. `${provider:...}`
+    references are skipped, because only a Connect worker can resolve them.
     """
     renderings = [
         profile.render(definition, debezium=version, postgres_major=postgres_major)
@@ -78,9 +80,9 @@ def drift(definition: Definition, live: Mapping[str, str], postgres_major: int) 
 def _protecting(definition: Definition, wanted: Mapping[str, str]) -> dict[str, Property]:
     """Return the safety-critical properties to compare with the live connector, keyed by name.
 
-    Normally only properties that `wanted` sets are returned. If the connector was taken over with `outboxctl
-    adopt`, or uses custom columns or a custom record format, all of them are returned, because such a
-    connector may rely on a default.
+    `wanted` is the expected configuration. Normally, only the properties that it sets are compared. A
+    connector that was adopted or has a custom format may also depend on a property being unset. For such a
+    connector, all safety-critical properties are compared.
     """
     router = f"transforms.{router_alias(wanted)}."
     known = {p.key.replace("transforms.outbox.", router): p for p in profile.properties() if p.protects}
@@ -101,7 +103,7 @@ def _changed(
             continue
         routes = protecting[key].routes
         if key == _INCLUDED and have and _includes(have, str(definition.outbox.table)):
-            routes = False  # other tables beside ours
+            routes = False  # the list still includes the outbox, along with other tables
         if definition.connect.adopted and key in _ERROR_HANDLING:
             routes = False  # it may have run like this for years; `apply` corrects it
         yield Drift(key, _shown(key, have), _shown(key, wanted.get(key)), routes, protecting[key].why)
@@ -111,7 +113,9 @@ def _lists(live: Mapping[str, str], wanted: Mapping[str, str]) -> Iterator[Drift
     """Yield a Drift for each unexpected include or exclude list, which could filter out outbox data."""
     for key, value in live.items():
         if _LIST.fullmatch(key) and key not in wanted and value.strip():
-            yield Drift(key, value, None, True, "It can leave out the outbox table or a column of it.")
+            yield Drift(
+                key, value, None, True, "This list can exclude the outbox table or one of its columns."
+            )
 
 
 def _includes(patterns: str, table: str) -> bool:

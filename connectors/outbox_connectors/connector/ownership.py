@@ -1,8 +1,8 @@
 """Determine whether `apply` created a connector, and whether it can safely handle logical messages.
 
-Kafka Connect does not record who registered a connector, so the live configuration is compared with the
-configuration rendered from the definition. Only the properties that select the data source and the captured
-messages are compared. These properties are the same for every version. This module performs no I/O.
+Kafka Connect does not record who registered a connector. This module therefore compares the live
+configuration with the one that `apply` would set. It looks only at the properties that say which data and
+which logical messages the connector reads. It performs no I/O.
 """
 
 from __future__ import annotations
@@ -43,10 +43,10 @@ _DELEGATING: Final = (
 
 
 def foreign_properties(definition: Definition, live: Mapping[str, str]) -> tuple[str, ...]:
-    """Return the names of the properties that show that `apply` did not create the live connector.
+    """Return the names of the identifying properties in which a live connector differs from the definition.
 
-    The connector class, database, topic prefix, slot, publication, tables and logical message prefixes are
-    compared with the definition. If all match, the result is empty.
+    The identifying properties are the connector class, database, topic prefix, slot, publication, tables and
+    logical message prefixes. Any difference suggests that `apply` did not create the connector.
     """
     wanted = _rendered(definition)
     return tuple(key for key in IDENTIFYING if live.get(key, "") != wanted.get(key, ""))
@@ -65,7 +65,7 @@ def why_foreign(definition: Definition, live: Mapping[str, str]) -> str:
     more = f", and {len(found) - 1} more" if len(found) > 1 else ""
     return (
         f"connector {definition.connect.connector} was not created by outboxctl apply: its {key} is {value}, "
-        f"the definition's is {wanted or 'absent'}{more}"
+        f"but the definition expects {wanted or 'absent'}{more}"
     )
 
 
@@ -111,18 +111,24 @@ def _obstacles(definition: Definition, view: View, prefix: str, topic_exists: bo
     for key in ("connector.class", "database.dbname", "slot.name", "topic.prefix"):
         value = view.config.get(key, "")
         if value != wanted[key]:
-            yield f"{key} of connector {name} is {value or 'absent'}, the definition's is {wanted[key]}"
+            yield f"{key} of connector {name} is {value or 'absent'}, but should be {wanted[key]}"
     yield from _prefixes(definition, view, prefix)
     # The router of Debezium 3.6 and later passes messages on unchanged; `adopt` has checked the version.
     unguarded = any(not view.get(f"transforms.{alias}.predicate") for alias in view.routers)
     if unguarded and not definition.connect.adopted:
-        yield f"{ROUTER.rpartition('.')[2]} of connector {name} has no predicate: a message can fail its task"
+        yield (
+            f"{ROUTER.rpartition('.')[2]} of connector {name} has no predicate: a logical message can fail "
+            "its task"
+        )
     converter = view.get("value.converter")
     undelegated = not view.get("value.converter.delegate.converter.type")
     if converter in _BYTES_ONLY or (converter in _DELEGATING and undelegated):
-        yield f"value.converter of connector {name} cannot write a message, which fails its task"
+        yield (
+            f"value.converter of connector {name} cannot write a logical message, so sending one would fail "
+            "its task"
+        )
     if topic_exists is None:
-        yield f"whether topic {definition.message_topic} exists is not known"
+        yield f"cannot determine whether topic {definition.message_topic} exists"
     elif not topic_exists:
         yield f"topic {definition.message_topic} does not exist: connector {name} would wait for it forever"
 
@@ -134,7 +140,10 @@ def _prefixes(definition: Definition, view: View, prefix: str) -> Iterator[str]:
     """
     name, included = definition.connect.connector, view.config.get(INCLUDED, "").strip()
     if view.config.get(EXCLUDED, "").strip():
-        yield f"connector {name} captures all messages but those of {view.config[EXCLUDED].strip()}"
+        yield (
+            f"connector {name} captures all logical messages except those matching "
+            f"{view.config[EXCLUDED].strip()}"
+        )
     if holds_reference(included):
         yield f"cannot determine which messages connector {name} captures: {INCLUDED} is a reference"
     entries = {entry.strip() for entry in included.split(",") if entry.strip()}
@@ -142,14 +151,17 @@ def _prefixes(definition: Definition, view: View, prefix: str) -> Iterator[str]:
         yield f"connector {name} captures the messages of all applications: {INCLUDED} is absent"
     ours = {profile.pattern(own) for own in (definition.heartbeat_prefix, definition.canary_prefix)}
     if entries - ours and included != definition.connect.config.get(INCLUDED):
-        yield f"{INCLUDED} of connector {name} is {included}, not only the definition's prefixes"
+        yield (
+            f"{INCLUDED} of connector {name} is {included}, which has entries besides this pipeline's own "
+            "prefixes"
+        )
     if profile.pattern(prefix) not in entries:
         yield f"connector {name} does not capture messages with the prefix {prefix}"
 
 
 def _rendered(definition: Definition) -> dict[str, str]:
-    """Render the expected connector configuration for comparing identifying properties.
+    """Render the configuration that `apply` would give the connector.
 
-    The server versions are fixed, because these properties do not depend on them.
+    Any server versions will do here, because the properties that this module compares do not depend on them.
     """
     return profile.render(definition, debezium=profile.OLDEST, postgres_major=18)

@@ -77,7 +77,8 @@ def obstacles(definition: Definition, columns: Mapping[str, TableColumn]) -> Ite
 class RouterRecords:
     """A builder that converts the rows of one table to Kafka records, as the Event Router would.
 
-    Call `obstacles` first to check that the table is supported. `run_id` is the value of the RUN_ID header.
+    Call `obstacles` first to check that the table is supported. `run_id` is the value of the
+    `__debezium.context.runId` header, which identifies one run of the publisher.
     """
 
     definition: Definition

@@ -1,10 +1,12 @@
 """Check that a connector's configuration produces exactly the record format that a definition describes.
 
-The relay, `replay`, `recover` and `switch` write records in the definition's format. If the connector uses a
-different format, an event could arrive twice with different keys, or with headers that consumers do not
-expect. The rules below report each property that changes a record, together with its effect. Any property
-that is not known to be harmless is reported too. Source: EventRouter and Kafka Connect as measured on
-Debezium 3.6.1 and 3.7.0.
+The relay and the commands `replay`, `recover` and `switch` write Kafka records themselves, in the
+definition's format. If the connector used another format, an event could arrive twice with different keys, or
+with headers that consumers do not expect.
+
+This module reports each connector property that changes the records, together with its effect. To be safe, it
+also reports properties that it does not know. The rules are based on measurements with Debezium 3.6.1 and
+3.7.0.
 """
 
 from __future__ import annotations
@@ -36,7 +38,10 @@ _UTF_8: Final = ("UTF-8", "UTF8")
 
 @dataclass(frozen=True, slots=True)
 class Deviation:
-    """A connector property that makes records differ from the defined format. `changes` is its effect."""
+    """A connector property that makes records differ from the format in the definition.
+
+    `changes` describes in words how the records differ.
+    """
 
     key: str
     value: str | None  # None: the property is absent; a secret is hidden
@@ -50,8 +55,9 @@ class Deviation:
 def deviations(config: Mapping[str, str], definition: Definition) -> tuple[Deviation, ...]:
     """Return the properties that make a connector's records differ from the format in the definition.
 
-    `config` is a complete configuration as Connect stores it. `${provider:...}` references cannot be resolved
-    here, so they count as deviations in any property that affects records. Performs no I/O.
+    `config` is a complete configuration as Connect stores it. The value behind a `${provider:...}` reference
+    is unknown here. A property with such a value is therefore reported if it could affect the records.
+    Performs no I/O.
     """
     view = View(config, None, None, None)
     found = {
@@ -66,9 +72,10 @@ def deviations(config: Mapping[str, str], definition: Definition) -> tuple[Devia
 
 
 def why_topics_unknown(config: Mapping[str, str], definition: Definition) -> str:
-    """Return the name of a property that could route rows to topics other than `kafka.topic`.
+    """Return the name of a connector property that could send events to unexpected topics, or "" if none.
 
-    Returns an empty string if there is no such property. Only adopted connectors are checked.
+    The expected topics are those that match the `kafka.topic` template. Only a connector that was taken over
+    with `outboxctl adopt` is checked.
     """
     if not definition.connect.adopted:
         return ""
@@ -78,10 +85,10 @@ def why_topics_unknown(config: Mapping[str, str], definition: Definition) -> str
 
 
 def header_names(config: Mapping[str, str], column: str) -> tuple[str, ...]:
-    """Return the names of the headers that could contain an outbox column, most likely first.
+    """Return the names of the record headers that may hold the value of `column`, most likely first.
 
-    `id` comes first if `column` is the EventRouter's id column. The headers configured in
-    `table.fields.additional.placement` come next, and the column's own name comes last.
+    For the EventRouter's id column, the first candidate is the header `id`. Next come the headers to which
+    `table.fields.additional.placement` maps the column. The last candidate is the column's own name.
     """
     view = View(config, None, None, None)
     names = []
@@ -93,7 +100,11 @@ def header_names(config: Mapping[str, str], column: str) -> tuple[str, ...]:
 
 
 def placements(view: View, alias: str) -> Iterator[tuple[str, str, str]]:
-    """Yield (column, place, name) for each valid entry in a router's `table.fields.additional.placement`."""
+    """Parse the EventRouter option `table.fields.additional.placement` into (column, place, name) tuples.
+
+    For example, `type:header:eventType` copies the column `type` to a header named `eventType`. Malformed
+    entries are skipped. `alias` is the router's name in `transforms`.
+    """
     for entry in view.names(f"transforms.{alias}.table.fields.additional.placement"):
         parts = [part.strip() for part in entry.split(":")]
         if len(parts) in (2, 3):
@@ -129,7 +140,7 @@ _Found = Iterator[tuple[str, str]]
 
 def _connector(view: View, _: Definition) -> _Found:
     if view.get("connector.class") not in (DEBEZIUM_POSTGRES, "PostgresConnector", "Postgres"):
-        yield "connector.class", "another connector produces other records"
+        yield "connector.class", "a different connector class produces different records"
 
 
 def _converters(view: View, definition: Definition) -> _Found:
@@ -147,7 +158,7 @@ def _converters(view: View, definition: Definition) -> _Found:
     if view.get("header.converter", default) not in (_SIMPLE_HEADERS, STRING_CONVERTER):
         yield "header.converter", "header values are written in another format"
     for part in ("key", "value", "header"):
-        encoding = f"{part}.converter.converter.encoding"  # the one option that StringConverter heeds
+        encoding = f"{part}.converter.converter.encoding"  # the only option that StringConverter reads
         if (
             view.get(f"{part}.converter") == STRING_CONVERTER
             and view.get(encoding, "UTF-8").upper() not in _UTF_8
@@ -159,12 +170,12 @@ def _extended_headers(view: View, definition: Definition) -> _Found:
     enabled = view.get("extended.headers.enabled", "true").lower() != "false"
     if enabled != definition.record.context_headers:
         verb = "adds" if enabled else "does not add"
-        yield "extended.headers.enabled", f"Debezium {verb} its own headers before id"
+        yield "extended.headers.enabled", f"Debezium {verb} its own headers before the id header"
 
 
 def _chain(view: View, _: Definition) -> _Found:
     if len(view.routers) != 1:
-        yield "transforms", f"{len(view.routers)} EventRouters instead of one"
+        yield "transforms", f"there are {len(view.routers)} EventRouters instead of one"
     for alias in view.names("transforms"):
         if alias not in view.routers:
             yield f"transforms.{alias}.type", "another transformation changes records or their headers"
@@ -186,9 +197,9 @@ def _predicate(view: View, definition: Definition) -> _Found:
 
 
 _OTHER_COLUMN: Final = {
-    "id": "header id is another column",
-    "aggregate_id": "the key is another column",
-    "payload": "the value is another column",
+    "id": "the id header comes from a different column",
+    "aggregate_id": "the key comes from a different column",
+    "payload": "the value comes from a different column",
     "aggregate_type": "the topic is chosen by a different column",
 }
 
@@ -243,15 +254,18 @@ def _routed(view: View, alias: str, definition: Definition) -> _Found:
     if template is None:
         yield f"transforms.{alias}.route.topic.regex", "topics are named by another rule"
     elif template != definition.kafka.topic:
-        yield f"transforms.{alias}.route.topic.replacement", f"topics are not {definition.kafka.topic}"
+        yield (
+            f"transforms.{alias}.route.topic.replacement",
+            f"topic names do not follow {definition.kafka.topic}",
+        )
 
 
 _VALUES: Final = {
     "topic.naming.strategy": (
         ("io.debezium.schema.SchemaTopicNamingStrategy",),
-        "the topic name that the predicate and the router see is different",
+        "the table's topic has a different name before routing",
     ),
-    "topic.delimiter": ((".",), "the topic name that the predicate and the router see is different"),
+    "topic.delimiter": ((".",), "the table's topic has a different name before routing"),
     "time.precision.mode": (("adaptive", "adaptive_time_microseconds"), "times may have another format"),
 }
 

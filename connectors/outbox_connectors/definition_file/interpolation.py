@@ -29,10 +29,10 @@ class BrokenReference(ValueError):
 
 
 def interpolate(text: str, environ: Mapping[str, str]) -> str:
-    """Replace the variables in one value, without interpolating their content again.
+    """Replace `${NAME}` and `${NAME:-default}` in `text` with values from `environ`.
 
-    A default replaces an unset or empty variable, as in a shell. `$${` is a literal `${`.
-    Raises MissingVariable and BrokenReference.
+    The inserted values are not expanded again. As in a shell, the default is used if the variable is unset or
+    empty. `$${` stands for a literal `${`. Raises MissingVariable or BrokenReference.
     """
 
     def replacement(match: re.Match[str]) -> str:

@@ -1,8 +1,9 @@
-"""Convert between an adopted connector's stored and effective configuration. Performs no I/O.
+"""Preserve the special properties of a connector that was taken over with `outboxctl adopt`. No I/O.
 
-An adopted connector may rely on a Debezium or worker default, use a `${provider:...}` reference, or store a
-literal secret. `connect.keep` lists these properties. Commands work with the effective values, and restore
-the original form when they write the configuration back to Connect.
+Such a connector may leave a property unset, or set it to a `${provider:...}` reference or a plaintext secret.
+`connect.keep` lists these properties. `effective` replaces them with the definition's values, so that
+commands can compare configurations. `to_store` restores their original form before a configuration is written
+back to Kafka Connect.
 """
 
 from __future__ import annotations
@@ -18,12 +19,14 @@ SECRET: Final = "secret"
 
 
 def effective(stored: Mapping[str, str], keep: Mapping[str, KeptProperty]) -> dict[str, str]:
-    """Convert the configuration that Connect stores to one that can be compared with the definition.
+    """Prepare a connector's stored configuration for comparison with the definition.
 
-    `keep` lists the properties that Connect stores as a reference, as a secret, or not at all. Each gets its
-    value from the definition, or is omitted if it has none there. For example, `${env:DB_HOST}` becomes
-    `db.internal`. If someone has since changed a reference or set an absent property, the stored value stays,
-    so that the comparison shows the change.
+    `keep` lists the properties that Connect does not store as a plain value: they are references, secrets or
+    unset. Each is replaced with the definition's value. For example, `${env:DB_HOST}` becomes `db.internal`.
+    If the definition has no value for the property, it is left out.
+
+    A property that someone has changed since `keep` was written is not replaced, so that the comparison shows
+    the change. Changes to secrets are not detected.
     """
     config = dict(stored)
     for key, kept in keep.items():
@@ -37,11 +40,13 @@ def effective(stored: Mapping[str, str], keep: Mapping[str, KeptProperty]) -> di
 def to_store(
     wanted: Mapping[str, str], keep: Mapping[str, KeptProperty], secrets: Mapping[str, str]
 ) -> dict[str, str]:
-    """Convert a rendered configuration to the form that Connect has to store.
+    """Prepare the configuration `wanted` for being written to Kafka Connect.
 
-    Each property in `keep` gets its original form back: unset, a `${provider:...}` reference, or the literal
-    secret from `secrets`. A property to which `wanted` gives a new value keeps that value. Raises Failed if a
-    secret is missing from `secrets`, which happens after the connector has been deleted.
+    `keep` lists the properties of an adopted connector that must stay as Connect had stored them. Each is
+    changed back: it is removed, set to its `${provider:...}` reference, or set to its secret from `secrets`.
+    The exception is a property that `wanted` changes on purpose, which keeps its new value.
+
+    Raises Failed if a secret is missing from `secrets`. This happens if the connector has been deleted.
     """
     config = dict(wanted)
     for key, kept in keep.items():
@@ -56,6 +61,6 @@ def to_store(
         else:
             raise Failed(
                 f"connect.keep marks {key} as secret, but Kafka Connect has no value for it",
-                remedy="replace the word secret by a reference that the worker resolves: ${env:VARIABLE}",
+                remedy="replace the word `secret` with a reference that the worker resolves: ${env:VARIABLE}",
             )
     return config

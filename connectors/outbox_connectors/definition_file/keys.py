@@ -1,7 +1,7 @@
-"""The keys of a definition file: one row each, with type, default and meaning.
+"""The table of all keys of a definition file, each with its type, default and meaning.
 
-The reader (`nodes`, `sections`), `outbox.schema.json` and the site's table (`key_reference`) all derive
-from this table. A new key needs a row here, a field in `definition` and a line in `sections`.
+The file parser, `outbox.schema.json` and the reference documentation are all driven by this table. To add a
+key, add a row here, a field in `definition.py`, and a line that reads it in `sections.py`.
 """
 
 from __future__ import annotations
@@ -19,10 +19,11 @@ from outbox_connectors.definition_file.value_types import ValueType
 class Key:
     """The specification of one key in the definition file.
 
-    `path` is the dotted name. A `*` in it stands for a name that the user chooses, as in
-    `kafka.aggregates.*`. `default` is written as it would be in the file, and is None if the key is required.
-    It can refer to another key: `<pipeline>_outbox` is `shop_outbox` if `pipeline` is `shop`. A required key
-    may be left out if the key named in `unless` is set.
+    `path` is the dotted name, such as `postgres.slot`. A `*` in it stands for a name that the user chooses.
+
+    `default` is the default value as YAML text. It can contain another key in angle brackets:
+    `<pipeline>_outbox` becomes `shop_outbox` for the pipeline `shop`. A `default` of None makes the key
+    required. `unless` names another key whose presence lifts that requirement.
     """
 
     path: str
@@ -66,15 +67,16 @@ _LEFT: Final = "Threshold for the time left until the slot is invalidated or the
 # fmt: off
 KEYS: Final = (
     Key("pipeline", types.PIPELINE, None,
-        "Name of the pipeline. The names of slot, publication, connector and topic prefix are derived from "
-        "it unless they are set. At most 56 characters of a-z, 0-9 and _."),
+        "Name of the pipeline. By default, the slot, publication, connector and topic prefix are named after "
+        "it. At most 56 characters of a-z, 0-9 and _."),
 
     Key("postgres", types.SECTION, None, "The database side."),
     Key("postgres.admin", types.TEXT, "",
         "libpq connection string of a role that may create the objects. If it is empty, libpq's PG* "
         "environment variables apply."),
     Key("postgres.database", types.TEXT, "",
-        "With RabbitMQ: database that holds the outbox. It replaces the section postgres.connector."),
+        "Database that holds the outbox. Only for RabbitMQ, where it replaces the postgres.connector "
+        "section."),
     Key("postgres.connector", types.SECTION, None, "How Kafka Connect reaches the database.",
         unless="postgres.database"),
     Key("postgres.connector.host", types.SOME_TEXT, None, "Host name, as Connect's workers see it."),
@@ -92,7 +94,8 @@ KEYS: Final = (
         "Password for the role when apply creates it; PostgreSQL stores a SCRAM verifier. Leave it empty if "
         "the role exists."),
     Key("postgres.connector.sslmode", types.SSL_MODE, "prefer",
-        "TLS to the database. prefer verifies nothing; use verify-full in production."),
+        "TLS mode for the database. The mode prefer does not verify the server; use verify-full in "
+        "production."),
     Key("postgres.connector.ssl", types.SECTION, "", "Files on every Connect worker."),
     Key("postgres.connector.ssl.sslrootcert", types.TEXT, "",
         "CA certificate, a path on every Connect worker."),
@@ -116,22 +119,25 @@ KEYS: Final = (
     Key("outbox.writers", types.IDENTIFIERS, "", "Roles that get INSERT."),
     Key("outbox.payload", types.PAYLOAD, "jsonb",
         "Type of the payload column: jsonb or bytea. For an existing json or text column write jsonb."),
-    Key("outbox.partition", types.PARTITIONING, "none", "none, or daily: prune drops old partitions."),
+    Key("outbox.partition", types.PARTITIONING, "none",
+        "Partitioning of the table: none or daily. With daily, `outboxctl prune` drops old partitions."),
     Key("outbox.keep", types.DURATION, "7 days",
         "How long rows are kept. Choose a time longer than the longest outage that you want to recover from "
         "and shorter than the topics' retention.ms."),
     Key("outbox.columns", types.SECTION, "",
-        "Columns of a table that was not created by apply. Empty: the columns that apply creates."),
+        "Column names of an existing table that apply did not create. Omit this for a standard outbox."),
     *(Key(f"outbox.columns.{name}", types.TEXT, "", f"Unquoted name of the column with {meaning}.")
       for name, meaning in _COLUMNS),
     Key("outbox.owner", types.TEXT, "",
         "Role that owns an existing table. It is trusted: its triggers may run in the sessions of "
         "postgres.admin."),
     Key("outbox.add_position", types.FLAG, "false",
-        "Add the identity column position to an existing table; relay, switch and recover need it unless ids "
-        "are numbers. PostgreSQL rewrites the table, and blocks readers and writers meanwhile."),
+        "Add an identity column named position to an existing table. The commands relay, switch and recover "
+        "need it if the event ids are not numbers. PostgreSQL rewrites the table, and blocks readers and "
+        "writers meanwhile."),
     Key("outbox.add_constraints", types.FLAG, "false",
-        "Add CHECK constraints (NOT VALID) to an existing table that reject rows that Kafka cannot store."),
+        "Add CHECK constraints (NOT VALID) to an existing table. They reject new rows that Kafka cannot "
+        "store."),
 
     Key("record", types.SECTION, "", "The Kafka record that a row becomes."),
     Key("record.key", types.ENCODING, "plain", f"Encoding of the key: {_ENCODINGS}"),
@@ -139,12 +145,13 @@ KEYS: Final = (
     Key("record.expand_json", types.FLAG, "false",
         "Parse the payload, so that the record's value is a JSON object instead of a JSON-encoded string."),
     Key("record.envelope", types.PLACEMENTS, "",
-        "Columns that are put into the value beside the member payload, each as column or column:name."),
+        "Extra columns to put into the record's value, next to the payload. Write each as column, or as "
+        "column:name to rename it."),
     Key("record.headers", types.PLACEMENTS, "",
-        "Columns that become the headers after id, in order, each as column or column:name. If the key is "
-        "absent, these are the headers of the contract."),
+        "Columns that become record headers, in order, after the id header. Write each as column, or as "
+        "column:name to rename it. By default, the standard headers are used."),
     Key("record.context_headers", types.FLAG, "false",
-        "Put Debezium's four __debezium.context headers before id."),
+        "Put Debezium's four __debezium.context headers before the id header."),
     Key("record.timestamp", types.TEXT, "",
         "Column of type timestamp that becomes the record's timestamp. Empty: the time of publishing."),
     Key("record.tombstone_on_empty", types.FLAG, "false", "Publish a NULL or blank payload as a tombstone."),
@@ -152,9 +159,9 @@ KEYS: Final = (
     Key("kafka", types.SECTION, None, "The Kafka side.", unless="relay.url"),
     Key("kafka.client", types.KAFKA_CLIENT, None,
         "Any property of librdkafka, passed to Python clients unchanged; bootstrap.servers is required. "
-        "oauth_cb names a module whose function oauth_cb returns tokens."),
+        "For OAuth, set oauth_cb to the name of a Python module that has a token function named oauth_cb."),
     Key("kafka.topic", types.TOPIC_TEMPLATE, "outbox.event.{aggregate_type}",
-        "Topic of an aggregate type; at most 49 characters besides the placeholder."),
+        "Template for topic names. It may have at most 49 characters besides {aggregate_type}."),
     Key("kafka.defaults", types.SECTION, "", "Settings of every topic, unless overridden in aggregates."),
     *_topic("kafka.defaults", "6", "1"),
     Key("kafka.aggregates", types.TOPICS, "",
@@ -181,16 +188,17 @@ KEYS: Final = (
         "Marks a pre-existing connector. It gets only the properties derived from this file, and none of "
         "our defaults. `outboxctl adopt` sets this."),
     Key("connect.keep", types.PROPERTIES, "",
-        "Properties of an adopted connector that apply leaves unchanged. Mark each as absent (not set), "
-        "secret (a literal that is not in this file) or a ${provider:...} reference. The other keys of this "
-        "file give their effective values."),
+        "Properties of an adopted connector that apply leaves unchanged. For each, say how Connect stores "
+        "it: `absent` if it is not set, `secret` if it holds a plaintext secret, or else its "
+        "${provider:...} reference. outboxctl takes the actual values from the rest of this file."),
     Key("connect.managed_by", types.MANAGED_BY, "outboxctl",
-        "Who registers the connector: outboxctl, or operator (such as Strimzi). With operator, plan compares "
-        "the connector and apply does not change it."),
+        "Who registers the connector: outboxctl, or operator (such as Strimzi). With operator, `outboxctl "
+        "plan` still shows differences, but `outboxctl apply` does not change the connector."),
 
     Key("relay", types.SECTION, "", "Where `outboxctl relay` publishes."),
     Key("relay.destination", types.DESTINATION, "kafka",
-        "kafka or rabbitmq. The other keys here are for RabbitMQ, which needs no section kafka or connect."),
+        "Either kafka or rabbitmq. The other relay keys apply only to RabbitMQ. With RabbitMQ, you can "
+        "omit the kafka and connect sections."),
     Key("relay.url", types.TEXT, "", "The broker: amqp://user@host:5672/vhost, or amqps:// for TLS."),
     Key("relay.password", types.TEXT, "",
         "The user's password: ${VARIABLE}, or a reference that is resolved for each new connection: "

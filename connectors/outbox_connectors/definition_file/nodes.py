@@ -77,7 +77,8 @@ def _kind_of(node: Node) -> str:
 class Section:
     """Typed, validated access to one mapping in the definition file.
 
-    The allowed keys are looked up in `SECTIONS` under `keys`, which defaults to `path`.
+    `path` is the mapping's dotted name, such as `postgres.connector`. It determines which keys are allowed.
+    For a mapping that the user names, pass the generic path as `keys`, such as `kafka.aggregates.*`.
     """
 
     def __init__(self, node: Members, path: str, keys: str | None = None) -> None:
@@ -121,8 +122,8 @@ class Section:
     def text(self, key: str, *, pipeline: str = "", required: bool = True) -> str:
         """Read a string value and validate it against the key's type.
 
-        `pipeline` replaces `<pipeline>` in the default. A key without a default must be present and not
-        empty, unless `required` is false.
+        If the key is absent, its default is used, with `<pipeline>` replaced by the `pipeline` argument. A
+        key that has no default must have a non-empty value. Pass `required=False` to make it optional.
         """
         row, scalar = self._keys[key], self._scalar(key)
         default = "" if row.default is None and not required else row.default
@@ -211,7 +212,10 @@ class Section:
         return self._opened(key, node)
 
     def sections(self, key: str) -> Mapping[str, Section]:
-        """Return the user-named subsections at `key`, such as the entries of `kafka.aggregates`, by name."""
+        """Return the subsections under `key`, keyed by the names that the user gave them.
+
+        For example, `kafka.aggregates` has one subsection per aggregate type.
+        """
         outer = self._members(key)
         found = {}
         for name, node in outer.members.items():

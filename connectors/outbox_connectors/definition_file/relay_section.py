@@ -69,7 +69,7 @@ def _check_login(section: Section, found: RabbitMQ) -> None:
     if found.key_file and not found.cert_file:
         raise section.fault("key_file", "is given alone", "give cert_file too")
     if not found.tls and (found.ca_file or found.cert_file):
-        raise section.fault("url", "does not use the certificates", "write amqps://")
+        raise section.fault("url", "does not use TLS, although certificates are set", "write amqps://")
 
 
 def _check_management(section: Section, found: RabbitMQ) -> None:

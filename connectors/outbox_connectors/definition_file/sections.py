@@ -81,7 +81,7 @@ def _for_rabbitmq(root: Section, found: Definition) -> Definition:
         remedy = "remove it; the relay's shards are set by outboxctl relay --init --shards"
         raise root.section("postgres").fault("shards", "applies only to connectors", remedy)
     if not found.follows_contract:
-        problem = "with RabbitMQ supports only the table that apply creates"
+        problem = "can publish to RabbitMQ only from the standard table that apply creates"
         raise root.fault("relay", problem, "remove outbox.columns and record")
     return replace(
         found,
@@ -124,8 +124,9 @@ def _login(section: Section, adopted: bool) -> ConnectorLogin:
         if holds_reference(section.text(key)):
             raise section.fault(
                 key,
-                "is a reference that only Kafka Connect resolves, but plan and apply must know it here",
-                f"write the name itself, or a variable of this machine: {key}: ${{OUTBOX_{key.upper()}}}",
+                "is a reference that only Kafka Connect resolves, but outboxctl needs the actual name",
+                f"write the name itself, or use a local environment variable, as in {key}: "
+                f"${{OUTBOX_{key.upper()}}}",
             )
     password = section.text("password", required=not (files["sslcert"] or adopted))
     _refuse_literal(section, "password", password)
@@ -182,7 +183,9 @@ def _record(section: Section) -> RecordFormat:
     if found.value is Encoding.PLAIN and (found.envelope or found.expand_json):
         key = "envelope" if found.envelope else "expand_json"
         raise section.fault(
-            key, "produces a structured value, which plain cannot encode", "set record.value: json"
+            key,
+            "produces a structured value, which the plain encoding cannot write",
+            "set record.value: json",
         )
     return found
 
@@ -306,7 +309,11 @@ def _watch(section: Section) -> WatchSection:
     warn_left = warn.parsed("seconds_left", quantities.duration)
     critical_left = critical.parsed("seconds_left", quantities.duration)
     if critical_left > warn_left:
-        raise critical.fault("seconds_left", "is longer than watch.warn.seconds_left", "warn earlier")
+        raise critical.fault(
+            "seconds_left",
+            "is longer than watch.warn.seconds_left",
+            "make it shorter, so that the warning comes first",
+        )
     return WatchSection(
         ticker=_ticker(section),
         roles=section.texts("roles"),

@@ -26,7 +26,7 @@ def obstacle(definition: Definition) -> tuple[str, str] | None:
     if definition.connect.adopted:
         return "an adopted connector has one slot", "keep one shard"
     if definition.record.context_headers:
-        return "record.context_headers would differ between shards", "turn them off, or keep one shard"
+        return "record.context_headers would differ between shards", "set it to false, or keep one shard"
     if config.get("snapshot.mode", "no_data") != "no_data":
         return "each shard would take a snapshot of all rows", "remove snapshot.mode from connect.config"
     for key in _PER_SHARD:

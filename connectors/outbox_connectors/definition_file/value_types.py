@@ -22,10 +22,11 @@ TOPIC_PLACEHOLDER: Final = "{aggregate_type}"
 
 @dataclass(frozen=True, slots=True)
 class ValueType:
-    """The type of a definition file value: its JSON types (except null) and further JSON Schema keywords.
+    """The type of a value in the definition file, with the rules for validating it.
 
-    `check` returns an empty string for a valid value, or a hint describing the expected format. For parsed
-    values such as durations, the hint is in `remedy`. `low` and `high` are the bounds of an integer.
+    `types` and `schema` describe the value in JSON Schema, for editors. `check` validates a string: it
+    returns "" if the string is valid, and otherwise a hint for the user. `remedy` is the hint shown if a
+    value such as a duration cannot be parsed. `low` and `high` are the bounds of an integer.
     """
 
     types: tuple[str, ...]

@@ -18,7 +18,7 @@ from outbox_connectors.service.http_port import JSON, PLAIN, HttpPort, Reply
 
 
 class Monitored(Protocol):
-    """A process whose health and metrics are served. The threads of the HTTP port call these methods."""
+    """The interface of a process that reports health and metrics. HTTP server threads call its methods."""
 
     def health(self) -> Any:
         """Return a dataclass with the attribute `healthy`."""

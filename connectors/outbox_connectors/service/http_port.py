@@ -61,10 +61,12 @@ def base_url(host: str, port: int) -> str:
 
 
 def is_allowed_host(header: str, names: Collection[str]) -> bool:
-    """Return whether a Host header is empty, an IP address or in `names`; `*` in `names` allows any host.
+    """Return whether a request with this Host header may be answered.
 
-    This prevents DNS rebinding: a web page can read from a port on its visitor's machine by resolving its own
-    domain name to that machine. The browser then sends that domain name as the Host header.
+    An empty header, an IP address and any name in `names` are allowed. A `*` in `names` allows every host.
+
+    The check prevents DNS rebinding. In that attack, a web page points its own domain name at the visitor's
+    machine in order to read a local port. Such requests carry the attacker's domain in the Host header.
     """
     host = re.sub(r":\d+$", "", header.strip().lower()).removesuffix(".")
     try:
@@ -130,7 +132,7 @@ class _Request(BaseHTTPRequestHandler):
     def setup(self) -> None:
         super().setup()
         self.rfile.close()
-        # The time that is left after the last read also limits the writing of the answer.
+        # The socket keeps the timeout that the last read has set, so sending the answer is limited too.
         self.rfile = io.BufferedReader(DeadlineReader(self.connection, REQUEST_SECONDS, MAX_REQUEST_BYTES))
 
     def do_GET(self) -> None:

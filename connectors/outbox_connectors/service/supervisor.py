@@ -88,12 +88,12 @@ class _Member:
 class Supervisor:
     """A supervisor that runs one child process per name in `places` and restarts it when needed.
 
-    A process keeps its name across restarts. It starts with the signals in `blocked` masked, and must unblock
-    them after installing its handlers. Otherwise an early signal would be lost or would kill the process.
+    A child starts with the signals in `blocked` masked, so that an early signal is neither lost nor fatal. It
+    must unblock them after installing its handlers.
 
-    On shutdown, processes that do not exit within `grace` seconds are killed. The restart delay grows from
-    `first_pause` to `longest_pause` with each consecutive run shorter than LONG_RUN_SECONDS. `clock` returns
-    monotonic time in seconds.
+    The delay before a restart begins at `first_pause` seconds. It doubles, up to `longest_pause`, as long as
+    the child keeps exiting within LONG_RUN_SECONDS. On shutdown, children that do not exit within `grace`
+    seconds are killed. `clock` returns monotonic time in seconds.
     """
 
     def __init__(

@@ -11,7 +11,7 @@ _SECRET = re.compile(
     r"|auth\.user\.info|oauthbearer\.config|private[._-]?key(\.pem)?$|authorization$",
     re.IGNORECASE,
 )
-# Kafka gives these the type PASSWORD (SslConfigs) although they are public: masked, but no finding.
+# Kafka treats these as passwords (SslConfigs), although they are public. They are masked, but not reported.
 _CERTIFICATES: Final = ("ssl.keystore.certificate.chain", "ssl.truststore.certificates")
 _REFERENCE = re.compile(r"\$\{[A-Za-z0-9_.-]+:(?!-)[^}]{0,1000}+\}")
 # These match `://user:password@` and parameters such as `?password=`. Group 2 is the password.

@@ -169,8 +169,9 @@ def _token_function(module: str) -> object:
 def await_login(consumer: Consumer, reasons: list[KafkaError], servers: str) -> None:
     """Raise Unreachable early if the brokers reject a new consumer's login or TLS connection.
 
-    An ordinary request would fail only after its time-out. The consumer's error callback fills `reasons`.
-    Call this before assigning partitions, because it discards fetched records.
+    Without this check, the consumer's first request would fail only after a long time-out. `reasons` is the
+    list to which the consumer's error callback appends connection errors. Call this before assigning
+    partitions: it polls the consumer and would discard any record that it gets.
     """
     try:
         consumer.list_topics(timeout=time_limits.KAFKA_LOGIN)

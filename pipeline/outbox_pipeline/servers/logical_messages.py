@@ -19,12 +19,12 @@ def emit(
 ) -> int:
     """Write a logical message and return its position in the write-ahead log, in bytes.
 
-    A message that is not transactional (the default) is decoded at once, whether or not the surrounding
-    transaction commits. On PostgreSQL 17 and later it is flushed before this function returns; on earlier
-    versions the WAL writer flushes it, after three times `wal_writer_delay` (200 ms by default) at the
-    latest.
+    By default the message is not transactional: it is decoded even if the surrounding transaction never
+    commits. PostgreSQL 17 and later flush it before this function returns. Earlier versions flush it in the
+    background, within three times `wal_writer_delay`. That is 600 ms with the default settings.
 
-    A transactional message is decoded when the caller's transaction commits. Never commits, never retries.
+    A transactional message is decoded when the caller's transaction commits. This function never commits and
+    never retries.
     """
     query = sql.get("emit_message", conn.info.server_version // 10000)
     parameters = {"transactional": transactional, "prefix": prefix, "content": content}

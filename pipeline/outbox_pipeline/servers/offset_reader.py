@@ -1,19 +1,17 @@
 """Read offsets with a Consumer, because the corresponding calls of AdminClient can crash the process.
 
-Two bugs in librdkafka (seen with 2.16.0, and also present in the 2.15.0 source) kill the Python process with
-SIGSEGV, and nothing in Python can catch that:
+Two bugs in librdkafka kill the process with SIGSEGV, which Python cannot catch. We saw them with 2.16.0, and
+they are also in the source of 2.15.0.
 
-- AdminClient.list_offsets looks up the partition leaders in the caller's thread. If some are unknown, it
-  registers the request for the next metadata response and continues to use it; a response that arrives at
-  that moment makes another thread finish and free the request
-  (rd_kafka_topic_partition_list_query_leaders_async_worker).
-  AdminClient.delete_records takes the same path.
-- AdminClient.list_consumer_group_offsets makes its consumer group look up the coordinator again when the
-  broker answers NOT_COORDINATOR or COORDINATOR_NOT_AVAILABLE, as a restarting broker does. An AdminClient has
-  no consumer group, so this dereferences a null pointer (rd_kafka_handle_OffsetFetch).
+1. AdminClient.list_offsets and delete_records have a race while a partition's leader is unknown. A background
+   thread can free the request while the calling thread still uses it
+   (rd_kafka_topic_partition_list_query_leaders_async_worker).
 
-Consumer.offsets_for_times, committed and list_topics wait for their answer in the caller's thread, and a
-Consumer has a consumer group, so neither bug affects them.
+2. AdminClient.list_consumer_group_offsets crashes if the broker answers NOT_COORDINATOR or
+   COORDINATOR_NOT_AVAILABLE, as a restarting broker does. librdkafka then accesses the client's own consumer
+   group, which is a null pointer in an AdminClient (rd_kafka_handle_OffsetFetch).
+
+A Consumer avoids both bugs: its calls wait for the answer in the calling thread, and it has a consumer group.
 """
 
 from __future__ import annotations
@@ -113,12 +111,14 @@ class OffsetReader:
         return self._ask(lambda: is_forbidden(self._consumer, topic, time_limits.KAFKA_OFFSETS))
 
     def offsets(self, partitions: Iterable[Partition], where: int) -> dict[Partition, int]:
-        """Return the start or end offset of each partition, omitting deleted partitions.
+        """Return the start or end offset of each partition.
 
-        `where` is OFFSET_BEGINNING or OFFSET_END, which Kafka accepts in place of a timestamp (KIP-79). Sends
-        one request to each leader. Raises KafkaException with a code in GONE if a broker no longer has one of
-        the partitions.
+        `where` is OFFSET_BEGINNING or OFFSET_END. Sends one request to each partition leader.
+
+        Deleted partitions are normally left out of the result. A deletion can also surface as a
+        KafkaException for an unknown topic or partition. GONE lists those error codes.
         """
+        # Kafka accepts these two constants in place of a timestamp (KIP-79).
         wanted = [TopicPartition(*partition, where) for partition in partitions]
         if not wanted:
             return {}

@@ -122,11 +122,13 @@ class OutboxShape:
         return sql.SQL(statements.get(name)).format(**{**self.places(), **others})
 
     def rows(self, texts: Sequence[str] = (), table: sql.Identifier | None = None) -> sql.Composable:
-        """Return SQL for a FROM clause that reads the outbox, or `table`, with the standard column names.
+        """Return the SQL for a FROM clause that presents the outbox under the standard column names.
 
-        For a standard outbox without `texts`, this is just the table's name. Otherwise it is a subquery,
-        which can still use the table's indexes. `texts` names extra columns to read. The subquery returns
-        their values as a JSON array in its `headers` column.
+        This is the table's name if possible, and otherwise a subquery that renames the columns. The subquery
+        can still use the table's indexes.
+
+        Pass `table` to read another table with the same columns. Pass column names in `texts` to also get the
+        values of those columns. They are returned as a JSON array in the `headers` column.
         """
         table = table or sql.Identifier(self.table.schema, self.table.name)
         if self.is_ours and not texts:
@@ -156,7 +158,7 @@ class OutboxShape:
         wrong = self._type("occurred_at") not in (_TIME, _LOCAL_TIME)
         if "occurred_at" in names and not self.is_ours and wrong:
             raise Refused(
-                f"{command} needs the time of an event, and column {self.columns['occurred_at']} is of type "
+                f"{command} needs the time of an event, but column {self.columns['occurred_at']} is of type "
                 f"{self._type('occurred_at')}",
                 where=f"table {self.table}",
                 remedy="set outbox.columns.occurred_at to a column of type timestamptz or timestamp",
@@ -195,7 +197,10 @@ def beside_parameters(part: sql.Composable) -> sql.SQL:
 
 
 def without_parameters(statement: sql.Composable) -> sql.Composed:
-    """Turn `%%` back into `%`, which psycopg does not do for a statement executed without parameters."""
+    """Prepare a statement for execution without parameters, by turning each `%%` back into `%`.
+
+    psycopg undoes this escaping itself only when parameters are passed.
+    """
     return sql.Composed([sql.SQL(statement.as_string(None).replace("%%", "%"))])
 
 
@@ -286,10 +291,10 @@ _ABSENT: Final[Mapping[str, LiteralString]] = {
 
 
 def packed(kind: IdKind, text: bytes) -> bytes | None:
-    """Convert the event id in a Kafka record to the 16-byte form in which ids are compared.
+    """Convert a numeric or text event id from a Kafka record to the 16-byte form used to compare ids.
 
-    A number is padded with zeros, and text is hashed. Returns None if the id is invalid. Also returns None if
-    `kind` is UUID, so the caller must parse UUIDs itself.
+    A number is padded with zeros, and text is hashed. Returns None if the id is invalid. UUIDs are not
+    handled here: the result is None, and the caller must parse them itself.
     """
     if kind is IdKind.NUMBER:
         number = int(text) if _NUMBER.fullmatch(text) else 2**63
@@ -309,8 +314,9 @@ def values(
 ) -> list[UUID] | list[int] | list[str]:
     """Convert event ids from their 16-byte form back to values of the id column, for use in a query.
 
-    The 16 bytes of a text id are a hash, so the outbox is scanned for the original. `pages` limits that scan
-    to a range of ctids. Text ids that are not found are omitted.
+    UUIDs and numbers are converted directly. For a text id, the 16 bytes are only a hash, so the outbox is
+    scanned for the original text. Ids that the scan does not find are omitted. `pages` limits the scan to a
+    range of ctids.
     """
     kind = shape.id_kind
     if kind is IdKind.UUID:
@@ -328,10 +334,10 @@ def find(
     ids: Sequence[bytes],
     since: datetime | None,
 ) -> list[object]:
-    """Return those of the event `ids` that exist in `table`, ignoring events that occurred before `since`.
+    """Look up event ids in `table` and return those that exist.
 
-    `ids` are in their 16-byte form. Text ids are returned in that form too. Other ids are returned as UUID or
-    int objects.
+    `ids` holds each id in its 16-byte form. The result holds UUID or int objects, depending on the id column.
+    Text ids stay in their 16-byte form. Events that occurred before `since` are ignored.
     """
     if shape.id_kind is IdKind.TEXT:
         return list(texts(conn, shape, ids, table=table, since=since))
@@ -348,10 +354,11 @@ def texts(
     table: sql.Identifier | None = None,
     since: datetime | None = None,
 ) -> dict[bytes, str]:
-    """Scan the outbox for event ids given in their 16-byte form, and map each one found to its text.
+    """Scan the outbox for the given event ids, and return a mapping from each id found to its text.
 
-    `pages` limits the scan to the ctids from `from_row` up to, but excluding, `to_row`. `table` is scanned
-    instead of the outbox if given. Events that occurred before `since` are ignored.
+    `ids` holds each id in its 16-byte form, which for a text id is a hash. `pages` limits the scan to a range
+    of ctids: its key `from_row` is inclusive, and `to_row` is exclusive. Pass `table` to scan another table.
+    Events that occurred before `since` are ignored.
     """
     query = shape.statement("ids_find_packed", **({"table": table} if table else {}))
     asked = {"ids": list(ids), "since": since, **pages}

@@ -71,7 +71,7 @@ class ObjectPlan:
     sql: tuple[sql.Composed, ...] = field(default=(), repr=False)
 
     def document(self) -> dict[str, Any]:
-        """Return the JSON document of `outboxctl plan --json`."""
+        """Return this object's entry in the output of `outboxctl plan --json`."""
         return {
             "kind": self.kind,
             "name": self.name,

@@ -1,12 +1,14 @@
-"""Assess a replication slot together with the offset that Kafka Connect has stored for it. Pure.
+"""Check whether a connector can resume, given its slot and the offset stored by Kafka Connect. No I/O.
 
-All commands share these rules: one code, one severity and one next step for each state. Every command that
-reads slot and offset (`status`, `watch`, `doctor`, `plan`, `connectors offsets show`, the check before a
-start, the canary, `recover`) builds a `SlotAndOffset` and calls `judge`.
+Every command that needs this answer builds a `SlotAndOffset` and calls `judge`. All commands therefore report
+the same code, severity and next step for the same situation.
 
-Four positions in the write-ahead log are compared: `restart_lsn` (the oldest WAL that the slot keeps),
-`confirmed_flush_lsn` (everything committed before it is never sent again), the stored offset (from which
-Debezium asks to resume) and the end of the log.
+The check compares four positions in the write-ahead log:
+
+- `restart_lsn`: the oldest WAL that the slot keeps.
+- `confirmed_flush_lsn`: transactions that committed before it are never sent again.
+- The stored offset: the position from which Debezium asks to resume.
+- The current end of the log.
 """
 
 from __future__ import annotations
@@ -71,7 +73,7 @@ class SlotHolder:
 
     process: Process
     kind: HolderKind = HolderKind.CONNECTOR
-    task_runs: bool = True  # False only if no task of the connector is known to run
+    task_runs: bool = True  # whether the connector's task is known to be running
     stores_offsets: bool = False  # True if the process has stored an offset since acquiring the slot
 
     @property
@@ -106,8 +108,8 @@ class StoredOffset:
 class SlotAndOffset:
     """The input to `judge`: a slot, its stored offset, the end of the WAL and related connector settings.
 
-    `slot_existed` means that a missing slot is known to have existed, so rows may have been lost with it.
-    `log_end` is None if the end of the WAL is unknown, in which case the offset is not checked against it.
+    Set `slot_existed` if the slot is missing but is known to have existed before. Events may then have been
+    lost. `log_end` is the end of the WAL, or None if that is unknown.
     """
 
     slot_name: str
@@ -124,21 +126,22 @@ class SlotAndOffset:
 
 @dataclass(frozen=True, slots=True)
 class LogMark:
-    """An observation that the server's WAL had not yet passed `position` at time `at` (epoch seconds)."""
+    """An observation of the WAL: at time `at` (epoch seconds), its end was at or before `position`."""
 
     at: float
     position: int
 
 
 def contradicts(position: int, reached_at: float, marks: Iterable[LogMark], tolerance: float) -> bool:
-    """Return whether the WAL has moved back since it reached `position`, as after a restore. Pure.
+    """Return whether the server's WAL position has gone backwards, as it does after a restore. Pure.
 
-    The WAL was at `position` at time `reached_at`. Each mark gives the WAL's position at another time. For
-    example, position 900 at 10:00 and a mark of 500 at 10:05 prove that it moved back. Only marks taken more
-    than `tolerance` seconds after `reached_at` count.
+    The WAL is known to have reached `position` at time `reached_at`. `marks` are observations of the WAL
+    position at other times. A later observation of a lower position proves that the WAL went backwards: for
+    example, 900 at 10:00, but 500 at 10:05. To count as later, an observation must be more than `tolerance`
+    seconds after `reached_at`.
 
-    This matters because the connector skips new rows below its stored offset. Once the new WAL has grown past
-    that offset, the current positions no longer show the problem.
+    After a restore, the connector skips new rows until the WAL reaches its stored offset again. From then on
+    everything looks normal, and only past observations reveal the loss.
     """
     return any(mark.at > reached_at + tolerance and mark.position < position for mark in marks)
 
@@ -197,7 +200,9 @@ def _missing(state: SlotAndOffset) -> Finding:
     effect = (
         "but an offset is stored: the connector fails at its start with 'no longer available'"
         if stored and state.mismatch_strategy not in _UNCHECKED
-        else "the connector creates it at the end of the log, and rows committed before that are never sent"
+        else (
+            "so the connector creates it at the end of the log, and rows committed before that are never sent"
+        )
     )
     return Finding(
         PositionCode.SLOT_MISSING,
@@ -213,7 +218,8 @@ def _foreign(name: str, found: tuple[FieldChange, ...]) -> Finding:
     return Finding(
         PositionCode.SLOT_FOREIGN,
         Severity.CRITICAL,
-        f"slot {name} is not the connector's: {words}; it cannot use this slot and fails to create its own",
+        f"slot {name} is not the connector's: {words}; the connector can neither use this slot nor create "
+        "its own",
         "give the connector another slot name (postgres.slot in the definition); if nobody needs this slot: "
         f"SELECT pg_drop_replication_slot({literal})",
     )
@@ -224,7 +230,7 @@ def _lost(name: str, slot: SlotState) -> Finding:
         PositionCode.SLOT_LOST,
         Severity.CRITICAL,
         f"slot {name} is lost ({slot.invalidation_reason or 'its WAL was removed'}): "
-        "the connector waits for 30 minutes, RUNNING but without a task, and reads nothing",
+        "the connector reads nothing, although it reports RUNNING (without a task) for 30 minutes",
         RECOVER,
     )
 
@@ -242,7 +248,7 @@ def _taken(name: str, slot: SlotState) -> Iterator[Finding]:
             PositionCode.SLOT_TAKEN,
             Severity.WARNING,
             f"slot {name} is held by {holder.process}, which may or may not be the connector",
-            f"{look}  # compare it with database.user and the worker of the connector",
+            f"{look}  # compare the result with the connector's database.user and its worker's address",
         )
         return
     end = psql(f"SELECT pg_terminate_backend({holder.process.pid})")
@@ -318,7 +324,8 @@ def _behind(stored: int, slot: SlotState) -> Iterator[Finding]:
             PositionCode.OFFSET_BEHIND_SLOT,
             Severity.WARNING,
             f"the stored offset is older than confirmed_flush_lsn {lsn.text(slot.confirmed)}: the server "
-            "resumes there; harmless if an older offset was set or restored, otherwise events are missing",
+            "skips ahead to that position; this is harmless if someone set or restored an older offset, "
+            "but otherwise events are missing",
             AUDIT,
         )
 
@@ -326,10 +333,11 @@ def _behind(stored: int, slot: SlotState) -> Iterator[Finding]:
 def _delivers(slot: SlotState) -> bool:
     """Return whether the connector holds the slot and has stored an offset since acquiring it.
 
-    If so, a stored offset below confirmed_flush_lsn is harmless. For example, a long transaction writes a row
-    at position 100. A tick at 200 is delivered and confirmed. The transaction then commits at 300, and the
-    connector stores the row's offset, 100. A crash loses nothing: the commit lies after 200, so the server
-    sends the whole transaction again.
+    In that case, it is harmless if the stored offset is below the slot's confirmed_flush_lsn. Long
+    transactions cause this in normal operation. Suppose one writes a row at WAL position 100, and the slot is
+    then confirmed up to a heartbeat at 200. When the transaction commits at 300, the connector stores the
+    row's position, 100. A crash now loses nothing: the commit is after 200, so the server sends the whole
+    transaction again.
     """
     return slot.holder is not None and slot.holder.kind is HolderKind.CONNECTOR and slot.holder.stores_offsets
 

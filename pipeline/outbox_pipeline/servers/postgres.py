@@ -36,12 +36,12 @@ def connect(
     either case. `replication` opens a logical replication session, which accepts only simple queries. The
     time-out is time_limits.POSTGRES_CONNECT per address, unless `conninfo` or PGCONNECT_TIMEOUT sets one.
 
-    Transactions always use READ COMMITTED, because a snapshot taken before a lock wait would miss commits
-    made during the wait. DateStyle is forced to ISO, the only style that psycopg can parse.
+    Transactions always use READ COMMITTED, so that a query that follows a lock wait sees what was committed
+    during the wait. DateStyle is forced to ISO, the only style that psycopg can parse.
 
-    A transaction-mode pooler is rejected before any setting is changed, because settings, prepared statements
-    and locks would leak to other clients. Callers that keep no state between transactions can set `pooler` to
-    allow one. This also disables prepared statements.
+    A connection pooler in transaction mode is rejected, because it would leak our settings, prepared
+    statements and locks to other clients. A caller that keeps no state between transactions can allow such a
+    pooler with `pooler=True`, which also disables prepared statements.
 
     Raises Refused for a pooler, DefinitionError if libpq cannot parse `conninfo`, and Unreachable for any
     other failure. The message omits `conninfo`, which may contain a password.

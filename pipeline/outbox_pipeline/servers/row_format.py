@@ -23,7 +23,8 @@ ONLY_THE_CONNECTOR = "nothing was changed; only the connector itself can publish
 class RowFormat:
     """The rules for reading an outbox's rows and converting them to Kafka records.
 
-    If `router` is None, records have the standard format defined by the contract.
+    `router` builds the records of an outbox with custom columns or a custom record format. It is None for a
+    standard outbox.
     """
 
     definition: Definition
@@ -55,10 +56,10 @@ class RowFormat:
 
 
 def read(conn: Connection, definition: Definition) -> RowFormat:
-    """Read the row format of a definition's outbox from the catalogs.
+    """Determine how the outbox's rows are converted to Kafka records.
 
-    Sends no query if the definition follows the contract. Raises Refused if the connector's records cannot be
-    reproduced byte for byte.
+    A standard outbox needs no query. For a custom table or record format, the column types are read from the
+    catalogs. Raises Refused if the connector's records cannot be reproduced byte for byte.
     """
     shape = outbox_shape.read(conn, definition.outbox)
     if definition.follows_contract:

@@ -61,16 +61,17 @@ class ShardLayout:
         return [one for one in self.shards if one.phase in phases]
 
     def counts(self, *phases: ShardPhase) -> list[int]:
-        """Return the sorted, distinct totals ("of N") of the shards that are in one of these phases.
+        """Return the distinct shard counts among the shards in these phases, in ascending order.
 
-        For example, the shards `1of2`, `2of2` and `1of4` give [2, 4].
+        A shard's count is the second number in its name. For example, `1of2`, `2of2` and `1of4` give [2, 4].
         """
         return sorted({one.shard.count for one in self.having(*phases)})
 
     def serves(self, count: int) -> bool:
-        """Return whether the outbox is split into `count` shards, with none left from an earlier split.
+        """Return whether all shards in use belong to a split into `count` shards.
 
-        Shards that a reshard has prepared but not yet activated are ignored. Also True if no shard exists.
+        A shard is in use from its activation until it is removed, so old shards that are still being retired
+        count. Shards that are only prepared do not. Returns True if no shard is in use.
         """
         return self.counts(ShardPhase.ACTIVE, ShardPhase.DRAINING, ShardPhase.DRAINED) in ([], [count])
 

@@ -60,11 +60,13 @@ def holder_kind(
 ) -> HolderKind:
     """Classify the process that holds a slot as the connector, another client, or unknown.
 
-    `config` is the live connector's configuration. If it is None, the process's user is compared with
-    `expected_user` instead. A process whose application name is not visible is assumed to be the connector.
+    The process's user and application name are compared with `config`, the live connector's configuration. If
+    `config` is None, the user is compared with `expected_user`. A process whose application name is not
+    visible is assumed to be the connector.
 
-    `worker` is the host:port of the connector's task. It is compared with the client address only when the
-    task is not running, because NAT and proxies can also make the addresses differ.
+    `running` says whether the connector's task is running, and `worker` is the host:port of its Connect
+    worker. If the task is not running, a process that connects from another machine is classified as unknown.
+    Addresses are otherwise ignored, because NAT and proxies can change them.
     """
     if not process.application:
         return HolderKind.CONNECTOR

@@ -106,9 +106,9 @@ def find_any(conn: psycopg.Connection[TupleRow], definition: Definition) -> tupl
 def state_of(live: LiveSlot, holder: HolderKind, *, task_runs: bool = True) -> SlotState:
     """Convert a LiveSlot to the SlotState that `positions.judge` evaluates.
 
-    `holder` says whether the process using the slot is the connector, another client, or unknown. Pass
-    `task_runs=False` unless a task of the connector is known to run. An unidentified Debezium process is then
-    reported, and not assumed to be that task.
+    `holder` says whether the process using the slot is the connector, another client, or unknown. `task_runs`
+    says whether the connector's task is known to be running. If it is, an unknown Debezium process on the
+    slot is assumed to be that task. If not, `judge` warns about the process.
     """
     process = Process(live.active_pid, live.active_user, live.active_application)
     return SlotState(
@@ -125,11 +125,12 @@ def state_of(live: LiveSlot, holder: HolderKind, *, task_runs: bool = True) -> S
 
 
 def undecodable(conn: psycopg.Connection[TupleRow], live: LiveSlot | None, definition: Definition) -> str:
-    """Return the error that prevents an idle slot from being decoded, or "" if none is detected.
+    """Test whether PostgreSQL can decode an unused slot, and return its error message if it cannot.
 
-    PostgreSQL 17 and earlier permanently refuse to decode WAL that is older than the publication. To detect
-    this, the function peeks at the slot up to the first published transaction, for at most
-    time_limits.PEEK_FIRST. It consumes no changes.
+    PostgreSQL 17 and earlier can never decode WAL that was written before the publication existed. To detect
+    this, the function peeks at the slot's first published transaction, without consuming it. Returns "" if
+    that works, or if the test is inconclusive, for example because it takes longer than
+    time_limits.PEEK_FIRST.
     """
     if live is None or live.active or live.lost or live.plugin != PLUGIN:
         return ""
@@ -177,7 +178,7 @@ def plan(live: LiveSlot | None, definition: Definition, rights: Rights, *, obsta
             State.DIFFERENT,
             changes=(FieldChange("failover", "false", "true"),),
             statement=f"ALTER_REPLICATION_SLOT {_quoted(name)} (FAILOVER true)",
-            why="on a replication connection, while the slot is not in use",
+            why="the statement needs a replication connection, and the slot must not be in use",
         )
     return ObjectPlan(KIND, name, State.PRESENT)
 
@@ -201,12 +202,15 @@ def has_ticker(conn: psycopg.Connection[TupleRow]) -> bool:
 
 
 def publication_newer_than_slot(conn: psycopg.Connection[TupleRow], publication: str, slot: str) -> bool:
-    """Return whether the slot may still have to read WAL from before the publication was last changed.
+    """Return whether the publication was created or changed after the position that the slot reads from.
 
-    PostgreSQL 18 silently skips rows written before the publication existed. The check compares the
-    publication's xmin with the slot's catalog_xmin. It returns False if another slot's catalog_xmin is at
-    least as old, because a new slot inherits that value. It also returns False if the publication's comment
-    says that the publication came first.
+    If so, the slot may miss rows: PostgreSQL 18 silently skips rows written before the publication existed.
+
+    The answer is an estimate that compares the publication's xmin with the slot's catalog_xmin. To avoid
+    false alarms, it is False in two cases:
+
+    - The slot may have inherited its catalog_xmin from another slot, which makes it look too old.
+    - `outboxctl` noted in the publication's comment that the publication was there first.
     """
     values = _order_values(publication, slot)
     row = conn.execute(statements.get("read_publication_after_slot"), values).fetchone()
@@ -214,12 +218,13 @@ def publication_newer_than_slot(conn: psycopg.Connection[TupleRow], publication:
 
 
 def record_publication_first(conn: psycopg.Connection[TupleRow], definition: Definition) -> None:
-    """Note in the publication's comment that it existed before the slot.
+    """Write a comment on the publication which records that it was created before the slot.
 
-    Call this just before creating the slot. A slot that is older than its publication can miss rows. A slot's
-    age is estimated from its catalog_xmin, but a new slot inherits that value from existing slots and so can
-    look older than it is. The comment prevents this false alarm. Does nothing if another role owns the
-    publication or if it already has an unrelated comment.
+    Call this just before creating the slot. The comment prevents a false alarm from
+    `publication_newer_than_slot`: a new slot can look older than its publication, because it inherits the
+    catalog_xmin of existing slots.
+
+    Does nothing if another role owns the publication, or if it already has an unrelated comment.
     """
     values = _order_values(definition.postgres.publication, definition.postgres.slot)
     if row := conn.execute(statements.get("read_publication_version"), values).fetchone():
@@ -361,9 +366,9 @@ def _plan_too_old(live: LiveSlot, definition: Definition, obstacle: str) -> Obje
 
 
 def steps_past_publication(definition: Definition) -> str:
-    """Return the commands that repair a slot that was created before its publication.
+    """Return the commands with which a user can repair a slot that was created before its publication.
 
-    They advance the slot to the end of the WAL, skipping all rows that it has not delivered.
+    The commands advance the slot to the end of the WAL. This skips all rows that have not been delivered yet.
     """
     name = f" {definition.connect.connector}" if definition.shard else ""
     return (

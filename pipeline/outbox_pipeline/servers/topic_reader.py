@@ -267,9 +267,7 @@ class Reader:
         try:
             topics = readable_topics(self._consumer, expected, self.servers, time_limits.READER_METADATA)
         except KafkaException as error:
-            self._consumer.poll(
-                0
-            )  # runs the error callback, which reports reasons such as a refused password
+            self._consumer.poll(0)  # runs the error callback, which reports the cause
             raise unreachable(self.servers, self._reasons or [error.args[0]]) from error
         return {
             (name, partition)
@@ -292,7 +290,7 @@ class Reader:
         return (int(offsets[0]), int(offsets[1])) if offsets else (0, 0)
 
     def _check(self, error: KafkaError | None, topic: str | None) -> None:
-        # librdkafka also reports that the group is forbidden, but reads without it.
+        # A denied group is ignored: librdkafka reports it, but can read without the group.
         if error is not None and error.code() == KafkaError.TOPIC_AUTHORIZATION_FAILED:
             raise missing_acl("READ", f"topic {topic}", self.servers)
 

@@ -1,9 +1,8 @@
 """Read, create and change Kafka topics. Topics are never deleted.
 
-A record's partition is `murmur2(key) & 0x7fffffff % partitions`, both for Kafka Connect's producer and, with
-`partitioner=murmur2_random`, for librdkafka's. So adding partitions moves keys: afterwards the new events of
-an aggregate may be in another partition than its old ones. A consumer then sees them in order only if it has
-processed all old events first.
+A record's partition is the murmur2 hash of its key, modulo the number of partitions. Adding partitions
+therefore moves keys: the new events of an aggregate may go to a different partition than its old ones. A
+consumer then sees them in order only if it has processed all old events first.
 """
 
 from __future__ import annotations
@@ -123,8 +122,8 @@ def add_partitions(
 ) -> None:
     """Grow each topic to the partition count in `counts`, and wait until the new partitions are visible.
 
-    Moves keys to other partitions (see the module docstring), so the caller must have warned the user. Raises
-    Failed if a topic does not exist or already has more partitions.
+    Adding partitions moves keys to other partitions, which can reorder an aggregate's events. The caller must
+    have warned the user about this. Raises Failed if a topic does not exist or already has more partitions.
     """
     if not counts:
         return

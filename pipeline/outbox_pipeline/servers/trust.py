@@ -46,7 +46,7 @@ class Untrusted:
 
     @property
     def why(self) -> str:
-        """The reason the object is untrusted, worded to follow the object's name in a message."""
+        """The reason the object is untrusted, such as "belongs to role eve, which is not trusted"."""
         who = f"role {self.owner}, which is not trusted"
         return f"{self.what}, which belongs to {who}" if self.what else f"belongs to {who}"
 

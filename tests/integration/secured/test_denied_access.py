@@ -175,7 +175,7 @@ def test_a_missing_acl_is_named(secured_shop: SecuredShop, command: str, acl: st
     [
         ("READ on topic `shop.event.*`", "access to topic shop.event.order.*grant this user READ on it"),
         ("DESCRIBE on group `billing`", "access to group billing.*grant this user DESCRIBE on it"),
-        ("DESCRIBE on topic `shop.message`", "whether topic shop.message exists is not known"),
+        ("DESCRIBE on topic `shop.message`", "cannot determine whether topic shop.message exists"),
     ],
 )
 def test_status_reports_what_it_may_not_see(secured_shop: SecuredShop, acl: str, report: str) -> None:

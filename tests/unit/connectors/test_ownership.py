@@ -26,10 +26,10 @@ def test_what_apply_registers_is_ours_and_takes_ticks() -> None:
     ("key", "value", "why"),
     [
         ("message.prefix.include.list", "", "captures the messages of all applications"),
-        ("message.prefix.include.list", ".*", "not only the definition's prefixes"),
+        ("message.prefix.include.list", ".*", "besides this pipeline's own prefixes"),
         ("message.prefix.include.list", r"shop\.canary", "does not capture messages with the prefix"),
         ("message.prefix.include.list", "${file:/x:prefixes}", "is a reference"),
-        ("message.prefix.exclude.list", "audit", "all messages but those of audit"),
+        ("message.prefix.exclude.list", "audit", "except those matching audit"),
         ("topic.prefix", "theirs", "topic.prefix of connector"),
         ("slot.name", "theirs", "slot.name of connector"),
         ("database.dbname", "theirs", "database.dbname of connector"),
@@ -37,9 +37,9 @@ def test_what_apply_registers_is_ours_and_takes_ticks() -> None:
         (
             "value.converter",
             "org.apache.kafka.connect.converters.ByteArrayConverter",
-            "cannot write a message",
+            "cannot write a logical message",
         ),
-        ("value.converter", "io.debezium.converters.BinaryDataConverter", "cannot write a message"),
+        ("value.converter", "io.debezium.converters.BinaryDataConverter", "cannot write a logical message"),
     ],
 )
 def test_a_connector_that_a_tick_could_stop_gets_none(key: str, value: str, why: str) -> None:
@@ -48,7 +48,7 @@ def test_a_connector_that_a_tick_could_stop_gets_none(key: str, value: str, why:
 
 def test_a_topic_that_is_missing_or_unseen_takes_no_tick() -> None:
     assert "wait for it forever" in why_no_message(DEFINITION, OURS, TICK, False)
-    assert "is not known" in why_no_message(DEFINITION, OURS, TICK, None)
+    assert "cannot determine whether" in why_no_message(DEFINITION, OURS, TICK, None)
     assert "there is no connector" in why_no_message(DEFINITION, None, TICK, True)
 
 

@@ -125,8 +125,8 @@ def test_losses_are_said() -> None:
     assert known_losses(definition(), debezium=V36) == ()
     (old,) = known_losses(definition(OFF), debezium=V36)
     (new,) = known_losses(definition(OFF), debezium=V371)
-    assert "a crash within one heartbeat interval after a commit" in old.cause
-    assert "between BEGIN and the first row" in new.cause
+    assert "a crash between a commit and the next heartbeat" in old.cause
+    assert "between a transaction's BEGIN and its first row" in new.cause
 
 
 def test_a_bytea_payload_gets_a_converter_with_a_delegate() -> None:
@@ -193,8 +193,8 @@ def test_overriding_a_protection_is_a_finding() -> None:
     config = "{poll.interval.ms: 50, errors.tolerance: all, slot.name: x, plugin.name: pgoutput}"
     own = definition(f"connect: {{config: {config}}}\n")
     slot, tolerance = protected_overrides(own, debezium=V370, postgres_major=18)
-    assert "connect.config sets errors.tolerance=all. With all, a row" in tolerance.cause
-    assert tolerance.next_step == "remove it: the profile sets none"
+    assert "connect.config sets errors.tolerance=all. With errors.tolerance=all, a row" in tolerance.cause
+    assert tolerance.next_step == "remove it: outboxctl then sets none"
     assert slot.next_step.startswith("set postgres.slot instead")
 
 

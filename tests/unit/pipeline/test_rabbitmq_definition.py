@@ -79,7 +79,7 @@ def test_the_sections_for_kafka_are_not_used() -> None:
     kafka = {"client": {"bootstrap.servers": "kafka"}}
     found = load({}, postgres={"connector": {"database": "other"}}, kafka=kafka, watch={"groups": ["a"]})
     assert (found.postgres.connector.database, found.kafka.client, found.watch.groups) == ("other", {}, ())
-    with pytest.raises(DefinitionError, match="only the table that apply creates"):
+    with pytest.raises(DefinitionError, match="only from the standard table that apply creates"):
         load({}, outbox={"columns": {"id": "Id"}})
 
 

@@ -36,7 +36,7 @@ def test_a_changed_include_list_is_critical_and_the_way_back_is_named() -> None:
     answer = verdict(replace(HEALTHY, drift=(INCLUDE_LIST, SNAPSHOT), drift_guarded=True))
     assert answer.key is VerdictKey.CONFIGURATION_DRIFT
     assert answer.severity is Severity.CRITICAL
-    assert r"table.include.list is public\.other, the definition's is public\.outbox" in answer.cause
+    assert r"table.include.list is public\.other, but should be public\.outbox" in answer.cause
     assert answer.next_step == "outboxctl connectors register shop --force, then outboxctl recover"
 
 

@@ -162,9 +162,10 @@ def _properties(message: AmqpMessage) -> spec.BasicProperties:
 
 
 class ConfirmingConnection:
-    """A RabbitMQ connection that publishes with confirms on channels selected by number.
+    """A RabbitMQ connection that publishes messages and waits for the broker to confirm them.
 
-    The connection and its channels are opened on demand and reopened after a failure.
+    Callers choose a channel by number. The connection and its channels are opened on demand and reopened
+    after a failure.
     """
 
     def __init__(self, broker: RabbitMQ, name: str, say: Callable[[str], None]) -> None:

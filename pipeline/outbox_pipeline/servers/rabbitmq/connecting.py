@@ -83,7 +83,10 @@ def _closed_channel(cause: exceptions.ChannelClosedByBroker, broker: RabbitMQ) -
         remedy = f"while no relay runs, {create} and bind the queues"
         return ExchangeMissing(f"exchange {broker.exchange} does not exist", where=where, remedy=remedy)
     if cause.reply_code == spec.ACCESS_REFUSED:
-        remedy = "grant the user write permission on the exchange (apply needs configure to declare it)"
+        remedy = (
+            "grant the user write permission on the exchange (to declare it, apply also needs the configure "
+            "permission)"
+        )
         return AccessDenied(cause.reply_text, where=where, remedy=remedy)
     return Unreachable(f"closed the channel: {cause.reply_text}", where=where, remedy="look at its log")
 

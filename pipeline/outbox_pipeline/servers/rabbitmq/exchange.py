@@ -44,9 +44,11 @@ class ExchangeClient:
             self._declare(channel)
 
     def difference(self) -> str:
-        """Describe a mismatch in the existing exchange's type or durability; empty if none is detected.
+        """Return the broker's error text if the existing exchange has the wrong type or is not durable.
 
-        AMQP reveals a mismatch only by rejecting a declaration, which requires the `configure` permission.
+        Returns an empty string if no mismatch is detected. AMQP cannot report an exchange's settings, so this
+        declares the exchange again and sees whether the broker objects. That needs the `configure`
+        permission.
         """
         with self._channel() as channel:
             try:
