@@ -210,7 +210,8 @@ def forget(
     """Delete event ids from a consumer's inbox, so that it handles these events again if they arrive.
 
     Pass either `ids`, or a time range from `since` (inclusive) to `until` (exclusive). The range refers to
-    the timestamp inside UUIDv7 ids. The deletion is logged with `reason` in the inbox's journal table.
+    the timestamp inside UUIDv7 ids, and never selects other ids. The deletion is logged with `reason` in the
+    inbox's journal table.
 
     Runs in the caller's transaction. Returns the number of ids deleted.
     """

@@ -264,7 +264,7 @@ def forget(
     """Forget that events were handled.
 
     When Kafka delivers these events again, for example after outboxctl replay, the consumer handles them
-    again.
+    again. --since and --until select only UUIDv7 ids, because other ids contain no time; use --id for those.
     """
     if ids and (since or until):
         raise UsageError("--id cannot be combined with --since or --until", remedy="give either ids or times")

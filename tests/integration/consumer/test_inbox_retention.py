@@ -35,6 +35,11 @@ def id_of(moment: datetime) -> UUID:
     return UUID(int=first_id(moment).int | 7 << 76 | 2 << 62 | uuid4().int >> 80)
 
 
+def random_id_near(moment: datetime) -> UUID:
+    """Make a UUIDv4 that happens to sort among the UUIDv7 ids of that moment."""
+    return UUID(int=id_of(moment).int, version=4)
+
+
 def outboxctl(capsys: pytest.CaptureFixture[str], *arguments: str, code: int = 0) -> str:
     with pytest.raises(SystemExit) as caught:
         main(list(arguments))
@@ -173,6 +178,8 @@ def test_a_retried_batch_counts_its_stale_events_once(bench: Bench) -> None:
 def test_forgetting_on_purpose_lets_events_be_handled_again_and_keeps_the_reason(
     bench: Bench, capsys: pytest.CaptureFixture[str]
 ) -> None:
+    with psycopg.connect(bench.dsn) as conn:  # these ids contain no time, so no time range selects them
+        claim(conn, "billing", [random_id_near(NOW), UUID(int=2**127, version=5)])
     event_id = bench.send({"n": 1})
     bench.flush()
     app = bench.applying()
