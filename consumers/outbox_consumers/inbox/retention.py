@@ -2,7 +2,8 @@
 
 A UUIDv7 starts with a timestamp, so a given id always maps to the same daily partition. Ids are therefore
 unique across partitions, and an expired day can be removed with DROP instead of DELETE. Ids without a
-timestamp go to the default partition and are deleted according to when they were received.
+timestamp go to the default partition and are deleted according to when they were received. A few of
+them sort into a day's range by chance, and are moved when the partition of that day is created or dropped.
 """
 
 from __future__ import annotations
@@ -136,14 +137,20 @@ def consumers(conn: psycopg.Connection[Any], table: str) -> list[dict[str, Any]]
 
 def create_day(table: str, day: date) -> bytes:
     """Return the statement that creates the partition of a day."""
-    start = datetime.combine(day, time(), UTC)
+    first, behind = _ids_of(day)
     return sql.compose(
         "create_inbox_day",
         partition=sql.table(f"{table}_p{day:%Y%m%d}"),
         inbox=sql.table(table),
-        first=composing.Literal(str(first_id(start))),
-        behind=composing.Literal(str(first_id(start + timedelta(days=1)))),
+        first=composing.Literal(str(first)),
+        behind=composing.Literal(str(behind)),
     )
+
+
+def _ids_of(day: date) -> tuple[UUID, UUID]:
+    """Return the lower bound (inclusive) and the upper bound (exclusive) of a day's UUIDv7 ids."""
+    start = datetime.combine(day, time(), UTC)
+    return first_id(start), first_id(start + timedelta(days=1))
 
 
 def maintain(
@@ -157,11 +164,11 @@ def maintain(
     """
     for day in todo.create:
         with _bounded(conn, lock_seconds):
-            conn.execute(create_day(table, day))
+            _create(conn, table, day)
     if todo.drop:
         newest = max(p.day for p in todo.drop if p.day is not None)
         with _bounded(conn, lock_seconds):
-            _drop(conn, table, todo.drop, first_id(datetime.combine(newest + timedelta(days=1), time(), UTC)))
+            _drop(conn, table, todo.drop, _ids_of(newest)[1])
     return _prune(conn, table, todo.before, lock_seconds)
 
 
@@ -173,15 +180,35 @@ def _bounded(conn: psycopg.Connection[Any], lock_seconds: float) -> Iterator[Non
         yield
 
 
+def _create(conn: psycopg.Connection[Any], table: str, day: date) -> None:
+    """Create the partition of a day, and move the rows that belong in it out of the default partition.
+
+    PostgreSQL refuses to create it while the default partition has such a row (PostgreSQL docs, CREATE
+    TABLE). That is a random id, or a UUIDv7 that arrived while its day had no partition.
+    """
+    first, behind = _ids_of(day)
+    conn.execute(sql.compose("lock_inbox", inbox=sql.table(table)))
+    take = sql.compose("take_inbox_range", partition=sql.table(f"{table}_default"))
+    cursor = psycopg.Cursor(conn, row_factory=dict_row)
+    moved = cursor.execute(take, {"first": first, "behind": behind}).fetchone()
+    conn.execute(create_day(table, day))
+    conn.execute(sql.compose("restore_claims", inbox=sql.table(table)), moved)
+
+
 def _drop(conn: psycopg.Connection[Any], table: str, old: Sequence[Partition], before: UUID) -> None:
     """Drop the `old` partitions, and note in the journal table that the ids below `before` are gone.
 
-    Consumers read that note. Without it, they would take a redelivered old event for a new one.
+    Consumers read that note. Without it, they would take a redelivered old event for a new one. Ids that
+    are not UUIDv7 may have been received recently, so they move to the default partition.
     """
     schema = table.rpartition(".")[0]
-    for partition in old:
-        name = f"{schema}.{partition.name}" if schema else partition.name
-        conn.execute(sql.compose("drop_inbox_day", partition=sql.table(name)))
+    tables = [sql.table(f"{schema}.{p.name}" if schema else p.name) for p in old]
+    cursor = psycopg.Cursor(conn, row_factory=dict_row)
+    # Read before the first DROP, so that consumers do not wait while the partitions are scanned.
+    kept = [cursor.execute(sql.compose("read_timeless_claims", partition=one)).fetchone() for one in tables]
+    for partition, moved in zip(tables, kept, strict=True):
+        conn.execute(sql.compose("drop_inbox_day", partition=partition))
+        conn.execute(sql.compose("restore_claims", inbox=sql.table(table)), moved)
     names = ", ".join(partition.name for partition in old)
     note = {"action": "dropped", "before": before, "detail": names}
     conn.execute(sql.compose("add_journal", journal=sql.journal(table)), note)

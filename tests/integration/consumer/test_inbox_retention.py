@@ -89,12 +89,19 @@ def test_maintenance_creates_future_days_and_drops_those_that_no_topic_can_deliv
             claim(conn, "billing", [id_of(NOW - 9 * DAY), id_of(NOW - 4 * DAY), id_of(NOW), uuid4()])
         conn.execute("UPDATE inbox_default SET received_at = now() - interval '9 days'")
         conn.execute(f"DROP TABLE inbox_p{NOW + 7 * DAY:%Y%m%d}".encode())
+        with (
+            conn.transaction()
+        ):  # received now: one in the day that is dropped, one in the day that is created
+            claim(conn, "shipping", [random_id_near(NOW - 9 * DAY), random_id_near(NOW + 7 * DAY)])
+    shipping = "SELECT * FROM inbox WHERE consumer = 'shipping' ORDER BY event_id"
+    recent = bench.query(shipping)
     dry = json.loads(outboxctl(capsys, "inbox", "maintain", app_module, "--dry-run", "--json"))
     done = json.loads(outboxctl(capsys, "inbox", "maintain", app_module, "--json"))
     assert dry["dropped"] == done["dropped"] == [f"inbox_p{NOW - 9 * DAY:%Y%m%d}"]
     assert done["created"] == [(NOW + 7 * DAY).date().isoformat()]
     assert (done["pruned"], done["window_seconds"]) == (1, 6 * 86_400)
-    assert bench.query("SELECT count(*) FROM inbox") == [(2,)]
+    assert bench.query("SELECT count(*) FROM inbox WHERE consumer = 'billing'") == [(2,)]
+    assert bench.query(shipping) == recent
     assert bench.query("SELECT action FROM inbox_journal") == [("dropped",)]
     again = json.loads(outboxctl(capsys, "inbox", "maintain", app_module, "--json"))
     assert (again["dropped"], again["created"], again["pruned"]) == ([], [], 0)
