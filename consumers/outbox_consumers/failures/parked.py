@@ -24,6 +24,7 @@ from outbox_consumers.failures.dead_letter import (
     row,
     storable,
 )
+from outbox_consumers.handlers.routes import REJECT_STALE
 from outbox_consumers.identity import IdentityRules
 from outbox_consumers.inbox.claims import claim
 from outbox_consumers.records.mapped_event import MappedEvent, read_event
@@ -86,13 +87,17 @@ class Parked:
         self.queues = {queue for (queue,) in cursor.execute(self._queues, {"consumer": self._consumer})}
 
     def split(self, events: Sequence[Event]) -> tuple[Sequence[Event], Sequence[Event]]:
-        """Return (events that can be handled now, events whose aggregate already has parked events)."""
+        """Return (events that can be handled now, events whose aggregate already has parked events).
+
+        An event that is to be rejected as stale never waits: from the queue, it would reach its handler.
+        """
         if not self.queues:
             return events, ()
         free: list[Event] = []
         waiting: list[Event] = []
         for event in events:
-            (waiting if queue_of(event) in self.queues else free).append(event)
+            waits = queue_of(event) in self.queues and event._route is not REJECT_STALE
+            (waiting if waits else free).append(event)
         return free, waiting
 
     def park(

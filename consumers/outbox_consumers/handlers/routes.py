@@ -134,7 +134,7 @@ class Routes:
         self.untyped = {"stop": as_unknown, "skip": None, "dead_letter": _REJECT_UNTYPED}[untyped]
         self.stops_untyped = untyped == "stop" and as_unknown is None
         self.trusts_stale = stale == "process"
-        self.stale = _REJECT_STALE if stale == "dead_letter" else None
+        self.stale = REJECT_STALE if stale == "dead_letter" else None
 
     def add(self, route: Route) -> None:
         """Register a handler, which may be a function or a coroutine function.
@@ -219,7 +219,7 @@ def _reject_stale(conn: Connection[Any], event: Event) -> None:
 _REJECT_UNKNOWN: Final = Route("", _reject_unknown)
 _REJECT_UNTYPED: Final = Route("", _reject_untyped)
 _FAIL_UNKNOWN: Final = Route("", _fail_unknown)
-_REJECT_STALE: Final = Route("", _reject_stale)
+REJECT_STALE: Final = Route("", _reject_stale)
 REJECT_UNREADABLE: Final = Route("", _reject_unreadable)
 
 
