@@ -55,6 +55,7 @@ class Unparker:
         - an error that must stop the consumer, such as UnknownEventType.
         """
         parked: ParkedEvent | None = None
+        event: Event | None = None
         try:
             cursor = self._session.begin()
             conn = self._session.connection()
@@ -76,7 +77,7 @@ class Unparker:
             failure = unless_fatal(classify(error, connected=self._session.usable()))
             if failure.kind is FailureKind.OUTAGE:
                 raise
-            self._resolve(parked, failure)
+            self._resolve(parked, event or parked.event, failure)
             return True
         self._counters.unparked += 1
         if event is None:
@@ -104,13 +105,21 @@ class Unparker:
         event._route = route
         return route
 
-    def _resolve(self, parked: ParkedEvent, failure: Failure) -> None:
-        """Postpone an event that failed, or make it a dead letter. Commits."""
+    def _gives_up(self, event: Event, attempts: int) -> bool:
+        """Return whether an event has no attempt left, by the same rule as for an event from Kafka."""
+        route = None if event.raw_type is None else self._routes.find(event.raw_type)
+        return self._retry.exhausted(attempts) if route is None else route.gives_up(attempts, self._retry)
+
+    def _resolve(self, parked: ParkedEvent, event: Event, failure: Failure) -> None:
+        """Postpone an event that failed, or make it a dead letter. Commits.
+
+        `event` is the parked event after `Parked.identified`, which may have found its type.
+        """
         attempts = parked.history.attempts + (failure.kind is not FailureKind.TRANSIENT)
         history = FailureHistory(attempts, 0, parked.history.since)
         # Whatever on_failure its handler has, an event in this table either waits in its queue or becomes a
         # dead letter.
-        target = destination(failure.kind, "dead_letter", exhausted=self._retry.exhausted(attempts))
+        target = destination(failure.kind, "dead_letter", exhausted=self._gives_up(event, attempts))
         added = False
         try:
             cursor = self._session.begin()

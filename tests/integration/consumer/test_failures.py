@@ -10,7 +10,7 @@ import pytest
 from confluent_kafka import Consumer as KafkaConsumer
 from confluent_kafka.admin import NewTopic
 
-from fixtures.consumer import Bench, running, write_effect
+from fixtures.consumer import QUICK, Bench, running, write_effect
 from outbox_consumers import Consumer, DeadLetterLimit, Event, Reject, RetryStrategy
 from outbox_consumers.errors import Failed, Stopped, TooManyDeadLetters, UnknownEventType
 from outbox_consumers.failures import dead_letter
@@ -113,14 +113,14 @@ def test_a_redriven_letter_that_still_fails_comes_back(bench: Bench) -> None:
     broken = Broken(0)
     bench.send({"n": 0})
     bench.flush()
-    app = failing(bench, broken, "dead_letter")
+    app = failing(bench, broken, "dead_letter", retry=QUICK)  # which sets no max_attempts
     with running(app):
         until(lambda: app.counters.dead_letters == 1)
         with bench.database.connect() as conn:
             dead_letter.redrive(conn, [letters(bench)[0]["position"]], "inbox", rate=10)
         until(lambda: app.counters.dead_letters == 2)
     (letter,) = letters(bench)
-    assert letter["attempts"] == 2
+    assert letter["attempts"] == 5
 
 
 def test_a_discarded_letter_is_gone_and_its_event_stays_seen(bench: Bench) -> None:
