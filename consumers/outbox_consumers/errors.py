@@ -150,4 +150,8 @@ class UnreadablePayload(Reject):
 
 
 class Skip(Exception):
-    """Raised by a handler to finish an event early. The handler's writes so far are committed."""
+    """Raised by a handler to finish an event early. The handler's writes so far are committed.
+
+    If the handler has caught a database error that aborted the transaction, its writes are rolled back
+    instead. The event counts as handled in both cases.
+    """

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Any
 
 import psycopg
+from psycopg.pq import TransactionStatus
 
 from outbox_consumers.errors import Reject, Skip
 from outbox_consumers.event import Event
@@ -78,6 +78,11 @@ def _one(
         if not claim(conn, consumer, [event.id], table=table):
             result.duplicates += 1
             return
-        with suppress(Skip):
-            route.call(conn, event)
+        with conn.transaction() as writes:
+            try:
+                route.call(conn, event)
+            except Skip:
+                # After a database error, the handler's writes are rolled back and the claim is kept.
+                if conn.info.transaction_status == TransactionStatus.INERROR:
+                    raise psycopg.Rollback(writes) from None
     result.processed += 1

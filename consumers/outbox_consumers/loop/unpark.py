@@ -9,7 +9,7 @@ from typing import Any
 
 import psycopg
 
-from outbox_consumers.errors import Reject, Skip, SwallowedDatabaseError
+from outbox_consumers.errors import Reject, Skip
 from outbox_consumers.event import Event, about
 from outbox_consumers.failures.classification import Failure, FailureKind, classify, unless_fatal
 from outbox_consumers.failures.dead_letter import FailureHistory, describe
@@ -65,7 +65,7 @@ class Unparker:
                 return False
             event = self._parked.identified(conn, parked.event)
             if event is not None:
-                self._call_handler(conn, event)
+                self._call_handler(conn, parked, event)
             if self._session.status() == Status.INTRANS:
                 self._parked.remove(cursor, parked)
                 self._parked.read_queues(cursor)
@@ -88,12 +88,16 @@ class Unparker:
         self._dead_letters.note_handled(1)
         return True
 
-    def _call_handler(self, conn: psycopg.Connection[Any], event: Event) -> None:
+    def _call_handler(self, conn: psycopg.Connection[Any], parked: ParkedEvent, event: Event) -> None:
         try:
             self._route(event).call(conn, event)
-        except Skip as skip:
+        except Skip:
+            # A handler may raise Skip because of a database error. Its writes are then rolled back, and the
+            # event is finished in a new transaction.
             if self._session.status() == Status.INERROR:
-                raise SwallowedDatabaseError("a handler caught a database error and raised Skip") from skip
+                self._session.rollback()
+                self._session.begin()
+                self._parked.identified(conn, parked.event)  # repeats its claim, if any
 
     def _route(self, event: Event) -> Route:
         kind = event.raw_type

@@ -275,11 +275,20 @@ def test_skip_after_a_database_error_discards_what_was_written(bench: Bench) -> 
         except psycopg.errors.UniqueViolation:
             raise Skip from None
 
+    @app.handler("Parked", on_failure="park")
+    def parked(conn: psycopg.Connection[Any], event: Event) -> None:
+        if event.attempt == 1:
+            raise RuntimeError("park it")
+        placed(conn, event)
+
     for n in (1, 2, 2, 3):
         bench.send({"n": n}, partition=0)
+    bench.send({"n": 3}, kind="Parked", partition=0)
     bench.flush()
     with running(app):
-        until(lambda: app.counters.processed == 4)
+        until(lambda: app.counters.processed == 5 or app.counters.failures > 1)
+    assert (app.counters.failures, app.counters.unparked) == (1, 1)
+    assert bench.query("SELECT count(*) FROM inbox_parked") == [(0,)]
     assert bench.effects() == [1, 2, 3]
 
 

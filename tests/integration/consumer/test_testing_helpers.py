@@ -12,7 +12,7 @@ import pytest
 from uuid_utils.compat import uuid7
 
 from fixtures.consumer import Bench, write_effect
-from outbox_consumers import Event, Reject, durable
+from outbox_consumers import Event, Reject, Skip, durable
 from outbox_consumers.durable import Job
 from outbox_consumers.failures import dead_letter
 from outbox_consumers.inbox import schema
@@ -74,8 +74,12 @@ def test_an_error_that_a_handler_catches_fails_in_a_trial_too(
         try:
             conn.execute("SELECT 1 / 0")
         except psycopg.Error:
-            return
+            if event.key == "skip":
+                raise Skip from None
 
+    skipped = outbox_event("Placed", key="skip")
+    result = app.test([skipped, skipped], outbox_connection)
+    assert (result.processed, result.duplicates, result.failed) == (1, 1, 0)
     assert app.test([outbox_event("Placed")], outbox_connection).failed == 1
 
 
