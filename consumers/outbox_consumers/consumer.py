@@ -5,7 +5,6 @@ from __future__ import annotations
 import functools
 import logging
 import random
-import sys
 import threading
 import time
 import uuid
@@ -24,6 +23,7 @@ from outbox_consumers.failures.dead_letter import DeadLetterLimit, DeadLetterLim
 from outbox_consumers.failures.dead_letter_topic import DeadLetterTopic
 from outbox_consumers.failures.parked import Parked
 from outbox_consumers.failures.process_crashes import ProcessCrashes
+from outbox_consumers.handlers.optional_tracing import traced_routes
 from outbox_consumers.handlers.retry import RetryStrategy
 from outbox_consumers.handlers.routes import (
     AsyncBatchHandler,
@@ -381,7 +381,7 @@ class Consumer:
         letters = DeadLetters(name, table, DeadLetterLimiter(self._limit), copies, self.counters)
         window = functools.partial(retention.window_start, table=table)
         counters, clock = self.counters, self._clock
-        routes = self._traced_routes()
+        routes = traced_routes(self._routes, self.name, str(self._settings["group.id"]))
         reader = self._reader(routes)
         parked = Parked(name, table, self._naming, self._layout)
         stores = Stores(self._claims(database, reader), letters, parked, window)
@@ -399,15 +399,6 @@ class Consumer:
             self._state,
             clock,
         )
-
-    def _traced_routes(self) -> Routes:
-        """Return the routes, with a span around each handler if the application has set up OpenTelemetry."""
-        if "opentelemetry.trace" not in sys.modules:
-            return self._routes
-        from outbox_consumers.handlers import tracing  # needs an extra; imported only where it is used
-
-        wrap = tracing.around(self.name, str(self._settings["group.id"]))
-        return self._routes if wrap is None else self._routes.wrapped(wrap)
 
     def test(self, events: Iterable[Event], conn: psycopg.Connection[Any]) -> Result:
         """Run events through the handlers on a test connection, without Kafka, commits or retries.

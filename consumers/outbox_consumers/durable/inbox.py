@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Callable, Mapping, Sequence
 from datetime import datetime
 from typing import Any, TypeVar
@@ -25,6 +24,7 @@ from outbox_consumers.event import Event
 from outbox_consumers.failures import dead_jobs
 from outbox_consumers.failures.dead_jobs import DeadJob
 from outbox_consumers.failures.dead_letter import DeadLetterFilter
+from outbox_consumers.handlers.optional_tracing import traced_routes
 from outbox_consumers.handlers.retry import RetryStrategy
 from outbox_consumers.handlers.routes import (
     DEFAULT_JOB_ATTEMPTS,
@@ -255,16 +255,7 @@ class DurableInbox(JobApplication):
     def _new_worker(self, name: str, kill: bool) -> JobWorker:
         lease = Lease(self._lease, self._grace, kill)
         settings = WorkerSettings(located(self._database), lease, self._retry, self._keep, self._layout)
-        return JobWorker(name, settings, self._traced_routes(), self.counters, self._time)
-
-    def _traced_routes(self) -> Routes:
-        """Return the routes, with a span around each handler if the application uses OpenTelemetry."""
-        if "opentelemetry.trace" not in sys.modules:
-            return self._routes
-        from outbox_consumers.handlers import tracing  # an extra, loaded only when in use
-
-        wrap = tracing.around(self.name)
-        return self._routes if wrap is None else self._routes.wrapped(wrap)
+        return JobWorker(name, settings, traced_routes(self._routes, self.name), self.counters, self._time)
 
     # -- Administration --------------------------------------------------------------------------------
 

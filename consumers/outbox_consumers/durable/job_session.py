@@ -12,14 +12,12 @@ from typing import Any
 
 import psycopg
 
-from outbox_connectors.definition import Secret
 from outbox_consumers.handlers.connection import HandlerConnection, HandlerCursor
 from outbox_consumers.handlers.session import (
     ConsumerSession,
     Database,
     Status,
     _check,
-    conninfo_of,
     refuse_pooler,
 )
 
@@ -77,7 +75,7 @@ class WorkerSession(ConsumerSession):
 
 
 def _connect(database: Database) -> LazyConnection:
-    settings = settings_of(database.dsn, database, "outbox worker")
+    settings = database.connection_settings("outbox worker")
     conn = LazyConnection.connect("", autocommit=True, cursor_factory=HandlerCursor, **settings)
     try:
         refuse_pooler(conn, settings)
@@ -87,11 +85,3 @@ def _connect(database: Database) -> LazyConnection:
         conn.close()
         raise
     return conn
-
-
-def settings_of(dsn: Secret, database: Database, what: str) -> dict[str, Any]:
-    """Return the connection parameters of a worker's session; `what` goes into its application_name."""
-    settings = conninfo_of(dsn)
-    settings.setdefault("connect_timeout", str(int(database.connect_timeout)))
-    settings["application_name"] = f"{what} {database.consumer}"[:63]
-    return settings

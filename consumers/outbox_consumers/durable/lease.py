@@ -19,7 +19,6 @@ from psycopg import sql as composing
 from outbox_consumers import sql
 from outbox_consumers.durable.counters import WorkCounters
 from outbox_consumers.durable.in_progress import JobsInProgress, RunningJob
-from outbox_consumers.durable.job_session import settings_of
 from outbox_consumers.durable.queue import PURGE_AT_ONCE, JobQueue
 from outbox_consumers.handlers.session import Database
 from outbox_consumers.inbox import job_tables
@@ -236,5 +235,5 @@ class LeaseRenewal:
 
 
 def _connect(database: Database) -> psycopg.Connection[Any]:
-    settings = settings_of(database.dsn, database, "outbox lease")
+    settings = database.connection_settings("outbox lease")
     return psycopg.connect("", autocommit=True, **settings)

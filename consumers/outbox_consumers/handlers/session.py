@@ -51,6 +51,13 @@ class Database:
     connect_timeout: float = 5.0
     pooler: bool = False
 
+    def connection_settings(self, purpose: str) -> dict[str, Any]:
+        """Return the parameters of a new connection. Its application_name starts with `purpose`."""
+        settings = conninfo_of(self.dsn)
+        settings.setdefault("connect_timeout", str(int(self.connect_timeout)))
+        settings["application_name"] = f"{purpose} {self.consumer}"[:63]
+        return settings
+
     def begin(self, cursor: psycopg.Cursor[Any]) -> None:
         """Begin a transaction with the configured time-outs and synchronous commit."""
         if not self.pooler:
@@ -207,9 +214,7 @@ def _unreachable(error: psycopg.OperationalError) -> Unreachable:
 
 
 def _connect(database: Database) -> HandlerConnection:
-    settings = conninfo_of(database.dsn)
-    settings.setdefault("connect_timeout", str(int(database.connect_timeout)))
-    settings["application_name"] = f"outbox consumer {database.consumer}"[:63]
+    settings = database.connection_settings("outbox consumer")
     conn = HandlerConnection.connect("", autocommit=True, cursor_factory=HandlerCursor, **settings)
     if database.pooler:
         conn.prepare_threshold = None

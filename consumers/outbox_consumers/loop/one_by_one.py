@@ -10,7 +10,7 @@ from confluent_kafka import Message
 from outbox_consumers.errors import Stopped
 from outbox_consumers.event import Event, about
 from outbox_consumers.failures.classification import Failure, FailureKind, classify, unless_fatal
-from outbox_consumers.failures.dead_letter import FailureHistory
+from outbox_consumers.failures.dead_letter import FailureHistory, describe
 from outbox_consumers.failures.destination import Destination, destination
 from outbox_consumers.failures.process_crashes import MAX_CRASHES, CrashedTooOften, ProcessCrashes
 from outbox_consumers.handlers.retry import TRANSIENT, RetryStrategy
@@ -170,4 +170,4 @@ def _without_own_frames(error: Exception) -> Exception:
 
 def _describe(error: Exception, event: Event) -> str:
     hint = " (the event is a tombstone: its payload is NULL)" if event.payload is None else ""
-    return f"{type(error).__name__}: {' '.join(str(error).split())}{hint}"
+    return describe(error) + hint

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Mapping, Sequence
 from datetime import timedelta
 from typing import Any, Final
@@ -13,6 +12,7 @@ from confluent_kafka.admin import ConfigResource, ResourceType
 from outbox_connectors.clients.kafka_refusals import missing_acl
 from outbox_consumers.errors import Failed
 from outbox_consumers.loop.topic_listing import TopicListing
+from outbox_consumers.records.subscription import includes_topic
 
 SECONDS: Final = 10.0
 
@@ -23,7 +23,7 @@ def retentions(kafka: Mapping[str, Any], topics: Sequence[str]) -> dict[str, tim
     A name that begins with `^` is a pattern, as in a subscription. Raises Unreachable or Failed.
     """
     listing = TopicListing(kafka, SECONDS)
-    names = [name for name in sorted(listing.names(topics)) if any(_matches(topic, name) for topic in topics)]
+    names = [name for name in sorted(listing.names(topics)) if includes_topic(topics, name)]
     if not names:
         raise Failed(f"no such topic: {', '.join(topics)}")
     asked = [ConfigResource(ResourceType.TOPIC, name) for name in names]
@@ -36,10 +36,6 @@ def retentions(kafka: Mapping[str, Any], topics: Sequence[str]) -> dict[str, tim
                 raise missing_acl("DESCRIBE_CONFIGS", f"topic {resource.name}", listing.where) from None
             raise listing.unreachable(error.args[0]) from None
     return found
-
-
-def _matches(topic: str, name: str) -> bool:
-    return re.search(topic, name) is not None if topic.startswith("^") else topic == name
 
 
 def _retention(config: Mapping[str, Any]) -> timedelta | None:

@@ -21,6 +21,7 @@ from opentelemetry.trace import SpanKind, StatusCode
 from fixtures.consumer import Bench, running, write_effect
 from fixtures.stack import Database
 from outbox_consumers import Event, Reject, Skip
+from outbox_consumers.handlers.optional_tracing import traced_routes
 from support.durable_workers import JobDatabase, finish, new_inbox
 from support.waiting import until
 
@@ -176,14 +177,15 @@ def test_a_job_s_span_is_a_child_of_its_writer_s(
 
 def test_without_a_tracer_provider_a_handler_is_called_as_it_stands(bench: Bench) -> None:
     app = bench.applying()
-    assert app._traced_routes() is app._routes
+    assert traced_routes(app._routes, app.name) is app._routes
 
 
 def test_nothing_of_opentelemetry_is_imported_by_a_consumer_that_does_not_use_it() -> None:
     program = (
         "import sys; from outbox_consumers import Consumer;"
         "app = Consumer('billing', kafka={'bootstrap.servers': 'h:1'}, topics=['t']);"
-        "assert app._traced_routes() is app._routes;"
+        "from outbox_consumers.handlers.optional_tracing import traced_routes;"
+        "assert traced_routes(app._routes, app.name) is app._routes;"
         "print([name for name in sys.modules if name.startswith('opentelemetry')])"
     )
     done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=True)

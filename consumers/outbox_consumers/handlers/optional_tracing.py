@@ -1,0 +1,17 @@
+"""Trace handlers if the application uses OpenTelemetry, and import nothing of it otherwise."""
+
+from __future__ import annotations
+
+import sys
+
+from outbox_consumers.handlers.routes import Routes
+
+
+def traced_routes(routes: Routes, consumer: str, group: str | None = None) -> Routes:
+    """Return the routes, with a span around each handler if the application has set up OpenTelemetry."""
+    if "opentelemetry.trace" not in sys.modules:
+        return routes
+    from outbox_consumers.handlers import tracing  # needs an extra; imported only where it is used
+
+    wrap = tracing.around(consumer, group)
+    return routes if wrap is None else routes.wrapped(wrap)
