@@ -171,9 +171,14 @@ class Routes:
         self.fallback = route
 
     def wrapped(self, wrap: Callable[[Route], Route]) -> Routes:
-        """Return a copy in which every handler's route is replaced by `wrap(route)`."""
+        """Return a copy in which every handler's route is replaced by `wrap(route)`.
+
+        Event types that share a route still share one, so their events can still go into one batch.
+        """
+        wrapped = {id(route): wrap(route) for route in self.by_type.values()}
         copied = copy(self)
-        copied.by_type = {key: wrap(route) for key, route in self.by_type.items()}
+        copied.by_type = {key: wrapped[id(route)] for key, route in self.by_type.items()}
+        copied.fallback = wrapped.get(id(self.fallback), self.fallback)
         return copied
 
     def find(self, event_type: bytes | None) -> Route | None:

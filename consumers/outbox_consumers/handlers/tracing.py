@@ -50,8 +50,9 @@ def around(consumer: str, group: str | None = None) -> Wrap | None:
 
 def _traced(tracer: Tracer, attributes: Attributes, route: Route) -> Route:
     """Return the route with a span around each call of its handler."""
-    wrap = _around_batch if route.batch_of else _around_event
-    return replace(route, function=wrap(tracer, route.event_type, attributes, route.function))
+    if route.batch_of:
+        return replace(route, function=_around_batch(tracer, attributes, route.function))
+    return replace(route, function=_around_event(tracer, route.event_type, attributes, route.function))
 
 
 def _around_event(tracer: Tracer, event_type: str, attributes: Attributes, function: Handler) -> Handler:
@@ -64,12 +65,18 @@ def _around_event(tracer: Tracer, event_type: str, attributes: Attributes, funct
     return handle
 
 
-def _around_batch(tracer: Tracer, event_type: str, attributes: Attributes, function: Handler) -> Handler:
-    """Return a batch handler that runs in a span with links to the traces of all its events."""
+def _around_batch(tracer: Tracer, attributes: Attributes, function: Handler) -> Handler:
+    """Return a batch handler that runs in a span with links to the traces of all its events.
+
+    The span is named after the type of the events. The Kafka consumers of DurableInbox and Webhooks put
+    several types into one batch; its span is named `process events`.
+    """
 
     def handle(conn: Any, events: Sequence[Event]) -> object:
         about = {**_KAFKA, "messaging.batch.message_count": len(events)}
-        with _span(tracer, event_type, attributes | about, links=events):
+        kinds = {event.raw_type or b"" for event in events}
+        name = kinds.pop().decode(errors="backslashreplace") if len(kinds) == 1 else "events"
+        with _span(tracer, name, attributes | about, links=events):
             return function(conn, events)
 
     return handle

@@ -22,6 +22,7 @@ from fixtures.consumer import Bench, running, write_effect
 from fixtures.stack import Database
 from outbox_consumers import Event, Reject, Skip
 from outbox_consumers.handlers.optional_tracing import traced_routes
+from outbox_consumers.handlers.routes import Route, Routes
 from support.durable_workers import JobDatabase, finish, new_inbox
 from support.waiting import until
 
@@ -173,6 +174,20 @@ def test_a_job_s_span_is_a_child_of_its_writer_s(
     assert told(job, "outbox.consumer") == "billing"
     assert seen["process Placed", "None"].status.status_code is StatusCode.ERROR
     assert told(seen["process Moved", "None"], "outbox.outcome") == "skipped"
+
+
+def test_a_handler_of_several_types_is_traced_and_keeps_one_route(spans: InMemorySpanExporter) -> None:
+    routes = Routes()
+    shared = Route("Placed", lambda conn, events: None, batch_of=10)
+    routes.add_fallback(shared)  # as Webhooks does
+    routes.by_type[b"Moved"] = shared  # as DurableInbox does
+    traced = traced_routes(routes, "billing")
+    route = traced.find(b"Unheard")
+    assert route is not None
+    assert route is traced.find(b"Placed") is traced.find(b"Moved")
+    route.function(None, [Event("Moved"), Event("Moved")])
+    route.function(None, [Event("Placed"), Event("Moved")])
+    assert [span.name for span in spans.get_finished_spans()] == ["process Moved", "process events"]
 
 
 def test_without_a_tracer_provider_a_handler_is_called_as_it_stands(bench: Bench) -> None:
