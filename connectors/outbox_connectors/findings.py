@@ -43,6 +43,10 @@ class Finding:
     `cause` is a sentence with the relevant names and numbers. `next_step` is a command or a setting, and is
     empty if no action is needed. `source` cites the supporting documentation or measurement. `evidence` holds
     the observed values. `kind` is set only for findings about a connector's configuration.
+
+    The last two fields are for `checks.check` and are never shown. `assumes` names properties that the check
+    may have misread if their value is a `${provider:...}` reference; the finding is then left out.
+    `any_format` means that the finding and its next step are right whatever the connector's record format is.
     """
 
     code: str
@@ -52,3 +56,5 @@ class Finding:
     source: str = ""
     evidence: Mapping[str, object] = field(default_factory=dict, hash=False)
     kind: FindingKind | None = None
+    assumes: tuple[str, ...] = ()
+    any_format: bool = False

@@ -60,7 +60,7 @@ def check(
         found += [finding for rule in rules for finding in rule(view, table)]
     found = [with_kind(finding) for finding in found]
     if not ours:
-        found = [foreign_rules.adapt_remedy(finding) for finding in found]
+        found = [foreign_rules.adapt_remedy(finding, view) for finding in found]
     found = [as_difference(finding) for finding in found]
     found = [finding for finding in found if not _about_a_reference(finding, view)] + list(_references(view))
     order = (Severity.CRITICAL, Severity.WARNING, Severity.OK)
@@ -68,7 +68,7 @@ def check(
     return sorted(found, key=lambda finding: (order.index(finding.severity), kinds.index(finding.kind)))
 
 
-# Findings whose cause does not contain the full name of the property.
+# Findings that depend on a whole group of properties. Others name theirs in `Finding.assumes`.
 _OF_THE_ROUTER: Final = frozenset(
     (
         "contract-columns",
@@ -91,7 +91,7 @@ def _about_a_reference(finding: Finding, view: View) -> bool:
     Only a Connect worker can resolve such a value, so the finding may be wrong.
     """
     for key in view.references:
-        if re.search(rf"(?<![\w.]){re.escape(key)}(?![\w-]|\.\w)", finding.cause):
+        if key in finding.assumes:
             return True
         if finding.code in _OF_THE_ROUTER and key.startswith(("transforms", "predicates", "value.converter")):
             return True

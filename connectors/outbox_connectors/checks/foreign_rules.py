@@ -9,6 +9,7 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import Final
 
+from outbox_connectors.checks.liveness_rules import heartbeat_writes_table
 from outbox_connectors.connector.config_view import View
 from outbox_connectors.findings import Finding, FindingKind, Severity
 from outbox_connectors.profile import PLACEMENT
@@ -160,7 +161,6 @@ _DIFFERS: Final = frozenset(
         "value-converter",
     )
 )
-_SAFE_REMEDY: Final = "write column:header:name"  # right for every table: the task fails otherwise
 
 
 def follows_contract(view: View) -> bool:
@@ -178,14 +178,14 @@ def follows_contract(view: View) -> bool:
     )
 
 
-def adapt_remedy(finding: Finding) -> Finding:
+def adapt_remedy(finding: Finding, view: View) -> Finding:
     """Return the finding adjusted for a connector that does not use this project's record format.
 
     Its kind and severity may change, and a risky remedy is replaced with advice to investigate first.
     """
-    if finding.next_step == _SAFE_REMEDY:
+    if finding.any_format:
         return finding
-    if _only_differs(finding):
+    if _only_differs(finding, view):
         finding = replace(finding, kind=FindingKind.DIFFERS)
     if finding.code not in FOREIGN_REMEDIES:
         return finding
@@ -193,14 +193,14 @@ def adapt_remedy(finding: Finding) -> Finding:
     return replace(finding, severity=severity or finding.severity, next_step=question or finding.next_step)
 
 
-def _only_differs(finding: Finding) -> bool:
+def _only_differs(finding: Finding, view: View) -> bool:
     """Return whether the reported setting is a valid choice for a connector with a custom record format."""
     if finding.kind is FindingKind.LOSES_EVENTS:
         return False
     if finding.code == "publication-autocreate":
-        return "=filtered " in finding.cause
+        return view.get("publication.autocreate.mode") == "filtered"
     if finding.code == "heartbeat-query":
-        return "writes a table" in finding.cause
+        return heartbeat_writes_table(view)
     if finding.code == "no-predicate":
         return finding.severity is not Severity.CRITICAL  # it captures one table
     return finding.code in _DIFFERS

@@ -14,6 +14,13 @@ from outbox_connectors.profile import FIXES_COMMIT_OFFSETS
 _QUERY: Final = "heartbeat.action.query"
 _INTERVAL: Final = "heartbeat.interval.ms"
 _MESSAGE: Final = "SELECT pg_logical_emit_message(false, 'prefix', '')"
+_EMITS: Final = re.compile(r"pg_logical_emit_message\s*\(\s*(\w+)", re.IGNORECASE)
+
+
+def heartbeat_writes_table(view: View) -> bool:
+    """Return whether a heartbeat query is set that sends no logical message, so it must write a table."""
+    query = view.get(_QUERY)
+    return bool(query) and _EMITS.search(query) is None
 
 
 def _bare_heartbeat(view: View) -> Iterator[Finding]:
@@ -34,14 +41,16 @@ def _bare_heartbeat(view: View) -> Iterator[Finding]:
 def _unused_query(view: View) -> Iterator[Finding]:
     if view.get(_QUERY) and not view.heartbeats:
         cause = f"without {_INTERVAL}, {_QUERY} never runs, and no error is reported"
-        yield Finding("heartbeat-query-unused", W, cause, f"set {_INTERVAL}=10000", MEASURED)
+        yield Finding(
+            "heartbeat-query-unused", W, cause, f"set {_INTERVAL}=10000", MEASURED, assumes=(_INTERVAL,)
+        )
 
 
 def _query(view: View) -> Iterator[Finding]:
     query = view.get(_QUERY)
     if not query:
         return
-    message = re.search(r"pg_logical_emit_message\s*\(\s*(\w+)", query, re.IGNORECASE)
+    message = _EMITS.search(query)
     if message is None:
         cause = (
             f"{_QUERY} writes a table; that advances the slot only if the table is published and the "

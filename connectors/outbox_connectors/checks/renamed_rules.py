@@ -97,7 +97,7 @@ def _finding(key: str, release: str, new: str, *, present: bool) -> Finding:
     remedy = "remove it"
     if new:
         remedy = f"remove it: its replacement {new} is already set" if present else f"it is now {new}"
-    return Finding("renamed-option", severity, cause, remedy, SOURCE)
+    return Finding("renamed-option", severity, cause, remedy, SOURCE, assumes=(key,))
 
 
 RULES: Final[tuple[Callable[[View], Iterator[Finding]], ...]] = (

@@ -91,7 +91,7 @@ def _undefined_aliases(view: View) -> Iterator[Finding]:
         for alias in sorted(used - set(listed)):
             cause = f"{kind}.{alias}.* is ignored: {alias} is not listed in {kind}"
             remedy = nearest(alias, listed) if listed else f"set {kind}={alias}"
-            yield Finding("unlisted-alias", C, cause, remedy, MEASURED)
+            yield Finding("unlisted-alias", C, cause, remedy, MEASURED, assumes=(kind,))
         for alias in listed:
             if not view.get(f"{kind}.{alias}.type"):
                 cause = f"{kind} lists {alias}, which has no type"
@@ -105,7 +105,9 @@ def _unknown_keys(view: View) -> Iterator[Finding]:
             name = key.removeprefix(prefix)
             if key.startswith(prefix) and name not in ROUTER_KEYS and name not in ROUTER_RENAMED:
                 cause = f"{key} is not an option of EventRouter, so it is ignored"
-                yield Finding("unknown-router-key", C, cause, nearest(name, ROUTER_KEYS), MEASURED)
+                yield Finding(
+                    "unknown-router-key", C, cause, nearest(name, ROUTER_KEYS), MEASURED, assumes=(key,)
+                )
 
 
 def _predicate(view: View) -> Iterator[Finding]:
@@ -128,6 +130,7 @@ def _predicate(view: View) -> Iterator[Finding]:
                 cause,
                 f"set predicates={','.join((*view.names('predicates'), name))}",
                 MEASURED,
+                assumes=("predicates",),
             )
         else:
             yield from _pattern(view, alias, name)
@@ -163,7 +166,7 @@ def _placements(view: View) -> Iterator[Finding]:
                     f"placement {entry} fails the task: it must be column:header, column:envelope or "
                     "column:partition"
                 )
-                yield Finding("placement", C, cause, "write column:header:name", MEASURED)
+                yield Finding("placement", C, cause, "write column:header:name", MEASURED, any_format=True)
             elif place != "header":
                 yield from _other_place(entry, place)
             elif parts[-1] == "id":
@@ -302,11 +305,19 @@ def _value_converter(view: View) -> Iterator[Finding]:
                 f"{shown} does not write the payload's JSON unchanged",
                 f"set value.converter={_STRING}",
                 MEASURED,
+                assumes=("value.converter",),
             )
         else:
             severity = W if converter else C
             text = "may not write the payload unchanged; the right converter depends on the payload's type"
-            yield Finding("value-converter", severity, f"{shown} {text}", _ASK_TYPE, MEASURED)
+            yield Finding(
+                "value-converter",
+                severity,
+                f"{shown} {text}",
+                _ASK_TYPE,
+                MEASURED,
+                assumes=("value.converter",),
+            )
     if converter in _BINARY and not view.get("value.converter.delegate.converter.type"):
         cause = "BinaryDataConverter without a delegate fails the task at the first heartbeat or message"
         remedy = "set value.converter.delegate.converter.type=org.apache.kafka.connect.json.JsonConverter"
@@ -327,7 +338,15 @@ def _bytea(shown: str, converter: str) -> Iterator[Finding]:
         cause = f"{shown} writes a bytea payload in another format"
         remedy = "leave it if its consumers expect this format; to write the bytes unchanged use "
         remedy += "BinaryDataConverter"
-        yield Finding("value-converter", W, cause, remedy, MEASURED, kind=FindingKind.DIFFERS)
+        yield Finding(
+            "value-converter",
+            W,
+            cause,
+            remedy,
+            MEASURED,
+            kind=FindingKind.DIFFERS,
+            assumes=("value.converter",),
+        )
 
 
 def _sets_contract(view: View) -> bool:

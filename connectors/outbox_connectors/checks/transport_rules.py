@@ -23,7 +23,8 @@ def sslmode_findings(host: str, mode: str, *, prefix: str) -> Iterator[Finding]:
             "identity"
         )
         remedy = f"change it to verify-full, and set {prefix}sslrootcert"
-        yield with_kind(Finding("no-tls", Severity.WARNING, cause, remedy, "libpq documentation"))
+        source, key = "libpq documentation", f"{prefix}sslmode"
+        yield with_kind(Finding("no-tls", Severity.WARNING, cause, remedy, source, assumes=(key,)))
 
 
 def plain_http_findings(connect: Connect) -> Iterator[Finding]:

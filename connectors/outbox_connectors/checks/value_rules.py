@@ -134,7 +134,8 @@ def _expectations(view: View) -> Iterator[Finding]:
         shown = f"{wanted.key}={value}" if view.get(wanted.key) else f"{wanted.key} (absent: {value or '?'})"
         remedy = f"set {wanted.key}={wanted.good[0]}"
         if (wanted.key, value.lower()) not in renamed_rules.VALUES:
-            yield Finding(wanted.code, wanted.severity, f"{shown} {wanted.cause}", remedy, wanted.source)
+            cause = f"{shown} {wanted.cause}"
+            yield Finding(wanted.code, wanted.severity, cause, remedy, wanted.source, assumes=(wanted.key,))
 
 
 def _identity(view: View) -> Iterator[Finding]:
@@ -149,7 +150,7 @@ def _identity(view: View) -> Iterator[Finding]:
             cause = f"{key} is absent" + (
                 f", so it defaults to {default}, which other connectors may use too" * bool(default)
             )
-            yield Finding(code, severity, cause, f"set {key}", MEASURED)
+            yield Finding(code, severity, cause, f"set {key}", MEASURED, assumes=(key,))
     slot = view.get("slot.name")
     if slot and not re.fullmatch(r"[a-z0-9_]{1,63}", slot):
         cause = f"slot.name={slot} is not a slot name"
@@ -166,7 +167,9 @@ def _include_list(view: View) -> Iterator[Finding]:
     names = view.names("table.include.list")
     if not names:
         cause = "table.include.list is absent: every table of the publication is captured"
-        yield Finding("table-include-list", C, cause, "name the outbox", MEASURED)
+        yield Finding(
+            "table-include-list", C, cause, "name the outbox", MEASURED, assumes=("table.include.list",)
+        )
     for name in names:
         if "." not in name:
             cause = (
@@ -202,7 +205,10 @@ def _snapshot(view: View) -> Iterator[Finding]:
     if mode in causes:
         severity, kind, cause = causes[mode]
         remedy = "set snapshot.mode=no_data"
-        yield Finding("snapshot-mode", severity, f"snapshot.mode={mode} {cause}", remedy, MEASURED, kind=kind)
+        cause = f"snapshot.mode={mode} {cause}"
+        yield Finding(
+            "snapshot-mode", severity, cause, remedy, MEASURED, kind=kind, assumes=("snapshot.mode",)
+        )
     if mode not in ("no_data", "never") and view.number("snapshot.max.threads", 1) > 1:
         cause = "snapshot.max.threads above 1 breaks the order of the rows"
         yield Finding("snapshot-threads", W, cause, "remove it", "Debezium documentation")
@@ -228,30 +234,36 @@ def _offset_strategy(view: View) -> Iterator[Finding]:
 
 
 def _limits(view: View) -> Iterator[Finding]:
-    if (delay := view.number("slot.retry.delay.ms", 10_000)) > 2000:
+    key = "slot.retry.delay.ms"
+    if (delay := view.number(key, 10_000)) > 2000:
         cause = (
-            "slot.retry.delay.ms is above 2000 (the default is 10000): a restart waits that long if the "
+            f"{key} is above 2000 (the default is 10000): a restart waits that long if the "
             "previous connection still holds the slot"
         )
-        remedy, kind = "set slot.retry.delay.ms=2000", _slow(delay, 10_000)
-        yield Finding("slot-retry-delay", W, cause, remedy, MEASURED, kind=kind)
-    if view.number("errors.max.retries", -1) < 0:
-        cause = "errors.max.retries is unlimited: a task that always fails stays RUNNING"
-        yield Finding("unlimited-retries", W, cause, "set errors.max.retries=30", MEASURED)
-    if (interval := view.number("poll.interval.ms", 500)) > 50:
-        cause = "poll.interval.ms is above 50 (the default is 500), which delays events"
-        remedy, kind = "set poll.interval.ms=10", _slow(interval, 500)
-        yield Finding("poll-interval", W, cause, remedy, MEASURED, kind=kind)
-    if view.number("max.queue.size.in.bytes", 0) <= 0:
-        cause = "max.queue.size.in.bytes is unlimited: large payloads fill the worker's memory"
-        remedy = "set max.queue.size.in.bytes=67108864"
-        yield Finding("queue-bytes", W, cause, remedy, "Debezium documentation")
-    if view.number("max.queue.size", 8192) <= view.number("max.batch.size", 2048):
-        cause = "max.queue.size must be above max.batch.size"
-        yield Finding("queue-size", C, cause, "raise max.queue.size", MEASURED)
-    if view.number("guardrail.collections.max", 0) <= 0:
-        cause = "guardrail.collections.max is off: a wrong include list publishes more than the outbox"
-        yield Finding("guardrail", W, cause, "set guardrail.collections.max=1", MEASURED)
+        remedy, kind = f"set {key}=2000", _slow(delay, 10_000)
+        yield Finding("slot-retry-delay", W, cause, remedy, MEASURED, kind=kind, assumes=(key,))
+    key = "errors.max.retries"
+    if view.number(key, -1) < 0:
+        cause = f"{key} is unlimited: a task that always fails stays RUNNING"
+        yield Finding("unlimited-retries", W, cause, f"set {key}=30", MEASURED, assumes=(key,))
+    key = "poll.interval.ms"
+    if (interval := view.number(key, 500)) > 50:
+        cause = f"{key} is above 50 (the default is 500), which delays events"
+        remedy, kind = f"set {key}=10", _slow(interval, 500)
+        yield Finding("poll-interval", W, cause, remedy, MEASURED, kind=kind, assumes=(key,))
+    key = "max.queue.size.in.bytes"
+    if view.number(key, 0) <= 0:
+        cause = f"{key} is unlimited: large payloads fill the worker's memory"
+        remedy = f"set {key}=67108864"
+        yield Finding("queue-bytes", W, cause, remedy, "Debezium documentation", assumes=(key,))
+    queue, batch = "max.queue.size", "max.batch.size"
+    if view.number(queue, 8192) <= view.number(batch, 2048):
+        cause = f"{queue} must be above {batch}"
+        yield Finding("queue-size", C, cause, f"raise {queue}", MEASURED, assumes=(queue, batch))
+    key = "guardrail.collections.max"
+    if view.number(key, 0) <= 0:
+        cause = f"{key} is off: a wrong include list publishes more than the outbox"
+        yield Finding("guardrail", W, cause, f"set {key}=1", MEASURED, assumes=(key,))
     if view.number("status.update.interval.ms", 10_000) >= 60_000:
         cause = "status.update.interval.ms is not below PostgreSQL's wal_sender_timeout (60 s by default)"
         yield Finding("status-interval", W, cause, "set it to 10000", "Debezium documentation")
@@ -297,7 +309,7 @@ def _secrets(view: View) -> Iterator[Finding]:
         if is_literal_secret(key, value):
             cause = f"{key} holds a plaintext secret that is readable through Connect's REST API"
             remedy = "let Connect resolve it: ${env:VARIABLE} or ${file:/path:key}"
-            yield Finding("literal-secret", C, cause, remedy, MEASURED)
+            yield Finding("literal-secret", C, cause, remedy, MEASURED, assumes=(key,))
 
 
 def _tls(view: View) -> Iterator[Finding]:
@@ -337,7 +349,7 @@ def _misspelt(view: View) -> Iterator[Finding]:
         twin = next((own for own in ours if _letters(own) == _letters(key)), None)
         if twin is not None:
             cause = f"{key} is not an option, so it is ignored"
-            yield Finding("misspelt-option", W, cause, f"did you mean {twin}?", MEASURED)
+            yield Finding("misspelt-option", W, cause, f"did you mean {twin}?", MEASURED, assumes=(key,))
 
 
 def _letters(key: str) -> str:

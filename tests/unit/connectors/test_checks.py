@@ -434,3 +434,13 @@ def test_every_code_has_a_case() -> None:
         "plain-http-login",  # in tests/integration/provision/test_unprotected_logins.py
     }
     assert codes == tested
+
+
+@pytest.mark.parametrize("key", sorted(GOOD.keys() - {"topic.prefix"}))  # the predicate check needs it
+def test_a_reference_in_place_of_a_good_value_is_no_mistake(key: str) -> None:
+    found = check({**GOOD, key: "${env:VALUE}"}, debezium=V370, postgres_major=18)
+    assert {f.code for f in found} <= {"references", "untyped-alias"}
+
+
+def test_a_reference_does_not_hide_a_finding_whose_text_contains_its_name() -> None:
+    fires("slot-name", GOOD, {"slot.name": "Not-Valid", "name": "${env:NAME}"})  # "is not a slot name"
