@@ -30,7 +30,8 @@ class MappedReader(EventReader):
         super().__init__(routes, naming, counters)
         self._layout = layout
         self._id_location, self._type_location = layout.where("id"), layout.where("type")
-        if layout.locations["type"][1:] and self._type_location.endswith(" or topic"):
+        fallbacks = layout.locations["type"][1:]
+        if fallbacks and fallbacks[-1].part == "topic" and not fallbacks[-1].argument:
             self._type_location += " with a handler of that name"
         self._untyped: set[int] = set()  # id() of the records without a type in the last batch
 

@@ -25,7 +25,8 @@ from outbox_pipeline.ids.relay_names import relay_names
 from outbox_pipeline.servers import outbox_shape, slots, trust
 
 Connection = psycopg.Connection[TupleRow]
-SWITCH_TO_RELAY = "switch to relay"  # the stored reason during and after a switch
+# The reason during and after a switch. It is stored and compared later, so it must not be reworded.
+SWITCH_TO_RELAY = "switch to relay"
 TO_RELAY = "run outboxctl switch --to relay: it removes the already published rows from the outbox"
 
 
@@ -37,7 +38,10 @@ class Publisher(StrEnum):
 
 
 def slot_seen(slot: str) -> str:
-    """Return "slot NAME was seen", the stored reason for making the connector the publisher."""
+    """Return "slot NAME was seen", the stored reason for making the connector the publisher.
+
+    The watch compares the stored reason with this text, so it must not be reworded.
+    """
     return f"slot {slot} was seen"
 
 

@@ -26,7 +26,7 @@ from outbox_pipeline.errors import Failed
 from outbox_pipeline.ids import gap_table
 from outbox_pipeline.servers import postgres
 from outbox_pipeline.servers.plan import FieldChange, ObjectPlan, State, blocked
-from outbox_pipeline.servers.positions import APPLY
+from outbox_pipeline.servers.positions import never_started
 
 KIND = "connector"
 ABSENT = "absent"
@@ -185,7 +185,7 @@ def check_start(
         lambda: client.offsets(name),
         diverged=gap_table.diverged_offsets(conn, definition),
     )
-    if offsets.verdicts(positions)[0].next_step != APPLY:
+    if not never_started(offsets.state_of(positions)):
         offsets.refuse_unsafe_start("apply", positions, may_force=False)
 
 

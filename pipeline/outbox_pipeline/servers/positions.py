@@ -164,6 +164,11 @@ def judge(state: SlotAndOffset) -> tuple[Finding, ...]:
     return tuple(found) or (_resumes(state),)
 
 
+def never_started(state: SlotAndOffset) -> bool:
+    """Return whether there is no slot and no sign of an earlier one, so that `apply` may create it."""
+    return state.slot is None and state.offset is None and not state.slot_existed
+
+
 def differences(slot: SlotState, plugin: str, database: str) -> tuple[FieldChange, ...]:
     """Return the slot properties that differ from the connector's requirements.
 
@@ -208,7 +213,7 @@ def _missing(state: SlotAndOffset) -> Finding:
         PositionCode.SLOT_MISSING,
         Severity.CRITICAL,
         f"slot {state.slot_name} does not exist, {effect}",
-        RECOVER if stored or state.slot_existed else APPLY,
+        APPLY if never_started(state) else RECOVER,
     )
 
 
