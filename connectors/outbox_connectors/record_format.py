@@ -8,14 +8,16 @@ from typing import Final
 from outbox_connectors.definition import Definition, Encoding, Payload, Placement
 from outbox_connectors.record import HEADERS
 
+DEBEZIUM_POSTGRES: Final = "io.debezium.connector.postgresql.PostgresConnector"
 ROUTER: Final = "io.debezium.transforms.outbox.EventRouter"
 STRING_CONVERTER: Final = "org.apache.kafka.connect.storage.StringConverter"
 JSON_CONVERTER: Final = "org.apache.kafka.connect.json.JsonConverter"
-BINARY_CONVERTERS: Final = (
+# These write bytes unchanged, and pass any other value to a second converter, their delegate.
+DELEGATING_CONVERTERS: Final = (
     "io.debezium.converters.BinaryDataConverter",
     "io.debezium.converters.ByteArrayConverter",
-    "org.apache.kafka.connect.converters.ByteArrayConverter",
 )
+BINARY_CONVERTERS: Final = (*DELEGATING_CONVERTERS, "org.apache.kafka.connect.converters.ByteArrayConverter")
 # For each column that the router needs: the option that names it, and that option's default.
 COLUMN_OPTIONS: Final[Mapping[str, tuple[str, str]]] = {
     "id": ("table.field.event.id", "id"),

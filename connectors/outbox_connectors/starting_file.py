@@ -8,11 +8,10 @@ from importlib.resources import files
 from pathlib import Path
 
 from outbox_connectors import loading
-from outbox_connectors.definition_file.key_reference import json_schema
+from outbox_connectors.definition_file.key_reference import SCHEMA_FILE, schema_text
 from outbox_connectors.errors import DefinitionError, UsageError
 from outbox_connectors.record import MAX_AGGREGATE_TYPE, MAX_TOPIC
 
-SCHEMA_FILE = "outbox.schema.json"  # the first line of the template refers to it
 MAX_TOPIC_AROUND_TYPE = MAX_TOPIC - MAX_AGGREGATE_TYPE  # for the rest of a topic's name
 _PLAIN = re.compile(r"[A-Za-z_][A-Za-z0-9_.-]*")
 
@@ -66,7 +65,7 @@ def write_schema(folder: Path) -> Path | None:
     path = folder / SCHEMA_FILE
     if path.exists():
         return None
-    write(path, json.dumps(json_schema(), indent=2, ensure_ascii=False) + "\n")
+    write(path, schema_text())
     return path
 
 

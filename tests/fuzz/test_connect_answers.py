@@ -21,8 +21,9 @@ from fuzz.hostile_values import EDITS, Edit, edited
 from fuzz.runner import fuzz, outboxctl
 from outbox_connectors.definition import Connect, ConnectAuth
 from outbox_connectors.errors import OutboxError
+from outbox_connectors.record_format import DEBEZIUM_POSTGRES
 from outbox_pipeline.cli import connect_target
-from outbox_pipeline.connect.client import DEBEZIUM_POSTGRES, ConnectClient
+from outbox_pipeline.connect.client import ConnectClient
 from outbox_pipeline.servers import time_limits
 
 ANSWER_SECONDS = 0.3  # instead of the 3 to 100 s for which the commands wait

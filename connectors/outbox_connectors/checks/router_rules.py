@@ -15,7 +15,13 @@ from outbox_connectors.connector.config_view import View
 from outbox_connectors.connector.java_patterns import matches
 from outbox_connectors.findings import Finding, FindingKind
 from outbox_connectors.profile import PLACEMENT
-from outbox_connectors.record_format import ROUTER
+from outbox_connectors.record_format import (
+    BINARY_CONVERTERS,
+    COLUMN_OPTIONS,
+    DELEGATING_CONVERTERS,
+    ROUTER,
+    STRING_CONVERTER,
+)
 from outbox_connectors.text.nearest_word import nearest
 
 ROUTER_KEYS: Final = frozenset(
@@ -51,20 +57,8 @@ _ENUMS: Final = {
     "table.json.payload.null.behavior": ("ignore", "optional_bytes"),
     "table.json.payload.empty.array.behavior": ("ignore", "optional_string"),
 }
-_CONTRACT: Final = {
-    "table.field.event.id": ("id", "id"),
-    "table.field.event.key": ("aggregateid", "aggregate_id"),
-    "table.field.event.payload": ("payload", "payload"),
-    "route.by.field": ("aggregatetype", "aggregate_type"),
-}
-_STRING: Final = "org.apache.kafka.connect.storage.StringConverter"
 _ESCAPED: Final = re.compile(r"\\(.)")
 _PLAIN: Final = r"\1"
-_KAFKA_BYTES: Final = "org.apache.kafka.connect.converters.ByteArrayConverter"
-_BINARY: Final = (
-    "io.debezium.converters.BinaryDataConverter",
-    "io.debezium.converters.ByteArrayConverter",
-)
 
 
 def _option(view: View, alias: str, key: str) -> str:
@@ -227,7 +221,7 @@ def _routing(view: View) -> Iterator[Finding]:
             if f"(?<{group}>" not in regex:
                 cause = f"route.topic.replacement uses {group}, which route.topic.regex does not define"
                 yield Finding("route-regex", C, cause, "use ${routedByValue}", MEASURED)
-        for key, (default, column) in _CONTRACT.items():
+        for column, (key, default) in COLUMN_OPTIONS.items():
             value = _option(view, alias, key) or default
             if value != column:
                 cause = f"{key} is {value}, but this project's column is {column}"
@@ -268,7 +262,7 @@ def _before_the_router(view: View) -> Iterator[Finding]:
 
 
 _WITH_DELEGATE: Final = (
-    f"set value.converter={_BINARY[0]} and "
+    f"set value.converter={DELEGATING_CONVERTERS[0]} and "
     "value.converter.delegate.converter.type=org.apache.kafka.connect.json.JsonConverter and "
     "value.converter.delegate.converter.type.schemas.enable=false"
 )
@@ -295,15 +289,15 @@ def _value_converter(view: View) -> Iterator[Finding]:
         return  # renamed_rules reports this removed class
     if kind == "bytea" and not as_text:
         yield from _bytea(shown, converter)
-    elif converter in _BINARY and kind == "":
+    elif converter in DELEGATING_CONVERTERS and kind == "":
         pass  # the payload is binary, as far as the configuration tells
-    elif converter != _STRING:
+    elif converter != STRING_CONVERTER:
         if kind in _TEXT_TYPES and _sets_contract(view):
             yield Finding(
                 "value-converter",
                 C,
                 f"{shown} does not write the payload's JSON unchanged",
-                f"set value.converter={_STRING}",
+                f"set value.converter={STRING_CONVERTER}",
                 MEASURED,
                 assumes=("value.converter",),
             )
@@ -318,11 +312,11 @@ def _value_converter(view: View) -> Iterator[Finding]:
                 MEASURED,
                 assumes=("value.converter",),
             )
-    if converter in _BINARY and not view.get("value.converter.delegate.converter.type"):
+    if converter in DELEGATING_CONVERTERS and not view.get("value.converter.delegate.converter.type"):
         cause = "BinaryDataConverter without a delegate fails the task at the first heartbeat or message"
         remedy = "set value.converter.delegate.converter.type=org.apache.kafka.connect.json.JsonConverter"
         yield Finding("no-delegate", C, cause, remedy, MEASURED)
-    if (kind == "bytea" or converter in _BINARY) and as_text:
+    if (kind == "bytea" or converter in DELEGATING_CONVERTERS) and as_text:
         cause = f"binary.handling.mode={view.get('binary.handling.mode')} turns a bytea payload into text"
         remedy = f"set binary.handling.mode=bytes and {_WITH_DELEGATE.removeprefix('set ')}"
         yield Finding("binary-mode", C, cause, remedy, "Debezium documentation")
@@ -330,11 +324,11 @@ def _value_converter(view: View) -> Iterator[Finding]:
 
 def _bytea(shown: str, converter: str) -> Iterator[Finding]:
     """Yield a finding if the value converter would corrupt or re-encode a bytea payload."""
-    if converter == _STRING:
+    if converter == STRING_CONVERTER:
         cause = f"{shown} cannot write a bytea payload unchanged"
         kind = FindingKind.LOSES_EVENTS
         yield Finding("value-converter", C, cause, _WITH_DELEGATE, MEASURED, kind=kind)
-    elif converter not in (*_BINARY, _KAFKA_BYTES):
+    elif converter not in BINARY_CONVERTERS:
         cause = f"{shown} writes a bytea payload in another format"
         remedy = "leave it if its consumers expect this format; to write the bytes unchanged use "
         remedy += "BinaryDataConverter"

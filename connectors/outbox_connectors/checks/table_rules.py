@@ -9,6 +9,7 @@ from outbox_connectors.connector.config_view import CapturedTable, View
 from outbox_connectors.findings import Finding, Severity
 from outbox_connectors.profile import FIXES_COPY_PAGES
 from outbox_connectors.record import COLUMNS, Place
+from outbox_connectors.record_format import COLUMN_OPTIONS
 
 _SPELLINGS: Final = {"timestamptz": "timestamp with time zone", "int": "integer", "int4": "integer"}
 
@@ -95,10 +96,7 @@ def _configured_columns(view: View, table: CapturedTable) -> Iterator[Finding]:
 
 # Router options that name a column, with Debezium's defaults; those without a default count only when set.
 ROUTER_COLUMNS: Final = {
-    "table.field.event.id": "id",
-    "table.field.event.key": "aggregateid",
-    "table.field.event.payload": "payload",
-    "route.by.field": "aggregatetype",
+    **dict(COLUMN_OPTIONS.values()),
     "table.field.event.timestamp": "",
     "table.field.event.schema.version": "",
 }

@@ -12,6 +12,7 @@ from outbox_connectors.checks import renamed_rules, transport_rules
 from outbox_connectors.connector.config_view import View
 from outbox_connectors.findings import Finding, FindingKind, Severity
 from outbox_connectors.profile import Version
+from outbox_connectors.record_format import DEBEZIUM_POSTGRES, STRING_CONVERTER
 from outbox_connectors.text.masking import is_literal_secret
 from outbox_connectors.text.nearest_word import nearest
 
@@ -37,7 +38,7 @@ class Expectation:
 
 EXPECTATIONS: Final = (
     Expectation(
-        "connector-class", "connector.class", ("io.debezium.connector.postgresql.PostgresConnector",), "", C,
+        "connector-class", "connector.class", (DEBEZIUM_POSTGRES,), "", C,
         "is not Debezium's PostgreSQL connector",
     ),
     Expectation("tasks-max", "tasks.max", ("1",), "1", W, "has no effect: a slot has one reader"),
@@ -113,7 +114,7 @@ EXPECTATIONS: Final = (
         "Kafka documentation",
     ),
     Expectation(
-        "key-converter", "key.converter", ("org.apache.kafka.connect.storage.StringConverter",), "", C,
+        "key-converter", "key.converter", (STRING_CONVERTER,), "", C,
         "encodes the key differently, which changes its partition: events can be reordered if a topic "
         "holds keys in both formats",
     ),

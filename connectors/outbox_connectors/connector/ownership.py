@@ -14,10 +14,9 @@ from outbox_connectors import profile
 from outbox_connectors.connector.config_view import View
 from outbox_connectors.connector.java_patterns import matches
 from outbox_connectors.definition import Definition
-from outbox_connectors.record_format import ROUTER
+from outbox_connectors.record_format import DELEGATING_CONVERTERS, ROUTER
 from outbox_connectors.text.masking import holds_reference, shown
 
-DEBEZIUM_POSTGRES: Final = "io.debezium.connector.postgresql.PostgresConnector"
 INCLUDED: Final = "message.prefix.include.list"
 EXCLUDED: Final = "message.prefix.exclude.list"
 # These properties determine the connector's data source, the key of its offsets, and the captured messages.
@@ -35,10 +34,6 @@ IDENTIFYING: Final = (
 _BYTES_ONLY: Final = (
     "org.apache.kafka.connect.converters.ByteArrayConverter",
     "io.debezium.converters.ByteBufferConverter",
-)
-_DELEGATING: Final = (
-    "io.debezium.converters.BinaryDataConverter",
-    "io.debezium.converters.ByteArrayConverter",
 )
 
 
@@ -122,7 +117,7 @@ def _obstacles(definition: Definition, view: View, prefix: str, topic_exists: bo
         )
     converter = view.get("value.converter")
     undelegated = not view.get("value.converter.delegate.converter.type")
-    if converter in _BYTES_ONLY or (converter in _DELEGATING and undelegated):
+    if converter in _BYTES_ONLY or (converter in DELEGATING_CONVERTERS and undelegated):
         yield (
             f"value.converter of connector {name} cannot write a logical message, so sending one would fail "
             "its task"

@@ -21,6 +21,7 @@ from outbox_connectors.connector.java_patterns import matches
 from outbox_connectors.definition import Definition, Encoding, Payload, Placement
 from outbox_connectors.record_format import (
     COLUMN_OPTIONS,
+    DEBEZIUM_POSTGRES,
     DEFAULT_ROUTE,
     STRING_CONVERTER,
     encoding_of,
@@ -28,7 +29,6 @@ from outbox_connectors.record_format import (
 )
 from outbox_connectors.text.masking import shown
 
-DEBEZIUM_POSTGRES: Final = "io.debezium.connector.postgresql.PostgresConnector"
 _SIMPLE_HEADERS: Final = "org.apache.kafka.connect.storage.SimpleHeaderConverter"
 _MATCHES: Final = "org.apache.kafka.connect.transforms.predicates.TopicNameMatches"
 _EVERY_TYPE: Final = re.compile(r"\^?\((?:\?<(\w+)>)?\.[*+]\)\$?")  # one group that matches everything

@@ -12,6 +12,7 @@ from typing import Any, Final
 
 from outbox_connectors.definition_file.keys import KEYS, SECTIONS, Key
 
+SCHEMA_FILE: Final = "outbox.schema.json"  # the first line of the file that `init` writes refers to it
 _ABOUT: Final = (
     "One pipeline: an outbox table in PostgreSQL, its slot and publication, a Debezium connector and the "
     "topics. ${NAME} and ${NAME:-default} come from the environment, ${provider:path:key} is resolved by "
@@ -66,10 +67,14 @@ def _shown(key: Key) -> str:
     return f" `{key.default}` " if key.default else " none "
 
 
+def schema_text() -> str:
+    """Return the content of outbox.schema.json."""
+    return json.dumps(json_schema(), indent=2, ensure_ascii=False) + "\n"
+
+
 def write(folder: Path) -> None:
     """Write outbox.schema.json in `folder`."""
-    text = json.dumps(json_schema(), indent=2, ensure_ascii=False) + "\n"
-    folder.joinpath("outbox.schema.json").write_text(text, "utf-8")
+    folder.joinpath(SCHEMA_FILE).write_text(schema_text(), "utf-8")
 
 
 if __name__ == "__main__":

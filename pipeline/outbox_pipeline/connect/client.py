@@ -17,6 +17,7 @@ from urllib.parse import quote
 from outbox_connectors.definition import Connect
 from outbox_connectors.definition_file import kept_properties
 from outbox_connectors.profile import Version
+from outbox_connectors.record_format import DEBEZIUM_POSTGRES
 from outbox_pipeline.connect import answers
 from outbox_pipeline.connect.answers import (
     ConnectorStatus,
@@ -41,7 +42,6 @@ __all__ = [
     "TaskStatus",
 ]
 
-DEBEZIUM_POSTGRES = "io.debezium.connector.postgresql.PostgresConnector"
 DELETED_BY_ANOTHER = "was deleted by another client after it had been registered"
 OWNED_BY_ANOTHER = (
     "if this cluster's connectors are managed by a Kubernetes operator or from a repository, add the "
