@@ -59,6 +59,17 @@ def format_properties(definition: Definition) -> dict[str, str]:
     }
 
 
+def parse_placement(entry: str) -> tuple[str, str, str] | None:
+    """Parse one entry of `table.fields.additional.placement` into (column, place, name).
+
+    The name defaults to the column. Returns None unless the entry has two or three parts.
+    """
+    parts = [part.strip() for part in entry.split(":")]
+    if len(parts) not in (2, 3):
+        return None
+    return parts[0], parts[1].lower(), parts[2] if len(parts) == 3 else parts[0]
+
+
 def router_alias(config: Mapping[str, str]) -> str:
     """Return the name of the Event Router in `transforms`, or `outbox` if the configuration has none."""
     aliases = (alias.strip() for alias in config.get("transforms", "").split(","))

@@ -21,6 +21,7 @@ from outbox_connectors.record_format import (
     DELEGATING_CONVERTERS,
     ROUTER,
     STRING_CONVERTER,
+    parse_placement,
 )
 from outbox_connectors.text.nearest_word import nearest
 
@@ -153,8 +154,7 @@ def _placements(view: View) -> Iterator[Finding]:
     for alias in view.routers:
         placed = []
         for entry in view.names(f"transforms.{alias}.table.fields.additional.placement"):
-            parts = [part.strip() for part in entry.split(":")]
-            place = parts[1].lower() if len(parts) in (2, 3) else ""
+            column, place, name = parse_placement(entry) or (entry, "", "")
             if place not in ("header", "envelope", "partition"):
                 cause = (
                     f"placement {entry} fails the task: it must be column:header, column:envelope or "
@@ -163,10 +163,10 @@ def _placements(view: View) -> Iterator[Finding]:
                 yield Finding("placement", C, cause, "write column:header:name", MEASURED, any_format=True)
             elif place != "header":
                 yield from _other_place(entry, place)
-            elif parts[-1] == "id":
+            elif name == "id":
                 cause = f"placement {entry} adds a second header named id"
                 yield Finding("placement", C, cause, "remove it, the router adds one", MEASURED)
-            placed.append(f"{parts[0]}:{place}:{parts[2] if len(parts) == 3 else parts[0]}")
+            placed.append(f"{column}:{place}:{name}")
         missing = [entry for entry in PLACEMENT.split(",") if entry not in placed]
         if missing:
             names = ", ".join(entry.partition(":")[0] for entry in missing)

@@ -26,6 +26,7 @@ from outbox_connectors.record_format import (
     STRING_CONVERTER,
     encoding_of,
     headers_of,
+    parse_placement,
 )
 from outbox_connectors.text.masking import shown
 
@@ -105,10 +106,8 @@ def placements(view: View, alias: str) -> Iterator[tuple[str, str, str]]:
     For example, `type:header:eventType` copies the column `type` to a header named `eventType`. Malformed
     entries are skipped. `alias` is the router's name in `transforms`.
     """
-    for entry in view.names(f"transforms.{alias}.table.fields.additional.placement"):
-        parts = [part.strip() for part in entry.split(":")]
-        if len(parts) in (2, 3):
-            yield parts[0], parts[1].lower(), parts[2] if len(parts) == 3 else parts[0]
+    entries = view.names(f"transforms.{alias}.table.fields.additional.placement")
+    return filter(None, map(parse_placement, entries))
 
 
 def placed_in(view: View, alias: str, place: str) -> tuple[Placement, ...]:

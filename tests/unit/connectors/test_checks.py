@@ -55,6 +55,7 @@ def fires(code: str, config: dict[str, str], change: Change, debezium: Version =
 CASES: list[tuple[str, Change]] = [
     ("connector-class", {"connector.class": "io.debezium.connector.mysql.MySqlConnector"}),
     ("tasks-max", {"tasks.max": "4"}),
+    ("placement", {PLACEMENT: GOOD[PLACEMENT] + ",id:header"}),
     ("plugin-name", {"plugin.name": None}),
     ("plugin-name", {"plugin.name": "decoderbufs"}),
     ("slot-drop-on-stop", {"slot.drop.on.stop": "true"}),
