@@ -28,12 +28,11 @@ from outbox_connectors.record_format import (
     headers_of,
     parse_placement,
 )
-from outbox_connectors.text.masking import shown
+from outbox_connectors.text.masking import holds_reference, shown
 
 _SIMPLE_HEADERS: Final = "org.apache.kafka.connect.storage.SimpleHeaderConverter"
 _MATCHES: Final = "org.apache.kafka.connect.transforms.predicates.TopicNameMatches"
 _EVERY_TYPE: Final = re.compile(r"\^?\((?:\?<(\w+)>)?\.[*+]\)\$?")  # one group that matches everything
-_REFERENCE: Final = re.compile(r"\$\{[^}:]+:[^}]*\}")
 _UTF_8: Final = ("UTF-8", "UTF8")
 
 
@@ -64,7 +63,7 @@ def deviations(config: Mapping[str, str], definition: Definition) -> tuple[Devia
     found = {
         key: _deviation(view, key, "only the worker knows its value")
         for key, value in config.items()
-        if _REFERENCE.search(value) and _decides(view, key)
+        if holds_reference(value) and _decides(view, key)
     }
     for rule in _RULES:
         for key, changes in rule(view, definition):

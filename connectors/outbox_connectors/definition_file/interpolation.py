@@ -5,14 +5,15 @@ from __future__ import annotations
 import re
 from collections.abc import Mapping
 
+from outbox_connectors.text.masking import PROVIDER_REFERENCE
+
 # Escape, environment variable, reference to one of Connect's config providers, anything else.
 _PARTS = re.compile(
     r"(?P<escape>\$\$\{)"
     r"|\$\{(?P<name>[A-Za-z_][A-Za-z0-9_]*)(?::-(?P<default>[^}]*))?\}"
-    r"|(?P<provider>\$\{[A-Za-z0-9_.-]+:(?!-)[^}]*\})"
+    rf"|(?P<provider>{PROVIDER_REFERENCE.pattern})"
     r"|(?P<broken>\$\{)"
 )
-_PROVIDER = re.compile(r"\$\{[A-Za-z0-9_.-]+:(?!-)[^}]*\}")
 
 
 class MissingVariable(KeyError):
@@ -55,4 +56,4 @@ def interpolate(text: str, environ: Mapping[str, str]) -> str:
 
 def refers_to_provider(text: str) -> bool:
     """Return whether the whole value is one `${provider:...}` reference, so that it contains no secret."""
-    return _PROVIDER.fullmatch(text) is not None
+    return PROVIDER_REFERENCE.fullmatch(text) is not None

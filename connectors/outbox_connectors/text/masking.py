@@ -13,10 +13,11 @@ _SECRET = re.compile(
 )
 # Kafka treats these as passwords (SslConfigs), although they are public. They are masked, but not reported.
 _CERTIFICATES: Final = ("ssl.keystore.certificate.chain", "ssl.truststore.certificates")
-_REFERENCE = re.compile(r"\$\{[A-Za-z0-9_.-]+:(?!-)[^}]{0,1000}+\}")
+# `${provider:...}`, which a Connect worker resolves. `${NAME:-default}` is an environment variable instead.
+PROVIDER_REFERENCE: Final = re.compile(r"\$\{[A-Za-z0-9_.-]+:(?!-)[^}]{0,1000}+\}")
 # These match `://user:password@` and parameters such as `?password=`. Group 2 is the password.
 _PASSWORDS_IN_TEXT: Final = (
-    re.compile(rf"(://(?:{_REFERENCE.pattern}|[^\s:/])*+:)([^\s/]+)(?=@)"),
+    re.compile(rf"(://(?:{PROVIDER_REFERENCE.pattern}|[^\s:/])*+:)([^\s/]+)(?=@)"),
     re.compile(r"""((?:password|secret|token)=)("[^"]*"|'[^']*'|[^&;,\s]+)""", re.IGNORECASE),
 )
 
@@ -28,7 +29,7 @@ def is_secret(key: str) -> bool:
 
 def holds_reference(value: str) -> bool:
     """Return whether a value contains a `${provider:...}` reference, which only Connect's workers resolve."""
-    return _REFERENCE.search(value) is not None
+    return PROVIDER_REFERENCE.search(value) is not None
 
 
 def is_literal_secret(key: str, value: str) -> bool:
@@ -55,5 +56,5 @@ def _is_literal(value: str) -> bool:
 
     Quotes around references, and a colon between them as in `user:password`, do not count.
     """
-    rest, references = _REFERENCE.subn("", value)
+    rest, references = PROVIDER_REFERENCE.subn("", value)
     return bool(rest.strip(":\"'") if references else rest)

@@ -112,6 +112,7 @@ HARMLESS: list[Change] = [
     {"header.converter": STRING, "key.converter.schemas.enable": "true"},
     {"value.converter.converter.encoding": "utf-8"},
     {ROUTER + "predicate": None},
+    {ROUTER + "tracing.operation.name": "${NAME:-read}"},  # plain text, not a reference to a provider
     {ROUTER + "route.topic.replacement": "outbox.event.$1"},
     {ROUTER + "route.tombstone.on.empty.payload": "true", ROUTER + "table.op.invalid.behavior": "warn"},
     {ROUTER + "table.field.event.type": "anything", ROUTER + "table.json.payload.null.behavior": "ignore"},

@@ -10,6 +10,7 @@ from dataclasses import dataclass
 from typing import Any, Final
 
 from outbox_connectors.starting_file import scalar
+from outbox_connectors.text.masking import PROVIDER_REFERENCE
 from outbox_pipeline.operations.adopt.corrections import Correction
 
 Tree = dict[str, Any]
@@ -32,7 +33,7 @@ _COMMENTS: Final = {
     "connect.config": "The connector's other properties, kept as they are unless marked as unsafe.",
     "watch.ticker": "How often outboxctl watch sends a tick that advances the slot; off: it sends none.",
 }
-_VARIABLE_START: Final = re.compile(r"\$\{(?![A-Za-z0-9_.-]+:(?!-)[^}]*\})")
+_VARIABLE_START: Final = re.compile(rf"(?!{PROVIDER_REFERENCE.pattern})\$\{{")
 
 
 @dataclass(frozen=True, slots=True)
