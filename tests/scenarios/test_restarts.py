@@ -14,6 +14,8 @@ import pytest
 
 from fixtures.pipeline_under_watch import Scene
 from outbox_pipeline.connect import failed_tasks
+from outbox_pipeline.ids import gap_table
+from outbox_pipeline.ids.gaps import Gap, GapCode
 from outbox_pipeline.watch.actions.restarts import ATTEMPTS, FailedTaskRestarts
 from outbox_pipeline.watch.facts import facts_of
 from outbox_pipeline.watch.verdict import VerdictKey
@@ -38,7 +40,7 @@ def test_a_task_that_fails_once_is_restarted_by_the_watch(scene: Scene) -> None:
         assert '"event": "restart"' in notified.read_text()
 
 
-def test_a_dry_run_restarts_nothing(scene: Scene) -> None:
+def test_a_dry_run_restarts_nothing_and_makes_every_check(scene: Scene) -> None:
     with scene.load(), failing(scene) as repair:
         log = scene.file.parent / "restarts.log"
         with log.open("w") as file, watching(scene, file, "--restart-failed", "--dry-run"):
@@ -46,6 +48,11 @@ def test_a_dry_run_restarts_nothing(scene: Scene) -> None:
             repair()
             until(lambda: "would be restarted (attempt 2 of 6)" in log.read_text(), "the second attempt")
             scene.expect(VerdictKey.TASK_FAILED)
+        with offset_from_before_a_restore(scene):
+            with log.open("w") as file, watching(scene, file, "--restart-failed", "--dry-run"):
+                until(lambda: "failed task of connector" in log.read_text(), "the first attempt")
+            assert "not restarted: restart refused" in log.read_text()
+            assert "from before the server was restored" in log.read_text()
         scene.client.restart(scene.definition.connect.connector, only_failed=True)
         scene.expect(VerdictKey.HEALTHY)
 
@@ -58,7 +65,9 @@ def test_a_task_that_fails_for_ever_is_given_up_and_left_to_a_person(scene: Scen
     def restart() -> bool:
         # With this clock an attempt can be due while the task is still starting from the last one.
         until(lambda: (found := scene.client.status(name)) and found.failed, "a failure", pause_seconds=0.2)
-        return failed_tasks.restart_failed(scene.client, name, lambda database: scene.connect())
+        return failed_tasks.restart_failed(
+            scene.client, name, lambda database: scene.connect(), diverged=lambda conn: ()
+        )
 
     restarts = FailedTaskRestarts(name, restart, said.append, lambda: time.monotonic() * 40)
     with scene.load(), failing(scene) as repair:
@@ -95,6 +104,20 @@ def failing(scene: Scene) -> Iterator[Callable[[], None]]:
             yield repair
         finally:
             repair()
+
+
+@contextmanager
+def offset_from_before_a_restore(scene: Scene) -> Iterator[None]:
+    """Record in the table of gaps, while the block runs, that a restore has discarded the stored offset."""
+    offset = scene.client.offsets(scene.definition.connect.connector)
+    assert offset is not None
+    gap = Gap(GapCode.HISTORY_DIVERGED, "the server was restored", None, None, position=offset.resume_at)
+    with scene.connect() as conn:
+        gap_table.begin(conn, scene.definition, gap, gap_table.moment(conn).at)
+        try:
+            yield
+        finally:
+            gap_table.close_all(conn, scene.definition, "test")
 
 
 @contextmanager

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import re
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass
 
 import psycopg
@@ -56,6 +56,7 @@ def send_and_wait(
     definition: Definition,
     *,
     timeout_seconds: float,
+    diverged: Collection[int] = (),
     clock: Callable[[], float] = time.monotonic,
 ) -> CanaryArrival:
     """Send a canary and wait up to `timeout_seconds` for it to arrive in `definition.message_topic`.
@@ -65,14 +66,14 @@ def send_and_wait(
     autocommit connection, no transaction is left open.
 
     Raises Failed if the canary does not arrive; the error says where delivery stopped. Raises Unreachable if
-    Kafka cannot be read.
+    Kafka cannot be read. `diverged` is used only to explain a failure; see `offsets.read`.
 
     A canary could block a connector whose message topic is missing, or which also captures other
     applications' messages. In these cases, raises Refused and sends nothing.
     """
     topic = definition.message_topic
     pattern = re.compile(re.escape(topic))
-    _refuse_harmful(conn, definition)
+    _refuse_harmful(conn, definition, diverged)
     with Reader(definition.kafka) as reader:
         found = reader.follow(pattern, from_end=True)
         began = clock()
@@ -81,7 +82,7 @@ def send_and_wait(
             if any(is_message_at(position, arrived.value) for arrived in reader.read(READ_SECONDS)):
                 return CanaryArrival(clock() - began, lsn.text(position))
             found = found or reader.follow(pattern)
-    path = read_path(conn, definition, topic_exists=bool(found))
+    path = read_path(conn, definition, diverged, topic_exists=bool(found))
     problem, remedy = explain_failure(path, definition, position)
     raise Failed(
         f"no canary arrived in {topic} within {timeout_seconds:g} s: {problem}",
@@ -90,7 +91,9 @@ def send_and_wait(
     )
 
 
-def _refuse_harmful(conn: psycopg.Connection[TupleRow], definition: Definition) -> None:
+def _refuse_harmful(
+    conn: psycopg.Connection[TupleRow], definition: Definition, diverged: Collection[int]
+) -> None:
     """Raise an error if a canary cannot be sent safely.
 
     The error is Failed if the slot or the connector is known to be broken, and Refused otherwise.
@@ -98,7 +101,7 @@ def _refuse_harmful(conn: psycopg.Connection[TupleRow], definition: Definition) 
     reason = message_check.why_not(definition, definition.canary_prefix)
     if not reason:
         return
-    seen = read_path(conn, definition, topic_exists=True)
+    seen = read_path(conn, definition, diverged, topic_exists=True)
     where = f"pipeline {definition.pipeline}"
     broken = _slot_failure(seen, definition) or _connector_failure(seen, definition.connect.connector)
     if broken is not None:
@@ -119,7 +122,13 @@ def is_message_at(position: int, value: bytes | None) -> bool:
     return value is not None and any(int(found) == position for found in _LSN.findall(value))
 
 
-def read_path(conn: psycopg.Connection[TupleRow], definition: Definition, *, topic_exists: bool) -> PathState:
+def read_path(
+    conn: psycopg.Connection[TupleRow],
+    definition: Definition,
+    diverged: Collection[int],
+    *,
+    topic_exists: bool,
+) -> PathState:
     """Read the state of the slot and the connector, to diagnose a delivery failure.
 
     An error from Kafka Connect is stored in `connect_problem` instead of being raised.
@@ -145,7 +154,7 @@ def read_path(conn: psycopg.Connection[TupleRow], definition: Definition, *, top
         log_end=offsets.read_log_end(conn),
         config=config,
         offset=offset,
-        diverged=offsets.is_diverged(conn, offset, ()),
+        diverged=offsets.is_diverged(conn, offset, diverged),
     )
 
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from typing import Any
 
 import psycopg
@@ -17,12 +17,14 @@ def restart_failed(
     name: str,
     database: Callable[[str], psycopg.Connection[Any]],
     *,
+    diverged: Callable[[psycopg.Connection[Any]], Collection[int]],
     dry_run: bool = False,
 ) -> bool:
     """Restart the connector's failed tasks and return whether there was anything to restart.
 
     Does not wait for the tasks to start. `database` is a function that opens a connection, given a database
-    name. With `dry_run`, all checks run but nothing is restarted.
+    name. `diverged` reads the offsets known to point into WAL that a restore or failover discarded. With
+    `dry_run`, all checks run but nothing is restarted.
 
     Raises Refused if the restart would fail or lose rows, or if PostgreSQL is unreachable. Raises Unreachable
     if Connect does not respond.
@@ -34,7 +36,7 @@ def restart_failed(
     try:
         restart_guard.protect(client, name, "restart", database)
         with database(config.get("database.dbname", "")) as conn:
-            positions = offsets.read(conn, config, lambda: client.offsets(name))
+            positions = offsets.read(conn, config, lambda: client.offsets(name), diverged=diverged(conn))
     except Unreachable as error:
         raise Refused(
             f"restart of connector {name} refused, slot and offset cannot be compared: {error}"

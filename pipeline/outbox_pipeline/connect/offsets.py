@@ -90,7 +90,7 @@ def read(
     config: Mapping[str, str],
     stored: Callable[[], SourceOffset | None],
     *,
-    diverged: Collection[int] = (),
+    diverged: Collection[int],
 ) -> Positions:
     """Read the slot, the stored offset and the end of the WAL, in that order.
 
@@ -99,7 +99,8 @@ def read(
     lowest position first keeps normal progress from looking like a fault.
 
     `stored` is a function that fetches the offset from Connect. `diverged` lists offsets known to point into
-    WAL that a restore or failover discarded. Runs three queries and takes no locks.
+    WAL that a restore or failover discarded (see `gap_table.diverged_offsets`). Runs three queries and takes
+    no locks.
     """
     name = config.get("slot.name", "debezium")
     slot = slots.read(conn, name)

@@ -14,6 +14,7 @@ from outbox_pipeline.connect import canary
 from outbox_pipeline.connect.answers import SourceOffset
 from outbox_pipeline.connect.client import ConnectClient
 from outbox_pipeline.errors import Refused
+from outbox_pipeline.ids import gap_table
 from outbox_pipeline.provision import delivery_check
 from outbox_pipeline.provision.debezium_connector import HALTED
 from outbox_pipeline.servers import lsn, slots, time_limits
@@ -97,5 +98,8 @@ def wait_for_canary(
         say(f"connector {definition.connect.connector} runs; it is not set up for canaries, so none was sent")
         return
     for shard in definition.shards:
-        travelled = canary.send_and_wait(conn, shard, timeout_seconds=time_limits.CANARY_AFTER_START)
+        diverged = gap_table.diverged_offsets(conn, shard)
+        travelled = canary.send_and_wait(
+            conn, shard, timeout_seconds=time_limits.CANARY_AFTER_START, diverged=diverged
+        )
         say(f"connector {shard.connect.connector} works: a canary took {travelled.seconds * 1000:.0f} ms")

@@ -292,7 +292,10 @@ def _drain(
     if status is None or not registration.is_working(status):
         debezium_connector.register(client, shard, server_major(conn))
     client.resume(name)  # the status may not show yet that an interrupted run has stopped it
-    last = canary.send_and_wait(conn, shard, timeout_seconds=time_limits.CANARY_AFTER_START)
+    diverged = gap_table.diverged_offsets(conn, shard)
+    last = canary.send_and_wait(
+        conn, shard, timeout_seconds=time_limits.CANARY_AFTER_START, diverged=diverged
+    )
     client.stop(name)  # a task stores its offset when it stops; a running one by default only once a minute
     _await_offset(client, name, lsn.parse(last.lsn))
     say(f"connector {name} has delivered all its rows")

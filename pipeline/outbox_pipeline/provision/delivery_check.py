@@ -18,6 +18,7 @@ from outbox_connectors.definition import Definition
 from outbox_pipeline.connect import canary
 from outbox_pipeline.connect.client import ConnectClient, ConnectorStatus
 from outbox_pipeline.errors import Failed
+from outbox_pipeline.ids import gap_table
 from outbox_pipeline.provision import debezium_connector
 from outbox_pipeline.servers import slots, time_limits
 from outbox_pipeline.servers.postgres import server_major
@@ -91,7 +92,10 @@ def _canary_seconds(
     conn: psycopg.Connection[TupleRow], client: ConnectClient, shard: Definition, wanted: Mapping[str, str]
 ) -> float:
     try:
-        return canary.send_and_wait(conn, shard, timeout_seconds=time_limits.CANARY_AFTER_APPLY).seconds
+        diverged = gap_table.diverged_offsets(conn, shard)
+        return canary.send_and_wait(
+            conn, shard, timeout_seconds=time_limits.CANARY_AFTER_APPLY, diverged=diverged
+        ).seconds
     finally:  # if the connector was deleted, report that rather than the missing canary
         debezium_connector.refuse_undone(client, shard.connect.connector, wanted)
 

@@ -23,7 +23,7 @@ from outbox_pipeline.connect import failed_tasks
 from outbox_pipeline.connect.client import ConnectClient
 from outbox_pipeline.connect.message_check import MessageCheck
 from outbox_pipeline.errors import OutboxError, Refused, Unreachable
-from outbox_pipeline.ids import publisher
+from outbox_pipeline.ids import gap_table, publisher
 from outbox_pipeline.ids.publisher import Publisher
 from outbox_pipeline.servers import postgres
 from outbox_pipeline.watch import pacing, publishing, served_status
@@ -157,14 +157,20 @@ class _WatchedShard:
 
     def _restart(self) -> bool:
         def database(name: str) -> psycopg.Connection[TupleRow]:
-            return postgres.connect(
+            conn = postgres.connect(
                 self._definition.postgres.admin, application_name=APPLICATION_NAME, dbname=name
             )
+            postgres.administer(conn)
+            return conn
 
         connect = self._definition.connect
         with ConnectClient(connect) as client:
             return failed_tasks.restart_failed(
-                client, connect.connector, database, dry_run=self._options.restart_dry_run
+                client,
+                connect.connector,
+                database,
+                diverged=partial(gap_table.diverged_offsets, definition=self._definition),
+                dry_run=self._options.restart_dry_run,
             )
 
     def save(self) -> None:

@@ -193,7 +193,9 @@ def _registered(ward: Ward, case: str, number: int) -> Seen:
     if case == SOUND or CASES[case].slot:
         ward.create_slot(name)
     plan = registration.prepare(ward.client, name, config, postgres_major=ward.major)
-    verdicts = {v.code for v in offsets.verdicts(offsets.read(ward.pipeline.conn, config, lambda: None))}
+    verdicts = {
+        v.code for v in offsets.verdicts(offsets.read(ward.pipeline.conn, config, lambda: None, diverged=()))
+    }
     ward.client.put_config(name, config)
     findings = {finding.code for finding in plan.findings}
     return Seen(config, len(plan.errors), ConnectorStatus(name, "", "", ()), findings, verdicts, set())

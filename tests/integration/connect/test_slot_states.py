@@ -29,9 +29,9 @@ def test_what_a_slot_holds_is_counted_and_not_consumed(site: Site) -> None:
             "database.dbname": site.database.name,
         }
         write(conn, 3)
-        middle = offsets.read(conn, config, lambda: None).log_end
+        middle = offsets.read(conn, config, lambda: None, diverged=()).log_end
         write(conn, 2)
-        positions = offsets.read(conn, config, lambda: None)
+        positions = offsets.read(conn, config, lambda: None, diverged=())
         assert [verdict.code for verdict in offsets.verdicts(positions)] == ["resumes"]
         assert positions.confirmed is not None
         for _ in range(2):
@@ -44,7 +44,7 @@ def test_what_a_slot_holds_is_counted_and_not_consumed(site: Site) -> None:
         assert offsets.effect(held, positions.log_end + 1, positions.confirmed, None) == offsets.ResumeEffect(
             5, 0
         )
-        assert offsets.read(conn, config, lambda: None).confirmed == positions.confirmed
+        assert offsets.read(conn, config, lambda: None, diverged=()).confirmed == positions.confirmed
 
 
 def test_a_writer_is_found_whatever_the_major(site: Site) -> None:

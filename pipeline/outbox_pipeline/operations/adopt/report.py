@@ -15,7 +15,7 @@ from outbox_pipeline import provision
 from outbox_pipeline.connect import offsets
 from outbox_pipeline.connect.client import ConnectClient
 from outbox_pipeline.errors import Refused
-from outbox_pipeline.ids import record_sample
+from outbox_pipeline.ids import gap_table, record_sample
 from outbox_pipeline.operations.adopt import corrections
 from outbox_pipeline.operations.adopt.description import Description
 from outbox_pipeline.operations.adopt.survey import Survey
@@ -59,7 +59,10 @@ def build(
     The report lists the same changes as `outboxctl plan`.
     """
     definition, connector = description.definition, survey.connector
-    positions = offsets.read(conn, connector.config, lambda: client.offsets(connector.name))
+    diverged = gap_table.diverged_offsets(conn, definition)
+    positions = offsets.read(
+        conn, connector.config, lambda: client.offsets(connector.name), diverged=diverged
+    )
     left = corrections.findings(survey, corrections.corrected(connector.config, description.corrections))
     lossy = [one for one in left if one.kind is FindingKind.LOSES_EVENTS and one.code != "no-row-trigger"]
     lossy += checks.releases(debezium=survey.debezium, postgres_major=survey.postgres_major)
