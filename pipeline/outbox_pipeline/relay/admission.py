@@ -14,7 +14,7 @@ import time
 from collections.abc import Mapping
 from datetime import UTC, datetime
 from threading import Event
-from typing import Any, Final
+from typing import Final
 
 import psycopg
 from confluent_kafka import Consumer, KafkaError, KafkaException, TopicCollection, TopicPartition
@@ -28,7 +28,7 @@ from outbox_pipeline.connect import wire_guard
 from outbox_pipeline.errors import AccessDenied, Failed, Refused, Unreachable
 from outbox_pipeline.ids import publisher
 from outbox_pipeline.provision import tables
-from outbox_pipeline.relay import relay_objects
+from outbox_pipeline.relay import progress, relay_objects
 from outbox_pipeline.relay.names import RelayNames, relay_names
 from outbox_pipeline.relay.settings import Mode, RelaySettings, progress_config
 from outbox_pipeline.relay.wakeup import Waiter
@@ -42,7 +42,6 @@ Connection = psycopg.Connection[TupleRow]
 SWITCH_POLL_SECONDS: Final = 0.2  # between two attempts to register while a switch locks out the workers
 START_TIMEOUT_SECONDS: Final = 30.0  # Kafka timeout at relay startup
 SESSION_TIMEOUT_SECONDS: Final = 5.0  # Kafka timeout on reconnect, kept short so a worker can stop promptly
-LAST_OFFSETS: Final = 40  # offsets to read at the end of a progress partition: some batches and their markers
 _SET_UP: Final = "run outboxctl relay --init"
 
 
@@ -165,19 +164,28 @@ def shards_ahead(conn: Connection, names: RelayNames, published: Mapping[int, in
 def last_published(
     definition: Definition, names: RelayNames, shards: int, *, timeout_seconds: float = START_TIMEOUT_SECONDS
 ) -> dict[int, int]:
-    """Read each shard's last batch number from the progress topic in Kafka. Raises Unreachable."""
+    """Read each shard's last batch number from the progress topic in Kafka. Raises Unreachable.
+
+    Reads the ends of all partitions together, and starts further back where it finds only aborted batches. A
+    shard without a committed batch is left out.
+    """
     servers = f"Kafka at {definition.kafka.client.get('bootstrap.servers', '')}"
-    settings = {**progress_config(definition, names), "enable.partition.eof": True}
-    consumer = new_client(Consumer, settings)
+    consumer = new_client(Consumer, progress_config(definition, names))
     try:
-        tails = []
+        searches = {}
         for shard in range(shards):
             part = TopicPartition(names.progress_topic, shard)
             low, end = consumer.get_watermark_offsets(part, timeout=timeout_seconds)
-            if low < end:
-                tails.append(TopicPartition(names.progress_topic, shard, max(low, end - LAST_OFFSETS)))
-        consumer.assign(tails)
-        return _last_numbers(consumer, len(tails), servers, timeout_seconds)
+            searches[shard] = progress.search_starts(low, end)
+        found: dict[int, int] = {}
+        while tails := [
+            TopicPartition(names.progress_topic, shard, begin)
+            for shard, starts in searches.items()
+            if shard not in found and (begin := next(starts, None)) is not None
+        ]:
+            consumer.assign(tails)
+            found |= _last_numbers(consumer, len(tails), servers, timeout_seconds)
+        return found
     except KafkaException as error:
         raise unreachable(servers, [error.args[0]]) from error
     finally:
@@ -196,14 +204,11 @@ def _last_numbers(
         for message in consumer.consume(500, 0.2):
             error, shard = message.error(), message.partition()
             if error is None and shard is not None:
-                found[shard] = _number(message.value(), found.get(shard, 0))
+                if (number := progress.parse_number(message.value())) is not None:
+                    found[shard] = number
             elif error is not None and error.code() == KafkaError._PARTITION_EOF:
                 ended.add(shard)
     return found
-
-
-def _number(value: Any, before: int) -> int:
-    return int(value) if value and value.isdigit() and len(value) < 20 else before
 
 
 def _check_table(conn: Connection, definition: Definition) -> None:

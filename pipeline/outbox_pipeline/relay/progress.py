@@ -11,7 +11,7 @@ additional request and, unlike a group's offset, does not expire.
 from __future__ import annotations
 
 import time
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from threading import Event
 from typing import Any, Final
 
@@ -97,23 +97,31 @@ def _newest(consumer: Consumer, part: TopicPartition, abandoned: Event) -> int |
     if ends is None:
         raise KafkaException(KafkaError(KafkaError._TIMED_OUT))
     low, end = ends
-    span = FIRST_SPAN
-    while low < end:
-        begin = max(low, end - span)
+    for begin in search_starts(low, end):
         number = _last_between(consumer, part, begin, end, abandoned)
-        if number is not None or begin == low:
+        if number is not None:
             return number
-        span *= 10
     return None
 
 
-def _number(value: Any, before: int | None) -> int | None:
+def search_starts(low: int, end: int) -> Iterator[int]:
+    """Yield the offsets from which to search a partition for its last batch number, each further back.
+
+    `low` and `end` are the partition's watermarks. The last offset is `low`; an empty partition yields none.
+    """
+    begin, span = end, FIRST_SPAN
+    while begin > low:
+        begin = max(low, end - span)
+        yield begin
+        span *= 10
+
+
+def parse_number(value: Any) -> int | None:
     """Parse the value of a Kafka record from the progress topic as a batch number.
 
-    A value that is not a valid number was not written by the relay. It is ignored, and the previous batch
-    number, `before`, is returned.
+    A value that is not a valid number was not written by the relay. The result is None then.
     """
-    return int(value) if value and value.isdigit() and len(value) < 20 else before
+    return int(value) if value and value.isdigit() and len(value) < 20 else None
 
 
 def _last_between(
@@ -125,7 +133,8 @@ def _last_between(
         for message in consumer.consume(500, CALL_SECONDS / 2):
             reason, offset = message.error(), message.offset()
             if reason is None:
-                number = _number(message.value(), number)
+                if (parsed := parse_number(message.value())) is not None:
+                    number = parsed
                 if offset is not None and offset >= end - 2:  # only the marker of its transaction follows
                     return number
             elif reason.code() == KafkaError._PARTITION_EOF:
