@@ -10,6 +10,7 @@ import click
 from outbox_connectors.errors import ExitCode, Unreachable
 from outbox_pipeline.cli import Invocation, output, pass_invocation
 from outbox_pipeline.cli.finite_range import FiniteRange
+from outbox_pipeline.watch.estimates import pins
 from outbox_pipeline.watch.estimates.forecast import forecasts
 from outbox_pipeline.watch.one_shot import FIRST_SECONDS
 from outbox_pipeline.watch.output import document
@@ -48,9 +49,7 @@ def slots(invocation: Invocation, interval: float) -> int:
     points = (*past.points, point_of(sample))
     rows = []
     for slot in postgres.slots:
-        ends = forecasts(past.buckets, points, sample, slot)
-        nearest = min(ends, key=lambda end: (end.earliest is None, end.earliest or 0.0)) if ends else None
-        rows.append((slot, nearest))
+        rows.append((slot, pins.nearest(forecasts(past.buckets, points, sample, slot))))
     ours = {shard.postgres.slot for shard in definition.shards}
     rows.sort(key=lambda row: (row[0].name not in ours, row[0].name))
     found = [

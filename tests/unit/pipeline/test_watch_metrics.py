@@ -21,11 +21,11 @@ from outbox_pipeline.relay.health import MonitoredRelay
 from outbox_pipeline.watch.assess import Assessment, verdict_of
 from outbox_pipeline.watch.facts import facts_of
 from outbox_pipeline.watch.long_running import WatchCounts
-from outbox_pipeline.watch.output import alerting
+from outbox_pipeline.watch.output import alerting, stages
 from outbox_pipeline.watch.output.metrics import exposition
 from outbox_pipeline.watch.sources.sample import Sample
 from outbox_pipeline.watch.thresholds import Thresholds
-from outbox_pipeline.watch.verdict import Unseen, VerdictKey
+from outbox_pipeline.watch.verdict import End, SecondsLeft, Unseen, VerdictKey
 from support.watch_samples import (
     HEALTHY,
     MIB,
@@ -207,3 +207,14 @@ def test_promtool_agrees_with_the_metrics() -> None:
         check=False,
     )
     assert done.returncode == 0, done.stdout + done.stderr
+
+
+def test_the_nearest_of_several_forecasts_is_shown() -> None:
+    answer = seen()
+    wal_limit = SecondsLeft(End.INVALIDATION, 90_000.0, 90_000.0, 60.0)
+    idle_timeout = SecondsLeft(End.INVALIDATION, 600.0, 600.0, 60.0)
+    both = replace(answer.facts, left=None, reserve=(wal_limit, idle_timeout))
+    alone = replace(both, reserve=(idle_timeout,))
+    assert series(replace(answer, facts=both)) == series(replace(answer, facts=alone))
+    assert "would last" in "".join(stages.lines(both))
+    assert stages.lines(both) == stages.lines(alone)

@@ -17,6 +17,7 @@ from prometheus_client.exposition import generate_latest
 from prometheus_client.registry import Collector, CollectorRegistry
 
 from outbox_pipeline.watch.assess import Assessment
+from outbox_pipeline.watch.estimates.pins import nearest
 from outbox_pipeline.watch.facts import Facts
 from outbox_pipeline.watch.long_running import WatchCounts
 from outbox_pipeline.watch.output import relay_metrics
@@ -187,12 +188,12 @@ def _time_left(facts: Facts) -> Iterator[Metric]:
         labels=("pipeline", "end", "bound"),
     )
     pipeline = facts.names.pipeline
-    by_end = {found.end: found for found in reversed(facts.reserve)}
+    by_end = {end: nearest([found for found in facts.reserve if found.end is end]) for end in End}
     for bound in BOUNDS:
         value = getattr(facts.left, bound) if facts.left else None
         left.add_metric([pipeline, bound], math.inf if value is None else value)
         for end in End:
-            value = getattr(by_end[end], bound) if end in by_end else None
+            value = getattr(by_end[end], bound) if by_end[end] else None
             reserve.add_metric([pipeline, end.value, bound], math.inf if value is None else value)
     yield left
     yield reserve

@@ -11,6 +11,7 @@ from outbox_connectors.findings import Severity
 from outbox_connectors.text.escaping import escaped
 from outbox_pipeline.servers import lsn
 from outbox_pipeline.watch.assess import Assessment
+from outbox_pipeline.watch.estimates.pins import nearest
 from outbox_pipeline.watch.facts import Facts, GroupFacts
 from outbox_pipeline.watch.output.headlines import STAGE_KINDS
 from outbox_pipeline.watch.output.text_width import padded, shortened, wrapped
@@ -222,8 +223,8 @@ def _slot(facts: Facts) -> Stage:
     if facts.left is not None and facts.left.expected is not None:
         what = "lost" if facts.left.end.value == "invalidation" else "disk full"
         parts.append(f"{what} in {span(facts.left.earliest, facts.left.expected)}")
-    elif facts.reserve and (nearest := facts.reserve[0]).expected is not None:
-        parts.append(f"would last {span(nearest.earliest, nearest.expected)}")
+    elif (reserve := nearest(facts.reserve)) is not None and reserve.expected is not None:
+        parts.append(f"would last {span(reserve.earliest, reserve.expected)}")
     return Stage(1, "slot", slot.name, state, ", ".join(parts), _slot_severity(facts, slot))
 
 
