@@ -5,7 +5,6 @@ from __future__ import annotations
 import click
 
 from outbox_connectors.errors import ExitCode
-from outbox_pipeline import sql as statements
 from outbox_pipeline.cli import Invocation, output, pass_invocation
 from outbox_pipeline.operations import prune
 from outbox_pipeline.servers import postgres
@@ -26,7 +25,7 @@ def prune_(invocation: Invocation, dry_run: bool) -> int:
     """
     definition = invocation.definition()
     with postgres.as_admin(definition, "outboxctl prune") as conn:
-        (now,) = conn.execute(statements.get("prune_read_clock")).fetchone() or (None,)
+        now = prune.read_clock(conn)
         done = prune.prune(conn, definition, now, dry_run=dry_run, say=output.progress)
     if invocation.json:
         output.json_document({**done.document(), "dry_run": dry_run})

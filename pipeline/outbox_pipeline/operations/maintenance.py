@@ -68,8 +68,7 @@ def _refused(conn: psycopg.Connection[TupleRow], definition: Definition, problem
 
 
 def _maintain(conn: psycopg.Connection[TupleRow], definition: Definition, say: Say) -> MaintenanceResult:
-    (now,) = conn.execute(statements.get("prune_read_clock")).fetchone() or (None,)
-    assert now is not None
+    now = prune.read_clock(conn)
     created = create_partitions(conn, definition, now)
     done = prune.prune(conn, definition, now, say=say)
     return MaintenanceResult(created, tuple(done.partitions), done.rows)
@@ -82,7 +81,7 @@ def create_partitions(
 
     Runs in one transaction and changes only partitions. Adding a partition briefly locks the table
     (PostgreSQL docs: ACCESS EXCLUSIVE on the default partition). Raises Refused if the table differs from the
-    definition.
+    definition. `now` must be in UTC, because partitions are UTC days.
     """
     outbox = definition.outbox
     if outbox.partition is not Partitioning.DAILY:

@@ -12,7 +12,7 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
-from datetime import datetime
+from datetime import UTC, datetime
 from typing import Any
 
 import psycopg
@@ -73,6 +73,18 @@ class PruneResult:
         }
 
 
+def read_clock(conn: Connection) -> datetime:
+    """Read the database's clock, and return its time in UTC.
+
+    The session's time zone must not be used for calculations: partitions are UTC days, and subtracting a
+    duration from a local time is off by an hour when daylight saving time begins or ends in between.
+    """
+    row = conn.execute(statements.get("prune_read_clock")).fetchone()
+    assert row is not None  # a SELECT without FROM
+    now: datetime = row[0]
+    return now.astimezone(UTC)
+
+
 def prune(
     conn: Connection,
     definition: Definition,
@@ -85,7 +97,7 @@ def prune(
 
     An outbox row counts as delivered if the slot has confirmed a later position and the row's id is in a
     topic. The relay's history table needs no such check, because it contains only published rows. `now` must
-    come from the database's clock, and `conn` must be in autocommit mode. Each batch commits separately, so
+    come from `read_clock`, and `conn` must be in autocommit mode. Each batch commits separately, so
     the next run resumes interrupted work. Concurrent runs are safe.
 
     Reads the table once. If there are old rows, also reads the topics starting at the oldest event, and waits

@@ -55,6 +55,9 @@ def test_a_whole_turn_says_what_it_did(postgres: Stack, new_site: NewSite) -> No
         yesterday = datetime.now(UTC).date() - timedelta(days=1)
         for statement in tables.ddl(site.definition.outbox, yesterday):
             conn.execute(statement)
+        on_another_day = "Etc/GMT-14" if datetime.now(UTC).hour >= 11 else "Etc/GMT+12"
+        set_zone = sql.SQL("ALTER DATABASE {} SET TimeZone = {}")
+        conn.execute(set_zone.format(sql.Identifier(conn.info.dbname), on_another_day))
     done = maintenance.maintain(site.definition, lambda line: None)
     assert len(done.created) == 1
     assert str(done) == f"partition {done.created[0]} created"
