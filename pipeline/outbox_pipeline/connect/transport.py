@@ -264,7 +264,7 @@ def _temporary_problem(answer: HttpAnswer) -> str:
 
 
 def _remedy_of(answer: HttpAnswer) -> str:
-    if answer.status == 500:
+    if answer.message.startswith(_FORWARD):
         return "check that the workers can reach each other at their rest.advertised.host.name and port"
     return "try again when the workers have finished rebalancing or starting"
 

@@ -166,6 +166,13 @@ def test_a_worker_that_cannot_reach_its_leader_says_so(serve: Serve) -> None:
     assert "rest.advertised.host.name" in error.remedy
 
 
+def test_a_worker_that_expects_a_rebalance_needs_only_time(serve: Serve) -> None:
+    message = "Request cannot be completed because a rebalance is expected"
+    error = failure(serve((500, "application/json", json.dumps({"error_code": 500, "message": message}))).url)
+    assert "still rebalancing" in error.problem
+    assert error.remedy.startswith("try again")
+
+
 @pytest.mark.parametrize("status", [200, 404, 502])
 def test_a_page_is_not_kafka_connect(serve: Serve, status: int) -> None:
     error = failure(serve((status, "text/html; charset=utf-8", "<html>\nnginx</html>")).url + "/prefix")
