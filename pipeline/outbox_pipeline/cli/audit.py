@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from contextlib import ExitStack
+from datetime import datetime
 from typing import Any
 
 import click
@@ -15,6 +16,7 @@ from outbox_pipeline.cli import Invocation, output, pass_invocation
 from outbox_pipeline.cli.audited_consumer import AuditedConsumer, audited_consumer
 from outbox_pipeline.cli.finite_range import FiniteRange
 from outbox_pipeline.cli.moments import moment
+from outbox_pipeline.ids.gaps import Gap
 from outbox_pipeline.operations import audit
 from outbox_pipeline.operations.confirm_audit import audit_confirms
 from outbox_pipeline.servers import postgres, trust
@@ -164,14 +166,17 @@ def meanwhile(report: audit.AuditReport) -> str:
 def still_open(report: audit.AuditReport) -> None:
     """Warn about each gap (a period of possibly skipped events) that is still open after the audit."""
     for gap in report.gaps:
-        if not report.missing and gap.ended_at is not None:
-            output.warning(
-                f"{gap}; not marked as checked: --since is later than the start of this period, "
-                "or a transaction from this period is still open"
-            )
-        elif not report.missing:
-            output.warning(
-                f"{gap}; not marked as checked: the cause may not be fixed yet (see outboxctl status)"
-            )
-        else:
-            output.warning(str(gap))
+        reason = "" if report.missing else f"; not marked as checked: {_why_open(gap, report.since)}"
+        output.warning(f"{gap}{reason}")
+
+
+def _why_open(gap: Gap, since: datetime | None) -> str:
+    """Explain why an audit that found no missing event has left a gap open."""
+    if gap.ended_at is None:
+        return "the cause may not be fixed yet (see outboxctl status)"
+    if since is not None and gap.may_affect_events_before(since):
+        return "events older than --since may be affected; run outboxctl audit without --since"
+    return (
+        "the period or one of its transactions was still open when the audit began (run outboxctl audit "
+        "again), or this role may not update the table of gaps"
+    )

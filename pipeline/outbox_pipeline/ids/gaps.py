@@ -39,6 +39,8 @@ class GapCode(StrEnum):
 
 # These gaps skip only rows that were written in the interval; the others can skip older rows as well.
 IN_THE_INTERVAL = frozenset({GapCode.PUBLICATION_MISSING, GapCode.TABLE_NOT_PUBLISHED})
+# An audit with --since can close only these gaps. gap_close.sql lists the same codes.
+_CLOSED_WITH_SINCE = IN_THE_INTERVAL | {GapCode.PUBLICATION_REMADE}
 # Whether any row was written in the interval of these gaps can only be found out by comparing ids.
 _UNPROVEN = frozenset({GapCode.PUBLICATION_REMADE, GapCode.SLOT_CREATED})
 
@@ -72,6 +74,11 @@ class Gap:
     def empty(self) -> bool:
         """Whether no row was written in the gap."""
         return self.events == 0
+
+    def may_affect_events_before(self, since: datetime) -> bool:
+        """Return whether events older than `since` may have been skipped in this gap."""
+        began_later = self.began_after is not None and self.began_after >= since.timestamp()
+        return not (began_later and self.code in _CLOSED_WITH_SINCE)
 
     def __str__(self) -> str:
         rows = "rows" if self.events is None else f"up to {self.events:,} rows"

@@ -100,7 +100,7 @@ def audit(
     report.id_kind, report.texts = shape.id_kind, _texts(conn, shape, report)
     if not report.missing:
         close_gaps(conn, definition, began, by, since=since)
-    report.gaps = gap_table.open_gaps(conn, definition)
+    report.since, report.gaps = since, gap_table.open_gaps(conn, definition)
     return report
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
+from datetime import datetime
 from typing import Any, Final
 
 from outbox_connectors.errors import ExitCode
@@ -31,6 +32,7 @@ class AuditReport:
     unapplied_ids: list[bytes] = field(default_factory=list)
     unexpected_ids: list[bytes] = field(default_factory=list)
     gaps: tuple[Gap, ...] = ()  # gaps that are still open after the audit
+    since: datetime | None = None  # older events were not audited
     other_topics: tuple[str, ...] = ()  # topics that match kafka.topic, but were not audited
     limits: str = ""  # a caveat about the counts, if the destination could not be read
     id_kind: IdKind = IdKind.UUID

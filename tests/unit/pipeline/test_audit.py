@@ -3,10 +3,15 @@
 from __future__ import annotations
 
 import random
+from datetime import UTC, datetime
 from pathlib import Path
 
+import pytest
+
 from outbox_connectors.errors import ExitCode
+from outbox_pipeline.cli.audit import still_open
 from outbox_pipeline.ids.comparison import ComparedIds, compare, missing_ids
+from outbox_pipeline.ids.gaps import Gap, GapCode
 from outbox_pipeline.ids.spool import Spool, temporary_spool
 from outbox_pipeline.operations.audit_report import MAX_LISTED, AuditReport
 
@@ -83,3 +88,25 @@ def test_a_bucket_that_is_partly_on_disk_keeps_its_order() -> None:
         for at in range(0, len(some), 1000):
             spool.add(some[at : at + 1000])
         assert next(spool.buckets()) == some
+
+
+@pytest.mark.parametrize(
+    ("code", "began_after", "since", "reason"),
+    [
+        (GapCode.SLOT_LOST, 200.0, 100.0, "without --since"),
+        (GapCode.PUBLICATION_MISSING, 200.0, 250.0, "without --since"),
+        (GapCode.PUBLICATION_MISSING, None, 100.0, "without --since"),
+        (GapCode.PUBLICATION_MISSING, 200.0, 100.0, "was still open"),
+        (GapCode.SLOT_LOST, 200.0, None, "was still open"),
+    ],
+)
+def test_the_warning_says_why_a_gap_stays_open(
+    capsys: pytest.CaptureFixture[str],
+    code: GapCode,
+    began_after: float | None,
+    since: float | None,
+    reason: str,
+) -> None:
+    gap = Gap(code, "something happened", began_after, 300.0)
+    still_open(AuditReport(gaps=(gap,), since=None if since is None else datetime.fromtimestamp(since, UTC)))
+    assert reason in capsys.readouterr().err
