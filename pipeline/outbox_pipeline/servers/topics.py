@@ -193,11 +193,21 @@ def _shows(
     configs: Mapping[str, Mapping[str, ConfigEntry]], changes: Mapping[str, Mapping[str, str | None]]
 ) -> bool:
     return all(
-        name in configs and configs[name][key].value == value
+        name in configs and _has(configs[name].get(key), value)
         for name, properties in changes.items()
         for key, value in properties.items()
-        if value is not None
     )
+
+
+def _has(entry: ConfigEntry | None, value: str | None) -> bool:
+    """Return whether a property has `value`. None stands for the broker's default."""
+    if entry is None:
+        return value is None
+    return not _is_override(entry) if value is None else bool(entry.value == value)
+
+
+def _is_override(entry: ConfigEntry) -> bool:
+    return ConfigSource(entry.source) is ConfigSource.DYNAMIC_TOPIC_CONFIG
 
 
 def _state(found: TopicDescription, config: Mapping[str, ConfigEntry]) -> TopicState:
@@ -207,11 +217,7 @@ def _state(found: TopicDescription, config: Mapping[str, ConfigEntry]) -> TopicS
         partitions=len(found.partitions),
         replication_factor=min((len(p.replicas) for p in found.partitions), default=0),
         config=values,
-        overrides={
-            key: value
-            for key, value in values.items()
-            if ConfigSource(config[key].source) is ConfigSource.DYNAMIC_TOPIC_CONFIG
-        },
+        overrides={key: value for key, value in values.items() if _is_override(config[key])},
         leaderless=sum(1 for p in found.partitions if p.leader is None),
     )
 
