@@ -241,9 +241,13 @@ class Reader:
         """Return whether any assigned partition has unread records. Raises Unreachable.
 
         Only offsets are compared. Kafka's transaction commit markers also take up an offset, so the result
-        can be True when only such a marker is left.
+        can be True when only such a marker is left. Records that retention has deleted do not count.
         """
-        return any(self._end(*at) > offset for at, offset in self._next.items())
+        for at, offset in self._next.items():
+            first, end = self._watermarks(*at)
+            if end > max(first, offset):
+                return True
+        return False
 
     def read(self, timeout_seconds: float) -> list[Arrival]:
         """Wait up to `timeout_seconds` for records, and return at most BATCH of them.
