@@ -15,6 +15,7 @@ import psycopg
 
 from outbox_connectors.definition import Connect, ConnectAuth, Definition, Secret
 from outbox_pipeline.cli import Invocation, output, report
+from outbox_pipeline.cli.exit_codes import most_important
 from outbox_pipeline.cli.finite_range import FiniteRange
 from outbox_pipeline.connect import offsets
 from outbox_pipeline.connect.client import ConnectClient, ConnectorStatus
@@ -132,8 +133,8 @@ class ConnectTarget:
 def each_shard(command: Callable[..., int | None]) -> Callable[..., int | None]:
     """Decorate a command so that it runs for each shard's connector when no connector is named.
 
-    A failure on one shard does not stop the others, and the highest exit code is returned. With --json, the
-    documents are printed as one array.
+    A failure on one shard does not stop the others, and the most important exit code is returned. With
+    --json, the documents are printed as one array.
     """
 
     @wraps(command)
@@ -151,7 +152,7 @@ def each_shard(command: Callable[..., int | None]) -> Callable[..., int | None]:
                     codes.append(error.exit_code)
         if invocation.json:
             output.json_document([json.loads(text.getvalue()) for text in printed.values()])
-        return max(codes)
+        return most_important(codes)
 
     return run
 

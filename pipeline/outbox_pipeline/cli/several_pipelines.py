@@ -13,26 +13,16 @@ from typing import Final, TypeVar
 
 from outbox_connectors.definition import Definition
 from outbox_connectors.definition_set import DefinitionSet, load_all
-from outbox_connectors.errors import ExitCode, Failed, OutboxError
+from outbox_connectors.errors import Failed, OutboxError
 from outbox_connectors.service import background_thread
 from outbox_pipeline.cli import Invocation, as_own_error, output
+from outbox_pipeline.cli.exit_codes import most_important
 from outbox_pipeline.watch.turns import Turns
 
 MOST_SLOWDOWN: Final = 20.0
 LEAST_CPU_SECONDS: Final = 0.05  # shorter measurements are unreliable
 SWITCH_SECONDS: Final = 0.1  # every thread that waits for the GIL wakes this often; the default is 5 ms
 OPEN_FILES: Final = 65_536
-# The command exits with the first code in this list that any pipeline produced.
-PRECEDENCE: Final = (
-    ExitCode.USAGE,
-    ExitCode.CRITICAL,
-    ExitCode.UNREACHABLE,
-    ExitCode.REFUSED,
-    ExitCode.FAILED,
-    ExitCode.WARNING,
-    ExitCode.DIFFERENT,
-    ExitCode.OK,
-)
 
 Result = TypeVar("Result")
 
@@ -102,9 +92,5 @@ def print_errors(errors: Mapping[str, OutboxError]) -> None:
 
 
 def exit_code(codes: Iterable[int], errors: Mapping[str, OutboxError]) -> int:
-    """Combine the exit codes and errors of several pipelines into one exit code.
-
-    The most important code wins. PRECEDENCE defines the order.
-    """
-    every = [*codes, *(error.exit_code for error in errors.values())]
-    return min(every, key=PRECEDENCE.index, default=ExitCode.OK)
+    """Combine the exit codes and errors of several pipelines into the most important exit code."""
+    return most_important([*codes, *(error.exit_code for error in errors.values())])

@@ -11,10 +11,11 @@ import pytest
 import yaml
 
 from outbox_connectors.definition import CaptureShard, Definition
-from outbox_connectors.errors import DefinitionError
+from outbox_connectors.errors import DefinitionError, ExitCode, Unreachable
 from outbox_connectors.loading import loads
 from outbox_connectors.profile import render_for_oldest
 from outbox_pipeline import cli
+from outbox_pipeline.cli.connect_target import ConnectTarget, each_shard
 from outbox_pipeline.interruption import Interruption
 from outbox_pipeline.servers import shard_layout
 from outbox_pipeline.servers.shard_layout import ShardPhase
@@ -130,3 +131,16 @@ def test_metrics_of_a_slot_are_labelled_and_the_others_appear_once() -> None:
 def test_rules_for_postgres_exporter_cover_every_slot() -> None:
     groups = yaml.safe_load(alerting.rules(sharded(2), alerting.POSTGRES_EXPORTER))["groups"]
     assert [group["name"] for group in groups] == [f"outbox-slot-shop_outbox_{n}of2" for n in (1, 2)]
+
+
+def test_a_critical_shard_outranks_an_unreachable_one(tmp_path: Path) -> None:
+    @each_shard
+    def command(invocation: cli.Invocation, connect: ConnectTarget, name: str) -> int:
+        if name.endswith("1of2"):
+            raise Unreachable("does not answer")
+        return ExitCode.CRITICAL
+
+    file = tmp_path / "outbox.yaml"
+    file.write_text(text({"shards": 2}))
+    invocation = cli.Invocation((file,), json=False, debug=False)
+    assert command(invocation, ConnectTarget(invocation, None), None) == ExitCode.CRITICAL
