@@ -20,6 +20,7 @@ from outbox_connectors.findings import Finding, Severity
 from outbox_pipeline import sql as statements
 from outbox_pipeline.provision import message_rights
 from outbox_pipeline.servers import lsn
+from outbox_pipeline.servers.plan import on_one_line
 from outbox_pipeline.servers.positions import SlotAndOffset, judge
 from outbox_pipeline.servers.shell_commands import psql, shell_word
 
@@ -95,7 +96,7 @@ def _changed_rights(server: UpgradeServer) -> Iterator[Finding]:
         roles = sql.SQL(", ").join(map(sql.Identifier, server.message_grantees))
         restore.append(sql.SQL(statements.get("upgrade_revoke_messages")).format(roles=roles))
     if server.messages_revoked or server.message_grantees:
-        step = psql(message_rights.on_one_line(restore), server.database)
+        step = psql(on_one_line(restore), server.database)
         yield Finding("message-rights", Severity.CRITICAL, f"{cause} {server.database}", step)
     for database in server.other_databases_with_grants:
         step = "run this check for the pipeline in that database, or restore the default rights there"

@@ -11,7 +11,7 @@ such message. So any role can stop the connector in two ways (measured on Debezi
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator
 from dataclasses import dataclass
 
 import psycopg
@@ -23,7 +23,7 @@ from outbox_connectors.definition import Definition
 from outbox_pipeline import sql as statements
 from outbox_pipeline.servers import slots
 from outbox_pipeline.servers.admin_rights import Rights
-from outbox_pipeline.servers.plan import FieldChange, ObjectPlan, State, text_of
+from outbox_pipeline.servers.plan import FieldChange, ObjectPlan, State, on_one_line, text_of
 
 KIND = "function"
 NAME = "pg_logical_emit_message"
@@ -116,8 +116,3 @@ def findings(live: LiveMessageRights) -> Iterator[Finding]:
             f"owner of the function (a superuser); {AFFECTED}",
             "measured on Debezium 3.7.0.Final",
         )
-
-
-def on_one_line(found: Iterable[sql.Composed]) -> str:
-    """Join SQL statements with semicolons into one line, dropping the comment line that each starts with."""
-    return "; ".join(" ".join(one.as_string(None).split("\n", 1)[1].split()) for one in found)

@@ -20,7 +20,7 @@ from outbox_pipeline import sql as statements
 from outbox_pipeline.provision.tables import identifier
 from outbox_pipeline.servers import shard_filter
 from outbox_pipeline.servers.admin_rights import Rights
-from outbox_pipeline.servers.plan import FieldChange, ObjectPlan, State, blocked, text_of
+from outbox_pipeline.servers.plan import FieldChange, ObjectPlan, State, blocked, quoted, text_of
 from outbox_pipeline.servers.positions import PLUGIN
 from outbox_pipeline.servers.postgres import server_major
 from outbox_pipeline.servers.slots import LiveSlot, steps_past_publication
@@ -92,8 +92,8 @@ def plan(
             KIND,
             name,
             f"{problem}: {filtered.field} {filtered.have}",
-            f"BEGIN; ALTER PUBLICATION {_quoted(name)} DROP TABLE {_table(definition)}; "
-            f"ALTER PUBLICATION {_quoted(name)} ADD TABLE {member(definition).as_string(None)}; COMMIT",
+            f"BEGIN; ALTER PUBLICATION {quoted(name)} DROP TABLE {_table(definition)}; "
+            f"ALTER PUBLICATION {quoted(name)} ADD TABLE {member(definition).as_string(None)}; COMMIT",
             changes=[filtered],
         )
     safe = list(_safe_changes(live, definition))
@@ -106,7 +106,7 @@ def plan(
             KIND,
             name,
             f"belongs to {live.owner}, so {rights.role} cannot change it",
-            f"GRANT {_quoted(live.owner)} TO {_quoted(rights.role)}, or run as {live.owner}",
+            f"GRANT {quoted(live.owner)} TO {quoted(rights.role)}, or run as {live.owner}",
             changes=changes,
         )
     planned = ObjectPlan(KIND, name, State.DIFFERENT, changes=changes, statement=text_of(found), sql=found)
@@ -132,19 +132,19 @@ def member(definition: Definition) -> sql.Composed:
 def _plan_missing(definition: Definition, rights: Rights, owns_table: bool) -> ObjectPlan:
     name = definition.postgres.publication
     if not rights.create_in_database:
-        database = _quoted(definition.postgres.connector.database)
+        database = quoted(definition.postgres.connector.database)
         return blocked(
             KIND,
             name,
             f"{rights.role} may not create publications in this database",
-            f"GRANT CREATE ON DATABASE {database} TO {_quoted(rights.role)}",
+            f"GRANT CREATE ON DATABASE {database} TO {quoted(rights.role)}",
         )
     if not owns_table:
         return blocked(
             KIND,
             name,
             f"only the owner of {definition.outbox.table} may publish it, and {rights.role} does not own it",
-            f"ALTER TABLE {_table(definition)} OWNER TO {_quoted(rights.role)}",
+            f"ALTER TABLE {_table(definition)} OWNER TO {quoted(rights.role)}",
         )
     text = "create_publication"
     if definition.outbox.partition is Partitioning.DAILY:
@@ -246,10 +246,6 @@ def surplus(live: LivePublication, definition: Definition) -> Iterator[str]:
             f"{name} publishes {', '.join(live.operations())}: only insert is needed, and the rest makes the "
             "slot decode every pruned row"
         )
-
-
-def _quoted(name: str) -> str:
-    return sql.Identifier(name).as_string(None)
 
 
 def _table(definition: Definition) -> str:

@@ -18,7 +18,7 @@ from outbox_pipeline import sql as statements
 from outbox_pipeline.provision import scram
 from outbox_pipeline.provision.tables import identifier
 from outbox_pipeline.servers.admin_rights import Rights
-from outbox_pipeline.servers.plan import FieldChange, ObjectPlan, State, blocked, text_of
+from outbox_pipeline.servers.plan import FieldChange, ObjectPlan, State, blocked, on_one_line, quoted, text_of
 
 KIND = "role"
 GRANTS = "grants"
@@ -112,7 +112,7 @@ def plan_role(
             KIND,
             login.user,
             f"lacks {changes[0].want}, and {rights.role} may not alter it",
-            f"ALTER ROLE {_quoted(login.user)} LOGIN REPLICATION, as a superuser",
+            f"ALTER ROLE {quoted(login.user)} LOGIN REPLICATION, as a superuser",
             changes=changes,
         )
     return ObjectPlan(
@@ -135,16 +135,16 @@ def _plan_missing_role(definition: Definition, rights: Rights) -> ObjectPlan:
             KIND,
             login.user,
             "does not exist, and postgres.connector.role_password is empty",
-            f"set role_password, or CREATE ROLE {_quoted(login.user)} LOGIN REPLICATION with a password",
+            f"set role_password, or CREATE ROLE {quoted(login.user)} LOGIN REPLICATION with a password",
         )
     if not rights.may_create_replication_role:
         return blocked(
             KIND,
             login.user,
             f"does not exist, and {rights.role} may not create a role with REPLICATION",
-            f"run as a superuser: CREATE ROLE {_quoted(login.user)} LOGIN REPLICATION, and give it a password"
+            f"run as a superuser: CREATE ROLE {quoted(login.user)} LOGIN REPLICATION, and give it a password"
             + (
-                f"; or ALTER ROLE {_quoted(rights.role)} CREATEROLE REPLICATION"
+                f"; or ALTER ROLE {quoted(rights.role)} CREATEROLE REPLICATION"
                 if rights.server_major >= 16
                 else ""
             ),
@@ -189,7 +189,7 @@ def plan_writer_grants(
             GRANTS,
             writer,
             "does not exist, and apply does not create the roles of applications",
-            f"run CREATE ROLE {_quoted(writer)} LOGIN, or remove the role from outbox.writers",
+            f"run CREATE ROLE {quoted(writer)} LOGIN, or remove the role from outbox.writers",
         )
     return _plan_grants(writer, live, "INSERT", definition, rights)
 
@@ -228,17 +228,8 @@ def _plan_grants(
             GRANTS,
             role,
             f"lacks {', '.join(field for field, _ in refused)}, and {rights.role} may not grant that",
-            "; ".join(_bare(statement) for _, statement in refused),
+            on_one_line(statement for _, statement in refused),
             changes=changes,
         )
     found = tuple(statement for _, statement, _ in missing)
     return ObjectPlan(GRANTS, role, State.MISSING, changes=changes, statement=text_of(found), sql=found)
-
-
-def _bare(statement: sql.Composed) -> str:
-    """Return a statement as a single line, without its leading comment."""
-    return " ".join(statement.as_string(None).split("\n", 1)[1].split())
-
-
-def _quoted(name: str) -> str:
-    return sql.Identifier(name).as_string(None)

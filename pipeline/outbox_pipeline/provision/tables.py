@@ -20,7 +20,7 @@ from outbox_connectors import record
 from outbox_connectors.definition import Outbox, Partitioning, Payload, TableName
 from outbox_pipeline import sql as statements
 from outbox_pipeline.servers.admin_rights import Rights
-from outbox_pipeline.servers.plan import ChangeKind, FieldChange, ObjectPlan, State, blocked, text_of
+from outbox_pipeline.servers.plan import ChangeKind, FieldChange, ObjectPlan, State, blocked, quoted, text_of
 from outbox_pipeline.servers.trust import Untrusted
 
 KIND = "table"
@@ -137,7 +137,7 @@ def _plan_changes(
             KIND,
             str(outbox.table),
             f"belongs to {live.owner}, so {rights.role} cannot change it",
-            f"GRANT {_quoted(live.owner)} TO {_quoted(rights.role)}, or run as {live.owner}",
+            f"GRANT {quoted(live.owner)} TO {quoted(rights.role)}, or run as {live.owner}",
             changes=changes,
         )
     return _object_plan(outbox, State.DIFFERENT, tuple(found), changes)
@@ -192,7 +192,7 @@ def _autovacuum(table: TableName) -> sql.Composed:
 
 
 def _plan_missing(outbox: Outbox, rights: Rights, today: date) -> ObjectPlan:
-    schema, role = _quoted(outbox.table.schema), _quoted(rights.role)
+    schema, role = quoted(outbox.table.schema), quoted(rights.role)
     if not rights.schema_exists and not rights.create_in_database:
         return blocked(
             KIND,
@@ -297,7 +297,7 @@ def _columns(live: LiveTable, outbox: Outbox) -> Iterator[tuple[FieldChange, str
         if column["not_null"] and column["default"] is None and not column["identity"]:
             yield (
                 FieldChange(f"column {name}", "NOT NULL without default", "absent or nullable"),
-                f"ALTER TABLE {table} ALTER COLUMN {_quoted(name)} DROP NOT NULL",
+                f"ALTER TABLE {table} ALTER COLUMN {quoted(name)} DROP NOT NULL",
             )
 
 
@@ -452,10 +452,6 @@ def _partition(outbox: Outbox, name: str) -> sql.Composed:
 def _normalized(check: str) -> str:
     """Strip whitespace, parentheses, casts and NOT VALID so that CHECK constraints can be compared."""
     return re.sub(r"::\w+|NOT VALID$|[\s()]", "", check)
-
-
-def _quoted(name: str) -> str:
-    return sql.Identifier(name).as_string(None)
 
 
 def _name(outbox: Outbox) -> str:

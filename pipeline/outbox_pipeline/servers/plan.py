@@ -126,3 +126,13 @@ def blocked(
 def text_of(statements: Sequence[sql.Composed]) -> str:
     """Format statements as a psql script."""
     return "\n".join(f"{statement.as_string(None).strip()};" for statement in statements)
+
+
+def on_one_line(statements: Iterable[sql.Composed]) -> str:
+    """Join SQL statements with semicolons into one line, dropping the comment line that each starts with."""
+    return "; ".join(" ".join(one.as_string(None).split("\n", 1)[1].split()) for one in statements)
+
+
+def quoted(name: str) -> str:
+    """Quote a name as an SQL identifier."""
+    return sql.Identifier(name).as_string(None)

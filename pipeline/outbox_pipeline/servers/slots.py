@@ -23,7 +23,7 @@ from outbox_pipeline import sql as statements
 from outbox_pipeline.errors import Failed
 from outbox_pipeline.servers import lsn, postgres, shard_layout, time_limits
 from outbox_pipeline.servers.admin_rights import Rights
-from outbox_pipeline.servers.plan import FieldChange, ObjectPlan, State, blocked, text_of
+from outbox_pipeline.servers.plan import FieldChange, ObjectPlan, State, blocked, quoted, text_of
 from outbox_pipeline.servers.positions import (
     PLUGIN,
     PositionCode,
@@ -177,7 +177,7 @@ def plan(live: LiveSlot | None, definition: Definition, rights: Rights, *, obsta
             name,
             State.DIFFERENT,
             changes=(FieldChange("failover", "false", "true"),),
-            statement=f"ALTER_REPLICATION_SLOT {_quoted(name)} (FAILOVER true)",
+            statement=f"ALTER_REPLICATION_SLOT {quoted(name)} (FAILOVER true)",
             why="the statement needs a replication connection, and the slot must not be in use",
         )
     return ObjectPlan(KIND, name, State.PRESENT)
@@ -281,7 +281,7 @@ def set_failover(definition: Definition) -> None:
         dbname=definition.postgres.connector.database,
         replication=True,
     ) as conn:
-        result = conn.pgconn.exec_(f"ALTER_REPLICATION_SLOT {_quoted(name)} (FAILOVER true)".encode())
+        result = conn.pgconn.exec_(f"ALTER_REPLICATION_SLOT {quoted(name)} (FAILOVER true)".encode())
         if result.status != ExecStatus.COMMAND_OK:
             reason = (result.error_field(DiagnosticField.MESSAGE_PRIMARY) or b"refused").decode()
             raise Failed(
@@ -303,9 +303,9 @@ def _plan_missing(definition: Definition, rights: Rights) -> ObjectPlan:
             KIND,
             name,
             f"{rights.role} may not create replication slots",
-            f"GRANT rds_replication TO {_quoted(rights.role)}"
+            f"GRANT rds_replication TO {quoted(rights.role)}"
             if rights.on_rds
-            else f"ALTER ROLE {_quoted(rights.role)} REPLICATION",
+            else f"ALTER ROLE {quoted(rights.role)} REPLICATION",
         )
     found = (
         sql.SQL(statements.get("create_slot", rights.server_major)).format(
@@ -391,10 +391,6 @@ def _plan_active(live: LiveSlot, found: Finding, definition: Definition) -> Obje
         "postgres.connector.user, otherwise choose another postgres.slot",
         changes=[FieldChange("active for", user, definition.postgres.connector.user)],
     )
-
-
-def _quoted(name: str) -> str:
-    return sql.Identifier(name).as_string(None)
 
 
 def _literal(name: str) -> str:
