@@ -87,6 +87,8 @@ MAX_HEADERS_BYTES: Final = 16_384
 # (1,048,588, counted after it) both bound key, value, headers and framing together. The fields above
 # and the framing take less than 20,000 of the 48,576 bytes that a payload of this size leaves.
 MAX_PAYLOAD_BYTES: Final = 1_000_000
+# The broker's default for a topic's max.message.bytes. With a lower limit, a valid event may be refused.
+DEFAULT_TOPIC_LIMIT_BYTES: Final = 1_048_588
 # `integer` in PostgreSQL.
 MIN_EVENT_VERSION: Final = -(2**31)
 MAX_EVENT_VERSION: Final = 2**31 - 1

@@ -12,6 +12,7 @@ from outbox_connectors.checks import renamed_rules, transport_rules
 from outbox_connectors.connector.config_view import View
 from outbox_connectors.findings import Finding, FindingKind, Severity
 from outbox_connectors.profile import Version
+from outbox_connectors.record import DEFAULT_TOPIC_LIMIT_BYTES
 from outbox_connectors.record_format import DEBEZIUM_POSTGRES, STRING_CONVERTER
 from outbox_connectors.text.masking import is_literal_secret
 from outbox_connectors.text.nearest_word import nearest
@@ -283,7 +284,7 @@ def _record_limits(view: View) -> Iterator[Finding]:
         yield Finding("request-limit", C, cause, "remove it", MEASURED)
     for key in view.config:
         topic_limit = key.startswith("topic.creation.") and key.endswith(".max.message.bytes")
-        if topic_limit and view.number(key, 1_048_588) < 1_048_588:
+        if topic_limit and view.number(key, DEFAULT_TOPIC_LIMIT_BYTES) < DEFAULT_TOPIC_LIMIT_BYTES:
             cause = (
                 f"{key} is too small for the largest event that the outbox accepts: one large row stops the "
                 "connector"

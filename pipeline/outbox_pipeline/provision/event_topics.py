@@ -13,6 +13,7 @@ from confluent_kafka import KafkaError, KafkaException
 from outbox_connectors.connector.ownership import takes_canaries
 from outbox_connectors.definition import Definition, Kafka, TopicSpec
 from outbox_connectors.profile import MESSAGE_TOPIC_RETENTION_MS
+from outbox_connectors.record import DEFAULT_TOPIC_LIMIT_BYTES
 from outbox_pipeline.errors import Failed
 from outbox_pipeline.servers import time_limits, topics
 from outbox_pipeline.servers.kafka import administrator
@@ -21,8 +22,6 @@ from outbox_pipeline.servers.shell_commands import shell_word
 from outbox_pipeline.servers.topics import TopicState
 
 KIND = "topic"
-# The broker's default for max.message.bytes. The outbox's CHECK constraints keep a record below it.
-SMALLEST_MESSAGE_LIMIT = 1_048_588
 # Lowering one of these settings deletes stored events, or makes Kafka refuse events that it used to accept.
 _NARROWED_BY_LESS = frozenset({"retention.ms", "retention.bytes", "local.retention.ms", "max.message.bytes"})
 _NARROWED_BY_CHANGE = frozenset({"cleanup.policy", "delete.retention.ms"})
@@ -136,8 +135,8 @@ def _config(live: TopicState, spec: TopicSpec) -> Iterator[FieldChange]:
         if have != want:
             yield FieldChange(name, "not set" if have is None else have, want)
     limit = live.config.get("max.message.bytes")
-    if "max.message.bytes" not in spec.config and limit and int(limit) < SMALLEST_MESSAGE_LIMIT:
-        yield FieldChange("max.message.bytes", limit, str(SMALLEST_MESSAGE_LIMIT))
+    if "max.message.bytes" not in spec.config and limit and int(limit) < DEFAULT_TOPIC_LIMIT_BYTES:
+        yield FieldChange("max.message.bytes", limit, str(DEFAULT_TOPIC_LIMIT_BYTES))
 
 
 def _narrows(change: FieldChange, live: TopicState) -> bool:

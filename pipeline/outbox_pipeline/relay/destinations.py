@@ -7,6 +7,7 @@ from dataclasses import dataclass, field, replace
 from threading import Lock
 
 from outbox_connectors.definition import Definition, TopicSpec
+from outbox_connectors.record import DEFAULT_TOPIC_LIMIT_BYTES
 from outbox_pipeline.errors import AccessDenied, Failed, OutboxError
 from outbox_pipeline.servers import topics
 
@@ -56,7 +57,7 @@ class Destinations:
             None,
             "none",
         }
-        return None if compressed else int(found.config.get("max.message.bytes", "1048588"))
+        return None if compressed else int(found.config.get("max.message.bytes", DEFAULT_TOPIC_LIMIT_BYTES))
 
     def _spec(self, name: str) -> TopicSpec:
         kafka = self.definition.kafka

@@ -7,6 +7,7 @@ from enum import StrEnum
 from typing import Any, Final
 
 from outbox_connectors.definition import Definition
+from outbox_connectors.record import DEFAULT_TOPIC_LIMIT_BYTES
 from outbox_pipeline.relay.names import RelayNames
 from outbox_pipeline.relay.poison import OnPoison
 from outbox_pipeline.servers.kafka import DEFAULT_SETTINGS, client_settings
@@ -16,8 +17,6 @@ from outbox_pipeline.servers.kafka import DEFAULT_SETTINGS, client_settings
 DEFAULT_BATCH: Final = 2000
 MAX_BATCH: Final = 10_000
 MAX_BATCH_BYTES: Final = 8_000_000
-# The broker's default for a topic's max.message.bytes, which counts the record's frame as well.
-MAX_RECORD_BYTES: Final = 1_048_588
 TRANSACTION_TIMEOUT_MS: Final = 10_000
 # The longest pause between two attempts to reach a broker; the client's default of 10 s would extend outages.
 RECONNECT_MS: Final = 1000
@@ -62,7 +61,7 @@ def producer_config(
         # this long before it asks again: 10 instead of 100 ms more than doubled the rate.
         "retry.backoff.ms": 10,
         "reconnect.backoff.max.ms": RECONNECT_MS,
-        "message.max.bytes": MAX_RECORD_BYTES,
+        "message.max.bytes": DEFAULT_TOPIC_LIMIT_BYTES,
         "batch.size": _batch_size(definition),
         **client_settings(definition.kafka),
         "enable.idempotence": True,
@@ -87,7 +86,7 @@ def _batch_size(definition: Definition) -> int:
     """
     kafka = definition.kafka
     specs = (kafka.defaults, *kafka.aggregates.values())
-    limits = [int(spec.config.get("max.message.bytes", MAX_RECORD_BYTES)) for spec in specs]
+    limits = [int(spec.config.get("max.message.bytes", DEFAULT_TOPIC_LIMIT_BYTES)) for spec in specs]
     return max(1, min(1_000_000, *(limit * 9 // 10 for limit in limits)))
 
 

@@ -14,13 +14,13 @@ from outbox_connectors.connector.wire_form import placed_in
 from outbox_connectors.definition import Definition, Encoding, ManagedBy, Payload
 from outbox_connectors.definition_file.interpolation import refers_to_provider
 from outbox_connectors.definition_file.kept_properties import ABSENT, SECRET
+from outbox_connectors.record import DEFAULT_TOPIC_LIMIT_BYTES
 from outbox_connectors.record_format import ROUTER, encoding_of
 from outbox_connectors.text.masking import holds_reference, is_literal_secret
 from outbox_pipeline.operations.adopt import corrections, definition_text
 from outbox_pipeline.operations.adopt.corrections import Correction
 from outbox_pipeline.operations.adopt.definition_text import Tree, Variable
 from outbox_pipeline.operations.adopt.survey import ANY_TOPIC, Survey
-from outbox_pipeline.provision.event_topics import SMALLEST_MESSAGE_LIMIT
 from outbox_pipeline.servers.topic_reader import topic_pattern
 
 ADMIN_VARIABLE: Final = "OUTBOX_PG_ADMIN"
@@ -209,8 +209,8 @@ def _topics(survey: Survey) -> Tree:
     pattern, aggregates = topic_pattern(survey.connector.topic), {}
     for topic in survey.topics:
         spec: Tree = {"partitions": topic.partitions, "replication_factor": topic.replication_factor}
-        limit = int(topic.config.get("max.message.bytes", SMALLEST_MESSAGE_LIMIT))
-        if limit < SMALLEST_MESSAGE_LIMIT:
+        limit = int(topic.config.get("max.message.bytes", DEFAULT_TOPIC_LIMIT_BYTES))
+        if limit < DEFAULT_TOPIC_LIMIT_BYTES:
             spec["config"] = {"max.message.bytes": limit}
         match = pattern.fullmatch(topic.name)
         aggregates[match[1] if match and match.groups() else "all"] = spec
