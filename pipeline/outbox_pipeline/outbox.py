@@ -41,7 +41,7 @@ from outbox_connectors.record import WRITTEN, Event, EventFields, JsonText
 from outbox_pipeline import inserts
 from outbox_pipeline import sql as statements
 from outbox_pipeline.errors import EventError, UsageError
-from outbox_pipeline.outbox_table import OutboxTable, insertion, parameters
+from outbox_pipeline.outbox_table import OutboxTable, insertion, name_parts, parameters, relay_settings_name
 
 __all__ = [
     "Event",
@@ -304,8 +304,8 @@ def _one(event: Event, table: str | TableName | OutboxTable) -> tuple[sql.SQL, d
 def _removal(ids: list[UUID], table: str | TableName | OutboxTable) -> tuple[sql.SQL, dict[str, Any]]:
     if isinstance(table, OutboxTable):
         raise UsageError(f"keep=False is not supported for table {table.name}", remedy="leave it out")
-    *schema, name = _parts(table)
-    settings = sql.Identifier(*schema, f"{name}_relay").as_string(None)
+    *schema, name = name_parts(table)
+    settings = sql.Identifier(*schema, relay_settings_name(name)).as_string(None)
     return _composed(statements.get("remove_events"), table), {"ids": ids, "relay_settings": settings}
 
 
@@ -359,16 +359,7 @@ def _composed(text: LiteralString, table: str | TableName) -> sql.SQL:
 
 def _quoted(table: str | TableName) -> str:
     """Quote a table name, doubling percent signs so that the driver does not treat them as placeholders."""
-    return sql.Identifier(*_parts(table)).as_string(None).replace("%", "%%")
-
-
-def _parts(table: str | TableName) -> tuple[str, ...]:
-    if isinstance(table, TableName):
-        return table.schema, table.name
-    parts = tuple(table.split("."))
-    if len(parts) > 2 or not all(parts):
-        raise UsageError(f"{table!r} is not a table name", remedy="write it as schema.table, without quotes")
-    return parts
+    return sql.Identifier(*name_parts(table)).as_string(None).replace("%", "%%")
 
 
 def _explain_mismatch(error: DatatypeMismatch) -> NoReturn:

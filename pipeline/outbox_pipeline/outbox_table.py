@@ -57,14 +57,22 @@ class OutboxTable:
     @property
     def identifier(self) -> sql.Identifier:
         """The table's name as an SQL identifier. Raises UsageError if `name` is not a valid table name."""
-        if isinstance(self.name, TableName):
-            return sql.Identifier(self.name.schema, self.name.name)
-        parts = self.name.split(".")
-        if len(parts) > 2 or not all(parts):
-            raise UsageError(
-                f"{self.name!r} is not a table name", remedy="write it as schema.table, without quotes"
-            )
-        return sql.Identifier(*parts)
+        return sql.Identifier(*name_parts(self.name))
+
+
+def name_parts(table: str | TableName) -> tuple[str, ...]:
+    """Split a table name into its schema, if it has one, and its name. Raises UsageError if it is invalid."""
+    if isinstance(table, TableName):
+        return table.schema, table.name
+    parts = tuple(table.split("."))
+    if len(parts) > 2 or not all(parts):
+        raise UsageError(f"{table!r} is not a table name", remedy="write it as schema.table, without quotes")
+    return parts
+
+
+def relay_settings_name(outbox: str) -> str:
+    """Return the name of the table that holds the relay's settings for the outbox table `outbox`."""
+    return f"{outbox}_relay"
 
 
 @lru_cache(maxsize=64)

@@ -26,6 +26,7 @@ from outbox_connectors.record import HEADERS, time_text
 from outbox_pipeline.ids.in_inbox import ExpectedEvents
 from outbox_pipeline.ids.own_topics import OwnTopics
 from outbox_pipeline.ids.record_id import HeaderNames, occurred_before, packed_id
+from outbox_pipeline.ids.relay_names import relay_names
 from outbox_pipeline.servers import time_limits, topic_reader
 from outbox_pipeline.servers.kafka import (
     REFUSED_SETTINGS,
@@ -271,4 +272,5 @@ def internal_topics(definition: Definition) -> set[str]:
 
     These topics hold no events, even if their names match the `kafka.topic` template.
     """
-    return {*(shard.message_topic for shard in definition.whole.shards), f"{definition.pipeline}.relay"}
+    messages = {shard.message_topic for shard in definition.whole.shards}
+    return messages | {relay_names(definition).progress_topic}

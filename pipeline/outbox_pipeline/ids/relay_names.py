@@ -12,6 +12,7 @@ from dataclasses import dataclass
 from psycopg import sql
 
 from outbox_connectors.definition import Definition
+from outbox_pipeline.outbox_table import relay_settings_name
 
 
 @dataclass(frozen=True, slots=True)
@@ -25,7 +26,7 @@ class RelayNames:
     @property
     def settings(self) -> str:
         """The one-row table that stores the pipeline name and the number of shards."""
-        return f"{self.outbox}_relay"
+        return relay_settings_name(self.outbox)
 
     @property
     def batch(self) -> str:
