@@ -75,6 +75,15 @@ class Gap:
         """Whether no row was written in the gap."""
         return self.events == 0
 
+    def rows_until(self, inserted: int | None) -> int | None:
+        """Count the rows inserted since the gap began, including those of rolled-back transactions.
+
+        `inserted` is the table's counter of inserted rows. Returns None if the count cannot be known.
+        """
+        if self.inserted_before is None or inserted is None or inserted < self.inserted_before:
+            return None
+        return inserted - self.inserted_before
+
     def may_affect_events_before(self, since: datetime) -> bool:
         """Return whether events older than `since` may have been skipped in this gap."""
         began_later = self.began_after is not None and self.began_after >= since.timestamp()

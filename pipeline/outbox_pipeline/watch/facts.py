@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from itertools import pairwise
 
@@ -468,8 +468,3 @@ def _lag_seconds(name: str, points: Sequence[Point], now: GroupPoint) -> float |
     if reached:
         return points[-1].at - reached[-1]
     return None
-
-
-def group_points(facts: Facts) -> Mapping[str, GroupFacts]:
-    """Return the groups by name."""
-    return {g.group.name: g for g in facts.groups}

@@ -66,10 +66,10 @@ def changes(facts: Facts, known: Sequence[Gap]) -> GapChanges:
     added = [*_between(facts, postgres, under_way), *([] if explained else _not_arrived(facts, postgres))]
     return GapChanges(
         begun=tuple(_begun(facts, code, cause) for code, cause in present.items() if code not in under_way),
-        ended=tuple(replace(gap, ended_at=at, events=_events(facts, gap)) for gap in over),
+        ended=tuple(replace(gap, ended_at=at, events=gap.rows_until(facts.present.inserted)) for gap in over),
         added=tuple(gap for gap in added if not gap.empty),
         settled=tuple(
-            replace(gap, events=_events(facts, gap))
+            replace(gap, events=gap.rows_until(facts.present.inserted))
             for gap in known
             if gap.empty and gap.ended_at is not None and at - gap.ended_at >= COUNTED_SECONDS
         ),
@@ -129,14 +129,6 @@ def _begun(facts: Facts, code: GapCode, cause: str) -> Gap:
     )
 
 
-def _events(facts: Facts, gap: Gap) -> int | None:
-    """Count the rows inserted since a gap began, including those of rolled-back transactions."""
-    now = facts.present.inserted
-    if gap.inserted_before is None or now is None or now < gap.inserted_before:
-        return None
-    return now - gap.inserted_before
-
-
 def _last_seen(facts: Facts) -> Point | None:
     """Return the most recent earlier point at which PostgreSQL responded, or None."""
     return next((point for point in reversed(facts.sample_past) if point.wal is not None), None)
@@ -178,7 +170,7 @@ def _remade(facts: Facts, postgres: PostgresSample, under_way: dict[str, Gap]) -
         postgres.server.clock,
         last.inserted,
     )
-    return replace(gap, events=_events(facts, gap))
+    return replace(gap, events=gap.rows_until(facts.present.inserted))
 
 
 def _slot_moved(facts: Facts) -> Gap | None:

@@ -16,7 +16,7 @@ from urllib.parse import urlsplit
 from outbox_connectors.findings import Severity
 from outbox_connectors.text.escaping import escaped, excerpt
 from outbox_pipeline.errors import Failed, UsageError
-from outbox_pipeline.watch.verdict import Verdict, VerdictKey
+from outbox_pipeline.watch.verdict import Verdict, VerdictKey, rank
 
 SETTLE_SECONDS = 10.0  # a verdict must last this long before it is reported
 REPEAT_SECONDS = 4 * 3600.0  # a fault that persists is reported again after this time
@@ -62,7 +62,7 @@ def decide(
     key = _reported_key(verdict)
     if state.seen is not key:
         state = replace(state, seen=key, seen_at=at)
-    worse = _rank(verdict.severity) > _rank(state.severity)
+    worse = rank(verdict.severity) > rank(state.severity)
     if key is state.notified and not worse:
         wrong = verdict.severity is not Severity.OK
         if wrong and at - state.notified_at >= repeat_seconds:
@@ -94,10 +94,6 @@ def _notified(state: NotificationState, at: float, verdict: Verdict, key: Verdic
 
 def _reported_key(verdict: Verdict) -> VerdictKey:
     return VerdictKey.HEALTHY if verdict.severity is Severity.OK else verdict.key
-
-
-def _rank(severity: Severity) -> int:
-    return list(Severity).index(severity)
 
 
 def document(notice: Notice, status: Mapping[str, Any]) -> dict[str, Any]:

@@ -33,10 +33,8 @@ def _counted(facts: Facts, gap: Gap) -> Gap:
 
     A gap is a period whose rows may not have reached Kafka. One that has already ended is returned unchanged.
     """
-    now = facts.present.inserted
-    if gap.ended_at is not None or gap.inserted_before is None or now is None or now < gap.inserted_before:
-        return gap
-    return replace(gap, events=now - gap.inserted_before)
+    rows = gap.rows_until(facts.present.inserted)
+    return gap if gap.ended_at is not None or rows is None else replace(gap, events=rows)
 
 
 def _step(facts: Facts, gaps: list[Gap]) -> str:
