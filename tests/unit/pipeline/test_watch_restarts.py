@@ -43,7 +43,7 @@ def test_pauses_double_and_there_is_a_limit() -> None:
     moments, state = attempts(range(5000), range(5000))
     assert moments == [10, 30, 70, 150, 310, 610]
     assert len(moments) == ATTEMPTS
-    assert state.given_up
+    assert state.suspended
 
 
 def test_a_task_that_runs_for_a_moment_after_a_restart_does_not_begin_anew() -> None:
@@ -57,12 +57,12 @@ def test_a_task_that_runs_for_a_moment_after_a_restart_does_not_begin_anew() -> 
 
 
 def test_a_task_that_has_run_for_long_has_got_over_it() -> None:
-    state = RestartState(attempts=ATTEMPTS, given_up=True)
+    state = RestartState(attempts=ATTEMPTS, suspended=True)
     state, _ = decide(state, 0.0, failed=False)
     state, _ = decide(state, STEADY_SECONDS - 1, failed=False)
-    assert state.given_up
+    assert state.suspended
     state, _ = decide(state, STEADY_SECONDS, failed=False)
-    assert (state.attempts, state.given_up) == (0, False)
+    assert (state.attempts, state.suspended) == (0, False)
 
 
 def test_which_failures_a_restart_may_help() -> None:

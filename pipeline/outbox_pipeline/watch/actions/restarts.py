@@ -29,7 +29,7 @@ class RestartState:
     attempts: int = 0
     due_at: float | None = None  # None: nothing has failed
     running_since: float | None = None
-    given_up: bool = False
+    suspended: bool = False
 
 
 def decide(state: RestartState, now: float, *, failed: bool) -> tuple[RestartState, bool]:
@@ -44,10 +44,10 @@ def decide(state: RestartState, now: float, *, failed: bool) -> tuple[RestartSta
             return RestartState(running_since=since), False
         return replace(state, due_at=None, running_since=since), False
     state = replace(state, running_since=None)
-    if state.given_up:
+    if state.suspended:
         return state, False
     if state.attempts >= ATTEMPTS:
-        return replace(state, given_up=True), False
+        return replace(state, suspended=True), False
     if state.due_at is None:
         pause = backoff.delay(state.attempts + 1, FIRST_PAUSE_SECONDS, LONGEST_PAUSE_SECONDS)
         return replace(state, due_at=now + pause), False
@@ -110,7 +110,7 @@ class FailedTaskRestarts:
         trace = failed_task(facts)
         before = self._state
         self._state, due = decide(before, self._clock(), failed=trace is not None)
-        if self._state.given_up and not before.given_up:
+        if self._state.suspended and not before.suspended:
             self._announce(
                 f"connector {self._connector} failed again after {ATTEMPTS} restarts; automatic restarts "
                 f"are suspended until it has run for {duration(STEADY_SECONDS)} without failing: {trace}"

@@ -69,7 +69,7 @@ class RelaySource:
     def _statement(self, name: str, shape: OutboxShape) -> tuple[composed.Composed, Mapping[str, int] | None]:
         names = self._names
         places = {
-            "road": names.qualified(names.publisher),
+            "publisher": names.qualified(names.publisher),
             "settings": names.qualified(names.settings),
             "dead_letter": names.qualified(names.dead_letter),
         }
