@@ -85,9 +85,8 @@ def read_file(path: Path, name: str | None) -> tuple[str, dict[str, str]]:
     config = nested if isinstance(nested, dict) else document
     given = name or document.get("name")
     if not isinstance(given, str) or not given:
-        raise UsageError(
-            "the connector has no name", where=str(path), remedy='give --name, or write {"name", "config"}'
-        )
+        key = "metadata.name" if is_resource(path) else 'a top-level key "name"'
+        raise UsageError("the connector has no name", where=str(path), remedy=f"add {key} to the file")
     texts = {str(key): _text(path, str(key), value) for key, value in config.items() if key != "name"}
     if not texts.get("connector.class"):
         raise UsageError("connector.class is missing", where=str(path))
