@@ -18,8 +18,8 @@ FILES = [path for package in PACKAGES for path in (ROOT / package).rglob("*.py")
 # The options of pg_upgrade and of Kafka's tools, by the file that names them.
 FOREIGN = {
     "upgrade_rules.py": "--check",
-    "event_topics.py": "--add-config --alter",
-    "preflight.py": "--create --partitions --replication-factor",
+    "event_topics.py": "--add-config --alter --bootstrap-server",
+    "preflight.py": "--bootstrap-server --create --partitions --replication-factor",
     "groups.py": "--bootstrap-server --max-messages --offset --partition --property",
     "task_failures.py": "--add --allow-principal --bootstrap-server --operation",
 }
@@ -47,3 +47,8 @@ def test_every_named_option_exists() -> None:
     ours = set(options_of(cli))
     unknown = {path.name: " ".join(sorted(named)) for path in FILES if (named := named_in(path) - ours)}
     assert unknown == FOREIGN
+
+
+def test_kafkas_tools_are_told_which_broker_to_ask() -> None:
+    without_broker = re.compile(r"kafka-[a-z-]+\.sh --(?!bootstrap-server)")
+    assert [path.name for path in FILES if without_broker.search(path.read_text("utf-8"))] == []

@@ -81,7 +81,8 @@ def plan(live: TopicState | None, spec: TopicSpec, *, add_partitions: bool = Fal
             KIND,
             spec.name,
             f"{first.field} is {first.have}, and changing it to {first.want} could delete or refuse events",
-            f"kafka-configs.sh --alter --topic {spec.name} "
+            'kafka-configs.sh --bootstrap-server "${KAFKA_SERVERS:?set it to the address of a broker}" '
+            f"--alter --topic {spec.name} "
             f"--add-config {shell_word(f'{first.field}={first.want}')}, "
             f"or write {first.have} in the definition",
             changes=changes,

@@ -27,6 +27,7 @@ from outbox_pipeline.servers import admin_rights, topic_reader
 from outbox_pipeline.servers.kafka import Administrator, administrator
 from outbox_pipeline.servers.offset_reader import OffsetReader
 from outbox_pipeline.servers.outbox_shape import OutboxShape
+from outbox_pipeline.servers.shell_commands import shell_word
 
 Connection = psycopg.Connection[TupleRow]
 
@@ -129,11 +130,12 @@ def event_topics(definition: Definition, types: Iterable[str] = ()) -> None:
     allowed = _allowed(admin, sorted(_existing(admin, definition) | written | named))
     missing = sorted(name for name in written if allowed[name] is None)
     if missing and not _creates_topics(admin):
+        servers = shell_word(definition.kafka.client.get("bootstrap.servers", "localhost:9092"))
         raise Refused(
             f"topic {missing[0]} does not exist, and the broker does not create topics automatically",
             where=admin.servers,
-            remedy=f"kafka-topics.sh --create --topic {missing[0]} --partitions {defaults.partitions} "
-            f"--replication-factor {defaults.replication_factor}",
+            remedy=f"kafka-topics.sh --bootstrap-server {servers} --create --topic {missing[0]} "
+            f"--partitions {defaults.partitions} --replication-factor {defaults.replication_factor}",
         )
     for name, operations in allowed.items():
         wanted = [AclOperation.READ, *([AclOperation.WRITE] if name in written else [])]
