@@ -45,4 +45,4 @@ def test_every_room_is_described(package: str) -> None:
 
 def test_vocabulary_fits_on_a_page() -> None:
     words = rows("## Vocabulary")
-    assert len(words) == len(dict(words)) == 20
+    assert len(words) == len(dict(words)) == 24
