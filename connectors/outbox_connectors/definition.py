@@ -117,10 +117,10 @@ class CaptureShard:
 
 @dataclass(frozen=True, slots=True)
 class OutboxColumns:
-    """The unquoted column names of an existing outbox table that `apply` did not create.
+    """The section `outbox.columns`: what each standard column is called in an existing outbox table.
 
-    An empty string means that no name is configured. In that case the column with the standard name is used,
-    if the table has such a column.
+    For example, `event_type="type"` means that the event type is in the column `type`. Names are unquoted. If
+    a field is empty, the column with the standard name is used, provided that the table has one.
     """
 
     id: str = ""
@@ -233,10 +233,13 @@ class ManagedBy(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class KeptProperty:
-    """An entry of `connect.keep`: a property of an adopted connector that updates must leave as it is.
+    """An entry of `connect.keep`: a connector property that updates must leave as `outboxctl adopt` found it.
 
-    When `outboxctl adopt` takes over an existing connector, some of its properties do not hold a plain value.
-    They are unset, or hold a secret or a `${provider:...}` reference. `stored` records which case applies.
+    `stored` says what Kafka Connect holds for the property:
+
+    - `absent`: the property is not set.
+    - `secret`: a plaintext secret, which is not copied into the definition.
+    - A reference such as `${env:DB_HOST}`, which the Connect worker resolves.
     """
 
     stored: str  # `absent`, `secret` or a `${provider:...}` reference
@@ -292,8 +295,8 @@ class WatchedWebhooks:
 class WatchSection:
     """A pipeline's monitoring settings.
 
-    `ticker` is the interval between the heartbeats that `outboxctl watch` sends, or None if the connector
-    sends its own heartbeats.
+    `ticker` is the interval between the ticks that `outboxctl watch` sends to advance an idle slot. It is
+    None if the connector uses Debezium's own heartbeats instead.
     """
 
     ticker: timedelta | None

@@ -1,7 +1,8 @@
 """Validate events before they reach the database, and format JSON as PostgreSQL's jsonb does.
 
-`validate` rejects exactly the events that could not be delivered, using the limits in `record`. The table's
-CHECK constraints enforce the same limits on all other writers.
+`validate` rejects exactly the events that could not be delivered. The limits are defined in the module
+`record`. The outbox table enforces the same limits with CHECK constraints, for applications that insert rows
+without this library.
 """
 
 from __future__ import annotations
@@ -171,9 +172,9 @@ def _utf8(name: str, text: str) -> bytes:
 def json_text(name: str, value: Json | JsonText, limit: int) -> str:
     """Encode a JSON value for a jsonb column.
 
-    `limit` is the maximum size in bytes of the jsonb's text representation, which is the form sent to Kafka.
-    `name` is the field name to use in error messages. Raises InvalidJson, InvalidText or TooLarge if
-    PostgreSQL would reject the value or it exceeds the limit.
+    Raises InvalidJson or InvalidText if PostgreSQL would reject the value. Raises TooLarge if the value takes
+    more than `limit` bytes as PostgreSQL prints it, which is how it is sent to Kafka. `name` is the field
+    name to use in these errors.
     """
     try:
         if isinstance(value, JsonText):

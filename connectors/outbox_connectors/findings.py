@@ -42,11 +42,14 @@ class Finding:
 
     `cause` is a sentence with the relevant names and numbers. `next_step` is a command or a setting, and is
     empty if no action is needed. `source` cites the supporting documentation or measurement. `evidence` holds
-    the observed values. `kind` is set only for findings about a connector's configuration.
+    the observed values.
 
-    The last two fields are for `checks.check` and are never shown. `assumes` names properties that the check
-    may have misread if their value is a `${provider:...}` reference; the finding is then left out.
-    `any_format` means that the finding and its next step are right whatever the connector's record format is.
+    Three fields are only for findings about a connector's configuration:
+
+    - `kind` is the effect of the problem on the pipeline.
+    - `assumes` names the properties that the finding is based on. If one of them is a `${provider:...}`
+      reference, its real value is unknown, and the finding is dropped.
+    - `any_format` is True if the advice also holds for a connector with a custom record format.
     """
 
     code: str

@@ -90,9 +90,9 @@ def loads(text: str, *, source: str, environ: Mapping[str, str]) -> Definition:
 def _with_kept_values(definition: Definition) -> Definition:
     """Return a copy of the definition in which each entry of `connect.keep` has its `value` filled in.
 
-    `connect.keep` lists the connector properties that updates must leave as they are. The file gives only
-    their stored form, such as `${env:DB_HOST}`. This function adds the actual value, such as `db.internal`,
-    which it derives from the rest of the definition.
+    `connect.keep` lists the connector properties that updates must leave as they are. The file says only what
+    Kafka Connect holds for each, such as `${env:DB_HOST}`. `value` is what `apply` would otherwise set the
+    property to, such as `db.internal`.
     """
     connect = definition.connect
     if not connect.keep:

@@ -94,9 +94,10 @@ class Property:
     routes: bool = False
 
     def applies(self, form: str, payload: str, debezium: Version) -> bool:
-        """Return whether the property applies to this heartbeat mode, payload type and Debezium version.
+        """Return whether a connector with this setup needs the property.
 
-        `form` is "ticker" if `outboxctl watch` sends the heartbeats, or "heartbeat" if the connector does.
+        `form` says what advances an idle slot: "ticker" for the ticks of `outboxctl watch`, or "heartbeat"
+        for Debezium's own heartbeats. `payload` is the type of the payload column.
         """
         if self.form not in ("", form) or self.payload not in ("", payload):
             return False
@@ -208,8 +209,9 @@ def pattern(name: str) -> str:
 def _topic_creation(definition: Definition) -> dict[str, str]:
     """Render the `topic.creation.*` properties, which tell Kafka Connect how to create missing topics.
 
-    Besides the defaults, there is one group of settings for the heartbeat and canary topics, and one for each
-    aggregate type that has its own topic settings. The result is empty for an adopted connector.
+    Connect applies default settings, except to topics that belong to a named creation group. The topics for
+    heartbeats and canaries form one group. Each aggregate type with its own topic settings forms another. The
+    result is empty for a connector that was taken over with `outboxctl adopt`.
     """
     if definition.connect.adopted:
         return {}
@@ -295,10 +297,10 @@ def protected_overrides(
 
 
 def known_losses(definition: Definition, *, debezium: Version) -> tuple[Finding, ...]:
-    """Return warnings about known Debezium bugs that can lose events with this definition.
+    """Return a warning if the definition enables Debezium's own heartbeats, which can lose events.
 
-    These bugs affect the connector's own heartbeats. No loss is known when `watch.ticker` is enabled, which
-    is the default.
+    The loss is caused by known bugs in Debezium. By default, `watch.ticker` is set and ticks replace these
+    heartbeats, so the result is empty.
     """
     if definition.watch.ticker is not None or "heartbeat.interval.ms" not in render_for_oldest(definition):
         return ()

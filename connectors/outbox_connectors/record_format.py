@@ -31,11 +31,14 @@ DEFAULT_ROUTE: Final = "outbox.event.${routedByValue}"
 def headers_of(definition: Definition) -> tuple[Placement, ...]:
     """Return the columns that become record headers, each with its header name, in order.
 
-    The `id` header is not included, because the EventRouter always adds it.
+    The first rule that applies decides:
 
-    `record.headers` sets the list explicitly. By default, the standard headers are used. For a custom table,
-    the default is limited to the columns named in `outbox.columns`, because the router fails on a missing
-    column.
+    1. If the definition sets `record.headers`, that list is returned.
+    2. A standard outbox table gets all the standard headers.
+    3. A custom table gets the standard headers whose columns are named in `outbox.columns`. Other columns may
+       not exist, and the EventRouter fails on a missing column.
+
+    The `id` header is not included, because the EventRouter always adds it.
     """
     if definition.record.headers is not None:
         return definition.record.headers
@@ -77,9 +80,9 @@ def router_alias(config: Mapping[str, str]) -> str:
 
 
 def encoding_of(config: Mapping[str, str], part: str, *, binary: bool = False) -> Encoding:
-    """Return the encoding that a connector uses for `part`, which is "key" or "value".
+    """Return how a connector's converter encodes the key or the value of its records.
 
-    Pass `binary=True` if the source column is a bytea.
+    `part` is "key" or "value". Pass `binary=True` if that part comes from a bytea column.
     """
     converter = config.get(f"{part}.converter", "").strip()
     if converter == JSON_CONVERTER:

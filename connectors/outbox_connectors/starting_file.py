@@ -22,8 +22,8 @@ _NO_TEXT = frozenset({"on", "off", "yes", "no", "y", "n", "true", "false", "null
 def text(pipeline: str, *, database: str, destination: str = "kafka") -> str:
     """Return the commented YAML of a new definition file for `pipeline`, using default settings.
 
-    Topic names start with the pipeline's name, truncated if necessary to fit Kafka's length limit. Raises
-    UsageError for an invalid name.
+    The topic names in the file start with the pipeline's name. A long name is shortened there, to fit Kafka's
+    length limit. Raises UsageError if `pipeline` or `database` is not a valid name.
     """
     name = "starting_file_rabbitmq.yaml" if destination == "rabbitmq" else "starting_file.yaml"
     template = files(__package__).joinpath(name).read_text("utf-8")

@@ -46,11 +46,14 @@ def check(
 ) -> list[Finding]:
     """Return the mistakes found in a connector's configuration, most severe first.
 
-    The versions and `table`, the live outbox table, are optional. A missing version is taken to be the newest
-    one. Without `table`, the checks of the table are skipped.
+    `debezium` and `postgres_major` default to the newest versions. `table` describes the live outbox table.
+    Without it, the table is not checked.
 
-    Pass `own_format=True` if the connector uses a custom record format on purpose. A setting that works but
-    differs from this project's is reported with kind `differs` and severity `ok`.
+    Pass `own_format=True` if the connector uses a custom record format on purpose. The advice is then
+    adapted, so that following it does not change the records.
+
+    The result also lists harmless differences from this project's settings. These findings have the kind
+    `differs` and the severity `ok`.
     """
     view = View(config, debezium, postgres_major, table)
     found = [finding for rule in _RULES for finding in rule(view)]
@@ -147,10 +150,11 @@ def releases(*, debezium: Version | None, postgres_major: int | None) -> list[Fi
 
 
 def retention(definition: Definition) -> list[Finding]:
-    """Return a warning for each topic whose retention is not longer than `outbox.keep`.
+    """Return a warning for each topic that does not keep records longer than the outbox keeps rows.
 
-    Pruning deletes a row only after finding its record in the topic. If the record expires first, the row is
-    never deleted. Topics that use the broker's default retention.ms are not checked.
+    `outboxctl prune` deletes a row once it is older than `outbox.keep`, but only after finding its record in
+    the topic. If the record has expired by then, the row is never deleted. Topics that use the broker's
+    default retention.ms are not checked.
     """
     found = []
     for spec in (definition.kafka.defaults, *definition.kafka.aggregates.values()):

@@ -1,7 +1,8 @@
 """Adapt the advice in findings for a connector that has its own table layout or record format.
 
-Such a connector may work correctly. Our usual advice could break it, or change the records that its consumers
-receive. Any advice that carries this risk is replaced with a hint on what to investigate first.
+A finding normally advises the user to switch to this project's settings. For such a connector, that could
+stop delivery or change the records that existing consumers receive. This module replaces the risky advice
+with a hint on what to investigate first.
 """
 
 from __future__ import annotations

@@ -1,4 +1,8 @@
-"""Check that heartbeats or logical messages advance the slot, and that no heartbeat causes lost rows."""
+"""Check the settings that keep a slot advancing while no events are written.
+
+An idle slot is advanced by Debezium's heartbeats or by logical messages. The checks report a connector that
+has neither, and heartbeat settings that can lose rows.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +22,10 @@ _EMITS: Final = re.compile(r"pg_logical_emit_message\s*\(\s*(\w+)", re.IGNORECAS
 
 
 def heartbeat_writes_table(view: View) -> bool:
-    """Return whether a heartbeat query is set that sends no logical message, so it must write a table."""
+    """Return whether the connector's `heartbeat.action.query` appears to write to a table.
+
+    Any query that does not emit a logical message is assumed to write to a table.
+    """
     query = view.get(_QUERY)
     return bool(query) and _EMITS.search(query) is None
 

@@ -14,8 +14,8 @@ from outbox_connectors.findings import Finding, Severity
 def sslmode_findings(host: str, mode: str, *, prefix: str) -> Iterator[Finding]:
     """Yield a warning if a remote database is accessed with an sslmode weaker than verify-full.
 
-    `prefix` is prepended to the setting names in the warning. A host name without a dot is assumed to be a
-    container on the same machine and is not reported.
+    A host name without a dot is assumed to be a container on the same machine, and is not reported. `prefix`
+    completes the setting names in the warning: with `database.`, it names `database.sslmode`.
     """
     if mode.lower() != "verify-full" and ("." in host or ":" in host) and not _is_local(host):
         cause = (

@@ -1,9 +1,12 @@
 """Detect a connection pooler in transaction mode without changing any server session state.
 
-A pooler is easy to detect: it reports its own process id at login, which differs from `pg_backend_pid()`
-(observed with PgBouncer 1.18). But a pooler in session mode is as safe as a direct connection, so the mode
-matters too. To find it, this module opens a second connection. Only in transaction mode can two open
-connections be served by the same PostgreSQL backend.
+The detection has two steps:
+
+1. Is there a pooler? A pooler reports a process id at login that differs from `pg_backend_pid()` (observed
+   with PgBouncer 1.18).
+2. Is it in transaction mode? Session mode is as safe as a direct connection. To tell the modes apart, a
+   second connection is opened. In session mode, each open connection keeps a PostgreSQL backend to itself. A
+   backend that is shared or that changes therefore proves transaction mode.
 """
 
 from __future__ import annotations

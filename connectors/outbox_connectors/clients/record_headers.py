@@ -30,11 +30,11 @@ class Carrier(Protocol):
 
 
 def read_headers(message: Carrier) -> Headers | None:
-    """Return a record's headers in order, or None if they cannot be decoded.
+    """Return a record's headers in order, or None if a header name is not valid UTF-8.
 
-    Returns an empty list if the record has no headers. This function never raises and is safe to call
-    repeatedly. Kafka allows arbitrary bytes in a header name, but confluent-kafka (2.16.1) raises SystemError
-    and returns no headers if a name is not valid UTF-8.
+    Kafka allows any bytes in a header name, but confluent-kafka (2.16.1) raises SystemError unless they are
+    UTF-8. This function never raises and is safe to call repeatedly. A record without headers gives an empty
+    list.
     """
     try:
         found = ask_headers(message)
@@ -59,8 +59,8 @@ def give_up_headers(message: Carrier) -> None:
 def header_value(headers: Headers, name: str, expected_at: int) -> bytes | None:
     """Return the value of the header `name`, or None if it is missing.
 
-    `expected_at` is the header's usual index in the list, and is checked first to save a search. If the
-    header is not there, the first header with that name is used.
+    `expected_at` is the index at which this header usually is. That index is tried first, to save a search.
+    If another header is there, the list is searched from the start.
     """
     if len(headers) > expected_at and headers[expected_at][0] == name:
         value = headers[expected_at][1]

@@ -46,10 +46,11 @@ _UNRESOLVED: Final = re.compile(r"failed to resolve host (?:None|'[^']*'): (?:\[
 
 
 def unreachable(message: str, where: str, *, dsn: str, database: str, otherwise: str = "") -> Unreachable:
-    """Convert a libpq connection error message to a one-line Unreachable error with a remedy.
+    """Convert libpq's `message` about a failed connection to a one-line Unreachable error with a remedy.
 
-    libpq's message often has one line per address tried. `dsn` and `database` are the names of the settings
-    to mention in the remedy. `otherwise` is the remedy to use if the message is not recognised.
+    The remedy may tell the user to correct the connection string or the database name. `dsn` and `database`
+    say what these two settings are called, such as `postgres.admin`. `otherwise` is the remedy for a message
+    that is not recognised.
     """
     lines = dict.fromkeys(" ".join(line.split()) for line in message.splitlines() if line.strip())
     problem = _UNRESOLVED.sub(r"the host's name cannot be resolved: \1", "; ".join(lines))

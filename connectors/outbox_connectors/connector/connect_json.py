@@ -66,9 +66,9 @@ def expand(payload: str, column: str) -> tuple[Any, ConnectSchema] | None:
     Returns the parsed value and its Connect schema, or None if the router would leave the payload as a
     string. Raises NoRecord if the router would fail, or if its output cannot be predicted.
 
-    Like the router, this drops null fields and empty arrays, and gives all objects in an array the same
-    fields. If those objects had different fields, the field order may not match: Debezium's is arbitrary, and
-    this function uses the order of first appearance.
+    Like the router, this function drops null fields and empty arrays, and gives all objects in an array the
+    same fields. For example, in `{"items": [{"a": 1}, {"b": 2}]}` both items get the fields `a` and `b`.
+    These fields are ordered by first appearance. Debezium's order is arbitrary and may differ.
     """
     if not payload.startswith(("{", "[")):
         return None

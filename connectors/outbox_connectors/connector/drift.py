@@ -49,14 +49,15 @@ class Drift:
 
 
 def drift(definition: Definition, live: Mapping[str, str], postgres_major: int) -> tuple[Drift, ...]:
-    """Return the safety-critical properties in which a live connector differs from its definition.
+    """Return the changes to a live connector that could lose events or silently stop the pipeline.
 
-    Properties that affect the routing of events come first. The result is empty if the configuration is so
-    different that `apply` cannot have created the connector.
+    `live` is compared with the configuration that `apply` would set, including the overrides in
+    `connect.config`. Changes that affect the routing of events come first. The following are not reported:
 
-    The expected values include the overrides in `connect.config`. A few of them depend on the Debezium
-    version, so the values for both the oldest and the newest version are accepted. `${provider:...}`
-    references are skipped, because only a Connect worker can resolve them.
+    - A value that `apply` would set for the oldest or the newest supported Debezium version.
+    - A `${provider:...}` reference, because only a Connect worker can resolve it.
+
+    The result is empty if `live` is so different that `apply` cannot have created the connector.
     """
     renderings = [
         profile.render(definition, debezium=version, postgres_major=postgres_major)
@@ -78,11 +79,11 @@ def drift(definition: Definition, live: Mapping[str, str], postgres_major: int) 
 
 
 def _protecting(definition: Definition, wanted: Mapping[str, str]) -> dict[str, Property]:
-    """Return the safety-critical properties to compare with the live connector, keyed by name.
+    """Return the properties to check for drift, keyed by name.
 
-    `wanted` is the expected configuration. Normally, only the properties that it sets are compared. A
-    connector that was adopted or has a custom format may also depend on a property being unset. For such a
-    connector, all safety-critical properties are compared.
+    The candidates are those marked `protects` in `event_router.yaml`. For a standard connector, only the
+    candidates that the expected configuration `wanted` sets are returned. For a connector that was adopted or
+    has a custom format, all are returned, because it may rely on a property staying unset.
     """
     router = f"transforms.{router_alias(wanted)}."
     known = {p.key.replace("transforms.outbox.", router): p for p in profile.properties() if p.protects}

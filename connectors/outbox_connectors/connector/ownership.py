@@ -1,8 +1,9 @@
-"""Determine whether `apply` created a connector, and whether it can safely handle logical messages.
+"""Answer two questions about a live connector by examining its configuration. Performs no I/O.
 
-Kafka Connect does not record who registered a connector. This module therefore compares the live
-configuration with the one that `apply` would set. It looks only at the properties that say which data and
-which logical messages the connector reads. It performs no I/O.
+1. Did `outboxctl apply` create the connector? Kafka Connect does not record who registered it. So the
+   properties that say what the connector reads are compared with those that `apply` would set.
+2. Is it safe to send a tick or a canary? A connector that is not set up for these logical messages may ignore
+   them, fail, or stop delivering events.
 """
 
 from __future__ import annotations
@@ -67,11 +68,14 @@ def why_foreign(definition: Definition, live: Mapping[str, str]) -> str:
 def why_no_message(
     definition: Definition, live: Mapping[str, str] | None, prefix: str, topic_exists: bool | None
 ) -> str:
-    """Return the reason why emitting a logical message with `prefix` is unsafe, or "" if it is safe.
+    """Explain why a logical message with `prefix` must not be sent, or return "" if it may be sent.
 
-    The connector writes captured messages to the topic `<topic.prefix>.message`. If that topic is missing,
-    Connect's producer waits forever and delivers no more events, while the connector stays RUNNING (measured
-    on Debezium 3.7.0.Final). Pass None for `topic_exists` if it is unknown whether the topic exists.
+    Depending on its configuration `live`, the connector could ignore the message or fail on it. `live` is
+    None if there is no connector.
+
+    The connector also needs the topic `<topic.prefix>.message`, to which it writes logical messages. Without
+    that topic, it waits forever and delivers no more events, although it stays RUNNING (measured on Debezium
+    3.7.0.Final). `topic_exists` must therefore be True. None means unknown, and is treated as unsafe.
     """
     if live is None:
         return f"there is no connector {definition.connect.connector}"

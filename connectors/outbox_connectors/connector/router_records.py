@@ -1,7 +1,9 @@
 """Reproduce the Kafka records that Debezium's Event Router builds from outbox rows, without I/O.
 
-This module supports custom `outbox.columns` and `record` settings. `record.row_record` is a faster equivalent
-for the standard format. Measured on Debezium 3.7.0.Final with Kafka Connect 4.3.1
+Use this module if the definition customizes the table (`outbox.columns`) or the format (`record`). For the
+standard table and format, `outbox_connectors.record.row_record` is faster.
+
+The router's behaviour was measured on Debezium 3.7.0.Final with Kafka Connect 4.3.1
 (tests/conformance/test_formats.py).
 """
 

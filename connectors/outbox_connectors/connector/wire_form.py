@@ -74,8 +74,8 @@ def deviations(config: Mapping[str, str], definition: Definition) -> tuple[Devia
 def why_topics_unknown(config: Mapping[str, str], definition: Definition) -> str:
     """Return the name of a connector property that could send events to unexpected topics, or "" if none.
 
-    The expected topics are those that match the `kafka.topic` template. Only a connector that was taken over
-    with `outboxctl adopt` is checked.
+    A topic is unexpected if it does not match the definition's `kafka.topic` template. Only a connector that
+    was taken over with `outboxctl adopt` is checked. For any other, the result is "".
     """
     if not definition.connect.adopted:
         return ""
@@ -85,10 +85,13 @@ def why_topics_unknown(config: Mapping[str, str], definition: Definition) -> str
 
 
 def header_names(config: Mapping[str, str], column: str) -> tuple[str, ...]:
-    """Return the names of the record headers that may hold the value of `column`, most likely first.
+    """Return the names of the record headers that may hold the value of the outbox column `column`.
 
-    For the EventRouter's id column, the first candidate is the header `id`. Next come the headers to which
-    `table.fields.additional.placement` maps the column. The last candidate is the column's own name.
+    The most likely name comes first:
+
+    1. `id`, if `column` is the one from which the EventRouter takes the event id.
+    2. The header names that the router option `table.fields.additional.placement` gives to the column.
+    3. The column's own name.
     """
     view = View(config, None, None, None)
     names = []

@@ -1,9 +1,11 @@
-"""Preserve the special properties of a connector that was taken over with `outboxctl adopt`. No I/O.
+"""Keep certain properties of a connector as they were when `outboxctl adopt` took it over. No I/O.
 
-Such a connector may leave a property unset, or set it to a `${provider:...}` reference or a plaintext secret.
-`connect.keep` lists these properties. `effective` replaces them with the definition's values, so that
-commands can compare configurations. `to_store` restores their original form before a configuration is written
-back to Kafka Connect.
+For example, the connector may have `database.hostname=${env:DB_HOST}`, while the definition says
+`db.internal`. Commands must not report that as a difference, and an update must not overwrite the reference.
+The same goes for plaintext secrets and for properties that the connector leaves unset.
+
+The definition lists these properties in `connect.keep`. Call `effective` before comparing a configuration
+with the definition, and `to_store` before writing one to Kafka Connect.
 """
 
 from __future__ import annotations
@@ -19,14 +21,14 @@ SECRET: Final = "secret"
 
 
 def effective(stored: Mapping[str, str], keep: Mapping[str, KeptProperty]) -> dict[str, str]:
-    """Prepare a connector's stored configuration for comparison with the definition.
+    """Prepare `stored`, a connector's configuration in Kafka Connect, for comparison with the definition.
 
-    `keep` lists the properties that Connect does not store as a plain value: they are references, secrets or
-    unset. Each is replaced with the definition's value. For example, `${env:DB_HOST}` becomes `db.internal`.
-    If the definition has no value for the property, it is left out.
+    `keep` lists the properties that are expected to look different in Connect. For example, Connect may hold
+    `${env:DB_HOST}` where the definition says `db.internal`. Each such property gets the definition's value,
+    or is removed if the definition has none. It then does not show up as a difference.
 
-    A property that someone has changed since `keep` was written is not replaced, so that the comparison shows
-    the change. Changes to secrets are not detected.
+    If Connect no longer holds what `keep` expects, someone has changed the property. It is then left as it
+    is, so that the comparison shows the change. A changed secret cannot be detected.
     """
     config = dict(stored)
     for key, kept in keep.items():
@@ -40,13 +42,15 @@ def effective(stored: Mapping[str, str], keep: Mapping[str, KeptProperty]) -> di
 def to_store(
     wanted: Mapping[str, str], keep: Mapping[str, KeptProperty], secrets: Mapping[str, str]
 ) -> dict[str, str]:
-    """Prepare the configuration `wanted` for being written to Kafka Connect.
+    """Prepare the configuration `wanted` for Kafka Connect, preserving the properties in `connect.keep`.
 
-    `keep` lists the properties of an adopted connector that must stay as Connect had stored them. Each is
-    changed back: it is removed, set to its `${provider:...}` reference, or set to its secret from `secrets`.
-    The exception is a property that `wanted` changes on purpose, which keeps its new value.
+    For example, an adopted connector may hold `${env:DB_HOST}` where the definition says `db.internal`. An
+    update must not overwrite that reference. Each property in `keep` therefore gets its original form back: a
+    reference, a secret, or no value at all. However, if `wanted` differs from the definition in such a
+    property, the change is deliberate and `wanted` wins.
 
-    Raises Failed if a secret is missing from `secrets`. This happens if the connector has been deleted.
+    `secrets` holds the secret values that Connect currently stores. Raises Failed if one is missing, as
+    happens after the connector has been deleted.
     """
     config = dict(wanted)
     for key, kept in keep.items():

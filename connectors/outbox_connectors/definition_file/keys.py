@@ -21,9 +21,10 @@ class Key:
 
     `path` is the dotted name, such as `postgres.slot`. A `*` in it stands for a name that the user chooses.
 
-    `default` is the default value as YAML text. It can contain another key in angle brackets:
-    `<pipeline>_outbox` becomes `shop_outbox` for the pipeline `shop`. A `default` of None makes the key
-    required. `unless` names another key whose presence lifts that requirement.
+    `default` is the default value as YAML text. It can refer to another key in angle brackets:
+    `<pipeline>_outbox` becomes `shop_outbox` for the pipeline `shop`.
+
+    If `default` is None, the key is required, except in a file that sets the key named in `unless`.
     """
 
     path: str

@@ -77,8 +77,11 @@ def _kind_of(node: Node) -> str:
 class Section:
     """Typed, validated access to one mapping in the definition file.
 
-    `path` is the mapping's dotted name, such as `postgres.connector`. It determines which keys are allowed.
-    For a mapping that the user names, pass the generic path as `keys`, such as `kafka.aggregates.*`.
+    `path` is the mapping's dotted name, such as `postgres.connector`. The constructor raises DefinitionError
+    if the mapping has a key that is not allowed there.
+
+    Some paths contain a name that the user chose, such as `kafka.aggregates.order`. In that case, also pass
+    `keys="kafka.aggregates.*"`, the path under which the allowed keys are listed.
     """
 
     def __init__(self, node: Members, path: str, keys: str | None = None) -> None:
@@ -122,8 +125,9 @@ class Section:
     def text(self, key: str, *, pipeline: str = "", required: bool = True) -> str:
         """Read a string value and validate it against the key's type.
 
-        If the key is absent, its default is used, with `<pipeline>` replaced by the `pipeline` argument. A
-        key that has no default must have a non-empty value. Pass `required=False` to make it optional.
+        An absent key gives its default, with `<pipeline>` replaced by the `pipeline` argument. If the key has
+        no default, an absent or empty value raises DefinitionError. With `required=False`, it gives ""
+        instead.
         """
         row, scalar = self._keys[key], self._scalar(key)
         default = "" if row.default is None and not required else row.default

@@ -1,7 +1,7 @@
 """The value types of a definition file, each with a validator and a JSON Schema for editors.
 
-The schema can be more lenient than the validator, but must never be stricter. Editors cannot expand
-environment variables, so each pattern accepts strings that contain `${`.
+An editor must never flag a valid file, so the schema accepts at least what the validator accepts. Editors
+cannot expand variables such as `${NAME}`, so the schema also accepts strings that contain `${`.
 """
 
 from __future__ import annotations

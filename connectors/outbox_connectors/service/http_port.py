@@ -36,7 +36,10 @@ _ADDRESS = re.compile(r"(\[[\w:.%]{2,60}\]|[\w.:-]{0,253}):(\d{1,5})", re.ASCII)
 
 @dataclass(frozen=True, slots=True)
 class Reply:
-    """An HTTP response. `kind` is the content type, and `allows` adds Content-Security-Policy directives."""
+    """An HTTP response.
+
+    `kind` is the content type. `allows` lists extra directives for the Content-Security-Policy header.
+    """
 
     status: HTTPStatus
     kind: str

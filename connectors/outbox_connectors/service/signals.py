@@ -13,14 +13,14 @@ STOP_SIGNALS: Final = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP)
 
 
 class Stopping:
-    """A context manager that makes SIGTERM, SIGINT and SIGHUP call `stop` instead of their usual handlers.
+    """A context manager that makes SIGTERM, SIGINT and SIGHUP call `stop`, for an orderly shutdown.
 
-    `received` is the name of the most recent signal. SIGHUP is included because closing the terminal would
-    otherwise terminate the process silently. If SIGHUP is already ignored, as under nohup, it stays ignored.
+    Without it, SIGINT raises KeyboardInterrupt. If that happens inside the Kafka client, the client drops
+    records (confluent-kafka-python #729). SIGHUP would end the process silently when its terminal is closed.
+    If SIGHUP is already ignored, as under nohup, it stays ignored.
 
-    Python's default SIGINT handler must be replaced because an exception raised inside the Kafka client makes
-    the client drop records (confluent-kafka-python #729). Outside the main thread, no handlers are installed
-    and the application must handle signals itself.
+    `stop` runs in a new thread. `received` is the name of the most recent signal. If the context manager is
+    entered outside the main thread, it does nothing, and the application must handle signals itself.
     """
 
     def __init__(self, stop: Callable[[], None]) -> None:

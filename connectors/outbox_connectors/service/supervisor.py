@@ -88,12 +88,12 @@ class _Member:
 class Supervisor:
     """A supervisor that runs one child process per name in `places` and restarts it when needed.
 
-    A child starts with the signals in `blocked` masked, so that an early signal is neither lost nor fatal. It
-    must unblock them after installing its handlers.
+    Each child starts with the signals in `blocked` masked, and must unblock them once it has installed its
+    handlers. A signal that arrives before then is neither lost nor fatal.
 
-    The delay before a restart begins at `first_pause` seconds. It doubles, up to `longest_pause`, as long as
-    the child keeps exiting within LONG_RUN_SECONDS. On shutdown, children that do not exit within `grace`
-    seconds are killed. `clock` returns monotonic time in seconds.
+    The first restart of a child is delayed by `first_pause` seconds. The delay doubles each time the child
+    exits within LONG_RUN_SECONDS of its start, up to `longest_pause`. On shutdown, children that do not exit
+    within `grace` seconds are killed.
     """
 
     def __init__(

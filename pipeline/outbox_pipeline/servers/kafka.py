@@ -64,7 +64,7 @@ AUTHORIZATION_ERRORS = frozenset(
 
 @dataclass(slots=True)
 class Administrator:
-    """An AdminClient together with its reported connection errors. Create a new instance per operation."""
+    """A Kafka AdminClient and the connection errors that it has reported. Create one per operation."""
 
     servers: str
     client: AdminClient
@@ -144,9 +144,10 @@ def new_client(kind: Callable[[dict[str, Any]], Result], settings: Mapping[str, 
 def client_settings(kafka: Kafka) -> dict[str, Any]:
     """Return the `kafka.client` settings in the form that confluent-kafka expects.
 
-    If `oauth_cb` is set to a module name, it is replaced with that module's `oauth_cb` function. The function
-    name is fixed so that a definition cannot call arbitrary installed functions. Raises DefinitionError if
-    the import fails.
+    confluent-kafka's `oauth_cb` setting is a function that fetches an OAuth token. A YAML file cannot hold a
+    function, so the definition names a module instead. That module is imported, and its function `oauth_cb`
+    is used. The function name is fixed so that a definition cannot call arbitrary functions. Raises
+    DefinitionError if the import fails.
     """
     settings: dict[str, Any] = dict(kafka.client)
     if "oauth_cb" in settings:
@@ -184,10 +185,11 @@ def await_login(consumer: Consumer, reasons: list[KafkaError], servers: str) -> 
 def readable_topics(
     consumer: Consumer, expected: Iterable[str], servers: str, timeout_seconds: float
 ) -> dict[str, list[int]]:
-    """List the topics that this user can see, with their partition numbers.
+    """List the topics that this Kafka user can see, each with its partition numbers.
 
-    Kafka does not list a topic that the user may not access, so its events would appear to be missing. Raises
-    AccessDenied if a topic in `expected` is hidden for this reason. Also raises KafkaException.
+    Kafka silently omits topics that the user may not access, so a caller could wrongly conclude that events
+    are missing. To prevent that, pass the topics that you need as `expected`. Raises AccessDenied if the user
+    may not access one of them, and KafkaException if a request fails.
     """
     listed = consumer.list_topics(timeout=timeout_seconds).topics
     for name in sorted(set(expected) - set(listed)):

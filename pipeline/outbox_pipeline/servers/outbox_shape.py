@@ -1,11 +1,11 @@
 """Adapt SQL statements to an outbox table's actual column names and id type.
 
-SQL templates refer to columns by the contract's standard names, such as `{id}` or `{occurred_at}`.
-`OutboxShape.places` returns the expression to substitute for each placeholder. For a standard outbox, the
-expression is simply the column name.
+An existing outbox table may name its columns differently from the standard one. SQL templates therefore
+contain placeholders, such as `{id}` or `{occurred_at}`. `OutboxShape.places` returns the SQL for each.
 
-Commands represent every id as 16 bytes, called a packed id. A UUID is used as is, a number is left-padded
-with zeros, and text is reduced to the first 16 bytes of its SHA-256 hash.
+The ids in such a table may be UUIDs, numbers or text. To handle all three alike, commands convert every id to
+16 bytes, called a packed id. A UUID is used as is, a number is left-padded with zeros, and text is reduced to
+the first 16 bytes of its SHA-256 hash.
 """
 
 from __future__ import annotations
@@ -57,9 +57,10 @@ _MEANING: Final[Mapping[str, str]] = {
 
 
 class IdKind(StrEnum):
-    """The type of an event id, which determines how it is packed into 16 bytes.
+    """The type of the values in an outbox's id column.
 
-    UUID and NUMBER ids can be unpacked. TEXT ids are hashed, so the original must be looked up in the table.
+    Commands handle every id as 16 bytes. A UUID or a number can be recovered from these bytes. Text is hashed
+    to fit, so the original text has to be looked up in the table.
     """
 
     UUID = "uuid"
@@ -124,11 +125,12 @@ class OutboxShape:
     def rows(self, texts: Sequence[str] = (), table: sql.Identifier | None = None) -> sql.Composable:
         """Return the SQL for a FROM clause that presents the outbox under the standard column names.
 
-        This is the table's name if possible, and otherwise a subquery that renames the columns. The subquery
-        can still use the table's indexes.
+        The SQL is either the table's name or a subquery that renames the columns. The subquery can still use
+        the table's indexes. Pass `table` to read another table that has the outbox's columns.
 
-        Pass `table` to read another table with the same columns. Pass column names in `texts` to also get the
-        values of those columns. They are returned as a JSON array in the `headers` column.
+        `texts` names further columns to fetch, by their actual names, and always leads to a subquery. The
+        subquery returns their values as a JSON array in its `headers` column, in place of the event's
+        headers.
         """
         table = table or sql.Identifier(self.table.schema, self.table.name)
         if self.is_ours and not texts:
@@ -214,13 +216,14 @@ def _base_type(live: Mapping[str, TableColumn], name: str | None) -> str:
 
 
 def read(conn: Connection, outbox: Outbox) -> OutboxShape:
-    """Return the mapping from the contract's column names to the columns of the outbox table.
+    """Find out which column of the outbox table plays the role of each standard column.
 
-    A column that is not configured in `outbox.columns` defaults to the column with the standard name, if one
-    exists. A numeric id doubles as the position if there is no position column.
+    The names come from `outbox.columns`. Where that gives no name, the column with the standard name is used,
+    if the table has one. If the table has no `position` column to order its rows by, a numeric id column is
+    used for that too.
 
-    Runs one catalog query, or none for a standard outbox. Raises Refused if the table or a configured column
-    does not exist.
+    A standard outbox needs no query. For a custom table, one catalog query runs, and Refused is raised if the
+    table or a configured column does not exist.
     """
     return read_table(conn, outbox.table, outbox.columns)
 
@@ -291,10 +294,10 @@ _ABSENT: Final[Mapping[str, LiteralString]] = {
 
 
 def packed(kind: IdKind, text: bytes) -> bytes | None:
-    """Convert a numeric or text event id from a Kafka record to the 16-byte form used to compare ids.
+    """Convert a numeric or text event id, as read from a Kafka record, to 16 bytes.
 
-    A number is padded with zeros, and text is hashed. Returns None if the id is invalid. UUIDs are not
-    handled here: the result is None, and the caller must parse them itself.
+    Commands compare ids in this fixed-size form. A number is padded with zeros, and text is hashed. Returns
+    None if `text` is not a valid id. Do not call this for UUIDs: it always returns None for them.
     """
     if kind is IdKind.NUMBER:
         number = int(text) if _NUMBER.fullmatch(text) else 2**63
@@ -303,7 +306,7 @@ def packed(kind: IdKind, text: bytes) -> bytes | None:
 
 
 def packed_value(kind: IdKind, value: EventId) -> bytes:
-    """Convert the value of an id column to 16 bytes."""
+    """Convert an event id, as read from the outbox, to the 16 bytes by which commands compare ids."""
     if isinstance(value, UUID):
         return value.bytes
     return packed(kind, str(value).encode()) or b""
@@ -312,11 +315,11 @@ def packed_value(kind: IdKind, value: EventId) -> bytes:
 def values(
     conn: Connection, shape: OutboxShape, ids: Sequence[bytes], pages: Mapping[str, str] = EVERY_ROW
 ) -> list[UUID] | list[int] | list[str]:
-    """Convert event ids from their 16-byte form back to values of the id column, for use in a query.
+    """Convert packed event ids back to values of the id column, for use in a query.
 
-    UUIDs and numbers are converted directly. For a text id, the 16 bytes are only a hash, so the outbox is
-    scanned for the original text. Ids that the scan does not find are omitted. `pages` limits the scan to a
-    range of ctids.
+    A packed id is 16 bytes: a UUID, a zero-padded number, or the hash of a text id. UUIDs and numbers are
+    converted without a query. A hash cannot be reversed, so text ids are found by scanning the outbox, and
+    those not found are omitted. `pages` limits that scan to a range of ctids.
     """
     kind = shape.id_kind
     if kind is IdKind.UUID:
@@ -334,10 +337,15 @@ def find(
     ids: Sequence[bytes],
     since: datetime | None,
 ) -> list[object]:
-    """Look up event ids in `table` and return those that exist.
+    """Return those of the given event ids that exist in `table`.
 
-    `ids` holds each id in its 16-byte form. The result holds UUID or int objects, depending on the id column.
-    Text ids stay in their 16-byte form. Events that occurred before `since` are ignored.
+    Each id is passed as 16 bytes (see `packed_value`). What is returned for it depends on the id column:
+
+    - uuid: a UUID.
+    - an integer type: an int.
+    - text: the same 16 bytes that were passed, which are a hash of the text.
+
+    Events that occurred before `since` are ignored.
     """
     if shape.id_kind is IdKind.TEXT:
         return list(texts(conn, shape, ids, table=table, since=since))
@@ -354,11 +362,11 @@ def texts(
     table: sql.Identifier | None = None,
     since: datetime | None = None,
 ) -> dict[bytes, str]:
-    """Scan the outbox for the given event ids, and return a mapping from each id found to its text.
+    """Recover the text of event ids from their 16-byte hashes, by scanning the outbox.
 
-    `ids` holds each id in its 16-byte form, which for a text id is a hash. `pages` limits the scan to a range
-    of ctids: its key `from_row` is inclusive, and `to_row` is exclusive. Pass `table` to scan another table.
-    Events that occurred before `since` are ignored.
+    Returns `{hash: text}` for each hash in `ids` that matches a row. Events that occurred before `since` are
+    ignored. `pages` limits the scan to the ctids from `pages["from_row"]` up to, but excluding,
+    `pages["to_row"]`. Pass `table` to scan that table instead of the outbox.
     """
     query = shape.statement("ids_find_packed", **({"table": table} if table else {}))
     asked = {"ids": list(ids), "since": since, **pages}
@@ -366,10 +374,10 @@ def texts(
 
 
 def id_text(kind: IdKind, one: bytes, known: Mapping[bytes, str]) -> str:
-    """Convert the 16-byte form of an event id to text for display.
+    """Format an event id for display. `one` is the id packed into 16 bytes, as by `packed_value`.
 
-    The 16 bytes of a text id are a hash, so its text is looked up in `known`. If it is not there, the hash is
-    shown.
+    For a UUID or a number, the bytes are decoded. For a text id, the bytes are only a hash, and `known` maps
+    hashes to their texts. A hash that is not in `known` is shown in hex.
     """
     if kind is IdKind.UUID:
         return str(UUID(bytes=one))

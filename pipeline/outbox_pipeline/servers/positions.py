@@ -106,10 +106,11 @@ class StoredOffset:
 
 @dataclass(frozen=True, slots=True)
 class SlotAndOffset:
-    """The input to `judge`: a slot, its stored offset, the end of the WAL and related connector settings.
+    """The facts from which `judge` decides whether a connector can resume without losing events.
 
-    Set `slot_existed` if the slot is missing but is known to have existed before. Events may then have been
-    lost. `log_end` is the end of the WAL, or None if that is unknown.
+    `slot` is None if the slot does not exist, and `offset` is None if Kafka Connect has stored none.
+    `log_end` is the current end of the WAL, or None if unknown. Set `slot_existed` if a missing slot is known
+    to have existed before, which means that events may have been lost.
     """
 
     slot_name: str
@@ -126,7 +127,10 @@ class SlotAndOffset:
 
 @dataclass(frozen=True, slots=True)
 class LogMark:
-    """An observation of the WAL: at time `at` (epoch seconds), its end was at or before `position`."""
+    """A past reading of the server's WAL position.
+
+    At time `at` (epoch seconds), the WAL had not grown beyond the LSN `position`.
+    """
 
     at: float
     position: int
@@ -135,13 +139,12 @@ class LogMark:
 def contradicts(position: int, reached_at: float, marks: Iterable[LogMark], tolerance: float) -> bool:
     """Return whether the server's WAL position has gone backwards, as it does after a restore. Pure.
 
-    The WAL is known to have reached `position` at time `reached_at`. `marks` are observations of the WAL
-    position at other times. A later observation of a lower position proves that the WAL went backwards: for
-    example, 900 at 10:00, but 500 at 10:05. To count as later, an observation must be more than `tolerance`
-    seconds after `reached_at`.
+    The WAL is known to have reached `position` at time `reached_at`. `marks` are readings of the WAL position
+    at other times. The result is True if a later reading is lower: for example, 900 at 10:00, but 500 at
+    10:05. Only readings taken more than `tolerance` seconds after `reached_at` count.
 
-    After a restore, the connector skips new rows until the WAL reaches its stored offset again. From then on
-    everything looks normal, and only past observations reveal the loss.
+    Past readings are needed because the damage hides itself. After a restore, the connector skips new rows
+    until the WAL has grown to the stored offset again. From then on, slot and offset look normal.
     """
     return any(mark.at > reached_at + tolerance and mark.position < position for mark in marks)
 
@@ -154,11 +157,14 @@ def expected_plugin(config: Mapping[str, str] | None) -> str:
 def judge(state: SlotAndOffset) -> tuple[Finding, ...]:
     """Check whether the connector can safely start from its slot and stored offset. Pure.
 
-    Returns at least one finding, the most severe first.
+    Returns at least one finding, the most severe first. Starting is safe if all of these hold:
 
-    Starting is safe if the slot exists, belongs to the connector, is neither lost nor held by another
-    process, and restart_lsn <= stored offset <= end of the WAL. Debezium reports no error for a lost slot or
-    an offset beyond the end of the WAL. It stays RUNNING while rows go undelivered.
+    - The slot exists, has not been invalidated, and has the plug-in and database that the connector needs.
+    - No other client is using the slot.
+    - The slot's restart_lsn <= the stored offset <= the end of the WAL.
+
+    Debezium itself reports neither an invalidated slot nor an offset beyond the end of the WAL. It stays
+    RUNNING while rows go undelivered.
     """
     found = sorted(_findings(state), key=lambda finding: -list(Severity).index(finding.severity))
     return tuple(found) or (_resumes(state),)
@@ -336,13 +342,16 @@ def _behind(stored: int, slot: SlotState) -> Iterator[Finding]:
 
 
 def _delivers(slot: SlotState) -> bool:
-    """Return whether the connector holds the slot and has stored an offset since acquiring it.
+    """Return whether the connector is using the slot and has stored an offset since it connected.
 
-    In that case, it is harmless if the stored offset is below the slot's confirmed_flush_lsn. Long
-    transactions cause this in normal operation. Suppose one writes a row at WAL position 100, and the slot is
-    then confirmed up to a heartbeat at 200. When the transaction commits at 300, the connector stores the
-    row's position, 100. A crash now loses nothing: the commit is after 200, so the server sends the whole
-    transaction again.
+    A stored offset below the slot's confirmed_flush_lsn normally suggests lost events. If this function
+    returns True, it is harmless, because a long transaction has the same effect:
+
+    1. The transaction writes a row at WAL position 100.
+    2. A heartbeat moves confirmed_flush_lsn to 200.
+    3. The transaction commits at 300. The connector delivers the row and stores its position, 100.
+
+    A crash now loses nothing: the commit is after 200, so the server sends the whole transaction again.
     """
     return slot.holder is not None and slot.holder.kind is HolderKind.CONNECTOR and slot.holder.stores_offsets
 

@@ -68,11 +68,15 @@ def as_admin(
 ) -> psycopg.Connection[TupleRow]:
     """Open an autocommit session in the outbox's database, using the postgres.admin connection string.
 
-    idle_session_timeout is disabled, because the session may hold a lock while the command reads Kafka
-    topics. Function, operator and type names resolve only to PostgreSQL's built-ins.
+    The session has no idle time-out, because it may hold a lock while the command reads Kafka topics.
 
-    Raises Refused if the outbox or one of its auxiliary tables would run an untrusted role's code (see
-    `trust`). `only_look` skips this check, for callers that only read catalogs or run the check themselves.
+    Two measures keep other roles from running code with the administrator's privileges:
+
+    - Names of functions, operators and types resolve only to PostgreSQL's built-ins.
+    - Refused is raised if the outbox or a table that belongs to it would run an untrusted role's code, for
+      example in a trigger.
+
+    `only_look=True` skips the second measure. Use it if you only read catalogs, or call `trust` yourself.
     """
     conn = connect(
         definition.postgres.admin,

@@ -1,9 +1,13 @@
 """Build the SQL condition that selects a shard's rows, for publication row filters and queries. Pure.
 
-A row filter can call only immutable built-in functions. `hashtext` qualifies and is cheap, which matters
-because every slot evaluates its filter for every row. Its results are stable across major versions, since
-they are stored in hash indexes that pg_upgrade preserves. The sign is removed with a bit mask because `abs`
-would fail for -2**31.
+A row's shard is determined by `hashtext(aggregate_id)` modulo the number of shards. `hashtext` is used for
+three reasons:
+
+- It is an immutable built-in function, the only kind that a row filter may call.
+- It is cheap, and every slot evaluates its filter for every row.
+- Its results are the same in every major version, because hash indexes store them and survive pg_upgrade.
+
+The hash can be negative. A bit mask removes the sign, because `abs` would fail for -2**31.
 """
 
 from __future__ import annotations

@@ -1,8 +1,11 @@
-"""Discover which shards of a pipeline exist on the server, and the progress of any reshard.
+"""Discover which shards of a pipeline exist on the server, and how far `outboxctl reshard` has got.
 
-Shards are identified by the names of their slots and publications, regardless of the shard count in the
-definition. `reshard` stores each shard's phase as a comment on its publication, so that one transaction can
-change both the phase and the set of published rows.
+Shards are found by the names of their slots and publications, such as `shop_1of4`. The shard count in the
+definition is ignored.
+
+During a reshard, each shard is in a phase: prepared, active, draining or drained. The phase is stored as a
+comment on the shard's publication. One transaction can therefore change both the phase and the rows that the
+publication selects.
 """
 
 from __future__ import annotations
@@ -68,10 +71,12 @@ class ShardLayout:
         return sorted({one.shard.count for one in self.having(*phases)})
 
     def serves(self, count: int) -> bool:
-        """Return whether all shards in use belong to a split into `count` shards.
+        """Return whether the pipeline currently runs with `count` shards, and with no shard of another split.
 
-        A shard is in use from its activation until it is removed, so old shards that are still being retired
-        count. Shards that are only prepared do not. Returns True if no shard is in use.
+        For example, `1of2` and `2of2` give True for a `count` of 2. During a reshard from 2 to 4, this stays
+        so while the four new shards are only prepared. Once they are active, every `count` gives False until
+        the two old shards have been removed. If there are no shards, or only prepared ones, the result is
+        True.
         """
         return self.counts(ShardPhase.ACTIVE, ShardPhase.DRAINING, ShardPhase.DRAINED) in ([], [count])
 

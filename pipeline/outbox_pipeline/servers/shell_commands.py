@@ -10,8 +10,9 @@ from psycopg.conninfo import make_conninfo
 def shell_word(text: str) -> str:
     """Quote a string as a single shell argument.
 
-    A string that contains control characters is escaped with the $'...' syntax of bash and zsh. Quotes inside
-    it are written in octal, so a shell without that syntax still sees one argument and executes none of it.
+    A string with control characters is written in the $'...' syntax of bash and zsh. Any quote character in
+    such a string becomes an octal escape. A shell that lacks this syntax then gets the wrong text, but cannot
+    mistake any of it for a command.
     """
     if text.isprintable():
         return text if shlex.quote(text) == text else "'" + text.replace("'", r"'\''") + "'"

@@ -60,13 +60,20 @@ def holder_kind(
 ) -> HolderKind:
     """Classify the process that holds a slot as the connector, another client, or unknown.
 
-    The process's user and application name are compared with `config`, the live connector's configuration. If
-    `config` is None, the user is compared with `expected_user`. A process whose application name is not
-    visible is assumed to be the connector.
+    `config` is the live connector's configuration. The first rule that applies decides:
 
-    `running` says whether the connector's task is running, and `worker` is the host:port of its Connect
-    worker. If the task is not running, a process that connects from another machine is classified as unknown.
-    Addresses are otherwise ignored, because NAT and proxies can change them.
+    1. The process's application name is not visible: assume CONNECTOR.
+    2. `config` is None: CONNECTOR if the application is Debezium and the process's user is `expected_user` or
+       not visible, otherwise UNKNOWN.
+    3. The process's user is known to differ from the user in `config`: OTHER.
+    4. The application name is neither Debezium's nor the one in `config`: UNKNOWN.
+    5. The process's user is not visible: CONNECTOR if the connector's task is `running`, otherwise UNKNOWN.
+    6. The user in `config` is unset or a `${provider:...}` reference: UNKNOWN.
+    7. The task is not `running`, and the process connects from another machine than `worker`, the host:port
+       of the task's Connect worker: UNKNOWN.
+    8. In all other cases: CONNECTOR.
+
+    Only rule 7 compares addresses, because NAT and proxies can change them.
     """
     if not process.application:
         return HolderKind.CONNECTOR

@@ -106,9 +106,9 @@ def find_any(conn: psycopg.Connection[TupleRow], definition: Definition) -> tupl
 def state_of(live: LiveSlot, holder: HolderKind, *, task_runs: bool = True) -> SlotState:
     """Convert a LiveSlot to the SlotState that `positions.judge` evaluates.
 
-    `holder` says whether the process using the slot is the connector, another client, or unknown. `task_runs`
-    says whether the connector's task is known to be running. If it is, an unknown Debezium process on the
-    slot is assumed to be that task. If not, `judge` warns about the process.
+    `holder` says who is using the slot: the connector, another client, or an unidentified process.
+    `task_runs` says whether the connector's task is known to be running. `judge` accepts an unidentified
+    Debezium process as the connector if `task_runs` is true, and otherwise warns about it.
     """
     process = Process(live.active_pid, live.active_user, live.active_application)
     return SlotState(
@@ -125,12 +125,14 @@ def state_of(live: LiveSlot, holder: HolderKind, *, task_runs: bool = True) -> S
 
 
 def undecodable(conn: psycopg.Connection[TupleRow], live: LiveSlot | None, definition: Definition) -> str:
-    """Test whether PostgreSQL can decode an unused slot, and return its error message if it cannot.
+    """Detect a slot that cannot be read because it is older than its publication.
 
-    PostgreSQL 17 and earlier can never decode WAL that was written before the publication existed. To detect
-    this, the function peeks at the slot's first published transaction, without consuming it. Returns "" if
-    that works, or if the test is inconclusive, for example because it takes longer than
-    time_limits.PEEK_FIRST.
+    PostgreSQL 17 and earlier can never decode WAL that was written before the publication existed. This
+    function peeks at the slot's first published transaction, without consuming it, and returns PostgreSQL's
+    error message if that problem occurs.
+
+    Returns "" if the slot can be read. Also returns "" if the test is not possible, for example because the
+    slot is in use or the peek takes longer than time_limits.PEEK_FIRST.
     """
     if live is None or live.active or live.lost or live.plugin != PLUGIN:
         return ""
@@ -206,11 +208,11 @@ def publication_newer_than_slot(conn: psycopg.Connection[TupleRow], publication:
 
     If so, the slot may miss rows: PostgreSQL 18 silently skips rows written before the publication existed.
 
-    The answer is an estimate that compares the publication's xmin with the slot's catalog_xmin. To avoid
-    false alarms, it is False in two cases:
+    The answer is an estimate. It compares two transaction ids: the xmin of the publication's catalog row and
+    the slot's catalog_xmin. To avoid false alarms, the result is False in two cases:
 
-    - The slot may have inherited its catalog_xmin from another slot, which makes it look too old.
-    - `outboxctl` noted in the publication's comment that the publication was there first.
+    - The slot may have inherited its catalog_xmin from an older slot, and so looks older than it is.
+    - The publication's comment says that it existed before the slot (see `record_publication_first`).
     """
     values = _order_values(publication, slot)
     row = conn.execute(statements.get("read_publication_after_slot"), values).fetchone()
@@ -218,13 +220,13 @@ def publication_newer_than_slot(conn: psycopg.Connection[TupleRow], publication:
 
 
 def record_publication_first(conn: psycopg.Connection[TupleRow], definition: Definition) -> None:
-    """Write a comment on the publication which records that it was created before the slot.
+    """Note in the publication's comment that the publication existed before the slot.
 
-    Call this just before creating the slot. The comment prevents a false alarm from
-    `publication_newer_than_slot`: a new slot can look older than its publication, because it inherits the
-    catalog_xmin of existing slots.
+    Call this just before creating the slot. A new slot inherits the catalog_xmin of existing slots, and so
+    can look older than its publication. Without the note, `publication_newer_than_slot` could then wrongly
+    report that the slot may miss rows.
 
-    Does nothing if another role owns the publication, or if it already has an unrelated comment.
+    Does nothing if another role owns the publication, or if the publication has an unrelated comment.
     """
     values = _order_values(definition.postgres.publication, definition.postgres.slot)
     if row := conn.execute(statements.get("read_publication_version"), values).fetchone():

@@ -72,9 +72,11 @@ def find_untrusted(
 def find_untrusted_of_outbox(
     conn: psycopg.Connection[Any], table: TableName, owner: str = ""
 ) -> list[Untrusted]:
-    """Return the untrusted objects among an outbox table, its auxiliary tables and the relay's function.
+    """Check the outbox table and the objects that belong to it, and return the untrusted ones.
 
-    `owner` is an additional trusted role, named by `outbox.owner`.
+    An object is untrusted if using it could run an untrusted role's code, for example in a trigger. The check
+    covers the outbox, tables such as `<outbox>_gap` (see SUFFIXES), and the function that wakes the relay.
+    `owner` is one more role to trust: pass the definition's `outbox.owner`.
     """
     names = (table.name, *(f"{table.name}_{suffix}" for suffix in SUFFIXES))
     wake = sql.Identifier(table.schema, f"{table.name}_wake_relay").as_string(None)

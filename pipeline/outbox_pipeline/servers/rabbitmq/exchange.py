@@ -46,9 +46,9 @@ class ExchangeClient:
     def difference(self) -> str:
         """Return the broker's error text if the existing exchange has the wrong type or is not durable.
 
-        Returns an empty string if no mismatch is detected. AMQP cannot report an exchange's settings, so this
-        declares the exchange again and sees whether the broker objects. That needs the `configure`
-        permission.
+        AMQP cannot report an exchange's settings. So this method declares the exchange again with the
+        expected settings, and sees whether the broker objects. Returns "" if the settings match. Also returns
+        "" if the user lacks the `configure` permission, without which nothing can be checked.
         """
         with self._channel() as channel:
             try:
