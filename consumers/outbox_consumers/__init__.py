@@ -1,7 +1,11 @@
 """Handle each event of the outbox once.
 
-There are three layers, and each can be used on its own: `claim` on any connection, `Consumer.batches` for a
-loop of your own, and `Consumer` with handlers. `DurableInbox` is for long-running handlers.
+Choose one of four entry points:
+
+- `Consumer` reads from Kafka and calls your handlers.
+- `Consumer.batches` reads from Kafka and yields batches of events to a loop that you write.
+- `claim` only detects duplicates. Use it in your own transaction, with your own Kafka client.
+- `DurableInbox` stores events as jobs in PostgreSQL, for handlers that run for a long time.
 """
 
 from outbox_consumers.consumer import Consumer

@@ -78,9 +78,6 @@ U = TypeVar("U", bound=Upcast)
 class Consumer:
     """A consumer application that applies the effects of each event exactly once, in your PostgreSQL.
 
-    Events are deduplicated by consumer name: an event that was handled once is a duplicate for every consumer
-    of the same name, even in another consumer group. Run at most one process per partition.
-
         app = Consumer("billing", kafka={"bootstrap.servers": "..."}, dsn="...", topics=["orders"])
 
         @app.handler("OrderPlaced")
@@ -93,42 +90,50 @@ class Consumer:
     Until then its partition is blocked, while other partitions continue. A handler raises `Reject` to make
     the event a dead letter at once, and `Skip` to finish it without an error.
 
-    A dead letter is an event that is not retried any more. It is stored in a table next to the inbox, and a
-    copy is sent to the topic `dead_letter`, if one is set. `unknown` sets the policy for events whose type
-    has no handler. `stale` sets the policy for events so old that the inbox no longer remembers their ids.
+    Events are deduplicated by `name`: an event that was handled once is a duplicate for every consumer of
+    that name, even in another consumer group. Run at most one process per partition.
 
-    `record` describes the record format of a third-party outbox. It is a RecordLayout or the name of a
-    predefined layout ("debezium", "cloudevents-binary", "cloudevents-structured"). If only the names of the
-    type and id headers differ, set `type_header` and `id_header` instead.
+    Connections:
 
-    `untyped` sets the policy for records without a type. The default, "stop", treats them like events without
-    a handler (see `unknown`), but guards against a wrong type header: until the consumer has read a record
-    that has a type, it stops rather than skip a record that has none.
+    - `kafka` takes librdkafka properties. Values that would lose events are refused.
+    - `topics` lists names, or regular expressions that begin with `^`, such as `^outbox[.]event[.]`. New
+      topics that match are found within seconds.
+    - `start` sets where a new consumer group starts reading.
+    - `dsn` is a libpq connection string. If it is empty, the PG* environment variables apply.
+    - Set `pooler` if `dsn` points to a transaction pooler, such as PgBouncer with pool_mode=transaction. The
+      consumer then keeps no state in the session. As a result, it cannot identify an event that crashes its
+      process, because that needs a session-level lock.
 
-    An id that is not a UUID, such as 42, is unique only within a scope. By default each topic is its own
-    scope. `id_scope="shop"` puts all topics in one scope, and `id_scope={"orders": "shop", "payments":
-    "shop"}` only those two.
+    Events that cannot be handled normally:
 
-    Earlier versions of this package stored such ids without a scope. List the topics that you consumed with
-    those versions in `unscoped_ids`, so that events handled back then still count as duplicates. Pass () if
-    there are none. If `unscoped_ids` is not set, the consumer stops at the first event that matches such an
-    old inbox entry.
+    - `unknown` applies to an event whose type has no handler: "skip", "dead_letter" or "fail".
+    - `stale` applies to an event so old that the inbox no longer remembers its id: "dead_letter", "process"
+      or "skip".
+    - `untyped` applies to a record without a type: "stop", "skip" or "dead_letter". With "stop", the consumer
+      stops if no record so far has had a type, because the name of the type header is probably wrong. Once a
+      record has had a type, or if `unknown` is not "skip", `unknown` applies instead.
+    - `dead_letter` names a topic that gets a copy of each dead letter. The dead letter itself is stored in a
+      table next to the inbox.
 
-    Times are in seconds. `lock_timeout` limits the wait for another transaction's claim or row, and
-    `idle_timeout` limits how long a frozen process may keep its transaction open. `commit_timeout` applies
-    only with group.protocol=consumer: if Kafka accepts no offset commit for that long, the consumer pauses
-    fetching. Set it to the group's session time-out on the broker (45 by default).
+    Records of a third-party outbox:
 
-    Set `pooler` if `dsn` points to a pooler that assigns a server connection for each transaction, such as
-    PgBouncer with pool_mode=transaction. The consumer then leaves no settings in the session, but it cannot
-    identify an event that crashes its process, because crash detection needs a session-level lock.
+    - `record` describes their format. It is a RecordLayout or the name of a predefined one ("debezium",
+      "cloudevents-binary", "cloudevents-structured").
+    - Use `type_header` and `id_header` instead if only the names of these two headers differ.
+    - `id_scope` says where an id that is not a UUID, such as 42, is unique. By default each topic is its own
+      scope. "shop" puts all topics in one scope, and `{"orders": "shop", "payments": "shop"}` only those two.
+    - `unscoped_ids` is for upgrades. Earlier versions of this package stored non-UUID ids without a scope.
+      List the topics that you consumed with those versions, or pass () if there are none. Events handled back
+      then still count as duplicates. Without this setting, the consumer stops at the first event whose id is
+      in the inbox in the old form.
 
-    A topic that begins with `^` is a regular expression, such as `^outbox[.]event[.]`: topics that appear
-    later are found within seconds.
+    Time-outs, in seconds:
 
-    `kafka` takes librdkafka properties. Values that would lose events are refused. `dsn` is a libpq
-    connection string. If it is empty, the PG* environment variables apply. `start` sets where a new consumer
-    group starts reading.
+    - `lock_timeout` limits the wait for another transaction's claim or row.
+    - `idle_timeout` limits how long a frozen process may keep its transaction open.
+    - `commit_timeout` applies only with group.protocol=consumer. If Kafka accepts no offset commit for that
+      long, the consumer pauses fetching. Set it to the group's session time-out on the broker (45 by
+      default).
     """
 
     def __init__(
@@ -201,25 +206,29 @@ class Consumer:
         """Register a function `(conn, event)` for an event type.
 
         The function's writes through `conn` are committed in the same transaction as the claim of the event.
-        In a batch, handlers run in psycopg's pipeline mode, where the statements of many events share a round
-        trip and an error may be raised at a later statement. After an error, the batch is rolled back and its
-        events are handled individually, without pipeline mode. `pipeline=False` turns pipeline mode off.
+
+        `on_failure` decides what happens to an event whose handler raises an exception:
+
+        - "block": the event is retried forever, and its partition waits.
+        - "park": the event is moved to a table and retried from there. Only later events with its key wait.
+        - "dead_letter": the event is retried while its partition waits. It becomes a dead letter after the
+          RetryStrategy's `max_attempts` (5 if not set).
+        - "stop": like "dead_letter", but the consumer stops after the last attempt.
+
+        `version` is the version of `event.data` that the handler expects. Older payloads are converted to it
+        (see `upcast`), or rejected if that is impossible. Without `version`, all upcasts are applied.
+
+        By default, the handlers of a batch run in psycopg's pipeline mode, which saves round trips. A
+        database error may then be raised at a later statement than the one that caused it. The consumer rolls
+        the batch back and retries the failing event without pipeline mode. `pipeline=False` turns the mode
+        off for this handler.
 
         With `cursor=True` the function is `(cursor, event)`, and all events share one cursor. That is much
         cheaper than `conn.execute`, which creates a cursor for each statement. Each statement replaces the
         result of the previous one.
 
-        An `async def` handler gets an AsyncConnection in the same transaction. It runs to completion in the
-        consumer's thread, without pipeline mode: it may await several things at once, but the next event is
-        not handled until it returns.
-
-        `on_failure` sets the policy for a failed event. "block" blocks its partition and retries forever.
-        "park" moves the event to a table and retries it from there, so that only later events with its key
-        wait. "dead_letter" and "stop" first retry like "block", up to the RetryStrategy's `max_attempts` (5
-        if not set). Then "dead_letter" makes the event a dead letter, and "stop" stops the consumer.
-
-        `version` is the version of `event.data` that the handler expects. Older payloads are upcast to it,
-        and payloads that cannot be converted are rejected. If `version` is omitted, all upcasts are applied.
+        An `async def` handler gets an AsyncConnection in the same transaction, without pipeline mode. It may
+        await several things at once, but the next event is not handled until it returns.
         """
 
         def register(function: H) -> H:
@@ -291,7 +300,7 @@ class Consumer:
         Fleet(roles, lambda name: None, STOP_SECONDS, listen).run(self._stop)
 
     def role(self) -> Role:
-        """Return this consumer as a `Role`: the functions that run and stop it, plus its health checks."""
+        """Describe how a worker process runs, stops and monitors this consumer."""
         return Role(lambda name: self._consume(), self.stop, self.watched)
 
     def _consume(self) -> None:
@@ -319,19 +328,19 @@ class Consumer:
 
     @contextmanager
     def batches(self, *, max_size: int = 1000, wait: float = 0.0) -> Iterator[Batches]:
-        """Yield an iterator over batches of all events, for use in your own loop instead of handlers.
+        """Read events in batches, in a loop that you write instead of handlers.
 
             with app.batches(max_size=500) as batches:
                 for batch in batches:
                     with batch.transaction() as (conn, events):
                         ...
 
-        `wait` is how many seconds to wait for a batch to become full. The loop ends after `stop`. Installs no
-        signal handlers. Raises the same errors as `run`.
+        `wait` is how many seconds to wait for a batch to become full. The loop ends after `stop` is called.
+        Installs no signal handlers. Raises the same errors as `run`.
 
-        This mode creates no dead letters, because it could never handle them again: only `run` picks up
-        redriven events. So an event that is too old for the inbox to check for duplicates makes
-        `batch.transaction` raise Stopped. Set `stale` to "process" or "skip" to avoid that.
+        This mode never creates dead letters. That matters for an event so old that the inbox no longer
+        remembers its id: by default, `batch.transaction` raises Stopped for it. To continue instead, create
+        the consumer with stale="process" or stale="skip".
         """
         self._stop.clear()
         database = located(self._database)
@@ -422,8 +431,9 @@ class Consumer:
     def window(self, keep: timedelta | None = None) -> timedelta | None:
         """Return how long the inbox must keep event ids, or None if it must keep them forever.
 
-        The minimum is derived from the retention of the topics, and `keep` can extend it. Raises
-        RefusedWindow if `keep` is below the minimum, and Unreachable if no broker responds.
+        An id is needed for as long as Kafka can redeliver its event, so the retention of the topics sets a
+        minimum. Pass `keep` to ask for a longer time. Raises RefusedWindow if `keep` is below the minimum,
+        and Unreachable if no broker responds.
         """
         return retention.window_of(retentions(self._settings, self.topics), keep)
 

@@ -6,19 +6,19 @@ OutboxError                            exit code
 ├── Unreachable                        6  PostgreSQL or Kafka does not answer, or denies access
 ├── Refused
 │   ├── ReadOnlyDatabase               7  a standby, or a read-only session
-│   ├── RefusedWindow                  7  an inbox that would forget ids of events that the topics still have
-│   └── SharedSession                  7  a pooler that assigns the session to others between transactions
+│   ├── RefusedWindow                  7  the inbox would forget ids of events that Kafka can still redeliver
+│   └── SharedSession                  7  the dsn points to a transaction pooler, but pooler=True is not set
 └── Failed                             1
     ├── BatchNotCommitted              1  a loop over `batches` never committed its batch
-    ├── FencedConsumer                 1  Kafka removed this member permanently
+    ├── FencedConsumer                 1  Kafka removed this consumer from its group permanently
     ├── InboxUnusable                  1  no inbox table, or one with the wrong definition
-    │   └── InboxDenied                6  the role lacks rights on it
-    ├── NotDelivered                   1  Kafka does not accept the copy of a dead letter; retried
+    │   └── InboxDenied                6  the database role lacks rights on the inbox
+    ├── NotDelivered                   1  a dead letter was not copied to its topic; the event is retried
     ├── Stopped                        1  an event failed and its handler has on_failure="stop"
     │   ├── TooManyDeadLetters         1  too many events became dead letters
-    │   ├── UndeclaredIds              1  the inbox contains an id without its scope (see `unscoped_ids`)
-    │   ├── UnknownEventType           1  no handler, and unknown="fail"
-    │   └── UntypedRecords             1  no record so far has an event type
+    │   ├── UndeclaredIds              1  an id from before an upgrade is ambiguous; set `unscoped_ids`
+    │   ├── UnknownEventType           1  an event type has no handler, and unknown="fail" is set
+    │   └── UntypedRecords             1  no record so far has an event type; the type header may be wrong
     └── UnprovenTransaction            1  it is unknown whether the effects are committed
         ├── SwallowedDatabaseError     1  a handler caught a database error and continued
         └── TransactionEndedByHandler  1  a handler committed or rolled back
@@ -107,18 +107,20 @@ class UnknownEventType(Stopped):
 
 
 class UntypedRecords(Stopped):
-    """No record read so far has an event type, probably because the wrong type header is configured.
+    """The consumer stopped because no record read so far has an event type.
 
-    Skipping such records would lose every event, so the consumer stops.
+    The name of the type header is probably configured wrongly. Skipping the records would then lose every
+    event.
     """
 
 
 class UndeclaredIds(Stopped):
     """The consumer cannot tell whether an event was already handled, because `unscoped_ids` is not set.
 
-    Earlier versions of this package stored non-UUID ids, such as 42, without their topic. The inbox has such
-    an entry for this event's id, but it may come from an event of another topic. Handling the event could
-    repeat its effect, and skipping it could lose it.
+    Earlier versions of this package stored non-UUID ids without their topic. Suppose the inbox has such an
+    entry for the id 42, and an event with the id 42 arrives. The entry may stand for this event, or for a
+    different one from another topic. To decide, the consumer needs `unscoped_ids`: the topics that it read
+    with the earlier version.
     """
 
 
@@ -135,7 +137,7 @@ class SwallowedDatabaseError(UnprovenTransaction):
 
 
 class TransactionEndedByHandler(UnprovenTransaction):
-    """A handler ended the transaction that belongs to the consumer."""
+    """A handler committed or rolled back, or tried to. Only the consumer may end the transaction."""
 
 
 class Reject(Exception):

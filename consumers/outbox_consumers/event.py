@@ -53,9 +53,9 @@ class Event:
 
     Tests can build one directly: `Event("OrderPlaced", {"total": 5}, key="42")`.
 
-    `has_own_id` is False if the record's id is missing or is a placeholder (empty, blank, `null`, the nil
-    UUID). The id is then derived from topic, partition and offset. This detects a redelivery of the same
-    record, but not an event that the producer sends twice.
+    A Kafka record may have no id, or only a placeholder (empty, blank, `null`, the nil UUID). The event then
+    gets an id derived from topic, partition and offset, and `has_own_id` is False. With such an id, the inbox
+    detects a redelivery of the same record, but not an event that was published twice.
     """
 
     __slots__ = ("_attempt", "_data", "_place", "_raw_type", "_route", "id_text", "message", "packed_id")
@@ -115,7 +115,7 @@ class Event:
 
     @classmethod
     def kept(cls, message: Message, packed_id: bytes, event_type: str) -> Event:
-        """Rebuild an event from a table row, using the stored id and type."""
+        """Rebuild an event that was saved in a table, from its record and its saved id and type."""
         event = cls.__new__(cls)
         event.message = message
         event.packed_id = packed_id

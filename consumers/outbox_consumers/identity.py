@@ -63,11 +63,13 @@ class IdentityRules:
         return self.id_header == ID_HEADER and self.type_header == TYPE_HEADER
 
     def scope_of(self, topic: str, source: bytes | None = None) -> str:
-        """Return the scope within which a topic's non-UUID ids are unique.
+        """Return the scope within which a record's non-UUID id is unique.
 
-        This is the scope configured for the topic, or else the topic name. If the record names its producer
-        in a `source` field, as CloudEvents do, the scope combines the configured scope with that source and
-        ignores the topic name.
+        Without `source`, this is the scope configured for `topic`, or else the topic name.
+
+        `source` names the record's producer, in formats such as CloudEvents. If it is given, each
+        producer has its own scope: the result combines `source` with the configured scope, if any, and does
+        not contain the topic name.
         """
         given = self.scope if isinstance(self.scope, str) else self.scope.get(topic, "")
         return f"{given}/{source.hex()}" if source else given or topic
@@ -78,9 +80,10 @@ USUAL: Final = IdentityRules()
 
 @dataclass(frozen=True, slots=True)
 class Identity:
-    """The 16-byte inbox id of a record.
+    """The id under which the inbox stores a record (`packed`, 16 bytes), and where it came from.
 
-    `text` is the record's original id. It is empty if that id is a UUID or is missing.
+    `own` says whether the record has an id. `text` is that id if it is not a UUID, such as b"42", and is
+    empty otherwise.
     """
 
     packed: bytes
@@ -97,11 +100,13 @@ def identify(headers: Headers, position: tuple[str, int, int], naming: IdentityR
 def identity_of(text: bytes | None, scope: str, headers: Headers, position: tuple[str, int, int]) -> Identity:
     """Derive a record's inbox id from `text`, the raw value of its id field. Never raises.
 
-    A UUID is used as is. Any other id is hashed together with `scope`. If the id is missing or is a
-    placeholder such as "null", it is derived from `position` (topic, partition, offset).
+    The first rule that applies gives the id:
 
-    A record that was republished from the dead letter topic carries its original inbox id in `headers`. That
-    id takes precedence over a hashed or derived one.
+    1. `text` is a UUID other than the nil UUID: it is used as is.
+    2. The record was republished from the dead letter topic: its original inbox id is read from `headers`.
+    3. `text` is missing or is a placeholder such as "null": the id is derived from `position` (topic,
+       partition, offset).
+    4. Otherwise the id is a hash of `text` and `scope`.
     """
     packed = packed_uuid(text or b"")
     if packed and packed != NIL:

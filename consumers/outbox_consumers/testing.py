@@ -4,9 +4,10 @@
         result = app.test([Event("OrderPlaced", {"total": 5}, key="42")], conn)
         assert result.processed == 1
 
-`crash_matrix` runs an application in child processes, kills each with SIGKILL at a different step of the loop
-and lets the last one finish. Your test then checks the effects of each event id. For the workers of a durable
-inbox pass `steps=JOB_STEPS`, for its receiver `steps=STEPS`.
+`crash_matrix` starts your application several times and kills it at a different step each time, such as just
+before the commit. A last run is allowed to finish. Your test then checks that each event took effect once.
+
+STEPS names the steps of a process that reads from Kafka, and JOB_STEPS those of a durable inbox's worker.
 """
 
 from __future__ import annotations
@@ -100,13 +101,14 @@ def crash_matrix(
 ) -> list[Crash]:
     """Test crash recovery by killing an application with SIGKILL at each of the given `steps`.
 
-    `reference` names a Consumer or DurableInbox as MODULE:APP. For each step, a new process is started and
-    killed when it reaches that step. With `nths=(1, 3)`, each step is tested twice: the first time and the
-    third time that it is reached. For a DurableInbox, the step determines whether a worker or the receiver
-    runs.
+    `reference` names a Consumer or DurableInbox as MODULE:APP. A step is a point in the handling of an event,
+    such as "claimed". Use names from STEPS for a process that reads from Kafka, and from JOB_STEPS for a
+    worker of a DurableInbox.
 
-    `before_each` can send more events, so that every process has something to do. A process that does not
-    reach its step within `patience` seconds is stopped, and its result has `killed=False`.
+    For each step, a new process is started and killed when it reaches that step. With `nths=(1, 3)`, each
+    step is tested twice: the first time and the third time that it is reached. A process that does not get
+    there within `patience` seconds is stopped, and its result has `killed=False`. `before_each` is called
+    before each of these processes starts, so that you can send more events.
 
     Finally, one more process runs until `done()` returns true. Raises TimeoutError if that takes longer than
     `patience` seconds.

@@ -7,7 +7,7 @@ from dataclasses import asdict, dataclass
 
 @dataclass(slots=True)
 class WorkCounters:
-    """Counts since the worker was created."""
+    """Counts of one worker's jobs by outcome, since the worker was created."""
 
     taken: int = 0  # jobs leased
     done: int = 0  # finished, effects committed

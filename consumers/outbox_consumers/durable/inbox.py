@@ -140,19 +140,25 @@ class DurableInbox(JobApplication):
     ) -> Callable[[H], H]:
         """Register a function `(conn, event)` for an event type.
 
-        If the function returns or raises `Skip`, the job is done. `Reject` marks the job as dead. After any
-        other exception, the job is retried after the delay of the RetryStrategy. After `max_attempts`
-        failures (by default the RetryStrategy's limit, or 10), the job is marked as dead and the next job
-        with the same key can run. `timeout` is the time limit of a call in seconds. A call that exceeds it
-        counts as a failure: its running statement is cancelled, and its writes are never committed.
+        The outcome of a call decides what happens to the job:
+
+        - It returns or raises `Skip`: the job is done.
+        - It raises `Reject`: the job is marked as dead, which means that it is kept but not retried.
+        - It raises another exception: the job is retried after the delay of the RetryStrategy.
+
+        After `max_attempts` failures, the job is marked as dead and the next job with its key can run. The
+        default is the RetryStrategy's limit, or 10 if it has none.
+
+        A call that takes longer than `timeout` seconds counts as a failure. Its running statement is
+        cancelled, and its writes are never committed.
 
         `together=True` is for handlers that are always quick. Calls that take less than 10 ms then share a
         transaction, which is committed after about 20 ms. That is about four times as fast as one transaction
-        per job. If one call fails, the shared transaction is rolled back and each job is handled again in its
-        own.
+        per job. If one call fails, the shared transaction is rolled back and each job is handled again
+        separately.
 
-        `version` is the version of `event.data` that the handler takes: older payloads are upcast to it, and
-        newer ones are rejected. If `version` is omitted, all upcasts are applied.
+        `version` is the version of `event.data` that the handler expects. Older payloads are converted to it
+        (see `upcast`), and newer ones are rejected. Without `version`, all upcasts are applied.
         """
 
         def register(function: H) -> H:
@@ -273,7 +279,7 @@ class DurableInbox(JobApplication):
         ]
 
     def redrive(self, conn: psycopg.Connection[Any], jobs: Sequence[DeadJob]) -> int:
-        """Make dead jobs ready again and reset their attempt counts; return the number of jobs.
+        """Put dead jobs back in the queue with their attempt counts reset, and return the number of jobs.
 
         Runs in the caller's transaction.
         """
@@ -289,10 +295,10 @@ class DurableInbox(JobApplication):
         return dead_jobs.discard(conn, [job.position for job in jobs], self._table)
 
     def mend(self, conn: psycopg.Connection[Any]) -> int:
-        """Unblock jobs that are waiting for a predecessor that no longer exists.
+        """Repair the queue after job rows were deleted or changed by hand.
 
-        Returns the number of keys repaired. This is necessary only after rows were deleted or changed by
-        hand. Reads all waiting rows.
+        A job waits for the previous job with the same key. If that job was deleted, it would wait forever.
+        This method unblocks such jobs and returns the number of keys repaired. Reads all waiting jobs.
         """
         count = cursor_of(conn).execute(
             job_tables.compose("durable_repair_queues", self._table), {"consumer": self.name}, prepare=False
@@ -302,9 +308,9 @@ class DurableInbox(JobApplication):
 
 
 def _claim_first(id: UUID, fresh: set[UUID]) -> bool:
-    """Return True the first time that this is called for an id in `fresh`, and False otherwise.
+    """Return whether `id` is in `fresh`, the set of newly claimed ids, and remove it from the set.
 
-    The id is removed from `fresh`. So if several jobs have the same id, only the first counts as new.
+    If several jobs have the same id, only the first therefore counts as new.
     """
     if id not in fresh:
         return False

@@ -45,14 +45,18 @@ class JobApplication(ABC):
         self._receiver: Consumer | None = None
 
     def run(self, workers: int = 4, listen: Address | None = None) -> None:
-        """Run `workers` worker processes, plus a receiver process that stores Kafka events as jobs.
+        """Run `workers` worker processes until SIGTERM, SIGINT or `stop`.
 
-        The receiver is started only if the application has topics. Runs until SIGTERM, SIGINT or `stop`. Each
-        worker then has `grace` seconds to finish its current job, and returns its other jobs to the queue. A
-        process that dies is restarted, and its jobs become available to other workers immediately. With
-        `listen` (host and port) each process serves its health and metrics: the first worker on that port,
-        the others on the following ports, the receiver on the last one. Raises Unreachable, ReadOnlyDatabase,
-        InboxUnusable or Failed if startup fails.
+        If the application has topics, one more process runs: the receiver, which stores Kafka events as jobs.
+        A process that dies is restarted, and its jobs become available to other workers immediately.
+
+        On shutdown, each worker has the application's `grace` seconds to finish its current job. It returns
+        its other jobs to the queue.
+
+        With `listen` (host and port), each process serves its health and metrics. The first worker uses that
+        port, the other workers the following ports, and the receiver the last one.
+
+        Raises Unreachable, ReadOnlyDatabase, InboxUnusable or Failed if startup fails.
         """
         if workers < 1:
             raise UsageError(f"workers={workers}: must be at least one")
@@ -115,7 +119,8 @@ class JobApplication(ABC):
     def _new_worker(self, name: str, kill: bool) -> RegisteredWorker:
         """Create a worker.
 
-        If `kill` is true, the worker has its own process and is allowed to terminate it when a handler hangs.
+        `kill=True` lets the worker end its process when a handler hangs. Pass it only for a worker that has a
+        process to itself.
         """
 
     @abstractmethod

@@ -1,7 +1,7 @@
 """The database session of one worker: a transaction begins with a handler's first statement, not before.
 
-A handler that takes minutes spends most of that time waiting for other systems. A transaction that was open
-meanwhile would hold back vacuum, and an idle time-out could end it.
+A slow handler spends most of its time waiting for other systems. Keeping a transaction open during that wait
+would hold back vacuum and could trigger PostgreSQL's idle-in-transaction time-out.
 """
 
 from __future__ import annotations

@@ -102,7 +102,7 @@ def leased_job(found: dict[str, Any], layout: RecordLayout | None) -> LeasedJob:
 
 
 def queue_of(event: Event) -> bytes | None:
-    """Return the name of the queue that keeps jobs with this event's topic and key in order.
+    """Return the name of the queue for this event's topic and key. Jobs in one queue run in order.
 
     Returns None for an event without a key, which needs no ordering.
     """

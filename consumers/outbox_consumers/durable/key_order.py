@@ -3,19 +3,17 @@
 Each key has a queue. Workers can take only the first job of a queue, called its head. Two operations maintain
 the queues:
 
-- Sorting: a job with a key is inserted in the state `new`. A worker later makes it the head if its queue is
-  empty, and otherwise sets it to `waiting`.
-- Promotion: the worker that finishes a head makes the next job the head, in the same transaction.
+- Sorting puts new jobs into their queues. A job with a key is inserted in the state `new`. A worker later
+  makes it the head if its queue is empty, and otherwise sets it to `waiting`.
+- Promotion replaces a finished head. The worker that finishes it makes the next waiting job the head, in the
+  same transaction.
 
-The two can safely run at the same time:
+If both happen at once, promotion could miss a job that is just being set to `waiting`. That job would wait
+forever. Sorting prevents this by locking the head first. If another worker has the head locked, sorting does
+not wait: the job stays `new` and is sorted later.
 
-- Sorting locks the head before it sets a job to `waiting`. The worker that finishes the head afterwards is
-  therefore sure to see that job. If the head is already locked, the job stays `new` and is sorted later.
-- Only one worker sorts at a time, so a queue without a head gets exactly one.
-- A unique index guarantees that no queue has two heads.
-
-Sorting never waits for a row lock. Its statements are kept simple, so that their query plans do not depend on
-table statistics.
+Only one worker sorts at a time, and a unique index guarantees that no queue has two heads. The statements are
+kept simple, so that their query plans do not depend on table statistics.
 """
 
 from __future__ import annotations
@@ -81,7 +79,8 @@ class KeyQueues:
     def sort_new(self, conn: psycopg.Connection[Any]) -> int:
         """Place new jobs in their per-key queues and return the number of jobs examined.
 
-        The caller must hold the sorting lock (see `JobQueue.sort_new`).
+        Only one worker may do this at a time. Call it through `JobQueue.sort_new`, which takes the necessary
+        lock.
         """
         cursor = cursor_of(conn)
         values = {"consumer": self._consumer, "limit": SORT_AT_ONCE}

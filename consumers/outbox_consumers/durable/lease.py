@@ -34,10 +34,9 @@ EXIT_OVERDUE: Final = 70
 
 @dataclass(frozen=True, slots=True)
 class Lease:
-    """The duration of a lease in seconds, and what to do about a handler that does not return.
+    """The duration of a worker's lease in seconds, and what to do about a handler that hangs.
 
-    With `kill=True`, a handler that is still running `grace` seconds after its time limit makes the process
-    exit.
+    With `kill=True`, the process exits if a handler exceeds its time limit by more than `grace` seconds.
     """
 
     seconds: float = 30.0
@@ -91,9 +90,10 @@ class LeaseRenewal:
         self._thread.join(2 * RETRY_SECONDS + 10)
 
     def set_worker(self, worker: int | None, session: psycopg.Connection[Any] | None = None) -> None:
-        """Start renewing the lease of `worker`, or stop renewing if `worker` is None.
+        """Start renewing the lease of the worker with the id `worker`, or stop renewing if it is None.
 
-        `session` is the connection on which the worker has just registered.
+        `session` is the connection on which that worker runs its handlers. It is needed to cancel the
+        statement of a handler that exceeds its time limit.
         """
         self._expires_at = self._clock() + self._lease.seconds
         self._worker, self._worker_conn = worker, session
@@ -155,7 +155,7 @@ class LeaseRenewal:
                 purging = self._queue.purge(conn) == PURGE_AT_ONCE
 
     def _extend(self, conn: psycopg.Connection[Any]) -> None:
-        """Extend the lease. If it has expired and the worker is no longer registered, stop renewing it."""
+        """Extend the worker's lease. If the database reports that the lease is lost, stop renewing it."""
         worker, begun = self._worker, self._clock()
         if worker is not None:
             values = {"worker": worker, "lease": self._lease.seconds}
@@ -183,7 +183,8 @@ class LeaseRenewal:
     def _check_running(self, conn: psycopg.Connection[Any]) -> None:
         """Enforce the time limit of the running job.
 
-        If that job is slow, also release the worker's other jobs, so that they do not wait for it.
+        If the job is slow, even within its limit, release the worker's other jobs so that they do not wait
+        for it.
         """
         worker, now = self._worker, self._clock()
         if worker is None:

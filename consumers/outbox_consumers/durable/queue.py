@@ -1,13 +1,18 @@
-"""A worker's operations on the job queue.
+"""A worker's operations on the job queue. No method commits.
 
-No method commits. A leased job is changed only if its row still has the worker's id and the same fencing
-token, a number that grows each time the job is taken. So a worker cannot change a job that it has lost.
+A worker cannot change a job that it has lost to another worker. Each job has a fencing token, a number that
+grows whenever the job is taken. An update of a leased job succeeds only if the row still has the worker's id
+and the token that the worker received.
 
 States of a job:
 
-ready      may be taken                      waiting    behind an earlier job with the same key
-leased     taken by a worker                 new        has a key, not yet placed in that key's queue
-later      not due yet                       done/dead  finished, but kept
+    new        has a key, and is not yet placed in that key's queue
+    waiting    behind an earlier job with the same key
+    later      not due yet
+    ready      may be taken
+    leased     taken by a worker
+    done       succeeded
+    dead       failed, and is not retried
 """
 
 from __future__ import annotations

@@ -123,8 +123,8 @@ class JobWorker(RegisteredWorker):
     def _in_progress(self, job: LeasedJob, route: Route) -> Iterator[LazyConnection]:
         """Mark a job as running for the duration of the block, and yield the connection for its handler.
 
-        The lease renewal thread uses this to enforce the job's time limit. The duration of the block also
-        updates the route's estimate of how long its handler takes.
+        The thread that renews the lease watches the running job and enforces its time limit. When the block
+        ends, its duration is recorded in `route`, which tracks how long the handler takes.
         """
         conn, begun = self._session.connection(), self._time.now()
         self._jobs.begin(RunningJob(job, begun, route.timeout, route.max_attempts))
@@ -220,10 +220,11 @@ class JobWorker(RegisteredWorker):
             self._flush_handled()
 
     def _redo_alone(self) -> None:
-        """Roll back the transaction that several jobs share, and handle each job again in its own.
+        """Roll back the transaction that several jobs share, and handle each job again in a separate one.
 
-        This is safe even if the shared transaction was in fact committed, for example just before the
-        connection broke. The worker then finds each job already done, and rolls back the repeated writes.
+        If the connection broke during COMMIT, the shared transaction may have been committed after all.
+        Handling the jobs again is still safe: the worker finds each job already done, and rolls back the
+        repeated writes.
         """
         self._session.rollback()
         self._group, jobs = [], self._group
@@ -295,10 +296,10 @@ class JobWorker(RegisteredWorker):
         return dead
 
     def _record_outcome(self, job: LeasedJob, record: Callable[[LazyConnection], bool]) -> None:
-        """Call `record` to write a job's outcome, and commit.
+        """Write a job's outcome by calling the function `record`, and commit.
 
-        `record` must return False if this worker no longer holds the job. If a database error occurs, it is
-        only logged, and the job stays leased until this worker's lease ends.
+        `record` must return False if this worker no longer holds the job. A database error is logged, not
+        raised. The worker then gives up its lease and registers again, which releases the job.
         """
         try:
             still_held = record(self._session.connection())
@@ -312,7 +313,7 @@ class JobWorker(RegisteredWorker):
             self._count_fenced(1)
 
     def _defer_unknown(self, job: LeasedJob) -> None:
-        """Release a job that this worker has no handler for. During a rollout, another worker may run it."""
+        """Release a job that this worker has no handler for. A worker with newer code may have one."""
         if not self._counters.unknown:
             log.warning("this worker has no handler for %r; leaving such jobs to other workers", job.event)
         self._counters.unknown += 1

@@ -1,16 +1,17 @@
 """Handling of failed events: retries, parking, dead letters and redrives.
 
-The module `classification` decides whether an error is specific to the event, transient, an outage or fatal.
-The module `destination` then chooses one of four outcomes. It considers the kind of error, the handler's
-`on_failure` setting and the number of attempts so far.
+When a handler fails, the module `classification` determines the kind of error: specific to the event,
+transient, a database outage, or fatal. The module `destination` then chooses one of four outcomes, from that
+kind, the handler's `on_failure` setting and the number of attempts so far:
 
-- Retry (`on_failure="block"`): the event stays in memory and its partition waits. See `loop.backlog`.
-- Park (`on_failure="park"`): the event moves to a table, and only events with its key wait. See `parked`.
-- Dead letter (after `Reject` or too many attempts): the event moves to a table and is not retried. See
-  `dead_letter`, and `dead_letter_topic` for the optional copy in Kafka.
-- Stop the consumer (`on_failure="stop"`). Too many dead letters also stop it; see `DeadLetterLimit`.
+- Retry: the event stays in memory and its partition waits. See `loop.backlog`.
+- Park: the event moves to a table, and only events with its key wait. See `parked`.
+- Dead letter: the event moves to a table and is not retried. See `dead_letter`, and `dead_letter_topic` for
+  the optional copy in Kafka.
+- Stop: the consumer exits, and resumes at this event after a restart.
 
-An event that crashes the process raises no error. The module `process_crashes` finds it at the next start,
-and makes it a dead letter after three crashes. The module `administration` lists, redrives and discards dead
-letters and the dead jobs of durable inboxes.
+An event that crashes the whole process raises no error. The module `process_crashes` finds such an event
+after the restart, and makes it a dead letter after three crashes.
+
+The module `administration` lets an operator list, discard and redrive (requeue) dead letters.
 """

@@ -32,7 +32,7 @@ class Failure:
 def classify(error: Exception, *, connected: bool) -> Failure:
     """Classify an error that was raised while events were handled.
 
-    `connected` indicates whether the database connection is usable after the rollback.
+    Call this after rolling back. `connected` says whether the database connection is still usable.
     """
     return Failure(_kind(error, connected), error)
 

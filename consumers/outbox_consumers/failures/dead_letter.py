@@ -1,7 +1,7 @@
 """Dead letters: events that are not retried any more, stored byte for byte in the consumer's database.
 
-A dead letter is written in the transaction that claims the event, so the dead letter and the claim are
-committed atomically. A redrive moves a dead letter to the queue of its aggregate (see `parked`).
+A dead letter is committed in the same transaction as the claim of its event. An operator can redrive it: it
+then becomes a parked event, which the consumer tries again (see `parked`).
 """
 
 from __future__ import annotations
@@ -37,8 +37,8 @@ _RECORD_KEY: Final = "outbox_record_key"
 class FailureHistory:
     """The failures of an event so far.
 
-    `attempts` counts failed attempts, `setbacks` counts temporary errors of the database, and `since` is the
-    time of the first failure.
+    `attempts` counts the failures that use up the event's allowed attempts. `setbacks` counts temporary
+    database errors, which do not. `since` is the time of the first failure.
     """
 
     attempts: int = 0
@@ -62,7 +62,7 @@ class DeadLetterLimit:
 
 
 class DeadLetterLimiter:
-    """Counts handled events and dead letters and checks the limit."""
+    """Counts handled events and dead letters, to stop a consumer that exceeds its DeadLetterLimit."""
 
     WINDOW: Final = 1000
     MIN_DEAD_LETTERS: Final = 50  # below that the ratio is not checked
@@ -151,16 +151,16 @@ class DeadLetters:
         log.error("dead letter %r after %d attempts: %s", event, history.attempts, error, extra=extra)
 
     def note_handled(self, events: int) -> None:
-        """Count successfully handled events, which the dead letter limit weighs against the dead letters."""
+        """Count successfully handled events. The limit on the share of dead letters needs this count."""
         self._limiter.note_handled(events)
 
 
 def row(consumer: str, event: Event, history: FailureHistory, error: str) -> dict[str, object]:
-    """Return the column values for storing an event in a table. `message_of` does the reverse.
+    """Return the column values for storing an event in a table. `message_of` restores its Kafka record.
 
-    The `key` column holds the event's key. With a custom RecordLayout, that can differ from the key of the
-    Kafka record. The record's key is then saved as an extra header, so that the record can be restored
-    exactly.
+    The `key` column holds `event.raw_key`. A custom RecordLayout may read that from the payload or a header,
+    so it can differ from the Kafka record's key. In that case the record's key is saved as an extra header,
+    so that the record can be restored exactly.
     """
     topic, partition, offset = event.position
     key, headers = event.raw_key, event.record_headers
@@ -235,9 +235,9 @@ def _bytes(value: object) -> bytes | None:
 class ListCursor:
     """A pagination cursor for the combined list of dead letters and dead jobs.
 
-    The two kinds are in separate tables, so the cursor has a place in each. `letter` is the row id of the
-    last dead letter listed, and `job` that of the last dead job. `job_microseconds` is when that job died,
-    which is needed because jobs are sorted by that time.
+    The two kinds are in separate tables, so the cursor remembers the last row listed from each. `letter` is
+    the row id of the last dead letter. Dead jobs are sorted by when they died, so the last one is identified
+    by both that time (`job_microseconds`) and its row id (`job`).
     """
 
     letter: int = 0

@@ -40,11 +40,11 @@ class DeadLetterTopic:
         self._producer: Producer | None = None
 
     def send(self, event: Event, history: FailureHistory, error: BaseException) -> None:
-        """Send a copy and wait until the brokers acknowledge it. Raises NotDelivered if they do not.
+        """Send a copy of a dead letter and wait for the acknowledgement. Raises NotDelivered without one.
 
-        If Kafka refuses the copy as too large, a short one is sent instead, so that the event does not block
-        its partition forever. The short copy omits the original record's content and has the header
-        OMITTED_HEADER.
+        If Kafka refuses the copy as too large, a short copy is sent instead, so that the event does not block
+        its partition forever. It holds only the event's id and the headers that describe the failure, and is
+        marked with OMITTED_HEADER.
         """
         headers = dead_letter_headers(event, history, error, self._group)
         problem = self._deliver(event.message.value(), event.message.key(), headers)

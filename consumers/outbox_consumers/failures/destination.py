@@ -20,8 +20,8 @@ class Destination(Enum):
 def destination(kind: FailureKind, on_failure: OnFailure, *, exhausted: bool) -> Destination:
     """Decide whether to retry, park or dead-letter a failed event, or to stop the consumer.
 
-    `exhausted` means that the event has no attempts left. Failures that are not the event's fault
-    (FailureKind.OUTAGE, TRANSIENT) never use up its attempts.
+    `exhausted` means that the event has no attempts left. An outage or a transient error is not the event's
+    fault, so it always leads to a retry.
     """
     if kind in (FailureKind.OUTAGE, FailureKind.TRANSIENT):
         return Destination.RETRY

@@ -1,7 +1,8 @@
 """Parked events: a failed event and the later events of its key wait in a table, in order.
 
-A parked event no longer holds up its partition, so other aggregates continue at once. It is claimed in the
-transaction that parks it. From then on the row in the table, not Kafka, guarantees that it will be handled.
+A parked event does not hold up its partition, so other aggregates continue at once. The transaction that
+parks an event also claims it, so a redelivery from Kafka counts as a duplicate. The event is retried only
+from the table.
 """
 
 from __future__ import annotations
@@ -78,18 +79,20 @@ class Parked:
         self._postpone = sql.compose("postpone_parked", parked=parked)
 
     def read_queues(self, cursor: psycopg.Cursor[Any]) -> None:
-        """Reload `queues`, the names of the per-aggregate queues that contain parked events.
+        """Refresh `queues`, the cache of which aggregates have parked events.
 
         Call this after claiming a batch of events, not before. After a rebalance, the partition's previous
-        owner may still be parking some of those events. Claiming them waits until its transaction ends, so a
-        read after the claim is sure to see what it parked.
+        owner may still be parking some of the same events. The claim waits for that owner's transaction to
+        end, so a later read sees everything that it parked.
         """
         self.queues = {queue for (queue,) in cursor.execute(self._queues, {"consumer": self._consumer})}
 
     def split(self, events: Sequence[Event]) -> tuple[Sequence[Event], Sequence[Event]]:
         """Return (events that can be handled now, events whose aggregate already has parked events).
 
-        An event that is to be rejected as stale never waits: from the queue, it would reach its handler.
+        There is one exception. An event that must become a dead letter because it is too old for the inbox
+        always goes into the first list. Parking it would bypass that rejection, because parked events are
+        passed straight to their handlers.
         """
         if not self.queues:
             return events, ()
@@ -129,14 +132,17 @@ class Parked:
         return ParkedEvent(found["position"], event, found["queue"], history)
 
     def identified(self, conn: psycopg.Connection[Any], stored: Event) -> Event | None:
-        """Prepare a parked event for its handler. Return None if it turns out to be a duplicate.
+        """Decode a parked event again if it was stored without a type, and return the event to handle.
 
-        An event that has a type is returned unchanged. If no type could be read when the event was stored,
-        its record is decoded again, because the layout or decoder may have been fixed since. If decoding
-        still fails, the error is raised.
+        An event has no type if its record was unreadable, for example. The application's RecordLayout may
+        have been fixed since. The possible results are:
 
-        Decoding can reveal the event's real id. That id is then claimed in the caller's transaction. If the
-        inbox already has it, the event is a duplicate.
+        1. `stored` has a type: it is returned unchanged.
+        2. Decoding still fails: the error is raised.
+        3. Decoding gives a different id, which the inbox already has: the event is a duplicate, and None is
+           returned.
+        4. Otherwise the decoded event is returned. If its id has changed, the new id is claimed in the
+           caller's transaction.
         """
         if stored.raw_type is not None:
             return stored

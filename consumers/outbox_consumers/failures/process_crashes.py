@@ -1,12 +1,12 @@
 """Identify events that crash the consumer process and turn them into dead letters.
 
-Attempt counts in memory are lost in a crash, but counting every attempt in the database would cost a commit
-per event. So attempts are counted in the database only after a crash.
+1. Each running process registers itself in a table and holds an advisory lock.
+2. A starting process looks for registrations whose lock is free. These belong to processes that crashed.
+3. If it finds one, it handles its first batch one event at a time. It counts each attempt in the database
+   beforehand, so that the count survives another crash.
+4. An event that has caused MAX_CRASHES crashes becomes a dead letter.
 
-To detect crashes, each running process registers itself in a table and holds an advisory lock. A registration
-whose lock is free belongs to a process that crashed. A new process that finds one handles its first batch one
-event at a time, and records each attempt beforehand. An event that has caused MAX_CRASHES crashes becomes a
-dead letter.
+Attempts are counted in the database only after a crash, because this costs a commit per event.
 """
 
 from __future__ import annotations
@@ -57,10 +57,12 @@ class ProcessCrashes:
         self._statements = {name: sql.compose(name, **parts) for name in _STATEMENTS}
 
     def join(self, conn: psycopg.Connection[Any]) -> None:
-        """Register this process as running, so that a later crash of it can be detected.
+        """Register this process as running, so that other processes can detect if it crashes.
 
-        Call this on every new connection, in autocommit mode. If the previous connection was lost while an
-        event was being tried, that event's attempt count is deleted, because the process did not crash.
+        Call this on every new connection, in autocommit mode.
+
+        It also deletes any attempt counts that this process left behind when it lost its previous connection.
+        They would otherwise be mistaken for crashes.
         """
         if not self._disabled:
             self._run(conn, "join_members", member=self._member)

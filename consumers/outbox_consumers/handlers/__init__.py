@@ -1,1 +1,1 @@
-"""Calling handlers: routes and upcasts, connection and session, retries, traces."""
+"""Calling handlers: their registration, database connection, retries and tracing."""

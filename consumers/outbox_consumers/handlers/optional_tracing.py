@@ -8,7 +8,7 @@ from outbox_consumers.handlers.routes import Routes
 
 
 def traced_routes(routes: Routes, consumer: str, group: str | None = None) -> Routes:
-    """Return the routes, with a span around each handler if the application has set up OpenTelemetry."""
+    """Wrap each handler in `routes` in an OpenTelemetry span, if the application has set up tracing."""
     if "opentelemetry.trace" not in sys.modules:
         return routes
     from outbox_consumers.handlers import tracing  # needs an extra; imported only where it is used

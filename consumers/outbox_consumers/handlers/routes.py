@@ -1,4 +1,8 @@
-"""Routes: which function handles which event type, how it is called, and the upcasts of its payloads."""
+"""Map event types to their handlers.
+
+A route is a handler together with its options. An upcast is a function that converts a payload to its next
+version.
+"""
 
 from __future__ import annotations
 
@@ -66,11 +70,13 @@ class Route:
         self.seconds = seconds if self.seconds == _NOT_CALLED else max(seconds, 0.9 * self.seconds)
 
     def gives_up(self, attempts: int, retry: RetryStrategy) -> bool:
-        """Return whether a Consumer should give up on an event after `attempts` failures.
+        """Return whether a Consumer should stop retrying an event after `attempts` failures.
 
-        With on_failure="block" it never gives up. With any other policy it gives up after
-        `retry.max_attempts`. If that is not set, "dead_letter" and "stop" allow DEFAULT_ATTEMPTS attempts,
-        and "park" retries forever.
+        The limit depends on this handler's `on_failure`:
+
+        - "block": no limit.
+        - "park": `retry.max_attempts`, or no limit if that is not set.
+        - "dead_letter" and "stop": `retry.max_attempts`, or DEFAULT_ATTEMPTS if that is not set.
         """
         if self.on_failure in ("dead_letter", "stop") and retry.max_attempts is None:
             return attempts >= DEFAULT_ATTEMPTS
@@ -101,15 +107,17 @@ class Upcasts:
 class Routes:
     """The handlers of one Consumer or DurableInbox by event type, and the upcasts of their payloads.
 
-    Three special routes take the events that no regular handler gets. If one of them is None, its events are
-    skipped.
+    Three attributes hold the handler for a special case:
 
-    - `fallback`: events whose type has no handler.
-    - `untyped`: records without a type.
-    - `stale`: events so old that the inbox no longer remembers their ids.
+    - `fallback`: an event whose type has no handler of its own.
+    - `untyped`: a record without a type.
+    - `stale`: an event so old that the inbox no longer remembers its id.
 
-    `stops_untyped` guards against a wrong type header. If it is true, the consumer stops when none of the
-    records it has read so far has a type.
+    None means that such events are skipped. With `trusts_stale`, however, old events go to their usual
+    handler.
+
+    If `stops_untyped` is true, the consumer stops when no record so far has had a type. The name of the type
+    header is then probably wrong.
     """
 
     def __init__(
@@ -171,9 +179,10 @@ class Routes:
         self.fallback = route
 
     def wrapped(self, wrap: Callable[[Route], Route]) -> Routes:
-        """Return a copy in which every handler's route is replaced by `wrap(route)`.
+        """Return a copy in which each registered Route is replaced by `wrap(route)`.
 
-        Event types that share a route still share one, so their events can still go into one batch.
+        If several event types share one Route object, they also share its replacement. Their events can
+        therefore still be passed to a batch handler in one call.
         """
         wrapped = {id(route): wrap(route) for route in self.by_type.values()}
         copied = copy(self)

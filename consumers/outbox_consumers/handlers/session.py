@@ -150,9 +150,9 @@ class ConsumerSession:
     def rollback(self) -> None:
         """Roll back the open transaction, or close the connection if the rollback fails. Never raises.
 
-        A failed transaction is rolled back with psycopg's `rollback` method, because that also clears
-        psycopg's cache of prepared statements. After an error in pipeline mode, psycopg 3.3 may have cached a
-        statement that the server never prepared. Every later use of that statement would fail.
+        After an error in pipeline mode, psycopg 3.3 may regard a statement as prepared although the server
+        never prepared it. Every later use of that statement would fail. A failed transaction is therefore
+        ended with psycopg's `rollback` method, which also clears the cache of prepared statements.
         """
         status = self.status()
         if status == Status.IDLE or self._conn is None:

@@ -83,20 +83,21 @@ def claim(
     scope: str = "",
     table: str = DEFAULT_TABLE,
 ) -> set[Any] | list[Event]:
-    """Mark events as handled by `consumer` and return those that were not handled before.
+    """Mark event ids as handled by `consumer`, and return those that are new.
 
-    Works on the caller's connection inside the caller's transaction and never commits. Process the returned
-    events in the same transaction. An event whose transaction rolls back can be claimed again. Waits up to
-    `lock_timeout` for another transaction that holds one of the ids. An id that is given twice is returned
-    once.
+    Call this in your own transaction, and process the new events in that same transaction. It never commits.
+    After a rollback, the ids can be claimed again. If another transaction has claimed one of the ids, the
+    call waits for it, up to the session's `lock_timeout`.
 
-    An id that is not a UUID is unique only within its source. `scope` identifies that source (`Consumer` uses
-    the topic name). Without a scope, the id is stored as a UUIDv5 of its text alone.
+    An id that is not a UUID, such as 42, may occur in several sources. Pass a name for the source as `scope`
+    to keep them apart. `Consumer` uses the topic name. Without a scope, the id is stored as a UUIDv5 of its
+    text alone.
 
-    If `record` is given (a RecordLayout or its name), pass confluent-kafka or aiokafka records as `ids`.
-    Their ids are derived in the same way as in `Consumer`, and the result is a list of the new events, in
-    order. A malformed record is returned as an event whose `data` raises Reject. Any other decoder error is
-    raised before anything is claimed.
+    To claim Kafka records instead of ids, pass them as `ids` and give their format as `record` (a
+    RecordLayout or its name). Records of confluent-kafka and aiokafka are accepted. The result is then a list
+    of the new events, in order, with the ids that `Consumer` would give them. A malformed record is returned
+    as an event whose `data` raises Reject. If decoding fails for another reason, such as an unreachable
+    schema registry, the error is raised and nothing is claimed.
 
     Raises UsageError if no transaction is open on an autocommit connection, if `conn` is not a psycopg 3
     connection, or if an id is a placeholder (empty, blank, `null`, the nil UUID). Raises InboxUnusable if the
@@ -270,9 +271,9 @@ class Inbox:
     def claim(self, cursor: psycopg.Cursor[Any], events: Sequence[Event]) -> Sequence[Event]:
         """Claim a batch of events and return the ones that are not duplicates.
 
-        This must be the first operation in the transaction. The method may first try a fast INSERT that fails
-        on any duplicate. In that case it rolls back, begins a new transaction and uses an INSERT that skips
-        duplicates.
+        This must be the first operation in the transaction, because it may roll the transaction back. When no
+        duplicates are expected, it tries a plain INSERT, which is faster. If that hits a duplicate, it rolls
+        back, begins a new transaction and uses INSERT ... ON CONFLICT.
         """
         values = self._values(events)
         if not self.careful:

@@ -1,9 +1,11 @@
-"""Inbox retention: create daily partitions in advance and drop them after the retention window.
+"""Inbox retention: create daily partitions in advance, and drop them when their ids have expired.
 
-A UUIDv7 starts with a timestamp, so a given id always maps to the same daily partition. Ids are therefore
-unique across partitions, and an expired day can be removed with DROP instead of DELETE. Ids without a
-timestamp go to the default partition and are deleted according to when they were received. A few of
-them sort into a day's range by chance, and are moved when the partition of that day is created or dropped.
+The inbox is partitioned by ranges of the event id. A UUIDv7 starts with a timestamp, so each day is one
+range. An expired day can therefore be removed with DROP instead of DELETE.
+
+Other ids, such as random UUIDs, normally land in the default partition. They are deleted from it according to
+when they were received. A few of them fall into a day's range by chance. These are moved into that day's
+partition when it is created, and back out when it is dropped.
 """
 
 from __future__ import annotations
@@ -130,7 +132,7 @@ def window_start(conn: psycopg.Connection[Any], table: str) -> bytes:
 
 
 def consumers(conn: psycopg.Connection[Any], table: str) -> list[dict[str, Any]]:
-    """Count the rows of each consumer and read the times of its first and last row. Reads the whole inbox."""
+    """Return each consumer's number of inbox rows, and the times of its first and last. Reads all rows."""
     cursor = psycopg.Cursor(conn, row_factory=dict_row)
     return cursor.execute(sql.compose("count_inbox", inbox=sql.table(table))).fetchall()
 
@@ -183,8 +185,9 @@ def _bounded(conn: psycopg.Connection[Any], lock_seconds: float) -> Iterator[Non
 def _create(conn: psycopg.Connection[Any], table: str, day: date) -> None:
     """Create the partition of a day, and move the rows that belong in it out of the default partition.
 
-    PostgreSQL refuses to create it while the default partition has such a row (PostgreSQL docs, CREATE
-    TABLE). That is a random id, or a UUIDv7 that arrived while its day had no partition.
+    PostgreSQL refuses to create a partition while the default partition holds rows in its range (PostgreSQL
+    docs, CREATE TABLE). Such a row has either a UUIDv7 that arrived before the partition existed, or a random
+    id that falls into the range by chance.
     """
     first, behind = _ids_of(day)
     conn.execute(sql.compose("lock_inbox", inbox=sql.table(table)))
@@ -196,10 +199,13 @@ def _create(conn: psycopg.Connection[Any], table: str, day: date) -> None:
 
 
 def _drop(conn: psycopg.Connection[Any], table: str, old: Sequence[Partition], before: UUID) -> None:
-    """Drop the `old` partitions, and note in the journal table that the ids below `before` are gone.
+    """Drop the expired partitions `old`, and record in the journal table that ids below `before` are gone.
 
-    Consumers read that note. Without it, they would take a redelivered old event for a new one. Ids that
-    are not UUIDv7 may have been received recently, so they move to the default partition.
+    Consumers read this limit from the journal. Without it, they would take a redelivered old event for a new
+    one.
+
+    A partition can also hold random ids that fell into its range by chance. They may have been received
+    recently, so they are moved to the default partition instead of being dropped.
     """
     schema = table.rpartition(".")[0]
     tables = [sql.table(f"{schema}.{p.name}" if schema else p.name) for p in old]

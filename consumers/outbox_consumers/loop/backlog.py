@@ -39,8 +39,8 @@ class Backlog:
     def hold(self, messages: list[Message], due: float, history: FailureHistory = NO_FAILURES) -> None:
         """Append records from a single partition to its backlog.
 
-        `due` is the time of the next attempt, and `history` holds the failures of the first record. Both are
-        ignored if the partition already has a backlog.
+        If the partition has no backlog yet, one is created. It is retried at the time `due`, and `history`
+        holds the failures of its first record. An existing backlog keeps its own time and history.
         """
         partition = partition_of(messages[0])
         held = self._held.get(partition)
@@ -86,5 +86,5 @@ class Backlog:
         return max(0.0, min([longest, *(held.due - now for held in self._held.values())]))
 
     def longer_than(self, limit: int) -> set[Partition]:
-        """Return the partitions that hold more than `limit` records and should be paused."""
+        """Return the partitions with more than `limit` records in their backlog, for the caller to pause."""
         return {p for p, held in self._held.items() if len(held.messages) > limit}

@@ -45,14 +45,14 @@ class Batch:
 
     @contextmanager
     def transaction(self) -> Iterator[tuple[psycopg.Connection[Any], Sequence[Event]]]:
-        """Claim the events and commit at the end of the block; an exception rolls back.
+        """Open a transaction, claim the batch's events, and yield the connection and the new events in order.
 
-        Yields the connection and the events to handle, in order. Raises SwallowedDatabaseError,
-        TransactionEndedByHandler or UnprovenTransaction when the commit cannot be confirmed. The loop over
-        the batches then gets the same batch again.
+        The transaction is committed at the end of the block, or rolled back if the block raises an exception.
+        Raises SwallowedDatabaseError, TransactionEndedByHandler or UnprovenTransaction if the commit cannot
+        be confirmed. If you catch the error and keep iterating, you get the same batch again.
 
-        If an event is too old for the inbox to check for duplicates, Stopped is raised before the block
-        begins. Create the consumer with stale="process" or stale="skip" to avoid that.
+        Raises Stopped before the block begins if an event is so old that the inbox no longer remembers its
+        id. Create the consumer with stale="process" or stale="skip" to avoid that.
         """
         try:
             current = self._remove_stale(self.events)

@@ -1,8 +1,7 @@
-"""Turn Kafka records of any origin into events: find their type, id and handler, and report suspicious ids.
+"""Turn Kafka records into events: find their type, id and handler, and report suspicious ids.
 
-Malformed records do not raise errors here, with one exception: the consumer stops if none of the records it
-has seen has a type. The type is then probably in another header, and skipping the records would lose every
-event.
+A malformed record raises no error here. The consumer is stopped only if none of the records it has seen has a
+type. The type is then probably in another header, and skipping the records would lose every event.
 """
 
 from __future__ import annotations
@@ -39,8 +38,7 @@ _LONGEST_NUMBER: Final = 20  # digits; a sequence has no longer numbers
 class RecordBatch:
     """A batch of Kafka records in delivery order, with an event for each record that has a handler.
 
-    Each event stores the index of its record in `_place`, which makes it cheap to split the batch at an
-    event.
+    `events` can be shorter than `records`, so each event stores the index of its record in `_place`.
     """
 
     records: Sequence[Message]
@@ -177,10 +175,13 @@ class EventReader:
         return current
 
     def _keep_stale(self, event: Event) -> bool:
-        """Apply the `stale` policy to an event and return False if the event must be skipped.
+        """Return False if an event must be skipped because it is too old for the inbox to check.
 
-        An event is stale if it is older than the inbox's retention window. With stale="dead_letter", it is
-        kept but routed to a handler that rejects it.
+        For such an event, the consumer's `stale` setting decides:
+
+        - "skip": returns False.
+        - "process": returns True.
+        - "dead_letter": returns True, and replaces the event's handler with one that rejects it.
         """
         if self._routes.trusts_stale or not is_stale(event.packed_id, self._window):
             return True
@@ -191,13 +192,14 @@ class EventReader:
         return True
 
     def _read_foreign(self, message: Message, place: int, events: list[Event]) -> Message | None:
-        """Read one record on the slow path of `read`, and append its event to `events` unless it is skipped.
+        """Convert a record that `read` cannot convert on its fast path, and append the event to `events`.
 
-        The slow path is for records that were not written by this project's outbox, or whose type has no
-        handler. `place` is the record's index in the batch.
+        The record may come from a third-party outbox, or have a type without a handler. Nothing is appended
+        if it is to be skipped. `place` is its index in the batch.
 
-        Normally returns None. If the record has no type and the consumer is set to stop at such records, the
-        record is returned, so that `read` can name it in the error.
+        The return value serves the check for a wrong type header. If that check is enabled and the record has
+        no type, the record is returned, so that `read` can show it in the error. Otherwise, and for
+        housekeeping records such as heartbeats, the result is None.
         """
         headers = read_headers(message)
         kind = None if headers is None else type_of(headers, self._naming)
@@ -219,10 +221,9 @@ class EventReader:
         return message if self._routes.stops_untyped else None
 
     def _require_types(self, events: Sequence[Event], untyped: Message | None) -> None:
-        """Raise UntypedRecords if none of the records read so far has an event type.
+        """Raise UntypedRecords if the batch has a record without a type, and no record has had a type yet.
 
-        `untyped` is a record without a type, which the error shows as an example. If it is None, nothing is
-        raised.
+        `untyped` is that record, or None if there is none. The error shows it as an example.
         """
         self.seen.typed = any(event.raw_type is not None for event in events)
         if untyped is None or self.seen.typed:

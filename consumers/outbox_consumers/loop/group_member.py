@@ -1,8 +1,9 @@
-"""The member of the consumer group: fetch records, store offsets, track assigned and revoked partitions.
+"""Membership in the consumer group: fetch records, store offsets, track assigned and revoked partitions.
 
-One thread uses the client; only the `close` at the end runs in another. The client runs callbacks inside
-poll, consume and close. The callbacks of this module only set attributes and never raise, because a callback
-that raises makes the client lose records that it has already taken from its queue.
+The Kafka client is used by a single thread, except that it is closed in a second one.
+
+The client runs this module's callbacks inside poll, consume and close. They only set attributes and never
+raise. An exception in a callback would make the client lose records that it has already taken from its queue.
 """
 
 from __future__ import annotations
@@ -46,13 +47,14 @@ def partition_of(message: Message) -> Partition:
 
 
 class CommitWatch:
-    """Detects when Kafka has stopped accepting offset commits.
+    """Detects when Kafka has stopped accepting this consumer's offset commits.
 
-    This is a sign that the group has replaced this member. With group.protocol=consumer, a member that cannot
-    reach the group coordinator is not told when it is replaced. It keeps fetching, and handles the same
-    records as its successor.
+    That is a sign that the group has given the consumer's partitions to another member. With
+    group.protocol=consumer, a consumer that cannot reach the group coordinator is not told about this. It
+    keeps fetching, and handles the same records as the new owner.
 
-    In a test on Kafka 4.3, such a member fetched all 677 records that arrived in 34 s, and no callback ran.
+    In a test on Kafka 4.3, such a consumer fetched all 677 records that arrived in 34 s, and no rebalance
+    callback ran.
     """
 
     def __init__(self, limit: float, clock: Callable[[], float]) -> None:
@@ -188,14 +190,15 @@ class GroupMember:
     def close(self) -> None:
         """Commit the stored offsets and leave the group. Waits up to LEAVE_SECONDS.
 
-        Closing the Kafka client can hang if a broker does not answer. It is therefore closed in a background
-        thread, which is abandoned after LEAVE_SECONDS. The group then removes this member when its session
-        times out. Events whose offsets were not committed are redelivered, and the inbox detects them as
-        duplicates.
+        If a broker does not answer, closing the Kafka client can hang:
 
-        With group.protocol=consumer, the client hangs for 45 seconds (librdkafka 2.16). With the classic
-        protocol, it can hang forever if an offset commit is in flight (librdkafka#3740). That happened to 1
-        of 150 members whose broker was killed.
+        - With group.protocol=consumer, for 45 seconds (librdkafka 2.16).
+        - With the classic protocol, forever if an offset commit is in flight (librdkafka#3740). That happened
+          to 1 of 150 members whose broker was killed.
+
+        The client is therefore closed in a background thread, which is abandoned after LEAVE_SECONDS. The
+        group then removes this member when its session times out. Events whose offsets were not committed are
+        redelivered, and the inbox detects them as duplicates.
         """
         if self._client is None:
             return

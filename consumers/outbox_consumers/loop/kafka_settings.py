@@ -65,9 +65,9 @@ _CALLBACKS: Final = ("error_cb", "stats_cb", "throttle_cb", "log_cb", "on_commit
 def defaults(batch_size: int) -> dict[str, Any]:
     """Return the default Kafka properties of a consumer.
 
-    The prefetch queue is kept small, so it is often full. By default, librdkafka then pauses fetching for a
-    whole second, so fetch.queue.backoff.ms is lowered. In a measurement, that raised throughput from 18,000
-    to 86,000 events/s.
+    They keep the prefetch queue small, so it is often full. librdkafka normally pauses fetching for a whole
+    second when that happens, so they also lower fetch.queue.backoff.ms. In a measurement, the shorter pause
+    raised throughput from 18,000 to 86,000 events/s.
     """
     return {
         "auto.commit.interval.ms": 1000,
@@ -148,8 +148,8 @@ def _refusal(name: str, key: str, value: object, reason: str, remedy: str) -> Re
 def quiet(name: str, callback: Callable[..., object]) -> Callable[..., None]:
     """Wrap a callback so that its exceptions are logged instead of propagating into the Kafka client.
 
-    An exception in a callback would lose events. The client discards the records that it was about to return,
-    and the next stored offset skips past them. In a test, all 2,150 such events were skipped.
+    When a callback raises, the client discards the records that it was about to return. The consumer never
+    sees them, and the next offset that it stores skips past them. A test lost 2,150 events that way.
     """
 
     def call(*arguments: object) -> None:

@@ -193,11 +193,11 @@ class Loop:
     def _apply_batch(self, messages: Sequence[Message], late: Late) -> Failure | None:
         """Process records in one transaction and store their offsets. Return the Failure, or None on success.
 
-        If `late()` becomes true midway, the work so far is committed and the remaining records are kept for
-        later.
+        `late()` returns true when time is up. The work done so far is then committed, and the remaining
+        records are kept for later.
 
-        After a crash of the process, one of these events may be the cause. The batch then fails without being
-        tried, so that the caller handles its events one by one.
+        If the previous consumer process crashed, one of these events may have caused the crash. In that case
+        a Failure is returned without calling any handler, so that the caller tries the events one by one.
         """
         batch = self._reader.read(messages)
         if batch.events:
@@ -294,7 +294,7 @@ class Loop:
         """Handle parked events that are due, for up to UNPARK_SECONDS.
 
         The time limit keeps the loop fetching records even if many parked events are due. Once a minute, this
-        method also reloads the inbox's retention window.
+        method also rereads how far back the inbox remembers event ids.
         """
         now = self._clock.now
         if now() < self._unpark_at or self._outage.waiting():
@@ -366,10 +366,11 @@ class Loop:
         return counters.failures + counters.transient + counters.dead_letters
 
     def _note_pipeline_failure(self, cause: Failure) -> None:
-        """Count a failed batch whose events all succeeded when they were retried in smaller groups.
+        """Turn off psycopg's pipeline mode if it keeps making batches fail.
 
-        The likely cause is a handler that does not work in psycopg's pipeline mode. That mode is therefore
-        turned off after MAX_PIPELINE_FAILURES such batches.
+        Call this when a batch has failed, but all its events succeeded when retried in smaller groups. The
+        likely cause is a handler that does not work in pipeline mode. The mode is turned off after
+        MAX_PIPELINE_FAILURES such batches.
         """
         if cause.kind in _NO_EVENTS_FAULT or not self._transaction.pipelines:
             return

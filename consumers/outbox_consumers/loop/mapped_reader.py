@@ -65,9 +65,9 @@ class MappedReader(EventReader):
     def _identified(self, messages: Sequence[Message]) -> list[MappedEvent]:
         """Create an event for each record and decode its id, type and key.
 
-        A decoder can fail for a reason outside the record, such as an unreachable schema registry. The
-        remaining records then get the same error without being decoded, because each of them might wait for
-        the same time-out.
+        Decoding can fail for a reason outside the record, such as an unreachable schema registry. The
+        remaining records are then marked with the same error without being decoded. Otherwise each of them
+        might wait for the registry until it times out.
         """
         events = [MappedEvent(message, self._layout) for message in messages]
         error: Exception | None = None
@@ -90,10 +90,11 @@ class MappedReader(EventReader):
         return self._routes.untyped
 
     def _has_type(self, event: Event) -> bool:
-        """Return whether a record has an event type.
+        """Return whether a record has an event type, for the check that detects a wrong type header.
 
-        Some layouts use the topic name as the type if the record has none. That would make every record look
-        typed. So a type that comes from this fallback counts only if a handler is registered for it.
+        Some layouts use the topic name as the type of a record that has none. Every record would then pass
+        the check. So a type taken from the topic name in this way counts only if a handler is registered for
+        it.
         """
         kind = event.raw_type
         if kind is None or kind in self._routes.by_type:

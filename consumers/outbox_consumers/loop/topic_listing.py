@@ -19,9 +19,9 @@ _SETTING: Final = "kafka={...}"
 
 
 class TopicListing:
-    """Lists topics through an admin client that uses the consumer's credentials.
+    """Lists topics through a Kafka admin client that uses the consumer's credentials.
 
-    The client's connections close when it is garbage-collected.
+    There is no `close`: the admin client disconnects when it is garbage-collected.
     """
 
     def __init__(self, kafka: Mapping[str, Any], seconds: float) -> None:
@@ -37,11 +37,11 @@ class TopicListing:
             raise refused_client(error, self.where) from None
 
     def names(self, wanted: Iterable[str]) -> set[str]:
-        """Return the topics that this user can see.
+        """Return the names of all topics that the consumer's Kafka user can see.
 
-        Kafka hides topics that the user is not allowed to access. Raises AccessDenied if that applies to a
-        topic in `wanted`. Regular expressions in `wanted` are not checked. Also raises Unreachable or
-        LoginFailed if the connection fails.
+        Kafka leaves out topics that the user may not access, so they look as if they did not exist. Raises
+        AccessDenied if a topic in `wanted` is hidden for that reason. Regular expressions in `wanted` are
+        ignored. Raises Unreachable or LoginFailed if the connection fails.
         """
         known = self._listed()
         for name in wanted:

@@ -36,7 +36,10 @@ class Outcome(Enum):
 
 @dataclass(frozen=True, slots=True)
 class Stores:
-    """Accessors for a consumer's claims, dead letters, parked events and inbox retention window."""
+    """The objects through which a consumer reads and writes its tables: inbox, dead letters, parked events.
+
+    `window` is a function that reads the oldest id that the inbox still remembers.
+    """
 
     claims: Claims
     dead_letters: DeadLetters
@@ -75,14 +78,14 @@ class EventTransaction:
         self._reader.forget_below(self._stores.window(self._session.connection()))
 
     def apply_batch(self, events: Sequence[Event], late: Callable[[], bool]) -> int | None:
-        """Claim and handle the events of a RecordBatch in one transaction.
+        """Claim and handle a batch of events in one transaction.
 
         Returns None if all events were processed. An error from a handler or PostgreSQL rolls the transaction
         back and is re-raised.
 
-        `late` is checked between handler calls, and returns true when time is up. The batch then ends early:
-        the handled events are committed, the others are left unclaimed, and the index of the first
-        unprocessed record is returned.
+        `late()` is checked between handler calls, and returns true when time is up. The events handled so far
+        are then committed, and the others are left unclaimed. The result then says where to continue: it is
+        the index of the first unprocessed record in the RecordBatch that the events came from.
         """
         counters = self._counters
         with _rollback_on_error(self._session):
@@ -216,11 +219,11 @@ class EventTransaction:
     def _park_behind(
         self, cursor: psycopg.Cursor[Any], waiting: Sequence[Event], cut: int | None
     ) -> Sequence[Event]:
-        """Park events that must wait behind an earlier parked event with their key. Return the parked ones.
+        """Park the events in `waiting`, whose keys already have a parked event. Return the ones parked.
 
-        `cut` is None unless the batch ended early. It is then the index of the first unprocessed record.
-        Events from that index on are not parked: their claims are released, so that they can be processed
-        later.
+        If the batch ran out of time, `cut` is the index of its first unprocessed record. Events from that
+        record on are not parked. Their claims are released instead, so that they can be processed later. If
+        `cut` is None, all events are parked.
         """
         done = [event for event in waiting if cut is None or event._place < cut]
         left = waiting[len(done) :]
@@ -308,10 +311,14 @@ def _rollback_on_error(session: ConsumerSession) -> Iterator[None]:
 
 
 def _end_of_run(events: Sequence[Event], start: int, limit: int) -> int:
-    """Return `end` such that `events[start:end]` can be handled as one group. `end` is at most `limit`.
+    """Find the end of the group of events that begins at `start` and can be handled together.
 
-    Consecutive events form a group if they go to the same batch handler. Events for ordinary handlers form a
-    group if these handlers have the same `pipeline` setting.
+    A group consists of consecutive events of one of two kinds:
+
+    - events for the same batch handler;
+    - events for single-event handlers that all have the same `pipeline` setting.
+
+    Returns the index after the group's last event, at most `limit`.
     """
     first: Route = events[start]._route
     end, limit = start + 1, min(limit, len(events))

@@ -110,14 +110,15 @@ class Unparker:
         return route
 
     def _gives_up(self, event: Event, attempts: int) -> bool:
-        """Return whether an event has no attempt left, by the same rule as for an event from Kafka."""
+        """Return whether a parked event has used up the attempts that its handler allows."""
         route = None if event.raw_type is None else self._routes.find(event.raw_type)
         return self._retry.exhausted(attempts) if route is None else route.gives_up(attempts, self._retry)
 
     def _resolve(self, parked: ParkedEvent, event: Event, failure: Failure) -> None:
-        """Postpone an event that failed, or make it a dead letter. Commits.
+        """Schedule another retry for a parked event that failed, or make it a dead letter. Commits.
 
-        `event` is the parked event after `Parked.identified`, which may have found its type.
+        `parked` is the stored row. `event` is the event that was tried, which may have been decoded again
+        from that row (see `Parked.identified`).
         """
         attempts = parked.history.attempts + (failure.kind is not FailureKind.TRANSIENT)
         history = FailureHistory(attempts, 0, parked.history.since)

@@ -52,7 +52,7 @@ class Role:
 
 @dataclass(slots=True)
 class _Place:
-    """The state of the child process that runs one role. It persists across restarts."""
+    """The state of one supervised child process, kept across its restarts."""
 
     role: Role
     listen: Address | None
@@ -63,12 +63,14 @@ class _Place:
 
 
 class Fleet:
-    """Runs one child process for each role until the parent is asked to stop.
+    """Runs and restarts child processes until the parent is asked to stop.
 
-    Children are forked, so a role's functions need not be picklable. The parent must not have an open
-    connection or Kafka client. A child stops by itself if the parent exits. With `listen`, the first role
-    serves health and metrics on that port, and the other roles use the following ports. `grace` is the
-    shutdown time-out in seconds.
+    There is one child for each entry in `roles`. A Role says what the child runs, such as a consumer or a job
+    worker. With `listen`, the first child serves health and metrics on that port, and the others use the
+    following ports. `grace` is the shutdown time-out in seconds.
+
+    Children are forked, so the parent must not have an open connection or Kafka client. A child stops by
+    itself if the parent exits.
     """
 
     def __init__(
@@ -90,8 +92,8 @@ class Fleet:
     def run(self, stop: threading.Event) -> None:
         """Run until `stop` is set or SIGTERM or SIGINT arrives, then stop all processes.
 
-        Raises Failed if a child reports a fatal error. A server that is unreachable when a child first starts
-        is such an error. If a restarted child cannot reach the server, it is simply started again later.
+        Raises Failed if a child reports a fatal error. An unreachable database or broker is fatal only at a
+        child's first start. After a restart it is not, and the child is started again later.
         """
         supervisor = Supervisor(
             list(self._places),
@@ -106,10 +108,10 @@ class Fleet:
             supervisor.run(stop.is_set)
 
     def target(self, place: str, channel: Connection) -> tuple[Callable[..., object], tuple[object, ...]]:
-        """Return the function and arguments with which the supervisor starts a child process.
+        """Return the function that a new child process runs, and its arguments.
 
-        `place` names the role that the child will run. Each start gets a new process name. The child reports
-        its error, if any, through `channel`.
+        `place` is the child's key in `roles`. The child gets a new process name at each start. If it fails,
+        it sends its error to the parent through `channel`.
         """
         self._count += 1
         member = self._places[place]
@@ -158,7 +160,7 @@ class Fleet:
 
 
 def fill(role: Role, name: str, listen: Address | None) -> None:
-    """Run a role in this process, serving health and metrics on `listen` if it is set.
+    """Call `role.run` in this process, and meanwhile serve its health and metrics on `listen`, if set.
 
     Raises Unreachable if the port is in use.
     """
@@ -189,7 +191,7 @@ def _child(role: Role, name: str, listen: Address | None, parent: int, channel: 
 def _stop_when_requested(stopping: Callable[[], bool], stop: Callable[[], None]) -> None:
     """Call `stop` repeatedly once `stopping` returns true.
 
-    A single call is not enough, because it has no effect if the role has not started yet.
+    A single call is not enough: it has no effect if the consumer or worker has not started running yet.
     """
     while True:
         time.sleep(STOP_CHECK_SECONDS)

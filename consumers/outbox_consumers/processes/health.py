@@ -39,7 +39,7 @@ _HELP = {
 
 @dataclass(slots=True)
 class ProcessState:
-    """The state of a running loop, written by its thread. Reading needs no lock."""
+    """The consumer loop's current state, for health checks. Only the loop writes it; reads need no lock."""
 
     polled_at: float = 0.0  # monotonic; 0: the loop is not running
     held: int = 0  # records held behind a failing one

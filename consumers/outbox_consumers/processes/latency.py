@@ -3,8 +3,8 @@
 Both latencies start at the event's `occurred_at`, which the writer sets before its commit. The first ends at
 the Kafka record's timestamp, which Debezium or the relay sets. The second ends after the consumer's commit.
 
-These times come from three different clocks, and clock differences are not corrected. A negative latency
-counts as 0.
+Writer, publisher and consumer each use their own clock, and differences between these are not corrected. A
+negative latency counts as 0.
 """
 
 from __future__ import annotations

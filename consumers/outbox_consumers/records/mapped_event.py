@@ -98,8 +98,8 @@ class MappedEvent(Event):
 def read_event(message: Message, naming: IdentityRules, layout: RecordLayout | None) -> Event:
     """Create an event from a record.
 
-    A malformed record still gives an event. Other errors from the layout's decoders, such as an unreachable
-    schema registry, are raised.
+    A malformed record still gives an event. But if decoding fails for a reason outside the record, such as an
+    unreachable schema registry, that error is raised.
     """
     if layout is None:
         return Event.of(message, naming)

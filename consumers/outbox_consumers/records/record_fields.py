@@ -25,10 +25,10 @@ _MALFORMED: Final = (ValueError, EOFError, IndexError, OverflowError, RecursionE
 
 
 class RecordFields:
-    """The fields of a record. Key and value are decoded on demand.
+    """The fields of a Kafka record. Its key and value are decoded on demand.
 
-    Methods raise UnreadablePayload for malformed content. Other errors from the layout's decoders propagate
-    unchanged.
+    Methods raise UnreadablePayload for malformed content. An error with a cause outside the record, such as
+    an unreachable schema registry, propagates unchanged.
     """
 
     __slots__ = ("_decoded", "_layout", "_message")

@@ -17,8 +17,8 @@ from outbox_consumers.records.record_layout import RecordLayout
 class Subscription:
     """The topics and event types that a consumer handles, and its rules for reading records.
 
-    An empty `topics` or `types` matches everything. `unscoped` lists the topics whose non-UUID ids an earlier
-    version of this package may have stored without a scope.
+    An empty `topics` or `types` matches everything. `unscoped` lists the topics that may have been consumed
+    with an earlier version of this package, which stored non-UUID ids without their scope.
     """
 
     topics: tuple[str, ...] = ()
@@ -30,12 +30,13 @@ class Subscription:
     def inbox_ids(self, message: Message) -> tuple[bytes, ...]:
         """Return the ids to look for in the inbox to find out whether the consumer has handled this record.
 
-        Usually there is one id. There are two for a non-UUID id on a topic in `unscoped`, because earlier
-        versions of this package stored such ids in another form. Finding either one is enough.
+        - No id, if the consumer does not subscribe to the record's topic or event type.
+        - Two ids, if the record's id is not a UUID and its topic is in `unscoped`. The second is the form
+          that earlier versions of this package stored. Finding either one is enough.
+        - One id in all other cases, even if the record is malformed or has no type.
 
-        The result is empty if the consumer does not subscribe to the record's topic or event type. Records
-        that are malformed or have no type still get an id. Other errors from the layout's decoders are
-        raised.
+        If decoding fails for a reason outside the record, such as an unreachable schema registry, that error
+        is raised.
         """
         topic = message.topic() or ""
         if self.topics and not includes_topic(self.topics, topic):

@@ -1,8 +1,10 @@
 """A job queue worker that sends many webhook requests concurrently without blocking on them.
 
-In each round, one transaction records the finished attempts and leases new jobs. Their requests start after
-the commit. A job becomes ready only once the previous job with the same key is recorded as delivered or dead.
-A crash can therefore repeat requests, but never lets a new event overtake an earlier one.
+The worker runs in a loop. One transaction records the results of finished requests and leases new jobs. The
+requests for these jobs start after the commit.
+
+A job can be leased only after the previous job for the same endpoint and key is recorded as delivered or
+dead. A crash can therefore repeat requests, but never lets a new event overtake an earlier one.
 """
 
 from __future__ import annotations
@@ -94,9 +96,9 @@ class DeliveryWorker(RegisteredWorker):
             self._round(take=False)
 
     def _round(self, *, take: bool) -> bool:
-        """Record finished attempts and, if `take` is set, start new ones.
+        """Record finished requests in one transaction. If `take` is set, also lease jobs and send them.
 
-        Returns True if this round reached its batch limit, so that more jobs may be waiting.
+        Returns True if a full batch of jobs was read, which means that more may be waiting.
         """
         conn, now = self._session.connection(), datetime.fromtimestamp(self._clock(), UTC)
         changed, taken, held, new = [], [], 0, 0
@@ -125,7 +127,7 @@ class DeliveryWorker(RegisteredWorker):
         self.renewal.wake()
 
     def _collect(self, requests: int) -> None:
-        """Wait for the given number of requests to finish, and buffer their outcomes for recording."""
+        """Wait until `requests` requests have finished, and keep their results for `_round` to record."""
         for _ in range(requests):
             endpoint, job, result = self._ended.get()
             number = job.attempts + 1

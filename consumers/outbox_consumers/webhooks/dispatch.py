@@ -46,13 +46,14 @@ class Webhooks(JobApplication):
         app = Webhooks("shop-webhooks", kafka={"bootstrap.servers": "..."}, dsn="...", topics=["orders"])
         app.run(workers=2)
 
-    Each event becomes one job for each endpoint, in the queue of a durable inbox. Delivery is at least once,
-    with the event's id as `webhook-id`, and in order for each endpoint and key. A slow or failing endpoint
-    does not delay the others. Endpoints are registered per inbox `table` (see `Endpoints`).
+    Register endpoints with `Endpoints`, on the same inbox `table`. Each event becomes one job for each
+    endpoint that subscribes to its type. Delivery is at least once, with the event's id in the header
+    `webhook-id`. Events with the same key reach an endpoint in order. A slow or failing endpoint does not
+    delay the others.
 
-    The delivery log and delivered jobs are kept for `keep` seconds. During that time, an event can be
-    redelivered. `resolve` returns the IP addresses of a host name, and `clock` returns the time in epoch
-    seconds. The other arguments are the same as for `DurableInbox`.
+    The delivery log and delivered jobs are kept for `keep` seconds. During that time, `Endpoints.redeliver`
+    can send an event again. `resolve` returns the IP addresses of a host name, and `clock` returns the time
+    in epoch seconds. The other arguments are the same as for `DurableInbox`.
     """
 
     def __init__(

@@ -17,9 +17,12 @@ class RequestLimits:
     An endpoint starts with a limit of one request. Each success adds one, up to `highest`. Each failure
     halves the limit, so a hanging endpoint is soon down to one connection.
 
-    Two more rules keep hanging endpoints from using up TOTAL_LIMIT, the worker's overall limit. First, the
-    endpoints with requests in progress share half of it equally: if there are 8, each gets at most 32
-    requests. Second, the last RESERVED requests are kept for endpoints that have no request in progress.
+    A worker runs at most TOTAL_LIMIT (512) requests in all. Two more rules keep hanging endpoints from using
+    them all up:
+
+    - The endpoints with requests in progress share half of TOTAL_LIMIT equally. If there are 8 of them, each
+      gets at most 32 requests.
+    - When the worker is close to TOTAL_LIMIT, only an endpoint with no request in progress may start one.
     """
 
     def __init__(self, highest: int) -> None:
@@ -43,7 +46,7 @@ class RequestLimits:
         return {name: max(0, min(limit, share) - self._running[name]) for name, limit in self._limits.items()}
 
     def free_in_all(self) -> int:
-        """Return how many requests can start in the next batch, across all endpoints."""
+        """Return how many more requests can be started at once, across all endpoints."""
         return min(START_AT_ONCE, TOTAL_LIMIT - self.running)
 
     def begin(self, endpoint: str) -> None:

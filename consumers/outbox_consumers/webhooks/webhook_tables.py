@@ -1,7 +1,8 @@
 """Define and query the tables that webhooks add to a durable inbox.
 
-Each delivery is stored as a job under the consumer name CONSUMER. The job's topic is the endpoint name, so
-jobs are ordered per endpoint and key. The job's payload is the request body.
+Each delivery is a row in the inbox's job table. Its consumer name is the constant CONSUMER, and its payload
+is the request body. Its topic column holds the endpoint's name. Jobs are ordered per topic and key, so
+deliveries are ordered per endpoint and key.
 """
 
 from __future__ import annotations
@@ -70,8 +71,9 @@ def execute(
 ) -> psycopg.Cursor[dict[str, Any]]:
     """Execute the webhook SQL statement with the name `statement`, and return the cursor.
 
-    It is not run as a prepared statement; `JobQueue` explains why. Raises InboxUnusable if the webhook tables
-    are missing, and InboxDenied if a privilege is missing.
+    The statement is not prepared, because a plan made for an empty table could stay in use after the table
+    has grown. Raises InboxUnusable if the webhook tables are missing, and InboxDenied if a privilege is
+    missing.
     """
     cursor = psycopg.Cursor(conn, row_factory=dict_row)
     try:
