@@ -25,9 +25,10 @@ def assess_all(shards: Sequence[Callable[[], Assessment]]) -> Assessment:
 
 
 def combine(answers: Sequence[Assessment]) -> Assessment:
-    """Return the worst shard's assessment, extended with the findings of all other shards.
+    """Merge the assessments of a pipeline's shards into one. Performs no I/O.
 
-    A finding that affects only some shards is prefixed with their numbers. Performs no I/O.
+    The worst shard supplies the verdict, and the findings of the other shards are added to it. If a finding
+    affects only some shards, its message begins with the numbers of those shards.
     """
     if len(answers) == 1:
         return answers[0]

@@ -198,8 +198,8 @@ def _in_order(facts: Facts) -> Finding:
 def _proven(facts: Facts, flow: str, evidence: dict[str, object]) -> Finding:
     """Return the finding for a pipeline without faults: `healthy` or `unproven`.
 
-    It is `unproven` if Kafka is monitored but recent events have not been verified to be there. `flow`
-    describes the current traffic, such as `12 rows/s in`, and is appended to the finding's message.
+    The finding is `unproven` if the watch monitors Kafka but has not verified that recent events arrived
+    there. `flow` is appended to the message. It describes the current traffic, as in `12 rows/s in`.
     """
     proof = facts.sample.proof
     if facts.sample.kafka is None:  # Kafka is not watched

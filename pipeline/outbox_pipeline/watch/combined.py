@@ -90,7 +90,8 @@ class CombinedWatch:
     def _turns_of(self, watch: RunningWatch) -> Turns:
         """Choose the queue in which a watch waits to take its next sample.
 
-        Pipelines with an unresponsive server use a separate queue, so that they do not delay the others.
+        Only a few pipelines of a queue are sampled at a time. Pipelines with an unresponsive server therefore
+        get a queue of their own, where they cannot delay the healthy ones.
         """
         answer = watch.state.answer
         return self._silent if answer is not None and answer.facts.sample.unseen else self._answering

@@ -137,11 +137,11 @@ class Facts:
         return self.sample.rabbitmq if isinstance(self.sample.rabbitmq, RabbitMQSample) else None
 
     def unreachable(self, source: str) -> Unseen | None:
-        """Return why the server `source` is unreachable, or None if it does not count as unreachable.
+        """Return the reason why the server `source` counts as unreachable, or None if it does not.
 
-        A single sample can fail while a broker is busy or the Connect workers rebalance. A server therefore
-        counts as unreachable only after two failed samples in a row. One failure is enough if the server
-        rejected the request, or if there is no recent sample to compare with.
+        A single sample can fail just because a broker is busy or the Connect workers are rebalancing. So a
+        server normally counts as unreachable only after two failed samples in a row. One failure is enough if
+        the server rejected the request, or if no other sample was taken shortly before.
         """
         unseen = next((u for u in self.sample.unseen if u.source == source), None)
         if unseen is None or unseen.refused or not self.sample_past:
@@ -249,7 +249,7 @@ def retained_bytes(postgres: PostgresSample | None, slot: Slot | None) -> int | 
 
 
 def unconfirmed_bytes(postgres: PostgresSample | None, slot: Slot | None) -> int | None:
-    """Return how much WAL the consumer has not confirmed. None for a lost slot and on a standby."""
+    """Return how many bytes of WAL the connector has not confirmed. None for a lost slot and on a standby."""
     if postgres is None or slot is None or slot.confirmed_lsn is None or slot.lost:
         return None
     if postgres.server.in_recovery:
@@ -271,11 +271,13 @@ def _undelivered(postgres: PostgresSample | None, slot: Slot | None, present: Po
 
 
 def _flush_lag(points: Sequence[Point], still_from: Point | None, sender: Sender | None) -> float | None:
-    """Return `flush_lag` from pg_stat_replication if it shows how long the slot has been stalled.
+    """Return how long the slot has been stalled, according to `flush_lag` in pg_stat_replication.
 
-    That is the case as long as the slot's confirmed position is the same in all samples. Once the position
-    has advanced, returns None, because the value is then unreliable. PostgreSQL interpolates it from its last
-    measurement, which may predate a long idle period (LagTrackerRead in walsender.c).
+    Returns None if the slot's confirmed position has advanced within `points`, because `flush_lag` may then
+    be far too high. PostgreSQL interpolates the lag from its last measurement, which may predate a long idle
+    period (LagTrackerRead in walsender.c).
+
+    `still_from` is the first sample that shows the slot at its current position.
     """
     if sender is None or still_from is None:
         return None
@@ -284,14 +286,14 @@ def _flush_lag(points: Sequence[Point], still_from: Point | None, sender: Sender
 
 
 def _counted_from(points: Sequence[Point], still_from: Point | None, lag: float | None) -> Point | None:
-    """Find the sample from which to count the rows inserted since the slot stopped advancing.
+    """Choose the baseline sample for counting the rows inserted since the slot stopped advancing.
 
-    Inserts reach PostgreSQL's statistics up to a second late. Counting from the moment the slot stopped would
-    therefore include rows that it had already confirmed. So this returns the first sample taken at least
+    PostgreSQL's statistics count an insert up to a second late. With too early a baseline, rows that were
+    already delivered would look like new ones. The baseline is therefore the first sample taken at least
     STATISTICS_SECONDS after the slot stopped.
 
-    `still_from` is the first sample that shows the slot at its current position. `lag` is the server's flush
-    lag, which can show that the slot had stopped even before that sample.
+    `still_from` is the first sample that shows the slot at its current position. The slot may have stopped
+    earlier than that, as shown by `lag`, the `flush_lag` from pg_stat_replication.
     """
     if still_from is None:
         return None
@@ -330,9 +332,10 @@ def _offset_still(points: Sequence[Point], still_from: Point | None) -> float | 
 
 
 def standing_since(points: Sequence[Point], value: Callable[[Point], int | float | None]) -> Point | None:
-    """Return the point at which `value` last changed, or the first point with a value if it never did.
+    """Return the earliest sample since which a measurement has had its current value.
 
-    Returns None if the current value is unknown.
+    `value` extracts the measurement from a sample's `Point`. Samples without it are skipped. Returns None if
+    the newest sample does not have it.
     """
     present = value(points[-1])
     if present is None:

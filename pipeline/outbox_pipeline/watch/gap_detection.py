@@ -107,9 +107,10 @@ def _had_slot(facts: Facts) -> bool:
 
 
 def _judged(facts: Facts, gap: Gap) -> bool:
-    """Return whether the sample has enough information to confirm that a gap has ended.
+    """Return whether the sample has enough information to tell if `gap` has ended.
 
-    This requires a usable slot. A gap caused by the stored offset also requires a response from Connect.
+    The slot must exist and must not be invalidated. If the gap was caused by a wrong stored offset, Connect
+    must have answered as well.
     """
     slot = facts.slot
     if gap.code in (GapCode.HISTORY_DIVERGED, GapCode.OFFSET_BEHIND):
@@ -141,10 +142,10 @@ def _server_time(facts: Facts, point: Point) -> float:
 
 
 def _between(facts: Facts, postgres: PostgresSample, under_way: dict[str, Gap]) -> list[Gap]:
-    """List the gaps that began and ended between two samples.
+    """List the gaps that both began and ended between two samples, such as when a topic was recreated.
 
-    A gap is a period whose rows may not have reached Kafka. `under_way` holds the gaps that are already known
-    and still going on, so that the same outage of the publication is not recorded twice.
+    `under_way` holds the known gaps that have not ended yet. It prevents a dropped publication from being
+    recorded twice.
     """
     found = (
         _remade(facts, postgres, under_way),
@@ -174,11 +175,11 @@ def _remade(facts: Facts, postgres: PostgresSample, under_way: dict[str, Gap]) -
 
 
 def _slot_moved(facts: Facts) -> Gap | None:
-    """Return a gap if the slot was recreated or advanced by hand, so that the connector skips rows.
+    """Return a gap if someone recreated or advanced the slot, so that the connector will skip rows.
 
-    The sign is that an inactive slot has moved beyond Connect's stored offset. This is reported one sample
-    late, to rule out that the connector moved the slot itself. In that case, the stored offset would have
-    caught up by the next sample.
+    The sign is an inactive slot whose position has moved beyond Connect's stored offset. The connector's own
+    progress can briefly look the same, until the stored offset catches up. So the gap is returned only if the
+    offset is still behind one sample later.
     """
     points = [point for point in facts.points if point.confirmed is not None]
     if len(points) < 3 or any(point.pid is not None for point in points[-3:]):
@@ -235,9 +236,9 @@ def _topic_remade(facts: Facts, postgres: PostgresSample) -> Gap | None:
 
 
 def _not_arrived(facts: Facts, postgres: PostgresSample) -> list[Gap]:
-    """Return a gap if any spot-checked outbox rows are known to be missing from Kafka.
+    """Return a gap if the watch looked up some outbox rows in Kafka and found that they are missing.
 
-    Unchecked rows may be missing too, so only an audit can show that all rows have been recovered.
+    The watch looks up only a few rows, so others may be missing too. Only an audit can close this gap.
     """
     proof = facts.sample.proof
     if proof is None or proof.missing_until is None:

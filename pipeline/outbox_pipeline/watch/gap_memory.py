@@ -38,8 +38,9 @@ class StoredGaps:
     def write(self, found: GapChanges, seen_at: float, *, look_back: bool) -> tuple[Gap, ...]:
         """Write the changes in `found` to the gap table, and return the gaps that are open afterwards.
 
-        `look_back` adds a check for rows that were skipped before the watch started. It records a gap if the
-        publication was created or changed after some of the WAL that the slot has yet to read.
+        `look_back` also checks for a gap from before the watch started. That gap arises if the publication
+        was created or changed while the slot still had older WAL to read. PostgreSQL 18 can silently skip the
+        rows in that WAL.
 
         Raises OutboxError or psycopg.Error.
         """

@@ -147,8 +147,8 @@ class _WatchedShard:
     def _ticker_session(self) -> psycopg.Connection[TupleRow]:
         """Open the ticker's database connection.
 
-        The ticker retries after Unreachable, but not after Refused (raised for a connection pooler, for
-        example). Refused is therefore re-raised as Unreachable.
+        Converts Refused (for example, "this is a connection pooler") to Unreachable, because the ticker
+        retries only after the latter.
         """
         try:
             return postgres.as_admin(self._definition, TICKER_NAME)

@@ -35,15 +35,13 @@ def look(
 ) -> Assessment:
     """Assess a pipeline once, from two samples taken `interval_seconds` apart.
 
-    Earlier samples are loaded from `history_file`, and the new ones are saved to it if it is writable. A
-    recent sample from the file can serve as the first of the two. It is not used that way if a server has
-    stopped responding since it was taken.
+    Sampling may take LOOK_SECONDS in total. On a busy machine, `slowdown` multiplies that limit. A server
+    that has not answered in time is reported as unreachable.
 
-    The two samples together get LOOK_SECONDS, multiplied by `slowdown`. A server that has not answered by
-    then is reported as unreachable.
+    `history_file` holds the samples of earlier commands, and the new samples are saved to it if possible. If
+    the file has a recent sample, one new sample is enough, unless a server has stopped responding since then.
 
-    `note_gaps` adds the known gaps to the facts before the verdict is chosen. A gap is a period whose rows
-    may not have reached Kafka.
+    `note_gaps` is called before the verdict is chosen. It adds the known delivery gaps to the facts.
     """
     past = history.load(history_file) if history_file else History()
     began = clock()

@@ -1,8 +1,8 @@
 """Determine from a sample whether the connector or the relay publishes the outbox. Performs no I/O.
 
-The database records who the publisher is, but the watch may lack the privilege to read that. It then guesses:
-the relay is the publisher if relay workers are running and the slot does not exist. Commands that make
-changes use `ids.publisher` instead of this module.
+A table in the database names the current publisher. If the watch may not read that table, it guesses from the
+slot and the relay's workers. A guess is good enough only for monitoring, so commands that make changes use
+`ids.publisher` instead.
 """
 
 from __future__ import annotations
@@ -15,9 +15,11 @@ from outbox_pipeline.watch.sources.sample import PostgresSample
 def by_relay(postgres: PostgresSample, slot: str) -> bool:
     """Return whether the relay, rather than the connector, publishes the outbox.
 
-    If the connector's slot exists, even an invalidated one, the answer is no. Otherwise the publisher that is
-    recorded in the database decides. If no such record can be read, the answer is yes if relay workers are
-    running.
+    The first matching rule applies:
+
+    1. If the connector's slot exists, even an invalidated one, the result is False.
+    2. If the publisher recorded in the database can be read, that entry decides.
+    3. Otherwise the result is True if relay workers are running.
     """
     relay = postgres.relay
     if relay is None or any(found.name == slot for found in postgres.slots):
@@ -40,14 +42,13 @@ def slot_dropped_by_switch(relay: RelaySample) -> bool:
 
 
 def slot_appeared(relay: RelaySample, slot: str) -> bool:
-    """Return whether the connector's slot was created while the relay was the publisher.
+    """Return whether the connector's slot was created unexpectedly, while the relay was the publisher.
 
-    Call this only if the slot exists. The result is True in two cases:
+    Call this only if the slot exists. The answer comes from the publisher that is recorded in the database:
 
-    - The database still names the relay as the publisher.
-    - It names the connector, but only because a command found this slot and updated the entry.
-
-    After a deliberate `outboxctl switch` to the connector, the result is False.
+    - The relay is recorded: True.
+    - The connector is recorded, but only because an `outboxctl` command came across this slot: True.
+    - The connector is recorded for another reason, such as a deliberate `outboxctl switch`: False.
     """
     stored = relay.stored
     return relay_is_stored(relay) or (stored is not None and stored.why == slot_seen(slot))

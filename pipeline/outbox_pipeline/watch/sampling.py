@@ -239,10 +239,10 @@ class Sampler:
         return any(one.name == self._names.slot and (one.restart_lsn or 0) > offset for one in seen.slots)
 
     def _own_topics(self, kafka: KafkaSample | Unseen | None) -> KafkaSample | Unseen | None:
-        """Limit the sample to the definition's topics if kafka.only_aggregates is set.
+        """Drop the end offsets of topics that the definition does not list, if kafka.only_aggregates is set.
 
-        Do not use the result to look up outbox rows in Kafka. A row may have any aggregate type, so its
-        record may be in a topic that was left out.
+        Do not use the result to look up outbox rows in Kafka. The outbox may hold rows of unlisted aggregate
+        types, whose records are in the dropped topics.
         """
         if not (
             self._definition and self._definition.kafka.only_aggregates and isinstance(kafka, KafkaSample)
@@ -254,8 +254,8 @@ class Sampler:
     def login_seconds(self) -> float:
         """The extra seconds that the first sample needs if Kafka authentication uses oauth_cb.
 
-        Each Kafka client then waits a full second for its first token (confluent-kafka 2.16). The sampler has
-        one client per consumer group and two more: one reads metadata, and one searches for recent events.
+        This is one second per Kafka client, because each waits that long for its first token (confluent-kafka
+        2.16). The sampler has one client per consumer group, one for metadata, and one to look up events.
         """
         definition = self._definition
         if definition is None or "oauth_cb" not in definition.kafka.client:

@@ -22,7 +22,8 @@ _MALFORMED: Final = (ValueError, TypeError, LookupError, AttributeError, Overflo
 def fingerprint(definition: Definition) -> str:
     """Return a digest that identifies a pipeline by its database, slot, topics and consumer groups.
 
-    Secrets are left out. So are the addresses that outboxctl connects to, which may differ between machines.
+    It lets a command match its own definitions with the pipelines of a running watch. The digest leaves out
+    secrets. It also leaves out the addresses that outboxctl connects to, which may differ between machines.
     """
     postgres, login = definition.postgres, definition.postgres.connector
     parts = (

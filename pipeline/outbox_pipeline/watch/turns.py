@@ -16,8 +16,8 @@ class Turns:
     """A context manager that lets at most AT_ONCE threads take a sample at the same time.
 
     A thread stops counting towards the limit after SLOW_SECONDS, so a hanging thread cannot block the others.
-    On a slow machine, `slowdown` multiplies that time. For example, it is 4 for a process that gets a quarter
-    of a core.
+    SLOW_SECONDS is multiplied by `slowdown`, which says how busy the machine is. For example, `slowdown` is 4
+    for a process that gets a quarter of a core.
     """
 
     def __init__(self, slowdown: float = 1.0) -> None:

@@ -53,11 +53,11 @@ class LatencyProbe:
             self._in_flight, self._latest = {}, None
 
     def seconds(self, within: float) -> float | None:
-        """Return how many seconds the latest tick took to reach Kafka, or None if that is unknown.
+        """Return the commit-to-Kafka latency in seconds, or None if it is unknown.
 
-        While delivery is stalled, the result is instead how long the oldest undelivered tick has been
-        waiting. Delivery is stalled if no tick arrived in the last `within` seconds, or if a tick is more
-        than `within` seconds old and has still not arrived.
+        Normally this is how long the last tick took to arrive. That value would hide a stall. So if a tick
+        has been under way for more than `within` seconds, or none has arrived for that long, the age of the
+        oldest undelivered tick is used.
         """
         now = self._clock()
         with self._lock:
@@ -73,9 +73,10 @@ class LatencyProbe:
 
 
 class _TickReader:
-    """A Kafka consumer shared by all latency probes on a cluster.
+    """Reads ticks from Kafka for all `LatencyProbe` objects of one cluster, using a single Kafka consumer.
 
-    One probe's thread reads for all of them. When it stops, another probe's thread takes over.
+    Each probe calls `serve` in its own thread. One of these threads does the reading, and the others wait to
+    take over when it stops.
     """
 
     def __init__(self) -> None:

@@ -81,9 +81,13 @@ def failed_task(facts: Facts) -> str | None:
 class FailedTaskRestarts:
     """Restarts failed connector tasks in a background thread, one attempt at a time.
 
-    The `restart` callback returns False if there is no longer a failed task. It raises OutboxError if a
-    restart is unsafe or a server does not respond. `announce` is called with the outcome of each attempt. The
-    counters can be read from any thread.
+    The caller supplies two callbacks:
+
+    - `restart` performs the restart. It returns False if the task has recovered in the meantime. It raises
+      OutboxError if a restart is unsafe or a server does not respond.
+    - `announce` receives a message for the operator about the outcome.
+
+    The counters `done` and `refused` can be read from any thread.
     """
 
     def __init__(

@@ -16,10 +16,11 @@ SHARE = 10.0  # a backlog that is gone in a tenth of the time left is not a dang
 
 
 def by_positions(undelivered: int | None, drain_rate: float | None, wal_rate: float | None) -> float | None:
-    """Estimate the seconds until the slot's consumer reaches the end of the WAL.
+    """Estimate the seconds until the connector has read up to the end of the WAL.
 
-    It has `undelivered` bytes left to read. It reads `drain_rate` bytes per second, while the server writes
-    `wal_rate`. Returns None unless it is known to read faster than the server writes.
+    The connector has `undelivered` bytes left to read. It reads `drain_rate` bytes per second, while the
+    server writes another `wal_rate` bytes per second. Returns None if a value is unknown or the backlog is
+    not shrinking.
     """
     if undelivered is None or drain_rate is None:
         return None
@@ -37,14 +38,15 @@ def by_rows(
 ) -> float | None:
     """Estimate the seconds until the connector has caught up, from row and record counts.
 
-    The estimate is the number of outbox rows that are not in Kafka yet, divided by the records that arrive
-    per second (`produced_rate`). Rolled-back rows are counted too, which can only make it longer.
+    For example, if 1,000 outbox rows are not in Kafka yet and `produced_rate` is 100 records per second, the
+    result is 10. Rolled-back inserts count as waiting rows, so the estimate may be too high.
 
-    This works only if the backlog consists of outbox rows. So the result is None if the `unconfirmed` bytes
-    of WAL are too many for the `rows` that were written since the slot last advanced.
+    There are two special cases:
 
-    If all rows are already in Kafka, the result depends on whether the slot advanced recently (`fresh`). If
-    it did, the connector merely has yet to confirm them, and the result is 0. Otherwise it is None.
+    1. The backlog is not just outbox rows: `unconfirmed` bytes of WAL are more than `rows` inserts can
+       explain. Both are counted from the slot's confirmed position. The result is None.
+    2. All rows are already in Kafka. The result is 0 if the slot advanced recently (`fresh`), and None if
+       not.
     """
     if not unconfirmed or not rows or unconfirmed > rows * ROW_BYTES:
         return None
@@ -71,9 +73,9 @@ def catch_up_seconds(positions: float | None, rows: float | None) -> float | Non
 def gone_in_time(eta: float | None, earliest: float | None, at_present_rate: float | None) -> bool:
     """Return whether the backlog will be cleared well before the slot is lost or the disk fills up.
 
-    `eta` is the seconds needed to clear the backlog. `earliest` and `at_present_rate` are two forecasts of
-    the seconds left, where None means unlimited. The result is True if `eta` is known and is at most a tenth
-    of the longer forecast.
+    `eta` is the time needed to clear the backlog. The time available is the longer of two forecasts,
+    `earliest` and `at_present_rate`. "Well before" means within a tenth of the time available. All times are
+    in seconds. A forecast of None means unlimited time. If `eta` is None, the result is False.
     """
     if eta is None:
         return False

@@ -1,12 +1,13 @@
 """Forecast when the next checkpoints start and end. Performs no I/O.
 
-A checkpoint starts when checkpoint_timeout has passed, or earlier if enough WAL has been written. That amount
-is max_wal_size / (1 + checkpoint_completion_target). With a max_wal_size of 200 MB, we measured 120-140 MB on
-PostgreSQL 13 and 100-120 MB on PostgreSQL 18.
+A checkpoint starts when one of two limits is reached (PostgreSQL docs, WAL configuration):
 
-A checkpoint spreads out its writes. With a checkpoint_completion_target of 0.9, it aims to end when 90% of
-the timeout has passed or 90% of that amount of WAL has been written, whichever comes first. It ends earlier
-if it has little to write (PostgreSQL docs, WAL configuration).
+- The time limit is checkpoint_timeout.
+- The WAL limit is max_wal_size / (1 + checkpoint_completion_target). With a max_wal_size of 200 MB, we
+  measured 120-140 MB between checkpoints on PostgreSQL 13, and 100-120 MB on PostgreSQL 18.
+
+A checkpoint spreads out its writes. With a checkpoint_completion_target of 0.9, it aims to end when it is
+90% of the way to the next checkpoint, by either limit. It ends earlier if it has little to write.
 """
 
 from __future__ import annotations
@@ -35,11 +36,12 @@ def next_start(server: ServerSample, rate: float | None) -> float:
 def end_after(
     seconds: float, server: ServerSample, wal: WalPattern, duration: float, points: Sequence[Point] = ()
 ) -> float:
-    """Forecast the end of the first checkpoint that ends at least `seconds` from now.
+    """Return the time until the next checkpoint ends, ignoring checkpoints that end within `seconds`.
 
-    The result is in seconds from now. `duration` is how long a checkpoint normally takes; heavy WAL traffic
-    shortens it. The earlier samples in `points` help to estimate when a running checkpoint started. Without
-    them, the past WAL rate is assumed to have been constant.
+    For example, if checkpoints will end in 30 s and in 100 s, then `seconds=50` gives 100 (seconds).
+
+    `wal` predicts future WAL writes. `duration` is how long a checkpoint normally takes. `points` are earlier
+    samples. They are optional, and improve the estimate of when a running checkpoint started.
     """
     ends = _ends(server, wal, points, duration, _distance(server))
     return next((end for end in ends if end >= seconds), seconds)
@@ -48,11 +50,13 @@ def end_after(
 def earliest_end_after(
     seconds: float, server: ServerSample, wal: WalPattern, duration: float | None, points: Sequence[Point]
 ) -> float:
-    """Forecast the earliest possible end of the first checkpoint that may last until `seconds` from now.
+    """Return the earliest that a checkpoint may end, skipping those that certainly end within `seconds`.
 
-    For example, suppose that one checkpoint will end in 20-40 s and the next in 90-130 s. With `seconds=30`,
-    the first may still be running by then, so the result is 20. With `seconds=50`, the first is certainly
-    over, so the result is 90.
+    The result is in seconds from now. Suppose that one checkpoint will end in 20-40 s and the next in
+    90-130 s:
+
+    - With `seconds=30`, the first one may still be running after 30 s, so the result is 20.
+    - With `seconds=50`, the first one is certainly over and is skipped, so the result is 90.
 
     `duration` is how long a checkpoint normally takes. If it is None, the result is 0.
     """
@@ -86,9 +90,10 @@ def _ends(
 
 
 def _since_checkpoint(server: ServerSample, points: Sequence[Point]) -> list[tuple[float, float]]:
-    """Return (time, WAL position) pairs from the start of the last completed checkpoint until now.
+    """Return how the WAL position has grown since the last completed checkpoint began.
 
-    Both values are relative to the present, so they are negative or zero.
+    The result is a list of (seconds, bytes) pairs, relative to the present. For example, (-60, -1000) means
+    that a minute ago the WAL position was 1,000 bytes lower than it is now.
     """
     start, redo = server.checkpoint_at - server.clock, server.redo_position - server.wal_position
     seen = ((p.at - points[-1].at, p.wal - server.wal_position) for p in points if p.wal is not None)

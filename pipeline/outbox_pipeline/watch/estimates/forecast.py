@@ -1,18 +1,21 @@
 """Forecast the time until a slot is invalidated and until the disk is full.
 
-Both happen after a known amount of WAL has been written, so the question is how fast WAL will be written. The
-rate often follows a pattern: quiet nights, batch jobs, or full-page writes after each checkpoint. Each
-forecast has two values.
+Both happen after a known amount of WAL has been written, so the question is how fast WAL will be written.
+Each forecast has two values: `expected` is the likely case, and `earliest` is the worst case.
 
-`expected` is the likely case. It assumes that the bursts of the last half hour repeat, or else that yesterday
-repeats. If there is no such pattern, it uses the current rate or the half-hour average, whichever is higher.
-A current rate far above all earlier rates overrides the pattern.
+`expected` relies on a pattern in past WAL writes, if the samples show one:
 
-`earliest` is the worst case. While the writes follow the pattern, it is `expected` minus a safety margin.
-Otherwise it assumes that WAL will be written as fast as in the busiest period of the last day or half hour.
+1. Bursts that have repeated in the last half hour, such as full-page writes after each checkpoint.
+2. Otherwise, yesterday's load at the same time of day, such as a quiet night or a batch job.
 
-A slot is not invalidated as soon as `safe_wal_size` reaches zero. That happens at the end of the next
-checkpoint (measured on PostgreSQL 13 to 18), so checkpoints are forecast too.
+Without a pattern, `expected` uses the current rate or the half-hour average, whichever is higher. A pattern
+is also ignored if the current rate is far above all earlier rates.
+
+`earliest` is `expected` minus a safety margin, as long as the writes follow the pattern. When they do not,
+`earliest` assumes that WAL will be written as fast as in the busiest period observed.
+
+A slot is not invalidated as soon as `safe_wal_size` reaches zero, but when the next checkpoint ends (measured
+on PostgreSQL 13 to 18). Checkpoints are therefore forecast too.
 """
 
 from __future__ import annotations
@@ -111,7 +114,7 @@ def _profile(buckets: Sequence[Bucket]) -> list[float]:
 def _bursts(rates: Rates) -> WalPattern | None:
     """Detect a repeating pattern in the last half hour of WAL writes.
 
-    Returns None if there is no pattern, or if the recent load is well above it.
+    Returns None if there is no pattern, or if much more WAL is now being written than the pattern predicts.
     """
     period = period_of(rates.lately)
     if period is None:
@@ -137,9 +140,10 @@ def _day(rates: Rates) -> list[float]:
 
 
 def _pattern(rates: Rates, now: float, headroom: float) -> tuple[WalPattern, bool]:
-    """Choose the pattern for forecasting the next `headroom` bytes of WAL.
+    """Choose the model of future WAL writes: recent bursts, yesterday's load, or a constant rate.
 
-    Returns the pattern and a flag that is true if current WAL writes match it.
+    `headroom` is how many bytes of WAL the forecast must cover. Returns (pattern, followed), where `followed`
+    says whether the server's current writes follow that pattern.
     """
     bursts = _bursts(rates)
     if not rates.whole_day:
@@ -246,9 +250,9 @@ def forecasts(
 def _invalidation(rates: Rates, points: Sequence[Point], server: ServerSample, safe: int) -> SecondsLeft:
     """Forecast when the slot will be invalidated for exceeding max_slot_wal_keep_size.
 
-    The slot exceeds the limit after `safe` more bytes of WAL, and is invalidated when the next checkpoint
-    ends. As long as it is unknown how long checkpoints take, a running one is assumed to end at any moment.
-    Manual CHECKPOINT commands and server restarts are not taken into account.
+    The slot exceeds the limit after `safe` more bytes of WAL. PostgreSQL invalidates it when the next
+    checkpoint ends. Until the samples show how long checkpoints take, a checkpoint is assumed to end as soon
+    as it has started. Manual CHECKPOINT commands and server restarts are not taken into account.
     """
     pattern, followed = _pattern(rates, server.clock, float(safe))
     duration = checkpoints.observed_duration(points, server)

@@ -1,8 +1,10 @@
 """Detect whether a slot is accumulating WAL, and which open transaction is responsible.
 
-`restart_lsn` advances in steps, each time the consumer confirms a running-transactions record. The server
-logs such a record about every 15 seconds (bgwriter.c, LOG_SNAPSHOT_INTERVAL_MS) and at checkpoints, so short
-pauses are normal. The closer the slot is to invalidation or a full disk, the shorter the tolerated pause.
+A slot keeps all WAL from its `restart_lsn` on. That position advances in steps, so short pauses are normal.
+About every 15 seconds, PostgreSQL writes a list of the running transactions to the WAL (bgwriter.c,
+LOG_SNAPSHOT_INTERVAL_MS). `restart_lsn` can advance only when the connector confirms such a list.
+
+The closer the slot is to invalidation, or the disk to being full, the sooner a pause is reported.
 """
 
 from __future__ import annotations
@@ -65,10 +67,11 @@ def restart_age(points: Sequence[Point], slot: Slot, retained: int, wal_rate: fl
 def young_limit(left: SecondsLeft | None, thresholds: Thresholds) -> float:
     """Return how many seconds a transaction must have been open before it is blamed for retaining WAL.
 
-    Normally this is `thresholds.pinned`. It is shorter if the forecast `left` says that the slot will soon be
-    lost or the disk will soon be full. It is then SNAPSHOT_SECONDS or a third of the time left, whichever is
-    less. After SNAPSHOT_SECONDS, PostgreSQL has logged the transaction as running, and from then on the
-    transaction holds back restart_lsn.
+    Normally this is `thresholds.pinned`. If the forecast `left` says that the slot will soon be lost or the
+    disk will soon be full, the result is capped by two more values:
+
+    - a third of the time left, so that the operator still has time to react;
+    - SNAPSHOT_SECONDS, the age by which an open transaction has begun to hold back restart_lsn.
     """
     if left is None or left.earliest is None or left.earliest >= thresholds.warn_left:
         return thresholds.pinned
@@ -86,10 +89,10 @@ def pin_of(
 ) -> Pin | None:
     """Find the open transaction that keeps a slot's restart_lsn from advancing.
 
-    Returns None unless the transaction has done so for long enough to be reported. That waiting time is
-    shorter if the forecasts in `ends` say that the slot will soon be lost or the disk will soon be full.
-    `retained` (bytes of WAL) and `wal_rate` (bytes per second) help to estimate how long restart_lsn has been
-    held back.
+    Returns None if there is none, or if it is too young to be reported (see `young_limit`).
+
+    `ends` forecasts when the slot will be lost or the disk will be full. `retained` is the WAL that the slot
+    keeps, in bytes, and `wal_rate` is in bytes per second.
     """
     writer = oldest_writer(postgres)
     if writer is None or slot.lost:
@@ -111,12 +114,11 @@ def usual_step(points: Sequence[Point]) -> float | None:
 
 
 def standing_limit(points: Sequence[Point], standing: float, left: SecondsLeft | None) -> float:
-    """Return how many seconds an active slot's restart_lsn may stall before this is reported.
+    """Return how many seconds an active slot's restart_lsn may stand still before the watch reports it.
 
-    Normally the limit is somewhat longer than the usual pause between two advances. It is shorter if the
-    forecast `left` says that the slot will soon be lost or the disk will soon be full. The stall is then
-    reported no later than halfway between its start and that moment. `standing` is how many seconds it has
-    lasted so far.
+    Normally the limit is somewhat longer than the usual pause between two advances. It is shorter if time is
+    running out. For example, suppose that restart_lsn has stood still for 10 s (`standing`), and the slot
+    will be lost in another 30 s (`left`). The limit is then at most 20 s, which is half of the total.
     """
     step, earliest = usual_step(points), left.earliest if left else None
     least = FIRST_STEP_SECONDS if step is None else STANDS_SECONDS

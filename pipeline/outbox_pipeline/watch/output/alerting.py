@@ -14,9 +14,10 @@ POSTGRES_EXPORTER = "alerts_postgres_exporter.yml"
 def rules(definition: Definition, file: str = OWN) -> str:
     """Render a pipeline's Prometheus alert rules as YAML.
 
-    `file` selects the template. The default, OWN, alerts on the metrics of `outboxctl watch`.
-    POSTGRES_EXPORTER alerts on the metrics of postgres_exporter, with one rule group per slot. Pipeline and
-    slot names are inserted as they are, because they never need quoting.
+    `file` selects the template:
+
+    - OWN, the default, uses the metrics of `outboxctl watch`.
+    - POSTGRES_EXPORTER uses the metrics of postgres_exporter. Its rules are repeated for each slot.
     """
     text = resources.files(__package__).joinpath(file).read_text("utf-8")
     first, *others = (_filled(text, one) for one in ((definition,) if file == OWN else definition.shards))

@@ -90,7 +90,7 @@ def _webhooks(facts: Facts) -> list[dict[str, Any]] | None:
 
 
 def _tick(facts: Facts) -> dict[str, Any]:
-    """Build the `tick` section, which shows whether heartbeat messages are configured and allowed.
+    """Build the `tick` section, which shows whether the ticker is configured and may send ticks.
 
     `allowed` is None if unknown. If it is False, `why_not` gives the reason.
     """

@@ -1,8 +1,9 @@
 """Expose the latest assessment of a pipeline as Prometheus metrics.
 
-Scrapes are served from memory and do not query any server. Every series used by an alert rule is exported
-continuously from the first sample on. Otherwise, a series that disappeared when the slot was lost would
-wrongly resolve its alert.
+Scrapes are served from memory and do not query any server.
+
+Prometheus resolves an alert when its series disappears, which must not happen just because the slot was lost.
+Every series that an alert rule uses is therefore exported continuously from the first sample on.
 """
 
 from __future__ import annotations

@@ -51,13 +51,13 @@ def decide(
 ) -> tuple[NotificationState, Notice | None]:
     """Decide whether a verdict calls for a notification. Return the new state, and the notification or None.
 
-    Call this function with every verdict. It has no side effects.
+    Call this function with every verdict. It has no side effects. The first matching rule applies:
 
-    A new verdict is normally reported once it has lasted SETTLE_SECONDS. Notifications are also kept
-    STORM_SECONDS apart. A critical verdict is reported at once if the last one reported was less severe, or
-    if events may soon be lost.
-
-    Changes between verdicts of severity ok (healthy, idle, catching up) are not reported.
+    1. A change between harmless verdicts, such as from healthy to idle, is not reported.
+    2. A fault that was already reported, and has not become more severe, is repeated every `repeat_seconds`.
+    3. A critical verdict is reported at once if the severity has risen, or if events may soon be lost.
+    4. Any other change is reported once it has lasted SETTLE_SECONDS and the previous notification is at
+       least STORM_SECONDS old.
     """
     key = _reported_key(verdict)
     if state.seen is not key:
@@ -81,8 +81,8 @@ def decide(
 def _cannot_wait(verdict: Verdict, quiet_seconds: float) -> bool:
     """Return whether events may be lost so soon that the notification must be sent now.
 
-    Notifications are held back for at most a tenth of the time left. With 100 s left, for example, this is
-    true once the previous notification is 10 s old. `quiet_seconds` is the age of that notification.
+    `quiet_seconds` is the time since the previous notification. It may be at most a tenth of the time left
+    until events are lost. With 100 s left, for example, the result is True once `quiet_seconds` reaches 10.
     """
     left = verdict.seconds_left.earliest if verdict.seconds_left else None
     return left is not None and quiet_seconds >= left * NOTICE_SHARE

@@ -66,9 +66,10 @@ def tree(facts: Facts) -> list[Stage]:
 
 
 def judged(answer: Assessment) -> list[Stage]:
-    """List the pipeline's stages in tree order, each with the severity of the worst finding about it.
+    """List the pipeline's stages in tree order, with the severity to display for each.
 
-    A stage keeps its own severity if that is higher.
+    A stage's severity is raised to that of the worst finding about the stage. For example, a lost slot makes
+    the slot's stage critical.
     """
     verdict = answer.verdict
     findings = [(verdict.key.value, verdict.severity), *((f.code, f.severity) for f in verdict.findings)]

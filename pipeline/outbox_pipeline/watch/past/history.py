@@ -1,8 +1,11 @@
 """Keep a bounded history of earlier samples, in memory or in a small file.
 
-The history has three parts. *Points* (at most POINTS) hold the measurements of single samples and show how
-long a position has been stalled. *Buckets* hold the WAL written per five-minute interval of the last day, for
-forecasts. The *trend* holds the data for the charts.
+The history has three parts:
+
+- `points` holds the measurements of single samples. They show, for example, how long the slot has stood
+  still.
+- `buckets` holds the WAL written in each five-minute interval of the last day, for forecasts.
+- `trend` holds the data for the charts.
 """
 
 from __future__ import annotations
@@ -108,11 +111,13 @@ def _shares(start: float, end: float) -> list[tuple[int, float]]:
 
 
 def comparable(past: Sequence[Point], present: Point) -> tuple[tuple[Point, ...], tuple[str, ...]]:
-    """Return the points that can be compared with `present`, and notes for the user.
+    """Select the earlier samples whose measurements can be compared with those of `present`.
 
-    Points from before a failover, a restore or a new slot are left out, because they would give negative
-    rates and wrong durations. The notes mention that event, and any server restarts since then. Points taken
-    while PostgreSQL was unreachable are kept, as a record of the outage.
+    Samples from before a failover, a restore or a recreation of the slot are left out, because they would
+    give negative rates and wrong durations. Samples taken while PostgreSQL was unreachable are kept.
+
+    Returns (points, notes). The points end with `present`. The notes tell the user why samples were left out,
+    and whether PostgreSQL has restarted.
     """
     kept = [present]
     notes = []

@@ -20,10 +20,11 @@ class Restarts:
 
 
 def restarts_of(points: Sequence[Point], at_least: int) -> Restarts | None:
-    """Return the ongoing restart loop of the slot's consumer, or None if there is none.
+    """Detect whether the connector keeps reconnecting to the slot. Return None if it does not.
 
-    A loop is `at_least` new sessions within the last LATELY_SECONDS. A new session is counted whenever the
-    slot's process id changes. The loop is over once a session lasts much longer than the earlier ones.
+    Each change of the process id that holds the slot counts as one reconnection. It takes `at_least`
+    reconnections within the last LATELY_SECONDS to make a restart loop. The loop is over once a connection
+    lasts much longer than the earlier ones.
     """
     now = points[-1].at
     began: list[float] = []

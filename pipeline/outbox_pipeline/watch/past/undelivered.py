@@ -1,14 +1,14 @@
 """Compute the age of the oldest event that is not in Kafka yet, from the watch's samples. Performs no I/O.
 
-Each sample is kept as a `Point`, which holds its time, the end of the WAL and the outbox's insert count. Two
-times are derived from the points:
+The connector delivers in WAL order, and each sample records the end of the WAL and the outbox's insert count.
+That gives two times:
 
-- `delivered_at`: everything written before this time is in Kafka. It is the time of the newest point whose
-  WAL position the connector has reached. This works because the connector delivers in WAL order.
-- `waiting_from`: the oldest undelivered row was written after this time. It is the time of the last point
-  that has the same insert count as the point at `delivered_at`.
+- `delivered_at`: everything written before this time is in Kafka. For example, the WAL ended at position 500
+  in the 10:00 sample. Once the connector has reached position 500, `delivered_at` is 10:00.
+- `waiting_from`: the oldest undelivered row was written after this time. If the insert count stayed the same
+  from 10:00 until the 10:05 sample and then grew, `waiting_from` is 10:05.
 
-Both times are copied to each new point, because an outage can last longer than points are kept.
+Each new sample inherits both times, because an outage can last longer than old samples are kept.
 """
 
 from __future__ import annotations
@@ -24,13 +24,14 @@ QUIET_SECONDS = 5.0
 
 
 def carried(points: Sequence[Point]) -> Point:
-    """Return the newest of `points`, with the fields filled in that say how far delivery has come.
+    """Return the newest of `points`, with these fields on the progress of delivery filled in.
 
-    Everything written before `delivered_at` is in Kafka. `delivered_inserted` and `delivered_produced` are
-    the row and record counts at that time. The oldest undelivered row was written after `waiting_from`. These
-    fields stay None until the connector has delivered all WAL written before the first point.
+    - `delivered_at`: everything written before this time is in Kafka.
+    - `delivered_inserted` and `delivered_produced`: the counts of outbox rows and Kafka records at that time.
+    - `waiting_from`: the oldest undelivered row was written after this time.
 
-    `points` must be ordered oldest first, and must not span a failover or a similar break.
+    The fields stay None until the connector has reached the WAL position of the oldest point. `points` must
+    be ordered oldest first, and must not span a failover or a restore.
     """
     *past, present = points
     if present.wal is None:
@@ -94,8 +95,11 @@ def oldest_seconds(points: Sequence[Point]) -> float | None:
 def _all_arrived(points: Sequence[Point]) -> bool:
     """Return whether the row and record counts show that every inserted row has reached Kafka.
 
-    Kafka's record count must have caught up with the insert count, and both must have stopped changing. The
-    slot's position cannot answer this question, because after the last event it lags until the next tick.
+    Kafka's record count must have caught up with the outbox's insert count, and both must have stopped
+    changing.
+
+    The slot's position cannot answer this question. Even after the last event is delivered, the slot stays
+    behind the end of the WAL until the next tick.
     """
     present = points[-1]
     inserted, produced = present.inserted, present.produced

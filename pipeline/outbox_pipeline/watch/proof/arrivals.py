@@ -62,8 +62,8 @@ class ArrivalReader:
     ) -> None:
         """Create a reader.
 
-        If `plain_keys` is false, a row's partition cannot be computed from its aggregate id, so every
-        partition is searched.
+        `plain_keys` says that a record's key is its aggregate id as plain text. The reader can then compute
+        which partition holds the record. Otherwise it searches every partition.
         """
         self._kafka, self._plain_keys, self._clock = kafka, plain_keys, clock
         self._consumers = _CONSUMERS.of(kafka)
@@ -116,7 +116,10 @@ class ArrivalReader:
             raise refused_settings(error) from error
 
     def _fresh_counts(self, consumer: Consumer, probes: Sequence[Probe]) -> dict[str, int]:
-        """Fetch the current partition count of each topic in which all partitions must be searched."""
+        """Ask Kafka for the current partition counts of the topics in which a record was not found.
+
+        Such a topic is searched again in all its partitions, including any that were just added.
+        """
         topics = {probe.topic for probe in probes if probe.everywhere}
         found = {}
         for topic in sorted(topics):
@@ -190,13 +193,12 @@ def _partitions(
 ) -> dict[bytes, tuple[int, ...]]:
     """Map the id of each outbox row in `probes` to the partitions in which to search for its record.
 
-    Normally only the partition that the row's key maps to is searched. All partitions are searched if:
+    Normally that is the one partition to which the row's key hashes. It is all partitions in two cases:
 
-    - `plain_keys` is false, so that the partition cannot be computed from the key; or
-    - an earlier search did not find the record. The topic's partition count then comes from `fresh`, which
-      was just fetched from Kafka.
+    - Keys are not plain text (`plain_keys` is false), so the hash cannot be computed.
+    - An earlier search did not find the record. `fresh` has the up-to-date partition counts for this case.
 
-    A topic that does not exist has no partitions.
+    For a topic that does not exist, there are no partitions to search.
     """
     counts: dict[str, int] = {}
     for topic, _ in ends:
@@ -210,10 +212,11 @@ def _partitions(
 
 
 def _removed(probe: Probe, parts: Sequence[int], ends: Offsets, starts: Offsets) -> bool:
-    """Return whether the record of the outbox row `probe` may have been deleted before it could be found.
+    """Return whether Kafka may have deleted the record of the outbox row `probe` before it was found.
 
-    This is so if retention or a topic deletion has removed the offset at which the search would resume, in
-    any of the partitions `parts`. Always returns False for a row that has already been declared missing.
+    The sign is that the offset at which the search would resume no longer exists in one of the partitions
+    `parts`. Retention or a topic deletion can cause that. Returns False for a row that has already been
+    declared missing.
     """
     return not probe.concluded and any(_begins_behind(probe, number, ends, starts) for number in parts)
 
@@ -235,11 +238,11 @@ def _start(probe: Probe, number: int, ends: Offsets, starts: Offsets) -> int:
 def _reads(
     probes: Sequence[Probe], parts: Mapping[bytes, Sequence[int]], ends: Offsets, starts: Offsets
 ) -> dict[Partition, _Read]:
-    """Plan which partitions to read for the outbox rows in `probes`, and from which offsets.
+    """Plan which partitions to read, and from which offsets, to find the outbox rows in `probes`.
 
-    `parts` maps each row's id to the partitions that may hold its record. A partition is normally read only
-    if its end offset in `ends` shows new records for at least one row. It is then searched for the other rows
-    too, because their records may have arrived since `ends` was fetched.
+    `parts` maps each row's id to the partitions that may hold its record. A partition is normally skipped if
+    it has no records beyond those already searched. Otherwise it is read once for all of its rows, from the
+    lowest offset that any of them needs.
     """
     found: dict[Partition, _Read] = {}
     needed: set[Partition] = set()

@@ -1,26 +1,23 @@
-"""Choose outbox rows to look up in Kafka, and decide whether they were delivered. Performs no I/O.
+"""Spot-check delivery: choose outbox rows, and decide whether they reached Kafka. Performs no I/O.
 
-Each sample picks a few rows that have just become visible, and notes a WAL position after their commits. The
-search for their records starts at the end offsets that the topics had before the rows were visible. A row
-that is found proves that events arrive.
+1. In each sample, the watch notes the end offsets of the topics.
+2. In a later sample, it picks a few rows that have become visible since then. It also notes a WAL position
+   that lies after their commits.
+3. It searches for the rows' records, starting at the offsets from step 1. A record that is found proves that
+   events arrive.
+4. Once the slot and the stored offset have passed the position from step 2, Kafka has acknowledged the
+   records (`lsn.flush.mode=connector` guarantees this). A row that is still not found is declared missing.
 
-Once the slot and the stored offset have passed the noted WAL position, Kafka has acknowledged the records
-(`lsn.flush.mode=connector` guarantees this, even after retries). A row that is still not found is missing.
+A row is not declared missing if there is another explanation for not finding its record:
 
-A row is declared missing only if that is certain. The following rows are therefore never declared missing:
+- The row was already visible in step 1, so its record may lie before the start of the search.
+- Retention, compaction or a topic deletion may have removed the record.
+- PostgreSQL has restarted, failed over or been restored, so the row itself may be gone.
+- The slot has been recreated.
+- The connector is someone else's, and may put the event id in another part of the record.
 
-- Rows of open or rolled-back transactions. The watch cannot see them.
-- Rows that were already visible when the end offsets were noted. This affects the first sample, and
-  subtransactions that were open at that moment.
-- Rows whose records may have been removed by retention, compaction or a topic deletion. One sign is that the
-  starting offset is now outside the partition. Another is a hole in the offsets together with a later record
-  that has the same key.
-- Rows from before a failover, a restore, a new slot or a restart. A restart can lose an asynchronous commit.
-- Rows of a connector that `outboxctl apply` did not create. Its records may carry their ids elsewhere.
-
-The newest rows are found through the primary key, which works if the ids are UUIDv7. With random ids, the
-rows with the largest ids are rarely new, so only row and record counts can be compared (`rules.arrival`). The
-same applies if rows cannot be read or are deleted immediately.
+Step 2 takes the rows with the largest ids. Those are the newest rows only if ids grow over time, as UUIDv7
+ids do. If ids are random, or the rows cannot be read, `rules.arrival` compares row and record counts instead.
 """
 
 from __future__ import annotations
@@ -64,9 +61,9 @@ class Probe:
 
     @property
     def everywhere(self) -> bool:
-        """Whether to search all partitions for this row, not only the one that its key maps to.
+        """Whether to search all partitions for this row, not only the one to which its key hashes.
 
-        This is true once a search has failed to find the row although its delivery was confirmed.
+        This becomes true when the connector has confirmed the row, but a search has not found its record.
         """
         return self.absent_since is not None
 
@@ -115,11 +112,13 @@ def watch_for(
     topic_of: Callable[[str], str],
     exact: bool,
 ) -> ProofState:
-    """Choose a few newly visible outbox rows to search for in Kafka, and add them to the returned state.
+    """Choose a few new outbox rows to search for in Kafka, and return `state` with those rows added.
 
     Rows chosen earlier are dropped if they can no longer be checked, for example after a failover or a topic
-    deletion. `topic_of` maps an aggregate type to its topic. If `exact` is False, the new rows can prove that
-    events arrive, but they are never reported as missing.
+    deletion. `topic_of` maps an aggregate type to its topic.
+
+    Pass `exact=False` if it is uncertain where the connector puts its records. The chosen rows are then never
+    declared missing.
     """
     state = _of_these_topics(_of_this_history(state, postgres, slot), kafka.ends)
     recent = postgres.recent
@@ -187,9 +186,12 @@ def _fresh(
 ) -> list[Probe]:
     """Choose a few outbox rows that became visible since the previous sample, to search for in Kafka.
 
-    In the first sample, the newest rows are chosen instead. A row can later be declared missing only if
-    Kafka's end offsets were noted before it became visible. Passing `exact=False` rules that out for all
-    rows.
+    The search for a row starts at the end offsets that its topic had before the row was visible. In the first
+    samples, no such offsets are known. The newest rows are then chosen, and the search covers the last TAIL
+    records of a partition. These rows are never declared missing, because their records may be older than
+    that.
+
+    With `exact=False`, none of the chosen rows is ever declared missing.
     """
     room = min(PROBES, PENDING - len(state.pending))
     waited = state.probed_at is None or at - state.probed_at >= PROBE_SECONDS
@@ -243,10 +245,10 @@ def wanted(state: ProofState) -> tuple[Probe, ...]:
 
 
 def conclude(state: ProofState, searched: Searched, confirmed: int | None, at: float) -> ProofState:
-    """Return the state updated with a search result: each outbox row is found, still awaited, or missing.
+    """Apply a search result to `state`, marking each outbox row as found, still awaited, or missing.
 
-    A row can be declared missing only if it was committed before `confirmed`. That is the WAL position up to
-    which Kafka had acknowledged all records when the search began, or None if it is unknown.
+    `confirmed` is the WAL position up to which Kafka had acknowledged all records when the search began. Only
+    a row committed before that position can be declared missing. If `confirmed` is None, no row can.
     """
     pending, missing, found = [], [], 0
     found_types, unfound_types = set(state.found_types), set(state.unfound_types)
@@ -285,7 +287,8 @@ def conclude(state: ProofState, searched: Searched, confirmed: int | None, at: f
 def _oldest_and_newest(missing: Sequence[Probe]) -> tuple[Probe, ...]:
     """Shorten the list of rows missing from Kafka to KEPT_MISSING, keeping the oldest and the newest.
 
-    A recovery republishes the oldest rows first. Without the newest rows, it would look complete too early.
+    The watch keeps searching for these rows to see when `outboxctl recover` has republished them. That
+    command starts with the oldest rows. If only those were kept, the recovery would look complete too early.
     """
     half = KEPT_MISSING // 2
     return (*missing[:half], *missing[half:][-half:])
@@ -294,12 +297,12 @@ def _oldest_and_newest(missing: Sequence[Probe]) -> tuple[Probe, ...]:
 def earlier_places(before: ProofState, after: ProofState) -> list[Probe]:
     """Prepare a second search, in older Kafka records, for outbox rows that were just declared missing.
 
-    These are the rows that are missing in the state `after` but not in `before`. The second search starts up
-    to TAIL offsets earlier than the first.
+    The first search assumes that a record reaches Kafka after its row becomes visible. That is not so while a
+    commit waits for a synchronous standby: the connector already receives the transaction, but other sessions
+    cannot see it yet (measured on PostgreSQL 18).
 
-    It is needed because a record can reach Kafka before its row is visible. This happens while a commit waits
-    for a synchronous standby: the slot has already received the transaction, but other sessions cannot see it
-    yet (measured on PostgreSQL 18).
+    Returns the rows that are missing in `after` but not in `before`, with their search moved back by up to
+    TAIL offsets.
     """
     known = {probe.id for probe in before.missing}
     return [

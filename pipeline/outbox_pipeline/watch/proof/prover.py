@@ -81,9 +81,9 @@ class Prover:
     ) -> ProofState:
         """Search Kafka for the outbox rows that have not been found yet, and return the updated state.
 
-        Only a row committed before `settled` can be declared missing. That is the WAL position up to which
-        Kafka has acknowledged every record. Such a row is first searched for in older records too, because a
-        record can reach Kafka before its row becomes visible.
+        `settled` is the WAL position up to which Kafka has acknowledged every record. Only a row committed
+        before that position can be declared missing. Before a row is declared missing, older records are
+        searched too, because a record can reach Kafka before its row becomes visible.
         """
         search = partial(self._reader.search, ends=kafka.ends, starts=kafka.starts, names=self._names(sample))
         searched = search(proof.wanted(state))
@@ -96,7 +96,10 @@ class Prover:
         )
 
     def _names(self, sample: Sample) -> HeaderNames:
-        """Return which headers hold the event id, according to the live connector and the definition."""
+        """Return the names of the Kafka headers in which to look for a record's event id.
+
+        The live connector may be configured differently from the definition, so the names from both are used.
+        """
         live: Mapping[str, str] = {}
         if isinstance(sample.connect, ConnectSample) and sample.connect.config:
             live = sample.connect.config

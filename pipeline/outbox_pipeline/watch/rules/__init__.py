@@ -69,7 +69,7 @@ def since(seconds: float) -> str:
 
 
 def waiting(facts: Facts) -> str:
-    """Return how much WAL the consumer has not confirmed, as text: `; 3.1 MB of WAL waiting`."""
+    """Return how much WAL the connector has not confirmed, as text: `; 3.1 MB of WAL waiting`."""
     if facts.unconfirmed is None:
         return ""
     rate = f", growing by {size(facts.wal_rate)}/s" if facts.wal_rate and facts.wal_rate >= 1024 else ""

@@ -18,9 +18,9 @@ DELIVERY_SECONDS = 10.0  # rows written more recently than this are not compared
 
 
 def events_not_arriving(facts: Facts) -> Finding | None:
-    """Report events that were confirmed to the slot but whose ids were not found in Kafka.
+    """Report events that the connector has confirmed as delivered, but that are not in Kafka.
 
-    The search is done by `watch.proof`.
+    `watch.proof` finds such events by looking up a few recent ids in the topics.
     """
     proof = facts.sample.proof
     if proof is None or not proof.missing or proof.missing_since is None:
@@ -95,9 +95,9 @@ def configuration_drift(facts: Facts) -> Finding | None:
 def restore(facts: Facts, *, lost: bool) -> str:
     """Return the commands that restore the connector's configuration, for the user to run.
 
-    Normally this is `outboxctl apply`. However, `apply` refuses to change a connector that looks like someone
-    else's, such as one that reads from another source. For such a connector, the command is `outboxctl
-    connectors register --force`.
+    Normally this is `outboxctl apply`. But `apply` refuses to change a connector that looks like someone
+    else's, for example because it reads another database. The command is then `outboxctl connectors register
+    --force`.
 
     If events were lost (`lost`), `outboxctl recover` is added to republish them.
     """

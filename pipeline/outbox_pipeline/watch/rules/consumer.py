@@ -1,4 +1,8 @@
-"""Rules that detect a failed, stopped, hung or unexpected consumer of the replication slot."""
+"""Rules that detect a failed, stopped, hung or unexpected consumer of the replication slot.
+
+In this module, "consumer" means the process that reads the slot, normally the connector. Kafka's consumer
+groups are covered by `rules.groups`.
+"""
 
 from __future__ import annotations
 
@@ -162,7 +166,7 @@ def _on_purpose(facts: Facts, state: str, key: VerdictKey, words: str) -> Findin
 
 
 def consumer_frozen(facts: Facts) -> Finding | None:
-    """Report a consumer that holds the slot but no longer answers: it hangs, or the network is down."""
+    """Report a connector that holds the slot but no longer answers: it hangs, or the network is down."""
     slot, sender, postgres = facts.slot, facts.sender, facts.postgres
     if slot is None or sender is None or postgres is None or sender.reply_at is None:
         return None
@@ -186,14 +190,16 @@ def consumer_frozen(facts: Facts) -> Finding | None:
 
 
 def silent_seconds(facts: Facts, postgres: PostgresSample) -> float:
-    """Return the seconds since the replication client last sent a status update.
+    """Return the seconds since the connector last sent a status update to PostgreSQL.
 
-    The time of that update, `reply_time`, comes from the client's clock (PostgreSQL docs), which may differ
-    from the server's. The difference is estimated as the smallest age that any update has had in the samples.
-    This estimate is too high by at most the interval between updates, which is 10 s in pgjdbc.
+    `reply_time` in pg_stat_replication gives the time of that update, but by the connector's clock
+    (PostgreSQL docs). The result must therefore allow for clock skew:
 
-    With only one update there is no such estimate. If that update seems much older than wal_sender_timeout,
-    its time is ignored: the server would have closed a connection that was silent for so long.
+    - If the samples show several updates, the smallest apparent age among them is taken as the skew. This
+      overestimates the skew by at most the interval between updates, which is 10 s in pgjdbc.
+    - If they show only one update, no skew is assumed, unless the update seems much older than
+      wal_sender_timeout. PostgreSQL would have closed such a connection, so the clock must be wrong. The
+      result is then how long the samples have shown that update.
     """
     present = facts.present
     if present.reply_at is None or present.reply_age is None:
@@ -211,10 +217,11 @@ def silent_seconds(facts: Facts, postgres: PostgresSample) -> float:
 
 
 def decode_loop(facts: Facts) -> Finding | None:
-    """Report a transaction that is decoded repeatedly because the connection keeps dropping midway.
+    """Report a transaction that is decoded again and again because the connection keeps dropping midway.
 
-    Every attempt adds to the slot's spill counters (measured on PostgreSQL 14 and 18). The rule therefore
-    looks for counters that grow across several sessions while the confirmed position stays the same.
+    On every attempt, PostgreSQL spills the transaction to disk, which raises the spill counters in
+    pg_stat_replication_slots (measured on PostgreSQL 14 and 18). The rule therefore looks for counters that
+    grow across several connections while the slot's confirmed position stays the same.
     """
     slot = facts.slot
     if slot is None or slot.lost or slot.confirmed_lsn is None:
@@ -242,7 +249,7 @@ def decode_loop(facts: Facts) -> Finding | None:
 
 
 def consumer_flapping(facts: Facts) -> Finding | None:
-    """Report a consumer that keeps disconnecting and reconnecting, even if it is connected right now."""
+    """Report a connector that keeps losing and reacquiring the slot, even if it is connected right now."""
     slot = facts.slot
     if slot is None or slot.lost or facts.is_copy:
         return None
@@ -319,7 +326,7 @@ def _why_down(connect: ConnectSample | None, name: str) -> tuple[str, str]:
 
 
 def sink_not_acking(facts: Facts) -> Finding | None:
-    """Report a consumer that reads but confirms nothing, because Kafka does not accept the events."""
+    """Report a connector that reads the slot but confirms nothing, because Kafka does not accept events."""
     slot, sender = facts.slot, facts.sender
     if slot is None or not slot.active or facts.unconfirmed is None or silent(facts):
         return None
@@ -351,9 +358,10 @@ def sink_not_acking(facts: Facts) -> Finding | None:
 
 
 def _rows_waiting(facts: Facts) -> int | None:
-    """Count the rows inserted since the slot last advanced.
+    """Count the outbox rows inserted since the slot last advanced.
 
-    Returns 0 if the delivery check shows that the new rows all belong to other shards.
+    PostgreSQL counts inserts for the whole table, not per shard. So for a shard's slot, the result is 0 if
+    none of the newest outbox rows is waiting to be delivered by that shard.
     """
     proof, recent = facts.sample.proof, facts.postgres.recent if facts.postgres else None
     if facts.names.shard is None or proof is None or recent is None or facts.kafka is None:
@@ -363,11 +371,12 @@ def _rows_waiting(facts: Facts) -> int | None:
 
 
 def _topic_missing(facts: Facts) -> Finding | None:
-    """Report a missing topic that Connect will not create, even before an event is waiting for it.
+    """Report a missing topic that Connect will not create, even if no event is waiting for that topic yet.
 
-    Connect creates a topic on its first event only if `topic.creation.*` is configured. Even then, it does
-    not recreate a topic that is deleted while the task is running. Its producer waits for that topic forever
-    (measured on Connect 4.3.1).
+    Connect does not create a topic in these cases, and its producer then waits forever (measured on 4.3.1):
+
+    - The connector has no `topic.creation.*` settings.
+    - The topic was deleted while the task was running.
     """
     config = facts.connect.config if facts.connect else None
     created_by_connect = config is None or any(key.startswith("topic.creation.") for key in config)
@@ -400,7 +409,7 @@ def _why_not_taken(facts: Facts) -> str:
 
 
 def unacknowledged_seconds(facts: Facts) -> float:
-    """Return how many seconds the slot's consumer has had pending events without any acknowledgement."""
+    """Return how many seconds the connector has had events or ticks to deliver without confirming any."""
     ticked = min(facts.confirmed_still, facts.ticking_seconds)
     waited = max(ticked, facts.pending_seconds)
     lag = facts.flush_lag if facts.inserted_since else None
@@ -410,7 +419,7 @@ def unacknowledged_seconds(facts: Facts) -> float:
 
 
 def silent(facts: Facts) -> bool:
-    """Whether the consumer has stopped answering."""
+    """Return whether the connector has stopped sending status updates to PostgreSQL."""
     return consumer_frozen(facts) is not None
 
 
@@ -447,7 +456,7 @@ def heartbeat_missing(facts: Facts) -> Finding | None:
 
 
 def catching_up(facts: Facts) -> Finding | None:
-    """Report that the consumer is working through a backlog."""
+    """Report that the connector is working through a backlog."""
     slot = facts.slot
     if slot is None or not slot.active or facts.undelivered is None:
         return None

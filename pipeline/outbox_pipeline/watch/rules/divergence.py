@@ -1,8 +1,9 @@
 """Detect a stored offset that predates a restore or failover of PostgreSQL. Performs no I/O.
 
 After a restore, or a failover that lost the end of the WAL, the server reuses WAL positions for different
-data. At first the stored offset is beyond the end of the WAL, which `offset_ahead_of_slot` detects. Once the
-new WAL has passed the offset, the problem can only be detected from earlier samples.
+data. At first the stored offset is beyond the end of the WAL, which the rule `offset_ahead_of_slot` reports.
+Once the new WAL has grown past the offset, the offset looks valid again. This module recognizes it from what
+the watch saw earlier.
 """
 
 from __future__ import annotations

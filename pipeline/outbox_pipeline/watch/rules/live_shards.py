@@ -12,10 +12,10 @@ from outbox_pipeline.watch.verdict import VerdictKey
 
 
 def others_are_live(facts: Facts) -> bool:
-    """Return whether the pipeline is running on other slots than the ones its definition names.
+    """Return whether the shards in use belong to a different shard count than the definition specifies.
 
-    This happens if the number of shards differs. Findings about the definition's slots would then be
-    misleading.
+    For example, the definition says 4 shards, but the pipeline still runs with 2. The definition then names
+    slots that are not in use, so findings about those slots would be misleading.
     """
     return facts.postgres is not None and not facts.postgres.layout.serves(facts.names.shard_count)
 

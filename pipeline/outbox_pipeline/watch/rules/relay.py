@@ -128,10 +128,10 @@ def relay_not_running(facts: Facts) -> Finding | None:
 
 
 def _confirmed(facts: Facts) -> bool:
-    """Return whether the relay's workers have been gone for long enough to report it.
+    """Return whether the relay's workers have been gone for long enough to be reported.
 
-    If they were publishing in the previous sample, they may just be restarting, so the result is False. That
-    sample is ignored if it is older than SECOND_LOOK_SECONDS.
+    Returns False if they were still publishing in the previous sample, at most SECOND_LOOK_SECONDS ago. They
+    may then just be restarting.
     """
     before = facts.sample_past[-1] if facts.sample_past else None
     if before is None or facts.sample.at - before.at > SECOND_LOOK_SECONDS:

@@ -100,8 +100,9 @@ def _kept_most(facts: Facts) -> str:
 def unexplained_wal(facts: Facts) -> Finding | None:
     """Report that pg_wal is larger than the slots and settings can account for.
 
-    This happens if archiving fails, or if an otherwise idle server writes only non-transactional messages.
-    That WAL does not show up as retained by any slot (measured on PostgreSQL 14, 15 and 18).
+    One cause is failing WAL archiving. Another is an idle server that writes nothing but non-transactional
+    logical messages. Such a server keeps its WAL even though no slot needs it (measured on PostgreSQL 14, 15
+    and 18).
     """
     postgres = facts.postgres
     if postgres is None or postgres.server.in_recovery:

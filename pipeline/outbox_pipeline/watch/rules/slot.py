@@ -113,9 +113,9 @@ def _limit(settings: ServerSettings) -> tuple[str, int]:
 
 
 def _beyond(slot: Slot) -> str:
-    """Format the amount by which the slot exceeds its WAL limit, or return an empty string if it is zero.
+    """Format the amount by which the slot exceeds its WAL limit; empty if that amount is zero.
 
-    The server calculates the limit in whole WAL segments.
+    It can be zero for a slot that is over the limit, because PostgreSQL calculates in whole WAL segments.
     """
     past = -(slot.safe_wal_bytes or 0)
     return f"{size(past)} " if past > 0 else ""

@@ -1,10 +1,10 @@
-"""Check a sample's slot against the stored offset, using the rules in `servers.positions`.
+"""Check that the slot and Connect's stored offset are consistent, using the rules in `servers.positions`.
 
-PostgreSQL and Connect respond at different moments, so one may report a newer position than the other. The
-slot's position is therefore taken from the previous sample, if there is one.
+A sample reads PostgreSQL and Connect at slightly different moments, so the slot could falsely seem to be
+ahead of the offset. The offset is therefore compared with the slot's position from the previous sample.
 
-On a standby, only SLOT_LOST and SLOT_TAKEN are reported. Nothing is reported for a standby's synchronized
-copy of a failover slot.
+On a standby, only an invalidated slot (SLOT_LOST) or a slot held by another process (SLOT_TAKEN) is reported.
+Nothing is reported for a standby's synchronized copy of a failover slot.
 """
 
 from __future__ import annotations
@@ -131,9 +131,11 @@ def _offset(connect: ConnectSample | None) -> StoredOffset | None:
 def _log_end(facts: Facts, postgres: PostgresSample) -> int:
     """Return the highest WAL position that a valid stored offset could have.
 
-    This is normally the end of the WAL plus a margin. The margin is needed because Connect may have stored
-    the offset just after PostgreSQL was sampled. That cannot explain an offset from the previous sample. So
-    if that older offset is also beyond the end of the WAL, no margin is added.
+    Normally this is the end of the WAL plus a margin, because Connect may have stored a newer offset just
+    after PostgreSQL was sampled.
+
+    There is no margin if the previous sample's offset is already beyond the current end of the WAL. That
+    offset was read before PostgreSQL was sampled, so timing cannot explain it.
     """
     end = postgres.server.wal_position
     stored = [point.offset for point in facts.sample_past if point.offset is not None]

@@ -20,7 +20,7 @@ _ERROR_BYTES = 200
 
 
 def webhook_failing(facts: Facts) -> Finding | None:
-    """Report webhook endpoints that are in state `suspended` or `gone`.
+    """Report webhook endpoints that are suspended after repeated failures, or that answered 410 Gone.
 
     If there are none, report the endpoints that have dead letters.
     """

@@ -215,9 +215,11 @@ class PostgresSource:
         return replace(sample, recent=recent_events.read(events, asked_at, self._shape.id_kind))
 
     def _with_shards(self, sample: PostgresSample, layout: Any, row_filter: str | None) -> PostgresSample:
-        """Add the live shard layout to a sample, and check this shard's row filter.
+        """Add to a sample which shards exist on the server, and whether this shard's row filter is wrong.
 
-        If the filter could not be read because the table is locked, the previous result is reused.
+        `layout` and `row_filter` are query results. `row_filter` is the WHERE clause of the shard's
+        publication. It is None if a lock on the outbox blocked the query, and the previous answer is then
+        kept.
         """
         if layout is not None:
             sample = replace(sample, layout=shard_layout.parse(layout, **self._base_names))
@@ -244,8 +246,9 @@ class PostgresSource:
 
         `found` is the table's catalog entry, or None if the table does not exist. `gaps` holds its rows.
 
-        Reading a view, or a table with a row-security policy, runs code written by its owner. A new table is
-        therefore first checked for safety, and its rows are used only from the next sample on.
+        When the table is first seen, it is checked for safety, and its rows are read only from the next
+        sample on. The check is needed because reading a view, or a table with a row-security policy, would
+        run its owner's code with the watch's privileges.
         """
         name = gap_table.name_of(self._table).as_string(None)
         if found is None:

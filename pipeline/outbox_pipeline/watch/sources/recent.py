@@ -81,7 +81,8 @@ class RecentEvents:
 def read(document: Mapping[str, Any], asked_at: float, id_kind: IdKind = IdKind.UUID) -> RecentEvents | None:
     """Parse the JSON result of the query for recent events.
 
-    Returns None on a standby, or if an id is not a UUID.
+    The query returns ids of every kind in UUID format. Returns None if an id does not parse as a UUID, or if
+    the server is a standby.
     """
     if document["log_end"] is None:
         return None

@@ -18,8 +18,9 @@ from outbox_pipeline.watch.sources.relay_sample import DEAD_LETTERS_COUNTED, Rel
 class RelaySource:
     """Queries the relay's state in PostgreSQL and parses the results.
 
-    A query on a missing table would fail. So one sample finds out which relay tables exist, and the next
-    sample reads them. This delay occurs after the relay is set up or after a switch of the publisher.
+    The relay's tables may not exist, and a query on a missing table would fail. So each sample checks which
+    tables exist, and reads only those that the previous sample found. A new table is thus read one sample
+    late.
     """
 
     def __init__(self, names: RelayNames) -> None:
@@ -55,9 +56,10 @@ class RelaySource:
     ) -> None:
         """Send the queries that read the relay's tables and the oldest waiting outbox row.
 
-        Nothing is sent unless `trusted` is true, which means that the tables are safe to read. This matters
-        because reading a view, or a table with a row-security policy, runs code written by its owner. The
-        outbox is queried only if this role may read it (`readable`).
+        `readable` says whether this role may read the outbox. If not, the outbox query is left out.
+
+        `trusted` says whether the tables are safe to read. If not, nothing is sent. Reading a view, or a
+        table with a row-security policy, would run its owner's code with this role's privileges.
         """
         self._sent = self._known if trusted else ()
         if not readable:
@@ -89,9 +91,9 @@ class RelaySource:
     def read(self, *, trusted: bool, readable: bool) -> tuple[RelaySample | None, bool]:
         """Parse the query results. Return the relay's state, and whether to take another sample right away.
 
-        Another sample is needed if the set of readable tables has changed, for example because the relay was
-        just set up. `trusted` says whether the tables are safe to read, and `readable` whether this role may
-        read the outbox.
+        Another sample is needed if the set of tables to read has changed, for example because the relay was
+        just set up. `trusted` says whether the relay's tables are safe to read. `readable` says whether this
+        role may read the outbox.
         """
         objects = first(self._objects)
         if objects is None:

@@ -147,7 +147,8 @@ class Sender:
 class Holder:
     """An open transaction that keeps PostgreSQL from removing old WAL or dead rows.
 
-    A transaction with an xid holds back both. One with only an xmin holds back only the dead rows.
+    If it has written data (it has an `xid`), it holds back both WAL and dead rows. If it only holds a
+    snapshot, it holds back only dead rows.
     """
 
     kind: str  # backend or prepared
