@@ -18,7 +18,8 @@ from outbox_pipeline import sql as statements
 def add_event(payload: Payload | None) -> LiteralString:
     """Build the INSERT statement for one event.
 
-    `payload` is the type of the payload column. Pass None for a tombstone, which works with either type.
+    `payload` is the type of the payload column, jsonb or bytea. Pass None for a tombstone (an event without a
+    payload). That statement works with both column types.
     """
     return statements.get("add_event").format(
         table="{table}",

@@ -48,7 +48,7 @@ class Interruption:
             raise KeyboardInterrupt
 
     def _unraisable(self, found: sys.UnraisableHookArgs) -> None:
-        """Repeat a Ctrl-C that arrived where an exception cannot propagate, such as in a destructor."""
+        """Send SIGINT again if Python discarded its KeyboardInterrupt, as it does inside a destructor."""
         if issubclass(found.exc_type, KeyboardInterrupt):
             _thread.start_new_thread(self._repeat, ())
         else:

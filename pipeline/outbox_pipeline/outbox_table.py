@@ -23,12 +23,13 @@ _USUAL: Final[Mapping[str, object]] = {"event_version": 1}  # the default values
 
 @dataclass(frozen=True)
 class OutboxTable:
-    """An application's existing table: its name, and the column for each field of an event.
+    """A description of an outbox table that has custom columns. Pass it as `table` to `outbox.add`.
 
-    `columns` maps fields of `outbox.add` to unquoted column names. Use the key `id` for the event id.
-    A field without a column is not written. `constants` maps additional columns to fixed values.
-    Values are converted by the server to the columns' types; times are written in UTC. Raises UsageError for
-    an unknown field name.
+    `columns` maps the field names of `outbox.add` to unquoted column names. Use the key `id` for the event
+    id. Only the mapped fields are written. `constants` maps additional columns to fixed values.
+
+    PostgreSQL converts each value to its column's type. Times are written in UTC. Raises UsageError for an
+    unknown field name.
 
         TABLE = OutboxTable("app.Outbox", {"id": "Id", "aggregate_type": "Kind", "aggregate_id": "Key",
                                            "event_type": "Type", "payload": "Body"})

@@ -1,8 +1,10 @@
 """Keep running when the reader of stdout or stderr closes its pipe, as `head` does.
 
-SIGPIPE is ignored, because it would also terminate the process whenever a socket's peer, such as an HTTP
-client, disconnects. Output to a closed pipe is discarded. As a result, commands finish making their changes
-and return their normal exit code.
+Further output to that pipe is discarded, so the command finishes its changes and returns its normal exit
+code.
+
+The usual alternative, letting SIGPIPE end the process, is not safe here. A write to a disconnected socket,
+such as that of an HTTP client, raises the same signal.
 """
 
 from __future__ import annotations
@@ -34,11 +36,10 @@ class _Outlet(io.FileIO):
 def outlive_readers() -> None:
     """Ignore SIGPIPE, and make stdout and stderr discard output once their pipe is closed.
 
-    Child processes started by subprocess still get the default SIGPIPE action (`restore_signals`).
+    Child processes started with `subprocess` do not inherit the ignored SIGPIPE.
 
-    If stdout or stderr is already closed at startup, it is redirected to the null device. Otherwise a new
-    network connection could get file descriptor 1 or 2, and anything that libraries print would be sent to
-    it.
+    If stdout or stderr is already closed at startup, it is redirected to the null device. This keeps a
+    network connection from getting file descriptor 1 or 2 and receiving whatever a library prints.
     """
     signal.signal(signal.SIGPIPE, signal.SIG_IGN)
     sys.stdout = _opened(sys.stdout, 1)

@@ -275,9 +275,9 @@ def main(argv: list[str] | None = None) -> None:
 def run(argv: list[str], interruption: Interruption) -> int:
     """Run `outboxctl` and return its exit code.
 
-    Every error is printed as one line and mapped to a documented exit code. After Ctrl-C, the command is
-    reported as interrupted, regardless of the error it raised. Commands that handle Ctrl-C themselves, such
-    as `tail` and `watch`, keep their own exit code.
+    An error is printed as one line and mapped to a documented exit code. A command that fails after Ctrl-C is
+    reported as interrupted. For `tail` and `watch`, Ctrl-C is the normal way to stop, so it does not count as
+    a failure.
     """
     arguments = _hoisted(argv)
     # The flags are needed even if click fails before it has parsed them.

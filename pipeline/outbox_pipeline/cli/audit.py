@@ -113,8 +113,8 @@ def audit_(
 def _open_inbox(consumer: AuditedConsumer, opened: ExitStack) -> audit.InboxTable:
     """Connect to the consumer's database and return its inbox table.
 
-    The connection is added to the exit stack `opened`, which closes it. For safety, its search_path finds
-    only built-in functions. Raises Refused if reading the inbox could execute code from an untrusted role.
+    The connection is closed when `opened` exits. Raises Refused if reading the inbox could run code written
+    by an untrusted role.
     """
     conn = opened.enter_context(postgres.connect(consumer.dsn, application_name="outboxctl audit"))
     schema, _, name = qualified(conn, consumer.table).rpartition(".")

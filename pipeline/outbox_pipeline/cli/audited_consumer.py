@@ -44,10 +44,12 @@ class AuditedConsumer:
     subscription: Subscription
 
     def inbox_ids(self, message: Message, outbox_id: bytes) -> Sequence[bytes]:
-        """Return the ids under which the consumer may have stored this record in its inbox.
+        """Return the ids to look up in the inbox, to find out whether the consumer has applied `message`.
 
-        The record counts as applied if the inbox contains any of them. Raises Failed if the application
-        cannot decode the record.
+        A consumer may store an event under an id other than `outbox_id`, so there can be several candidates.
+        Finding one of them is enough. The result is empty if the consumer ignores the record.
+
+        Raises Failed if the consumer's decoder fails on the record.
         """
         try:
             ids = self.subscription.inbox_ids(message)
@@ -69,10 +71,11 @@ def audited_consumer(
     types: tuple[str, ...],
     id_scope: str | None,
 ) -> AuditedConsumer:
-    """Build an AuditedConsumer from `--inbox` and the related options.
+    """Describe the consumer to audit, from `--inbox` and the related command-line options.
 
-    `inbox` is MODULE:APP, a connection string or @FILE. The other options override the application's
-    settings. Raises UsageError if a value is invalid.
+    `inbox` names a consumer application (MODULE:APP) or its database (a connection string or @FILE). Each
+    other option that is given overrides the application's own setting. Raises UsageError if a value is
+    invalid.
     """
     found = _named(inbox)
     reads = found.subscription

@@ -48,10 +48,10 @@ class Target:
         return status
 
     def positions(self, config: Mapping[str, str]) -> Positions:
-        """Read the slot's state, the connector's stored offset and the current end of the WAL.
+        """Read the connector's slot, its stored offset and the current end of the WAL.
 
-        The result also says whether the offset points into WAL that a restore or failover discarded. For the
-        pipeline's own slot, offsets already known to be invalid are looked up in the table `<outbox>_gap`.
+        `diverged` is set in the result if the offset is known to point into WAL that a restore or failover
+        discarded.
         """
         with self.database(config.get("database.dbname", "")) as conn:
             known: frozenset[int] = frozenset()

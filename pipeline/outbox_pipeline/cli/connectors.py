@@ -272,13 +272,16 @@ def _refuse_to_replace(
     *,
     from_file: bool,
 ) -> None:
-    """Raise Refused if replacing the configuration `before` with `wanted` could break a working connector.
+    """Raise Refused if updating a working connector from `before` to the configuration `wanted` is unsafe.
 
-    `wanted` is refused if it has critical findings, or if it changes what the connector reads or the format
-    of its records.
+    An update is unsafe in these cases:
 
-    If `wanted` was generated from the definition (`from_file` is False), it is also refused if `apply` cannot
-    set up the outbox table or the publication.
+    - Validating `wanted` gave a critical finding.
+    - `wanted` changes what the connector reads, such as the table.
+    - `wanted` changes the format of the records.
+    - `outboxctl apply` cannot set up the outbox table or the publication.
+
+    The last two are checked only for the pipeline's own connector, and only if `from_file` is False.
     """
     if not registration.is_working(target.status()):
         return
@@ -342,10 +345,10 @@ def _wanted(
 
 
 def _captured(connect: ConnectTarget, target: Target, config: dict[str, str]) -> CapturedTable | None:
-    """Inspect the table that `config` captures, or return None if it cannot be inspected.
+    """Inspect the table that a connector with `config` would read, or return None if that is not possible.
 
-    Only the definition's database is queried, so the result is None if `config` has a different host, port or
-    database.
+    The table can be inspected only if it is in the pipeline's own database: `config` must have the same host,
+    port and database name as the definition.
     """
     definition = connect.definition()
     if definition is None:

@@ -151,11 +151,10 @@ def _confirmed(
 
 
 def _remember(target: Target, positions: Positions, change: str, skipped: int | None) -> None:
-    """Record that the stored offset was changed, so that later commands can warn about skipped rows.
+    """Record a change of the stored offset as a gap, so that later commands warn about skipped rows.
 
-    The entry goes into the table `<outbox>_gap`. `skipped` is the number of rows skipped, or None if unknown.
-    An entry with 0 skipped rows causes no warning. Nothing is recorded for a connector that does not use the
-    pipeline's slot.
+    `skipped` is the number of rows that the change skips, or None if unknown. If it is 0, the gap is closed
+    at once. Nothing is recorded for a connector that does not use the pipeline's slot.
     """
     definition = target.definition
     if definition is None or positions.slot_name != definition.postgres.slot:

@@ -20,11 +20,10 @@ def location(conn: psycopg.Connection[TupleRow]) -> str:
 def connect(dsn: str, command: str, table: str) -> psycopg.Connection[TupleRow]:
     """Connect to a consumer's database and check that its inbox tables are safe to use.
 
-    Raises Refused if an untrusted role owns one of the tables, or if using a table would run such a role's
-    code, for example a trigger. Errors from `postgres.connect` propagate.
+    A table is unsafe if an untrusted role owns it or has attached code to it, such as a trigger. That code
+    would run with this session's privileges. Raises Refused for an unsafe table.
 
-    The connection can go through a pooler. Table names without a schema are resolved with the session's
-    search_path, as they are in consumers.
+    `dsn` may point to a connection pooler. If `table` has no schema, it is looked up in the search_path.
     """
     conn = postgres.connect(Secret(dsn), application_name=f"outboxctl {command}", pooler=True)
     try:

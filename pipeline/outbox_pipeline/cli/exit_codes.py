@@ -21,5 +21,5 @@ PRECEDENCE: Final = (
 
 
 def most_important(codes: Iterable[int]) -> int:
-    """Return the code that comes first in PRECEDENCE, or OK if there is none."""
+    """Return the most important of several exit codes, as ranked by PRECEDENCE, or OK if `codes` is empty."""
     return min(codes, key=PRECEDENCE.index, default=ExitCode.OK)

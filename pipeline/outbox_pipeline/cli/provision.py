@@ -43,11 +43,12 @@ _add_partitions = click.option(
 def systems(
     definition: Definition, *, only_look: bool = False
 ) -> Iterator[tuple[psycopg.Connection[TupleRow], ConnectClient]]:
-    """Yield an admin connection to PostgreSQL and a Kafka Connect client, which connects on first use.
+    """Yield an admin connection to PostgreSQL and a Kafka Connect client.
 
-    Raises Refused if using the outbox's tables could run an untrusted role's code, such as a trigger. A
-    command that reads only the system catalogs can skip that check with `only_look=True`. Errors from psycopg
-    are converted to Unreachable or Failed.
+    Raises Refused if using the outbox's tables could run an untrusted role's code, such as a trigger. Pass
+    `only_look=True` to skip this check in a command that reads only the system catalogs.
+
+    A psycopg error inside the block is raised as Unreachable or Failed.
     """
     database = definition.postgres.connector.database
     try:

@@ -30,8 +30,8 @@ Result = TypeVar("Result")
 def load(invocation: Invocation) -> tuple[DefinitionSet, float]:
     """Load the definitions given with -f, and return (definitions, slowdown factor).
 
-    The slowdown factor measures how busy the machine is: 3.0 means that loading took three times as long as
-    the CPU time it used. Callers multiply their timeouts by it, so that a busy machine is not mistaken for an
+    The slowdown factor is the elapsed time of the loading divided by its CPU time, so it is high on a busy
+    machine. Callers multiply their timeouts by it, so that they do not mistake a busy machine for an
     unresponsive server.
     """
     _prepare_process()

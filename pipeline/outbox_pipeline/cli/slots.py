@@ -1,4 +1,4 @@
-"""`outboxctl slots`: list every replication slot of the server, the WAL it keeps and its user."""
+"""`outboxctl slots`: list the server's replication slots, who uses each, and how much WAL each keeps."""
 
 from __future__ import annotations
 

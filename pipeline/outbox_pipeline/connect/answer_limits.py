@@ -54,10 +54,7 @@ class TimedSession(requests.Session):
 
 
 def limited_content(response: requests.Response) -> bytes | None:
-    """Read and close a streamed response, and return its body.
-
-    Returns None if the body is too large to parse safely as JSON.
-    """
+    """Read and close a streamed response. Return its body, or None if it is too large to parse safely."""
     content = bytearray()
     with response:
         for part in response.iter_content(65_536):

@@ -128,8 +128,8 @@ class SourceOffset:
 def trace_line(trace: str) -> str:
     """Return the root cause of a Java stack trace as one line, or "" if the trace is empty.
 
-    The root cause is the innermost exception. Socket errors are skipped in favor of the wrapping exception,
-    which includes the host name. Passwords in connection URLs are masked.
+    The root cause is the innermost exception that is not a socket error. A socket error says less than the
+    exception around it, which names the host. Passwords in connection URLs are masked.
     """
     causes = list(_causes(trace.splitlines()))
     while len(causes) > 1 and causes[-1].startswith(_SOCKET_PACKAGES):

@@ -61,15 +61,18 @@ def send_and_wait(
 ) -> CanaryArrival:
     """Send a canary and wait up to `timeout_seconds` for it to arrive in `definition.message_topic`.
 
-    The canary is recognized by its WAL position, so older canaries and those of other processes are ignored.
-    Reading starts at the end of the topic, without a consumer group. Nothing is changed permanently. On an
-    autocommit connection, no transaction is left open.
+    Only this call's canary counts: it is recognized by its WAL position. On an autocommit connection, no
+    transaction is left open.
 
-    Raises Failed if the canary does not arrive; the error says where delivery stopped. Raises Unreachable if
-    Kafka cannot be read. `diverged` is used only to explain a failure; see `offsets.read`.
+    Raises:
 
-    A canary could block a connector whose message topic is missing, or which also captures other
-    applications' messages. In these cases, raises Refused and sends nothing.
+    - Refused, without sending, if a canary could block the connector, for example because the topic is
+      missing.
+    - Failed if the canary does not arrive. The error says where delivery stopped.
+    - Unreachable if Kafka cannot be read.
+
+    `diverged` lists stored offsets that a restore or failover made invalid. It only helps to explain a
+    failure.
     """
     topic = definition.message_topic
     pattern = re.compile(re.escape(topic))
@@ -116,8 +119,7 @@ def is_message_at(position: int, value: bytes | None) -> bool:
     `position` is the result of pg_logical_emit_message. Debezium puts the same number into the record, as
     `lsn=123` or `"lsn":123` (measured on PostgreSQL 14 to 18).
 
-    The message cannot be recognized by its content, because Connect's StringConverter replaces the content
-    with the name of a Java buffer.
+    Comparing the message's text would not work, because Connect's StringConverter does not preserve it.
     """
     return value is not None and any(int(found) == position for found in _LSN.findall(value))
 

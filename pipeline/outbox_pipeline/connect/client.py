@@ -117,26 +117,27 @@ class ConnectClient:
     # One connector
 
     def config(self, name: str) -> dict[str, str] | None:
-        """Return a connector's configuration in a form that can be compared with the definition.
+        """Return a connector's configuration for comparison with the definition, or None if there is none.
 
-        Returns None if the connector does not exist.
+        A connector taken over with `outboxctl adopt` may store a reference, such as `${env:DB_HOST}`, where
+        the definition has a value, such as `db.internal`. The definition lists such properties under
+        `connect.keep`. For these, the result has the definition's value, or no entry if the definition has no
+        value.
 
-        The result equals `stored_config`, except for the properties that the definition lists under
-        `connect.keep`. These get their values from the definition: for example, `${env:DB_HOST}` becomes
-        `db.internal`. Plain-text secrets among them are omitted.
+        Use `stored_config` to get the configuration exactly as Connect stores it.
         """
         stored = self.stored_config(name)
         return None if stored is None else kept_properties.effective(stored, self._keep.get(name, {}))
 
     def to_store(self, name: str, rendered: Mapping[str, str]) -> dict[str, str]:
-        """Convert a configuration generated from the definition to the properties to send to Connect.
+        """Return the properties to send to Connect for `rendered`, a configuration built from the definition.
 
-        The definition's `connect.keep` lists properties that must stay as they were before `outboxctl adopt`.
-        This method restores them: for example, the host `db.internal` becomes `${env:DB_HOST}` again, and a
-        property that was unset is removed.
+        A connector taken over with `outboxctl adopt` keeps the original form of the properties listed under
+        `connect.keep`. This method restores that form:
 
-        A plain-text secret in that list is copied from the registered connector. Raises Failed if Connect no
-        longer has the secret.
+        - A value that was a reference becomes one again: `db.internal` becomes `${env:DB_HOST}`.
+        - A property that was unset is removed.
+        - A plain-text secret is copied from the registered connector. Raises Failed if it is no longer there.
         """
         keep = self._keep.get(name, {})
         return kept_properties.to_store(rendered, keep, (self.stored_config(name) if keep else None) or {})

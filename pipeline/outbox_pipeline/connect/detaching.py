@@ -28,14 +28,14 @@ def detach(
 ) -> None:
     """Stop the connector, wait until its slot is inactive, and call `change_offset(connector_name)`.
 
-    When this function returns, the connector has sent its last record. The offset change proves this, because
-    Connect accepts it only after the task has closed its producer. A STOPPED status and an inactive slot are
-    not enough: both can appear while the task is still sending.
+    When this function returns, the connector has sent its last record. A STOPPED status and an inactive slot
+    do not prove that, but a successful offset change does: Connect accepts one only after the task has closed
+    its producer. `change_offset` is therefore retried until it succeeds.
 
     If there is no connector, only waits for the slot. Idempotent.
 
-    Raises Failed after time_limits.SLOT_DETACH. `again` is the outboxctl subcommand that the error message
-    asks the user to rerun.
+    Raises Failed after time_limits.SLOT_DETACH seconds. `again` is the outboxctl subcommand that the error
+    message asks the user to rerun.
     """
     name = definition.connect.connector
     registered = client.config(name) is not None

@@ -22,9 +22,10 @@ def restart_failed(
 ) -> bool:
     """Restart the connector's failed tasks and return whether there was anything to restart.
 
-    Does not wait for the tasks to start. `database` is a function that opens a connection, given a database
-    name. `diverged` reads the offsets known to point into WAL that a restore or failover discarded. With
-    `dry_run`, all checks run but nothing is restarted.
+    Does not wait for the tasks to start. With `dry_run`, all checks run but nothing is restarted.
+
+    The checks use two callbacks. `database(dbname)` opens a connection to PostgreSQL. `diverged(conn)`
+    returns the stored offsets that a restore or failover is known to have made invalid.
 
     Raises Refused if the restart would fail or lose rows, or if PostgreSQL is unreachable. Raises Unreachable
     if Connect does not respond.

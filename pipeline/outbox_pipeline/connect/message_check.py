@@ -18,10 +18,11 @@ from outbox_pipeline.servers import time_limits, topics
 
 
 class MessageCheck:
-    """Checks whether it is safe to write a logical message, given the connector and its message topic.
+    """A check that writing a logical message, such as a tick, will not block the connector.
 
-    The checks are read-only. If Connect or Kafka does not respond, the last known state is used. Not
-    thread-safe.
+    A connector blocks, for example, if the topic for such messages is missing. The check reads the
+    connector's configuration from Connect and looks up the topic in Kafka. If either server does not respond,
+    its previous answer is used. Not thread-safe.
     """
 
     def __init__(
@@ -45,14 +46,14 @@ class MessageCheck:
         self._unseen = ""
 
     def close(self) -> None:
-        """Close the session with Connect, unless the caller passed the client."""
+        """Close the Connect client, unless it was passed to the constructor."""
         if self._owns_client:
             self._client.close()
 
     def why_not(self, prefix: str, *, only_ours: bool = False) -> str:
-        """Return the reason not to write a logical message with this prefix now, or "" if there is none.
+        """Return why a logical message with this prefix must not be written now, or "" if it may be.
 
-        With `only_ours`, a reason is also returned if `outboxctl apply` did not create the connector.
+        Pass `only_ours=True` to allow the message only if `outboxctl apply` created the connector.
         """
         self._look()
         if not self._seen:
@@ -62,18 +63,18 @@ class MessageCheck:
         return foreign or ownership.why_no_message(self._definition, self._live, prefix, self._topic_exists)
 
     def harmless(self, prefix: str) -> bool:
-        """Return whether a logical message with this prefix would not be captured by the connector.
+        """Return whether the connector ignores logical messages with this prefix, or does not exist.
 
-        This is True if the connector ignores the prefix or does not exist. Uses the configuration that an
-        earlier check has read, and returns False if none was read.
+        Makes no request: it uses the connector configuration last read by `why_not` or `why_foreign`. Returns
+        False if neither has had an answer from Connect yet.
         """
         return self._seen and (self._live is None or not ownership.captures(self._live, prefix))
 
     def why_foreign(self) -> str:
-        """Return the reason to treat the connector as someone else's, or "" if there is none.
+        """Return why the connector must be treated as someone else's, or "" if it need not be.
 
-        There is a reason if `outboxctl apply` did not create the connector, or if its configuration could not
-        be read. If the connector does not exist, the result is "".
+        A connector is treated as someone else's if `outboxctl apply` did not create it, or if Connect could
+        not be asked. Returns "" if the connector does not exist.
         """
         self._look()
         if not self._seen:
@@ -102,10 +103,10 @@ class MessageCheck:
 def why_not(
     definition: Definition, prefix: str, *, client: ConnectClient | None = None, only_ours: bool = False
 ) -> str:
-    """Return the reason not to write a logical message with this prefix now, or "" if there is none.
+    """Return why a logical message with this prefix must not be written now, or "" if it may be.
 
-    With `only_ours`, a reason is also returned if `outboxctl apply` did not create the connector. Without
-    `client`, a temporary session with Connect is used.
+    A message could block the connector, for example if the topic for such messages is missing. Pass
+    `only_ours=True` to allow the message only if `outboxctl apply` created the connector.
     """
     check = MessageCheck(definition, client)
     try:

@@ -1,8 +1,9 @@
-"""Detect a connector that fails because a publication's column list omitted columns that it needs.
+"""Detect a connector that fails because the publication left out columns that the connector needs.
 
-PostgreSQL decodes each row using the publication as it was when the row was written. Removing the column list
-therefore does not fix earlier rows, and every restart fails at the same row (measured on PostgreSQL 18 with
-Debezium 3.7.0.Final). The table still contains the complete rows.
+A publication can be limited to a list of columns. Removing that list does not repair the connector, because
+PostgreSQL decodes each row with the publication as it was when the row was written. Every restart therefore
+fails at the same row (measured on PostgreSQL 18 with Debezium 3.7.0.Final). The rows in the outbox table are
+still complete.
 """
 
 from __future__ import annotations

@@ -38,11 +38,14 @@ def plan_set(
 ) -> OffsetChange:
     """Plan a change of the stored offset to the WAL position `wanted`.
 
-    Peeks at the inactive slot to count the rows that would be skipped or repeated.
+    The plan says how many rows the change would skip or deliver twice. Counting them reads the slot but does
+    not advance it.
 
-    Raises Refused if the connector is not STOPPED, or if `wanted` is before the slot's restart_lsn or beyond
-    the end of the WAL. Unless `accept_loss` is set, also raises Refused if rows would be skipped or cannot be
-    counted.
+    Raises Refused in these cases:
+
+    - The connector is not STOPPED.
+    - `wanted` is before the slot's restart_lsn or beyond the end of the WAL.
+    - Rows would be skipped or cannot be counted, and `accept_loss` is False.
     """
     _require_stopped(status)
     _require_startable(positions, wanted)

@@ -1,11 +1,14 @@
 """Compare a connector's stored offset with its slot, and count the rows that a new offset would skip.
 
-Four WAL positions are compared: `restart_lsn` (the oldest WAL that the slot retains), `confirmed_flush_lsn`
-(earlier commits are never sent again), the stored offset (where Debezium asks to resume) and the end of the
-WAL.
+Four WAL positions matter. In a healthy pipeline, they are in this order:
 
-The server starts at confirmed_flush_lsn or the requested position, whichever is later. It sends every
-transaction whose COMMIT record starts at or after that point. Transactions are sent whole, in commit order.
+1. The slot's `restart_lsn`: the oldest WAL that the slot keeps.
+2. The slot's `confirmed_flush_lsn`: transactions that committed earlier are never sent again.
+3. The stored offset: where Debezium asks to resume.
+4. The end of the WAL.
+
+PostgreSQL resumes at the later of positions 2 and 3. It sends every transaction whose COMMIT record starts
+there or later. Transactions are sent whole, in commit order.
 """
 
 from __future__ import annotations
@@ -79,7 +82,7 @@ class HeldTransaction:
 
 @dataclass(frozen=True, slots=True)
 class ResumeEffect:
-    """The effect of resuming at a position on the rows that the slot still holds."""
+    """The number of rows that a connector would skip, or deliver twice, if it resumed at a given position."""
 
     skipped: int  # not delivered yet, and never will be
     repeated: int  # delivered already, and delivered again
@@ -92,15 +95,14 @@ def read(
     *,
     diverged: Collection[int],
 ) -> Positions:
-    """Read the slot, the stored offset and the end of the WAL, in that order.
+    """Read the slot's position, the stored offset and the end of the WAL, so that they can be compared.
 
-    The order matters, because all three advance while the connector runs. In a healthy pipeline, slot <=
-    offset <= end of the WAL: Debezium advances the slot only after Connect has stored the offset. Reading the
-    lowest position first keeps normal progress from looking like a fault.
+    In a healthy pipeline, slot <= offset <= end of the WAL. All three advance while the connector runs, so
+    they are read in that order. In another order, a healthy slot could appear to be ahead of the offset.
 
-    `stored` is a function that fetches the offset from Connect. `diverged` lists offsets known to point into
-    WAL that a restore or failover discarded (see `gap_table.diverged_offsets`). Runs three queries and takes
-    no locks.
+    `stored` is a function that fetches the offset from Connect. `diverged` lists offsets that a restore or
+    failover is known to have made invalid (see `gap_table.diverged_offsets`). Runs three queries and takes no
+    locks.
     """
     name = config.get("slot.name", "debezium")
     slot = slots.read(conn, name)
@@ -112,11 +114,11 @@ def read(
 def is_diverged(conn: psycopg.Connection[Any], offset: SourceOffset | None, known: Collection[int]) -> bool:
     """Return whether the stored offset is known to point into WAL that a restore or failover discarded.
 
-    The result is True if the offset is in `known`, the list of such offsets found earlier.
+    Either of two signs is enough:
 
-    It is also True if the server's last checkpoint is later in time than the offset, but at a lower WAL
-    position. WAL positions normally only grow, so the WAL must have been rewound. This test can work even
-    after the new WAL has grown past the offset.
+    - The offset is in `known`, the list of such offsets found earlier.
+    - The server's last checkpoint happened after the offset's transaction committed, yet has a lower WAL
+      position than the offset. Positions normally only grow, so the WAL must have been rewound.
     """
     if offset is None or offset.resume_at is None:
         return False
@@ -154,13 +156,12 @@ def peek(
     position: int,
     offset: SourceOffset | None = None,
 ) -> tuple[HeldTransaction, ...]:
-    """Return all transactions that an idle slot still holds, without consuming them.
+    """List the transactions that an inactive slot can still send, without advancing the slot.
 
-    This is used to predict the effect of replacing the stored `offset` with the WAL position `position`. Each
-    returned transaction therefore has two row counts: its rows up to `position`, and its rows that were
-    already delivered. The second count is 0 unless `offset` points into that transaction.
+    The result is used to predict what happens if the connector resumes at `position` instead of at its stored
+    `offset`. See `HeldTransaction` for the row counts that each entry has.
 
-    Decodes all WAL that the slot retains, with a timeout of time_limits.PEEK_ALL. Raises psycopg.Error on
+    Decodes all WAL that the slot keeps, for at most time_limits.PEEK_ALL seconds. Raises psycopg.Error on
     timeout, if the slot is active or lost, or if the publication or a privilege is missing.
     """
     with conn.transaction(), conn.cursor(row_factory=class_row(HeldTransaction)) as cursor:
@@ -179,20 +180,17 @@ def peek(
 def effect(
     held: Sequence[HeldTransaction], position: int, confirmed: int, offset: SourceOffset | None
 ) -> ResumeEffect:
-    """Count the rows that resuming at `position` would skip, and those that it would repeat.
+    """Count the rows that the connector would skip, or deliver twice, if it resumed at `position`.
 
-    Skipped rows have not been delivered and never would be. Repeated rows would be delivered a second time.
+    `held` lists the transactions that the slot can still send. `confirmed` is the slot's confirmed_flush_lsn,
+    and `offset` is the current stored offset. These two tell which rows have been delivered already.
 
-    After resuming, Debezium leaves out these rows (measured on Debezium 3.7.0.Final):
+    A row is skipped if it has not been delivered and Debezium would not send it. After resuming, Debezium
+    sends every row except these (measured on Debezium 3.7.0.Final):
 
-    - All rows of the transactions that committed before `position`.
-    - A row exactly at `position`, and the earlier rows of its transaction. The first row of a transaction is
-      an exception and is still sent, because it shares its position with BEGIN.
-
-    These rows count as already delivered:
-
-    - All rows of the transactions that committed before the last commit recorded in the stored `offset`.
-    - If `offset` points into a transaction, the rows of that transaction up to `offset`.
+    - The rows of transactions that committed before `position`.
+    - If `position` is exactly at the second or a later row of a transaction, that transaction's rows up to
+      and including that row.
     """
     delivered_up_to = max(confirmed, (offset.lsn_commit if offset else None) or 0)
     skipped = repeated = 0
@@ -241,8 +239,8 @@ def state_of(positions: Positions) -> SlotAndOffset:
 def refuse_unsafe_start(action: str, positions: Positions, *, may_force: bool = True) -> None:
     """Raise Refused if starting the connector now would fail or skip events.
 
-    `action` names the operation in the error message. `may_force` only adds a hint about `--force` to that
-    message; it does not skip the check.
+    `action` names the operation in the error message. If `may_force` is True, the message also suggests
+    `--force`.
     """
     worst = verdicts(positions)[0]
     if worst.severity is Severity.CRITICAL:

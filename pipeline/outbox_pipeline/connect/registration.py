@@ -132,14 +132,12 @@ def foreign(
 ) -> tuple[str, ...]:
     """Return the names of the properties that suggest that a connector belongs to another pipeline. Pure.
 
-    Compares the connector's current configuration, `live`, with this pipeline's configuration, `wanted`. Only
-    two kinds of difference count:
+    `live` is the connector's current configuration, and `wanted` is the one for this pipeline. A property is
+    returned if it differs between the two and is of one of these kinds:
 
-    - The connector reads something else. For example, it has a different `table.include.list`.
-    - The connector writes another record format than `definition` specifies. This is not checked if
-      `definition` is None.
-
-    Other differences may be ordinary edits and are ignored.
+    - It selects what the connector reads, as `table.include.list` does.
+    - Its value in `live` gives records a format other than the one in `definition`. This kind is not checked
+      if `definition` is None.
     """
     form = [one.key for one in deviations(live, definition)] if definition is not None else []
     source = list(_SOURCE)
@@ -196,8 +194,8 @@ def save_copy(folder: Path, name: str, config: Mapping[str, str], now: datetime)
 def await_restart(client: ConnectClient, name: str, seconds: float = 0.0) -> None:
     """Wait until Connect stops reporting the old FAILED status after a restart or update.
 
-    The task may have failed again, so the wait is limited to `seconds` or RESTART_SECONDS, whichever is
-    longer.
+    A task that fails again stays FAILED, so the wait has a limit: `seconds`, but at least RESTART_SECONDS.
+    Reaching the limit is not an error.
     """
     deadline = time.monotonic() + max(seconds, RESTART_SECONDS)
     while (status := client.status(name)) and status.failed and time.monotonic() < deadline:

@@ -4,17 +4,17 @@ The cause is a Debezium bug (dbz#76). When two transactions overlap, the COMMIT 
 position as a row of the other. If Debezium restarts from that position, it can mistake that row for the last
 one it delivered. It then silently skips the row and all earlier rows of the same transaction.
 
-The risk depends on the Debezium version and on what the stored offset points to (measured on PostgreSQL 18):
+The risk depends on the kind of entry that the stored offset points to (measured on PostgreSQL 18):
 
-    BEGIN              3.6.1 and 3.7.0 lose rows of the (already committed) transaction that begins there
-    COMMIT             3.6.1 loses rows of a transaction that is still open; 3.7.0 loses nothing
-    INSERT, MESSAGE    nothing is lost
+- BEGIN: Debezium 3.6.1 and 3.7.0 can lose rows of the transaction that begins there.
+- COMMIT: Debezium 3.6.1 can lose rows of another transaction that is still open. 3.7.0 loses nothing.
+- INSERT or MESSAGE: nothing is lost.
 
-A running connector reaches a safe offset by itself. For a stopped or stuck connector, `step_back` gives a
-safe position one byte earlier. No WAL record begins there, so no row can be mistaken for a delivered one.
+A running connector moves on to a safe offset by itself. For a stopped or stuck connector, `step_back`
+computes a safe offset.
 
-The check runs once, directly before the restart, and does not see an offset that is stored after that.
-Pausing needs no check: the task keeps its replication connection and its position in memory.
+The check runs once, just before the restart, so it misses an offset that Connect stores in between. Pausing a
+connector needs no check, because the task keeps its connection and its position.
 """
 
 from __future__ import annotations
@@ -53,9 +53,10 @@ class OpenTransaction:
 
 
 def risky_types(debezium: Version | None) -> frozenset[str]:
-    """Return the offset types (BEGIN, COMMIT) at which a restart of this Debezium version can lose rows.
+    """Return the kinds of stored offset from which this Debezium version can lose rows when it restarts.
 
-    If the version is unknown (None), both types are returned.
+    An offset's kind is the entry that it points to, such as a transaction's BEGIN or COMMIT. If the version
+    is unknown (None), both BEGIN and COMMIT count as risky.
     """
     if debezium is not None and debezium >= FIXES_COMMIT_OFFSETS:
         return frozenset({"BEGIN"})
@@ -63,11 +64,10 @@ def risky_types(debezium: Version | None) -> frozenset[str]:
 
 
 def step_back(offset: SourceOffset) -> int | None:
-    """Return the position one byte before the stored offset, from which Debezium can resume safely.
+    """Return a position from which Debezium can resume safely: one byte before the stored offset.
 
-    Debezium can skip rows if it resumes exactly at the position of a row. WAL records are aligned to eight
-    bytes, so no row has the returned position, and none is skipped or repeated. Returns None if the offset
-    contains no position.
+    Debezium can skip rows if it resumes exactly at the position of a row. Rows start at multiples of eight
+    bytes, so no row can be at the returned position. Returns None if `offset` contains no position.
     """
     return None if offset.resume_at is None else offset.resume_at - 1
 

@@ -1,7 +1,7 @@
-"""Detect a connector that failed because a message or row exceeds Kafka's size limit or available memory.
+"""Detect a connector that failed on a logical message or row that is too large for Kafka or for memory.
 
-The slot and offset are valid, but every restart fails on the same message. The failure is recognized from the
-task's stack trace. If the slot retains only a small amount of WAL, that WAL is searched for the message.
+Such a connector fails again at every restart, although its slot and offset are valid. The failure is
+recognized from the task's stack trace.
 """
 
 from __future__ import annotations
@@ -37,10 +37,11 @@ def look(
     status: ConnectorStatus | None,
     positions: Positions,
 ) -> Finding | None:
-    """Return a finding if the connector failed on an oversized message or row, otherwise None.
+    """Return a finding if the connector failed on an oversized logical message or row, otherwise None.
 
-    To identify the message, peeks at the inactive slot without consuming it. This step is skipped if the slot
-    retains more than PEEK_BYTES of WAL, and times out after time_limits.PEEK_LARGEST.
+    The finding names the prefix and size of the message if a search of the slot's WAL finds it. The search
+    does not advance the slot. It runs only if the slot keeps at most PEEK_BYTES of WAL, and for at most
+    time_limits.PEEK_LARGEST seconds.
     """
     if status is None or not status.failed or not is_sign(status.trace_line):
         return None

@@ -20,11 +20,12 @@ from outbox_pipeline.servers.row_format import ONLY_THE_CONNECTOR
 def refuse_other_form(definition: Definition, client: ConnectClient | None) -> None:
     """Raise Refused if the connector's record format differs from the format that the definition specifies.
 
-    Two configurations are checked: the one generated from the definition, including its overrides in
-    `connect.config`, and the one registered in Connect. If no connector is publishing, pass None as `client`
-    to skip the second.
+    Two connector configurations are checked:
 
-    The error names the property that differs and its effect. Raises Unreachable if Connect does not respond.
+    - The one generated from the definition, because overrides in `connect.config` can change the format.
+    - The one registered in Kafka Connect. Pass None as `client` to skip this one.
+
+    The error names the property that differs. Raises Unreachable if Connect does not respond.
     """
     for shard in definition.shards:
         refuse(render_for_oldest(shard), shard, "connect.config")

@@ -1,8 +1,7 @@
-"""Compare the ids of rows in tables with the ids of records in topics, in constant memory.
+"""Find out which outbox rows have been published, by comparing their ids with the ids in the Kafka topics.
 
-This is the only module that determines which rows have been published. It is used by audit, recover, switch,
-prune and relay startup. Ids are spooled to temporary files, 16 bytes each, and compared one bucket at a time,
-so memory use is the same for a thousand ids and for a hundred million.
+Audit, recover, switch, prune and the relay's startup all use this module. The ids are written to temporary
+files, 16 bytes each, and compared in small portions, so that a hundred million ids need little memory.
 """
 
 from __future__ import annotations
@@ -63,7 +62,7 @@ def compare(rows: Spool, records: Spool) -> Iterator[ComparedIds]:
 
 
 def missing_ids(ids: set[bytes], chunks: Iterator[list[bytes]]) -> set[bytes]:
-    """Return the subset of `ids` not found in any chunk. Reading stops as soon as all ids are found."""
+    """Return the `ids` that occur in none of the lists in `chunks`. Stops reading once all are found."""
     missing = set(ids)
     for chunk in chunks:
         missing.difference_update(chunk)

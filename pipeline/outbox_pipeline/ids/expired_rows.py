@@ -27,14 +27,16 @@ def refuse(
     *,
     sleep: Callable[[float], None] = time.sleep,
 ) -> None:
-    """Raise Refused if rows missing from the topics may have been delivered and then removed by Kafka.
+    """Raise Refused if rows that are missing from the topics may have been delivered after all.
 
-    There are two signs of this:
+    Kafka may have removed their records by retention or compaction. Publishing such rows again would repeat
+    old events. Either of two signs is enough to refuse:
 
     - A missing row is older than a row that is in a topic.
     - All rows are missing, and retention has deleted records from the topics.
 
-    The caller must read the table's ids (`rows`) before the topics' ids (`records`).
+    `rows` holds the ids in the outbox table, and `records` the ids in the topics. The caller must have read
+    `rows` first.
     """
     published = _ranges(conn, shape, (part.published for part in compare(rows, records.ids)), None)
     newest = max((last for _, _, last in published), default=None)
@@ -62,9 +64,10 @@ def refuse(
 def _ranges(
     conn: Connection, shape: OutboxShape, groups: Iterable[set[bytes]], before: int | None
 ) -> Iterator[tuple[int, int, int]]:
-    """Yield (row count, lowest position, highest position) for each chunk of the ids in `groups`.
+    """Look up the outbox rows with the ids in `groups`, and yield one summary per batch of rows.
 
-    If `before` is given, only rows with a lower position are counted.
+    A summary is (row count, lowest position, highest position). A position is the number by which the outbox
+    orders its rows. If `before` is given, only rows with a lower position are included.
     """
     query = shape.statement("ids_read_position_range")
     for ids in map(list, groups):

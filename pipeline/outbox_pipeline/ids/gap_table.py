@@ -1,10 +1,13 @@
 """Store gaps (periods in which outbox rows may have been skipped) in the table `<outbox>_gap`.
 
-A gap ends when its cause is repaired. It stays open until an audit confirms that no row is missing.
+A gap goes through three states:
 
-`apply` creates the table. Every command that detects a gap records it (`watch`, `status`, `doctor`, `apply`,
-`connectors offsets`), so gaps survive restarts and are visible to all `watch` processes. These commands need
-only SELECT, INSERT and UPDATE on the table.
+1. Ongoing: its cause, such as a missing slot, still exists.
+2. Ended: the cause has been repaired, but rows may be missing from Kafka.
+3. Closed: an audit has confirmed that no row is missing. Until then, the gap is called open.
+
+`apply` creates the table. Any command that detects a gap records it there, so gaps survive restarts and are
+visible to all `watch` processes. Recording needs only SELECT, INSERT and UPDATE on the table.
 """
 
 from __future__ import annotations
@@ -146,11 +149,10 @@ def add(conn: Connection, definition: Definition, gap: Gap, *, closed_by: str | 
 
 
 def add_late_publication(conn: Connection, definition: Definition) -> None:
-    """Record that rows may be skipped if the publication is newer than the slot's position.
+    """Record a gap if the publication was created or changed after the slot's current position.
 
-    If a publication was created or changed recently, the slot may still have to decode older WAL. PostgreSQL
-    18 and later can silently skip the rows in that WAL. Earlier versions report an error instead, so nothing
-    is recorded for them.
+    The slot then still has to decode WAL from before that change. PostgreSQL 18 and later can silently skip
+    the rows in that WAL. Earlier versions report an error instead, so no gap is recorded on them.
     """
     if postgres.server_major(conn) < 18 or not usable(conn, definition):
         return
@@ -162,14 +164,14 @@ def add_late_publication(conn: Connection, definition: Definition) -> None:
 
 
 def settle(conn: Connection, definition: Definition, gap: Gap) -> None:
-    """Update a stored gap after its rows have been counted a second time.
+    """Store the final row count of a gap during which no rows seemed to have been written.
 
-    A gap is a period in which outbox rows may have been skipped. This function is for a gap whose first count
-    was zero. `gap.events` is the second count:
+    PostgreSQL's statistics report inserts late, so the caller counts again and passes the new count in
+    `gap.events`. The first case that applies decides:
 
-    - If it is positive, it is stored, and the gap stays open.
-    - If it is zero and all transactions from that period have ended, the gap is closed.
-    - Otherwise rows could still be committed, so the count is stored as unknown.
+    1. The count is positive: it is stored, and the gap stays open.
+    2. The count is zero, and all transactions from the time of the gap have ended: the gap is closed.
+    3. Otherwise the count is stored as unknown, and the gap stays open.
     """
     _run(conn, definition, "gap_settle", id=gap.id, events=gap.events)
 
@@ -177,7 +179,7 @@ def settle(conn: Connection, definition: Definition, gap: Gap) -> None:
 def moment(conn: Connection) -> AuditedMoment:
     """Return the server's current time and the range of transaction ids that may still be open.
 
-    Later queries see the rows of all transactions below that range.
+    An audit calls this when it starts, to know which transactions have ended and are fully visible to it.
     """
     row = conn.execute(statements.get("gap_read_moment")).fetchone()
     assert row is not None  # a SELECT without FROM
@@ -195,9 +197,9 @@ def end_all(conn: Connection, definition: Definition) -> None:
 
 
 def move(conn: Connection, old: Definition, successor: Definition) -> None:
-    """Move the open gaps of the shard `old` to the shard that replaces it, and mark them as ended.
+    """Hand over the open gaps of the shard `old` to the shard `successor`, before `old` is removed.
 
-    A gap is a period in which rows may have been skipped. It stays open until an audit has checked it.
+    A gap that is still ongoing gets the current time as its end. Every gap still needs an audit to close it.
     """
     if open_gaps(conn, old):
         end_all(conn, old)
@@ -236,12 +238,12 @@ def close(
 ) -> int:
     """Close the gaps that a successful audit has checked, and return how many were closed.
 
-    A gap is a period in which rows may have been skipped. `upto` is the start of the audit, and `by` is
-    stored as the reason for closing. A gap is closed if all of the following are true:
+    `upto` is the start of the audit. `since` is the audit's --since option, if given. `by` is stored as the
+    reason for closing. A gap is closed if all of the following are true:
 
-    - It ended before `upto`.
-    - All transactions from its period had ended by `upto`, so the audit has seen their rows.
-    - If the audit covered only events from `since` on, the gap cannot affect earlier events.
+    - The gap ended before the audit started.
+    - All transactions from the time of the gap had ended by then too, so the audit saw their rows.
+    - The gap cannot have skipped events older than `since`, which the audit did not check.
 
     Does nothing if there is no gap table. Raises psycopg errors.
     """
@@ -252,10 +254,9 @@ def close(
 
 
 def close_all(conn: Connection, definition: Definition, by: str) -> None:
-    """Mark all gaps (periods of possibly skipped rows) as ended and resolved, with `by` as the reason.
+    """Close all gaps without an audit, so that they are no longer reported. `by` is stored as the reason.
 
-    They are then no longer reported. Call this only when all rows missing from the topics are about to be
-    published.
+    Call this only when all rows missing from the topics are about to be published.
     """
     end_all(conn, definition)
     close(conn, definition, replace(moment(conn), oldest=_NO_LATER), by)

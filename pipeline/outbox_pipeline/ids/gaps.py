@@ -63,10 +63,10 @@ class Gap:
 
     @property
     def severity(self) -> Severity:
-        """The severity with which this gap is reported, normally CRITICAL.
+        """The severity with which this gap is reported: WARNING or CRITICAL.
 
-        It is only WARNING if the cause is a recreated publication or a newly created slot. In these two
-        cases, it is not known whether any row was written during the period; only an audit can tell.
+        A gap caused by a recreated publication or a newly created slot is a WARNING, because it is not known
+        whether any row was written during it. Every other gap is CRITICAL.
         """
         return Severity.WARNING if self.code in _UNPROVEN else Severity.CRITICAL
 
@@ -76,9 +76,10 @@ class Gap:
         return self.events == 0
 
     def rows_until(self, inserted: int | None) -> int | None:
-        """Count the rows inserted since the gap began, including those of rolled-back transactions.
+        """Count the outbox rows inserted since the gap began, including those of rolled-back transactions.
 
-        `inserted` is the table's counter of inserted rows. Returns None if the count cannot be known.
+        `inserted` is the current total of inserts into the outbox, from PostgreSQL's statistics. The result
+        is its increase since the gap began, or None if either total is unknown or the total has decreased.
         """
         if self.inserted_before is None or inserted is None or inserted < self.inserted_before:
             return None

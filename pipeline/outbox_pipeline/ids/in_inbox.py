@@ -22,7 +22,7 @@ InboxIds: TypeAlias = Callable[[Message, bytes], Sequence[bytes]]
 
 @dataclass(frozen=True, slots=True)
 class ExpectedEvents:
-    """The events that a consumer has to apply."""
+    """The events that an audit expects to find in a consumer's inbox, kept in temporary files."""
 
     inbox_ids: InboxIds
     ids: Spool  # in the outbox
@@ -35,9 +35,10 @@ class ExpectedEvents:
         self.ids.add(pair[ID_BYTES:] for pair in pairs)
 
     def compare(self, inbox: Spool) -> Iterator[tuple[set[bytes], set[bytes]]]:
-        """Look up the expected events in `inbox`, and yield sets of outbox ids: (applied, not applied).
+        """Check which of the expected events the consumer has applied. `inbox` holds the ids in its inbox.
 
-        To save memory, the result comes in parts, with one pair of sets per bucket of ids.
+        Yields pairs of sets: (outbox ids of applied events, outbox ids of the other events). To save memory,
+        each pair covers only a portion of the events.
         """
         with temporary_spool() as applied:
             for pairs, stored in zip(

@@ -32,10 +32,15 @@ def read(
     until: int | None = None,
     shard: CaptureShard | None = None,
 ) -> None:
-    """Read the row ids of `tables` into the spool `into`, using a single snapshot.
+    """Add the event ids of the rows in `tables` to the on-disk collection `into`.
 
-    The tables must have the outbox's columns. The optional filters are `since` (earliest event time), `until`
-    (highest position) and `shard`. Runs in its own read-only transaction. Raises psycopg errors.
+    The tables must have the outbox's columns. Three optional filters select the rows:
+
+    - `since`: only events that occurred at or after this time.
+    - `until`: only rows up to this position, the number by which the outbox orders its rows.
+    - `shard`: only the rows of this shard.
+
+    All tables are read from one snapshot, in a read-only transaction of its own. Raises psycopg errors.
     """
     of_shard = beside_parameters(shard_filter.condition(shard, shape.columns.get("aggregate_id", "")))
     compose = partial(shape.statement, of_shard=of_shard)
@@ -77,7 +82,10 @@ def _read(
     values: Mapping[str, Any],
     into: Spool,
 ) -> None:
-    """Run a query for each range of pages, all in one snapshot, so that no row is read twice or missed."""
+    """Read ids from `tables` into `into`, with one query per range of table pages.
+
+    All queries share one snapshot, so that no row is read twice or missed.
+    """
     with conn.transaction(), conn.cursor(binary=True) as cursor:
         cursor.execute(statements.get("audit_set_snapshot"))
         for table in tables:

@@ -52,7 +52,7 @@ class Topics:
     - `begin`: start reading at this Kafka timestamp.
     - `since`: skip events that occurred before this time, according to their headers.
     - `own`: a filter that excludes other applications' topics with similar names.
-    - `expected`: a collection to which the events are added, to look them up in a consumer's inbox later.
+    - `expected`: collects the events that are read, so that an audit can look for them in an inbox later.
     """
 
     def __init__(
@@ -152,11 +152,10 @@ class Topics:
     def to_the_end(self, *, clock: Callable[[], float] = time.monotonic) -> Iterator[list[bytes]]:
         """Yield batches of event ids until every partition has been read at least to its current end.
 
-        A later call resumes where this call stopped and includes newly created topics. Raises Unreachable if
-        Kafka fails or sends nothing for time_limits.ID_READER_SILENCE seconds.
+        A later call resumes where this call stopped and includes newly created topics. The call finishes even
+        if new records keep arriving.
 
-        A partition is finished when librdkafka reports EOF or when its end offset is reached. EOF alone is
-        not enough: it needs an empty fetch, which may never happen on a busy partition.
+        Raises Unreachable if Kafka fails or sends nothing for time_limits.ID_READER_SILENCE seconds.
         """
         self._assign()
         last_answer = clock()
@@ -193,8 +192,9 @@ class Topics:
     def more(self, seconds: float, awaited: Container[bytes] = ()) -> list[bytes]:
         """Wait up to `seconds` for the next batch of records, and return all their event ids.
 
-        An audit uses this to wait for late events, whose ids it passes as `awaited`. Only those events are
-        added to the constructor's `expected`, the events to look up in a consumer's inbox.
+        An audit calls this while it waits for events that have not reached Kafka yet. `awaited` holds their
+        ids. If the audit also checks an inbox, each awaited event that arrives is added to the events that
+        the inbox must contain (the constructor's `expected`).
         """
         return self._noted_ids(self._take(seconds), awaited)
 
@@ -242,10 +242,11 @@ class Topics:
         return found
 
     def _unusual(self, message: Message, headers: Headers | None) -> list[bytes]:
-        """Return the event id of a record with non-standard headers, as a list of one element.
+        """Return `[event id]` for a record with non-standard headers, or `[]` if the record is to be skipped.
 
-        The list is empty if the record has no id or its event occurred before the constructor's `since`. If
-        `message` is a partition EOF or an error instead of a record, it is passed to `_check`.
+        A record is skipped if it has no id, or if its event occurred before the constructor's `since`.
+        `message` may also be Kafka's notice of an error or of a partition's end. Such a notice is handled by
+        `_check`, and the result is `[]`.
         """
         if message.error() is not None:
             self._check(message)

@@ -17,10 +17,10 @@ Connection = psycopg.Connection[TupleRow]
 
 
 class OwnTopics:
-    """A filter that selects the topics belonging to one pipeline.
+    """A filter that tells a pipeline's own topics from other applications' topics with similar names.
 
-    Each aggregate type has a topic. The pipeline's topics are those of the aggregate types that are listed in
-    the definition or occur in the rows of `tables`.
+    Each aggregate type has one topic. A topic is the pipeline's own if its aggregate type is listed in the
+    definition or occurs in a row of `tables`, the outbox tables.
     """
 
     def __init__(
@@ -35,14 +35,13 @@ class OwnTopics:
         self.others: set[str] = set()  # left out by the last call of `among`
 
     def among(self, topics: set[str], *, again: bool = False) -> set[str]:
-        """Return the subset of `topics` that belongs to this pipeline.
+        """Return those of `topics` that are the topic of one of this pipeline's aggregate types.
 
-        A topic belongs to the pipeline if one of the pipeline's aggregate types is routed to it. For an
-        unknown topic, the aggregate types are read from the outbox tables, and the answer is cached. Pass
-        `again=True` to recheck topics that were excluded earlier, because new rows may have new aggregate
-        types.
+        When a topic is seen for the first time, the outbox tables may be queried for their aggregate types.
+        The answer is cached. Pass `again=True` to recheck the topics that were excluded, because new rows may
+        have added aggregate types.
 
-        If topic names cannot be derived from aggregate types, all of `topics` is returned.
+        If the pipeline does not name its topics after aggregate types, nothing is filtered out.
         """
         if not self._follows_template:
             return topics

@@ -1,9 +1,9 @@
 """Track whether the connector or the relay publishes an outbox, so that they never both publish it.
 
-While the replication slot exists, the connector is the publisher. Once the slot is dropped, nothing in
-PostgreSQL shows that the remaining outbox rows were already published. The last publisher is therefore stored
-in the table `<outbox>_road`. A relay starts only if it was the last publisher, or if none of the outbox's
-rows are in a topic.
+While the connector's slot exists, the connector is the publisher. It leaves the rows that it has published in
+the outbox. If the slot is dropped, a relay could mistake them for new rows and publish them again. To prevent
+that, the last publisher is stored in the table `<outbox>_road`, and `admit_relay` checks it before a relay
+starts.
 """
 
 from __future__ import annotations
@@ -38,9 +38,9 @@ class Publisher(StrEnum):
 
 
 def slot_seen(slot: str) -> str:
-    """Return "slot NAME was seen", the stored reason for making the connector the publisher.
+    """Return the reason to store when the connector is recorded as the publisher because its slot exists.
 
-    The watch compares the stored reason with this text, so it must not be reworded.
+    `outboxctl watch` recognizes this case by the exact text, so do not reword it.
     """
     return f"slot {slot} was seen"
 
@@ -78,7 +78,7 @@ def create_table(conn: Connection, definition: Definition) -> None:
 def write(conn: Connection, definition: Definition, new: Publisher, why: str) -> None:
     """Record `new` as the outbox's publisher, with `why` as the reason.
 
-    While the connector's slot exists, the relay cannot become the publisher, and such a call has no effect.
+    An attempt to record the relay is ignored while the connector's slot exists.
     """
     create_table(conn, definition)
     # Another role may have created it since this session began.
@@ -98,14 +98,22 @@ def drop_stored(conn: Connection, definition: Definition) -> None:
 
 
 def admit_relay(conn: Connection, definition: Definition, *, restored: bool = False) -> None:
-    """Record the relay as the publisher, or raise Refused if it could publish delivered rows again.
+    """Record the relay as the publisher, or raise Refused if it might publish delivered rows again.
 
-    The relay is refused while the connector's slot exists. It is accepted if it was already the last
-    publisher, or if the outbox is empty. Otherwise it is refused if the connector published last, or if any
-    row of the outbox is found in the topics. Raises Unreachable if Kafka cannot be read.
+    The first rule that applies decides:
 
-    Pass `restored=True` if the database was restored to an earlier state. The topics are then searched even
-    if the relay was the last publisher.
+    1. The connector's slot exists: refuse.
+    2. The relay was the last publisher, and `restored` is False: accept.
+    3. The outbox is empty: accept.
+    4. The connector was the last publisher: refuse.
+    5. A row of the outbox is already in a Kafka topic: refuse.
+    6. Otherwise: accept.
+
+    With RabbitMQ there are no topics to search. Rule 5 then refuses if a connector was once set up for the
+    outbox and no publisher is recorded.
+
+    Pass `restored=True` after a database restore, which can bring back rows that the relay has published.
+    Raises Unreachable if Kafka cannot be read.
     """
     refuse_relay_while_connected(conn, definition)
     found = read_stored(conn, definition)
@@ -188,10 +196,10 @@ def check_still_relay(conn: Connection, definition: Definition) -> None:
 
 
 def refuse_connector_while_relayed(conn: Connection, definition: Definition) -> None:
-    """Raise Refused if a relay publishes the outbox, because a connector must not start in that case.
+    """Raise Refused if a relay publishes the outbox. Call this before starting a connector.
 
-    If the connector's slot already exists, the connector counts as the publisher. This is recorded, and no
-    error is raised.
+    If the connector's slot exists, the connector is the publisher, whatever was recorded before. The call
+    then corrects the recorded publisher and succeeds.
     """
     if found := slots.find_any(conn, definition):
         store_connector(conn, definition, slot_seen(found[0]))

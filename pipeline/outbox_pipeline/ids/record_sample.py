@@ -32,10 +32,10 @@ PRUNED_AFTER: Final = timedelta(hours=1)  # an older record may have lost its ro
 
 @dataclass(frozen=True, slots=True)
 class SampleComparison:
-    """The result of comparing sampled records with the records that the relay would write.
+    """The result of checking that the relay would write the same Kafka records as the connector did.
 
-    `equal` counts identical records. `problem` says why the relay must not replace the connector, and is
-    empty if there is no such reason.
+    `equal` is the number of sampled records that the relay reproduced. `problem` says why the relay must not
+    replace the connector, and is empty if the check passed.
     """
 
     equal: int
@@ -63,9 +63,10 @@ def newest(kafka: Kafka, topics: Iterable[str]) -> list[Arrival]:
 def compare(
     conn: Connection, rows: RowFormat, sample: Sequence[Arrival], tables: Sequence[sql.Identifier]
 ) -> SampleComparison:
-    """Rebuild each sampled record from its row in `tables` and compare the result with the original.
+    """Check that the relay would write the same Kafka records as those in `sample`.
 
-    As a side effect, this sets the session's time zone to UTC.
+    For each record, the outbox row is looked up in `tables` and converted as the relay would convert it. As a
+    side effect, this sets the session's time zone to UTC.
     """
     by_id = _rows_of(conn, rows, sample, tables)
     pairs = [(arrived, row) for arrived in sample if (row := by_id.get(arrived.header("id") or ""))]

@@ -1,8 +1,8 @@
 """The names of the relay's PostgreSQL and Kafka objects.
 
-Kafka names are derived from the pipeline's name. PostgreSQL names are derived from the outbox table's name
-instead. If two pipelines are set up on the same table by mistake, they get the same objects and can detect
-the conflict.
+Kafka objects are named after the pipeline. PostgreSQL objects are named after the outbox table. Two pipelines
+that use the same outbox by mistake therefore share the relay's tables, which lets the relay detect the
+mistake.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ class RelayNames:
 
     @property
     def batch(self) -> str:
-        """The table that stores each shard's in-flight batch."""
+        """The table that stores, for each shard, the batch of rows that is being published."""
         return f"{self.outbox}_relay_batch"
 
     @property
@@ -80,9 +80,10 @@ class RelayNames:
 
     @property
     def progress_topic(self) -> str:
-        """The topic that records the relay's progress, with one partition per shard.
+        """The topic that records how far the relay has published, with one partition per shard.
 
-        The last record of a partition holds the number of the shard's last batch.
+        The relay publishes a shard's rows in numbered batches. The last record of a partition holds the
+        number of the last batch that was published.
         """
         return f"{self.pipeline}.relay"
 
@@ -102,10 +103,10 @@ def relay_names(definition: Definition) -> RelayNames:
 
 
 def shard_of(shards: int, key: sql.Composable | None = None) -> sql.Composed:
-    """Build the SQL expression that hashes a row's key to a shard number.
+    """Build the SQL expression that assigns an outbox row to one of `shards` shards by hashing `key`.
 
-    The index and all queries must use this same expression. `key` defaults to the aggregate_id column. A NULL
-    key also maps to a shard, so that no row is overlooked.
+    `key` defaults to the aggregate_id column. A NULL key also gets a shard, so that no row is overlooked. The
+    relay's index is built on this expression, so queries must use exactly the same one.
     """
     text = sql.SQL("((hashtext(coalesce({key}, ''::text)) & 2147483647) %% {shards})")
     return text.format(key=key or sql.SQL("aggregate_id"), shards=sql.Literal(shards))

@@ -40,9 +40,10 @@ class Spool:
             file.unlink(missing_ok=True)
 
     def add(self, ids: Iterable[bytes]) -> None:
-        """Add 16-byte ids, assigning each to a bucket by its last byte.
+        """Add 16-byte ids to the collection.
 
-        The buckets fill evenly because that byte is random in all UUID versions in use.
+        An id's last byte selects its bucket (file). That byte is random in a UUID, so the buckets fill
+        evenly.
         """
         buffers = self._buffers
         count = 0
@@ -68,10 +69,10 @@ class Spool:
         buffer.clear()
 
     def buckets(self, width: int = ID_BYTES) -> Iterator[list[bytes]]:
-        """Yield one list of entries per bucket, each in insertion order.
+        """Read the collection back, yielding the entries of one bucket (file) at a time, in insertion order.
 
-        `width` is the size of an entry in bytes. An entry is an id, optionally followed by other data.
-        Reading does not prevent more ids from being added later.
+        `width` is the size of an entry in bytes. Pass it if each id was stored together with other data. More
+        entries can be added after reading.
         """
         for number, file in enumerate(self._files):
             data = (file.read_bytes() if file.exists() else b"") + self._buffers[number]
