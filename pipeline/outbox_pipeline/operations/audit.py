@@ -1,7 +1,7 @@
-"""Audit a pipeline: compare the ids of the rows written, the records in the topics and the events applied.
+"""Audit a pipeline: compare the event ids in the outbox, in the topics and in a consumer's inbox.
 
-Reads everything once, in bounded memory, and changes nothing except the gap table. While the pipeline runs,
-some events are in flight: a missing id is counted only if it has not arrived after `settle_seconds`.
+The audit uses bounded memory and changes nothing except the gap table. It can run on a live pipeline, because
+it waits for events that are still in flight before it reports them as missing.
 """
 
 from __future__ import annotations
@@ -60,13 +60,14 @@ def audit(
 ) -> AuditReport:
     """Compare the event ids in the outbox, the topics and the optional inbox, and return a report.
 
-    `since` limits the audit to events that occurred from that time on. Older records are skipped at first,
-    and read only if ids are missing, because the clocks of writers and brokers may differ.
+    A row is missing if its record has not arrived after `settle_seconds`. A record is unexpected if it has no
+    row, unless the relay deletes published rows. If no row is missing, the gaps that this audit covers are
+    closed, with `by` as the reason.
 
-    A record without a row counts as unexpected, unless a relay deletes the rows that it has published.
+    `since` limits the audit to events from that time on. If rows seem to be missing, the topics are still
+    read in full, because wrong clocks can make a record look older than it is.
 
-    If no event is missing, the audit closes earlier gaps (recorded periods of possible event loss) and stores
-    `by` as the reason. Temporary files take 16 bytes for each id read. Raises Unreachable.
+    Temporary files take 16 bytes for each id read. Raises Unreachable.
     """
     names, shape = relay_names(definition), outbox_shape.read(conn, definition.outbox)
     shape.require("outboxctl audit", "id")
@@ -105,10 +106,10 @@ def audit(
 
 
 def _texts(conn: Connection, shape: OutboxShape, report: AuditReport) -> dict[bytes, str]:
-    """Look up the original text of the event ids that the report lists as missing or unapplied.
+    """Look up the readable form of the ids that the report lists as missing or unapplied.
 
-    The audit packs every id into 16 bytes. Text ids cannot be unpacked, so they are read from the table.
-    Returns {packed id: text}, which is empty for all other id types.
+    The audit reduces every id to 16 bytes. A UUID or integer can be restored from those bytes, but a text id
+    has to be looked up in the table. Returns {16 bytes: text id}, or {} if the ids are not text.
     """
     listed = [*report.missing_ids[:MAX_LISTED], *report.unapplied_ids[:MAX_LISTED]]
     return outbox_shape.texts(conn, shape, listed) if shape.id_kind is IdKind.TEXT else {}
@@ -122,10 +123,10 @@ def close_gaps(
     *,
     since: datetime | None = None,
 ) -> None:
-    """Mark gaps (recorded periods of possible event loss) as resolved after an audit found nothing missing.
+    """Close the gaps that an audit has covered. Call this only if the audit found no event missing.
 
-    `began` is the start of the audit; only gaps that ended earlier are closed. If `since` is set, the audit
-    did not check older events, so gaps that may contain older events stay open. `by` is stored as the reason
+    `began` is the start of the audit, and only gaps that ended before it are closed. If the audit checked
+    only the events from `since` on, gaps that may affect older events stay open. `by` is stored as the reason
     for closing. Does nothing if the current role cannot write to the gap table.
     """
     with suppress(psycopg.errors.InsufficientPrivilege):
@@ -139,9 +140,10 @@ def _count_written_meanwhile(
     since: datetime | None,
     report: AuditReport,
 ) -> None:
-    """Correct the report for rows that were inserted after the audit read the tables.
+    """Correct the report for events that were written while the audit was running.
 
-    The records of these rows were counted as unexpected, so every unexpected id is looked up again.
+    The audit reads the tables before the topics. An event written in between seems to be a record without a
+    row, and is counted as unexpected. So each unexpected id is looked up in the tables again.
     """
     for at in range(0, len(report.unexpected_ids), ASK_CHUNK):
         asked = report.unexpected_ids[at : at + ASK_CHUNK]
@@ -154,10 +156,7 @@ def _count_written_meanwhile(
 def _count_applied(
     report: AuditReport, inbox: InboxTable, expected: ExpectedEvents, late: Callable[[], bool]
 ) -> None:
-    """Poll the inbox and update the report until every expected event is applied or time runs out.
-
-    `late` returns True once the deadline has passed.
-    """
+    """Poll the inbox and update the report until every expected event is applied or `late()` is True."""
     while True:
         with temporary_spool() as stored:
             in_tables.read_applied(inbox.conn, identifier(inbox.table), inbox.consumer, stored)

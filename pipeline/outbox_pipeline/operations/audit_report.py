@@ -72,10 +72,10 @@ class AuditReport:
         }
 
     def add(self, part: ComparedIds, *, rows_kept: bool) -> None:
-        """Add `part`, one portion of the compared row ids and record ids, to the report's totals.
+        """Add one portion of the comparison between row ids and record ids to the report's totals.
 
-        Set `rows_kept` if rows stay in the database after they are published. A Kafka record without a
-        matching row is then counted as unexpected.
+        Set `rows_kept` if rows stay in the database after they are published. Only then is a Kafka record
+        without a row counted as unexpected.
         """
         records = set(part.records)
         self.written += len(part.rows)

@@ -1,8 +1,8 @@
 """Audit a RabbitMQ pipeline using only PostgreSQL, because reading a queue would consume its messages.
 
-The relay removes a row only after the broker has confirmed and routed the message. Any row left in the outbox
-or the dead-letter table is therefore a missing event. If the relay archives published rows, their ids can
-also be compared with a consumer's inbox to verify that they arrived.
+The relay removes a row from the outbox once RabbitMQ has confirmed and routed its message. So a row that is
+still in the outbox, or is a dead letter, counts as a missing event. If the relay keeps published rows in a
+history table, the audit can also check that a consumer's inbox contains their ids.
 """
 
 from __future__ import annotations

@@ -32,11 +32,10 @@ def start(
 ) -> None:
     """Start the pipeline's connectors and wait for a canary to confirm delivery.
 
-    Stopped or paused connectors are resumed. Before that, `outdated` is called with each one's stored offset.
-    If it returns True, the connector starts at its slot's position instead of that offset.
-
-    If any connector is missing, or is neither stopped nor paused, `provision.apply` is run as well. Errors
-    from `provision.apply` and `wait_for_canary` propagate.
+    1. Each stopped or paused connector is resumed. It continues from its stored offset, or from its slot's
+       position if `outdated(stored offset)` returns True.
+    2. If any connector was missing or in another state, `provision.apply` is run to create or repair it.
+    3. `wait_for_canary` is called. Its errors, and those of `provision.apply`, propagate.
     """
     resumed = [_resume(conn, client, shard, outdated) for shard in definition.shards]
     if not all(resumed):

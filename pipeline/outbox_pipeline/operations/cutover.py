@@ -1,7 +1,7 @@
-"""Establish the cutover: the point in the outbox and the WAL at which the connector takes over publishing.
+"""Establish the cutover: the point at which the connector takes over publishing.
 
-No transaction has rows on both sides of the cutover. The relay or `recover` publishes the rows up to the
-cutover, and the connector publishes all later rows.
+The cutover divides the outbox rows by their `position` column. The relay or `recover` publishes the rows up
+to the cutover, and the connector publishes all later rows. No transaction has rows on both sides.
 """
 
 from __future__ import annotations
@@ -24,11 +24,12 @@ LOCK_MILLISECONDS = "10000"
 def establish(
     conn: psycopg.Connection[TupleRow], definition: Definition, note: Callable[[int], None] = lambda _: None
 ) -> int:
-    """Set the cutover, the point after which the connector publishes the rows, and return its position.
+    """Make the connector skip all existing outbox rows, and return the `position` of the last such row.
 
-    The function locks the outbox, reads the position of the last row, and advances the slots to the end of
-    the WAL. It calls `note` with that position before committing. Writers are blocked until all open outbox
-    transactions have finished, plus a few tens of milliseconds.
+    The function blocks writers and advances the slots to the end of the WAL, so that the slots deliver only
+    later rows. Writers stay blocked until all open outbox transactions have finished, plus a few tens of
+    milliseconds. `note` receives the return value while they are still blocked, and can store it in the same
+    transaction.
 
     Raises Failed if an outbox transaction is still open after 10 s, Refused if a slot is in use, and
     Unreachable if PostgreSQL does not respond.

@@ -40,9 +40,11 @@ class MaintenanceResult:
 def maintain(definition: Definition, say: Say) -> MaintenanceResult:
     """Create upcoming daily partitions, then prune old rows as `outboxctl prune` does.
 
-    Each step commits separately, so the next run resumes interrupted work. Partitions are created first: once
-    a row lands in the default partition, the partition for its day can no longer be created. Lock waits are
-    limited to LOCK_MILLISECONDS. Raises OutboxError (Refused if the role lacks privileges on the table) or
+    Creating partitions comes first because it is more urgent: once a row lands in the default partition, the
+    partition for its day can no longer be created. Each step commits separately, so the next run resumes
+    interrupted work. Lock waits are limited to LOCK_MILLISECONDS.
+
+    Raises Refused if the role lacks privileges on the table. Can also raise other OutboxErrors and
     psycopg.Error.
     """
     table = definition.outbox.table

@@ -74,10 +74,10 @@ class PruneResult:
 
 
 def read_clock(conn: Connection) -> datetime:
-    """Read the database's clock, and return its time in UTC.
+    """Return the database's current time in UTC.
 
-    The session's time zone must not be used for calculations: partitions are UTC days, and subtracting a
-    duration from a local time is off by an hour when daylight saving time begins or ends in between.
+    UTC matters for two reasons. Partitions are UTC days. And in the session's time zone, subtracting a
+    duration would be off by an hour across a change of daylight saving time.
     """
     row = conn.execute(statements.get("prune_read_clock")).fetchone()
     assert row is not None  # a SELECT without FROM
@@ -93,18 +93,18 @@ def prune(
     dry_run: bool = False,
     say: Say = lambda _: None,
 ) -> PruneResult:
-    """Remove delivered rows that are older than `outbox.keep`. Safe to run on a schedule.
+    """Remove delivered rows that are older than `outbox.keep`.
 
-    An outbox row counts as delivered if the slot has confirmed a later position and the row's id is in a
-    topic. The relay's history table needs no such check, because it contains only published rows. `now` must
-    come from `read_clock`, and `conn` must be in autocommit mode. Each batch commits separately, so
-    the next run resumes interrupted work. Concurrent runs are safe.
+    If a connector is the publisher, an outbox row is removed only if the slot has moved past it and its id is
+    in a topic. Verifying this reads the topics and waits up to CONFIRM_SECONDS for the slot. If the relay is
+    the publisher, the outbox is left alone. The relay's history table holds only published rows, so it is
+    pruned without verification.
 
-    Reads the table once. If there are old rows, also reads the topics starting at the oldest event, and waits
-    up to CONFIRM_SECONDS for the slot to catch up.
+    `now` must come from `read_clock`, and `conn` must be in autocommit mode. Interrupted and concurrent runs
+    are safe.
 
     Raises Refused if an old snapshot would prevent vacuuming, if the slot is missing or does not advance, or
-    if none of the old rows can be verified in the topics. Raises Unreachable if a server does not respond.
+    if none of the old rows is found in the topics. Raises Unreachable if a server does not respond.
     """
     shape = outbox_shape.read(conn, definition.outbox)
     shape.require("outboxctl prune", "id", "occurred_at")
@@ -126,10 +126,10 @@ def prune(
 
 
 def _preflight(run: _Run, *, history: bool, relayed: bool) -> None:
-    """Raise Refused if a privilege or topic needed for pruning is missing. Runs before any deletion.
+    """Raise Refused if the privileges needed for pruning are missing in PostgreSQL or Kafka.
 
-    With `history`, privileges on the relay's history table are checked too. `relayed` means that the relay is
-    the publisher; the topics are then not checked.
+    Set `history` if the relay's history table exists. Set `relayed` if the relay is the publisher, in which
+    case pruning does not need Kafka.
     """
     names = run.names
     wanted = dict.fromkeys((names.outbox, *([names.history] if history else [])), ("SELECT", "DELETE"))
@@ -199,9 +199,10 @@ def _check_slots(run: _Run) -> None:
 
 
 def _ask_to_confirm(run: _Run, shard: Definition) -> int:
-    """Send a tick and return the WAL position that the slot must confirm before rows can be pruned.
+    """Return the current end of the WAL, and send a tick so that even an idle slot moves past that position.
 
-    A dry run sends nothing and returns 0. Raises Refused if the slot is missing or lost.
+    The tick is left out if it could harm the connector. A dry run sends nothing and returns 0. Raises Refused
+    if the slot is missing or lost.
     """
     name = shard.postgres.slot
     slot = slots.read(run.conn, name)
@@ -342,7 +343,8 @@ def _delete(run: _Run, name: str, proven: set[bytes], pages: Pages) -> None:
 def _check_snapshots(run: _Run) -> None:
     """Stop pruning if a long-lived snapshot would prevent VACUUM from reclaiming the deleted rows.
 
-    Sets `run.done.stopped`, or raises Refused if nothing has been removed yet.
+    Raises Refused if this run has not removed anything yet. Otherwise it stores the reason for stopping in
+    the run's result, `run.done.stopped`.
     """
     age, who = run.conn.execute(statements.get("prune_read_oldest_snapshot")).fetchone() or (0.0, "")
     if age < OLD_SNAPSHOT_SECONDS:

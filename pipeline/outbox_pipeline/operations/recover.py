@@ -1,9 +1,11 @@
-"""Repair a pipeline whose slot and stored offset no longer match, and check that no event is missing.
+"""Repair a pipeline whose connector cannot safely resume, and check that no event is missing.
 
-The steps are the same for a lost or dropped slot, a failover and a restore. The connector is stopped, and its
-slot is advanced to a cutover: a WAL position at which no outbox transaction is open. Earlier rows that are
-missing from the topics are published in order. The connector then starts and publishes the later rows.
-Missing events are identified by id, never by timestamp or by position in a WAL that no longer exists.
+Typical causes are a lost or dropped slot, a failover and a database restore. The steps are always the same:
+
+1. Stop the connector.
+2. Advance its slot past all existing outbox rows, at a moment when no outbox transaction is open.
+3. Find out which of those rows are missing from the topics, by comparing ids. Publish them in order.
+4. Start the connector, which publishes the rows written since step 2.
 
 In a sharded pipeline, only the broken shards are stopped. The others keep delivering.
 """
@@ -71,8 +73,8 @@ _AUDIT_STEP = "compare the ids of outbox and topics: no event may be missing"
 class RecoveryPlan:
     """The diagnosis of a pipeline and the steps needed to recover it.
 
-    `broken` means that the connector cannot safely resume from its slot and stored offset, for example
-    because the slot is lost. It is also set if the task fails on the same message or row at every restart.
+    `broken` is True in two cases: the connector cannot safely resume (for example, its slot is lost), or its
+    task fails on the same message or row at every restart.
     """
 
     code: str
@@ -199,9 +201,9 @@ def _refuse_to_skip_slot(conn: Connection, client: ConnectClient, definition: De
 def _is_corrected(definition: Definition, config: Mapping[str, str] | None) -> bool:
     """Return whether the recovery must update the connector's configuration before starting it again.
 
-    Two kinds of connectors need this. One is a connector taken over with `outboxctl adopt`. The other has
-    `slot.drop.on.stop=true`, and so would drop the new slot the next time its task stops. `config` is the
-    connector's current configuration, or None if the connector does not exist.
+    `config` is the current configuration, or None if the connector does not exist. An update is needed if the
+    connector was taken over with `outboxctl adopt`. It is also needed if `slot.drop.on.stop` is true, because
+    the connector would drop the repaired slot the next time its task stops.
     """
     return config is not None and (definition.connect.adopted or restart_guard.drops_slot(config))
 
@@ -244,8 +246,8 @@ def _preflight(conn: Connection, client: ConnectClient, definition: Definition, 
 def check_no_switch(conn: Connection, definition: Definition) -> None:
     """Raise Refused if a switch from the relay to the connector is unfinished.
 
-    The switch publishes its remaining rows when it is resumed. If another command published them in the
-    meantime, they would be published twice.
+    Such a switch may still have outbox rows to publish, and does so when it is run again. If another command
+    published those rows first, they would be duplicated.
     """
     names = relay_names(definition)
     if not relay_objects.read(conn, names).settings:
@@ -296,9 +298,9 @@ def recover(
 
     Events of the same aggregate are published in order. Uses about 100 bytes of memory per missing event.
 
-    Two arguments limit the search for missing events: `since` skips events before that time, and
-    `delivered_until` skips rows up to that outbox position. One of the two is required if Kafka's retention
-    has deleted the records of all outbox rows. Raises Failed, Refused or Unreachable.
+    A delivered event looks missing once Kafka's retention has deleted its record. To exclude such events,
+    pass `since` (skips earlier events) or `delivered_until` (skips rows up to that outbox position). One of
+    them is required if no outbox row has a record left. Raises Failed, Refused or Unreachable.
     """
     with pipeline_lock.hold(conn, definition.pipeline, say=say):
         found = plan(conn, client, definition)
@@ -338,10 +340,10 @@ def recover(
 def _close_trimmed(
     conn: Connection, definition: Definition, since: datetime | None, after: int | None, report: AuditReport
 ) -> None:
-    """Close the gaps (recorded periods of possible event loss) if no event is really missing.
+    """Close the gaps if the events reported as missing have merely expired from Kafka.
 
-    The audit also reports delivered events as missing once Kafka's retention has deleted their records. If
-    that is true of all missing events, the gaps are closed.
+    The audit cannot tell a lost event from one whose record was deleted by retention. `undelivered_ids`
+    leaves out the latter, so the gaps are closed if it finds nothing.
     """
     began = gap_table.moment(conn)
     if not any(undelivered_ids(conn, shard, since, None, after) for shard in definition.shards):
@@ -350,11 +352,10 @@ def _close_trimmed(
 
 
 def _stop(conn: Connection, client: ConnectClient, definition: Definition, say: Say) -> None:
-    """Stop the connector and mark the recovery as unfinished.
+    """Stop the connector, and leave a marker by which a later run can detect an interrupted recovery.
 
-    The mark lets the next run detect an interrupted recovery. It is set by replacing the connector's stored
-    offset with the impossible value UNFINISHED_OFFSET. If the connector does not exist, an entry is written
-    to the gap table instead.
+    The marker is an impossible stored offset, UNFINISHED_OFFSET. If the connector does not exist, the marker
+    is an entry in the gap table.
     """
     name = definition.connect.connector
     if client.config(name) is None:
@@ -420,18 +421,15 @@ def undelivered_ids(
 ) -> list[bytes]:
     """Return the ids of the outbox rows that are missing from the topics.
 
-    Events before the time `since` are skipped. `after` (exclusive) and `until` (inclusive) limit the range of
-    outbox positions. If `definition` describes a shard, only that shard's rows are checked.
+    Only the rows of `definition`'s shard are checked. `since` skips earlier events. `after` (exclusive) and
+    `until` (inclusive) limit the range of outbox positions. Raises Unreachable if a server does not respond.
 
-    A delivered row also looks missing once Kafka's retention has deleted its record. The caller can exclude
-    such rows with `since` or `after`. Without either argument, these rules apply:
+    A delivered row also looks missing once Kafka's retention has deleted its record. Pass `since` or `after`
+    to exclude such rows. Without either, the function guards against them itself:
 
-    - If retention has deleted records, the oldest row that is still in a topic is the starting point. Older
-      rows are assumed to be delivered. If no row is in a topic, Refused is raised.
-    - For an adopted table, nothing is assumed. Refused is raised if a missing row is older than a published
-      one.
-
-    Raises Unreachable if a server does not respond.
+    1. For an adopted table, it raises Refused if a missing row is older than a row that is in a topic.
+    2. If retention has deleted records, it finds the oldest row that is still in a topic, and assumes that
+       all older rows were delivered. If no row is in a topic, it raises Refused.
     """
     outbox = definition.outbox.table
     table = sql.Identifier(outbox.schema, outbox.name)

@@ -114,10 +114,10 @@ def replay(
 
 
 def _refuse_other_record_format(conn: Connection, definition: Definition) -> None:
-    """Raise Refused if the connector's record format differs from the definition's.
+    """Raise Refused if replayed records would differ in format from those that the connector writes.
 
-    The configuration rendered from the definition is always checked. The registered configuration is checked
-    only if the connector is the current publisher.
+    This checks the connector configuration that the definition describes. If the connector is the current
+    publisher, it also checks the live configuration in Kafka Connect.
     """
     if publisher.read_current(conn, definition) is not Publisher.CDC:
         wire_guard.refuse_other_form(definition, None)

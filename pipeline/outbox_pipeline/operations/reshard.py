@@ -1,10 +1,10 @@
 """Change the number of shards of a live outbox without losing events or reordering an aggregate's events.
 
-1. Prepare: the new shards get empty publications, then slots.
-2. Cut over: one transaction moves the table from the old publications to the new ones, and commits while no
-   transaction with outbox rows is open. PostgreSQL decodes a row with the catalog as it was when the row was
-   written, so every row is sent by exactly one slot: an old one before that commit, a new one after it.
-3. Drain: the old connectors deliver what their slots hold. Then they are removed.
+1. Prepare: create an empty publication and a slot for each new shard.
+2. Cut over: block writers, and move the table from the old publications to the new ones in one transaction.
+   Rows written before that commit go to the old slots, and later rows go to the new slots. This holds because
+   PostgreSQL decodes each row with the publications as they were when the row was written.
+3. Drain: wait until the old connectors have delivered all their rows, then remove them.
 4. Start the new connectors. Starting them sooner could deliver an aggregate's events out of order.
 
 An interrupted reshard can be resumed by running it again. `servers.shard_layout` detects the completed steps.
@@ -118,7 +118,7 @@ def _connectors(shards: tuple[Definition, ...]) -> str:
 
 
 def locked(conn: Connection, definition: Definition, say: Say) -> AbstractContextManager[None]:
-    """Hold the pipeline's lock for `plan` and `reshard`. Raises Refused if another command holds it."""
+    """Hold the pipeline's lock during calls to `plan` and `reshard`. Raises Refused if it is taken."""
     return pipeline_lock.hold(conn, definition.pipeline, say=say, timeout_seconds=LOCK_SECONDS, error=Refused)
 
 
@@ -199,9 +199,10 @@ def reshard(
 ) -> float:
     """Execute a reshard plan, and return how many seconds writers were blocked.
 
-    The caller must hold the pipeline's lock from planning until this function returns. If an old shard loses
-    its slot before it has delivered all its events, they are published from the outbox table instead. In that
-    case, events before the time `since` are skipped.
+    The caller must hold the pipeline's lock from planning until this function returns.
+
+    `since` matters only if an old shard cannot deliver its remaining events, for example because its slot is
+    lost. Those events are then published from the outbox table, except the ones older than `since`.
 
     Raises Failed, Refused and Unreachable. To resume, make a new plan and call this function again.
     """
@@ -260,10 +261,10 @@ def cut_over(conn: Connection, live: Definition, wanted: Definition) -> float:
 
 
 def _store_no_gap(conn: Connection, shard: Definition) -> None:
-    """Record in the gap table that no events were lost when the shard's publication was created.
+    """Record that creating the shard's publication lost no events, to prevent a false alarm.
 
-    `outboxctl watch` may remember an older publication with the same name. It would then report the new one
-    as a possible cause of event loss. This entry, a closed gap with zero events, prevents that false alarm.
+    If a publication with this name existed before, `outboxctl watch` may conclude that it was dropped and
+    recreated, and report possible event loss. A closed gap with zero events in the gap table prevents that.
     """
     with suppress(psycopg.errors.InsufficientPrivilege), conn.transaction():
         if gap_table.usable(conn, shard):
@@ -277,8 +278,8 @@ def _drain(
 ) -> None:
     """Deliver the remaining rows of an old shard to Kafka, and stop the shard's connector.
 
-    If the connector cannot deliver them, for example because its slot is lost, the missing rows are published
-    from the outbox table. Only in that case is `since` used: it excludes earlier events.
+    Normally the connector delivers them. If it cannot, for example because its slot is lost, this function
+    publishes the missing rows from the outbox table, except those older than `since`.
     """
     name, found = shard.connect.connector, recover.diagnose(conn, client, shard)
     if found.broken:

@@ -1,11 +1,17 @@
 """Switch a live outbox between the connector and the relay without losing or duplicating events.
 
-To the relay: the connector is stopped. Every row whose id is in a topic is moved from the outbox to the
-history, and only then is the slot dropped. The remaining rows are those that the connector did not publish.
+To the relay:
 
-To the connector: the relay's workers are locked out and a slot is created. A short lock on the outbox
-establishes a cutover, a position at which no transaction with outbox rows is open. The relay publishes the
-rows up to it. Then the connector starts and publishes the rows after it.
+1. Stop the connector.
+2. Move the rows that are already in a topic to the relay's history table. The rest is left for the relay.
+3. Drop the slot.
+
+To the connector:
+
+1. Lock out the relay's workers and create a slot.
+2. Block writers briefly, and advance the slot past all existing rows. This is the cutover.
+3. Publish those rows with the relay.
+4. Start the connector, which publishes the rows written after the cutover.
 
 An interrupted switch can be resumed by running it again. Completed steps are detected from the live state.
 """
@@ -88,14 +94,13 @@ def to_relay(
 ) -> SwitchResult:
     """Switch the outbox from the connector to the relay. The relay must be started separately.
 
-    Rows that the connector has published are moved to the history table, so that the relay does not publish
-    them again. Most are moved while the connector is still running, and the rest after it has stopped. This
-    keeps the pause in delivery short. The function also repairs an outbox after a dropped slot or a database
-    restore.
+    Rows whose ids are in a topic are moved to the history table, so that the relay does not publish them
+    again. Most are moved before the connector is stopped, to keep the pause in delivery short. The switch
+    also works after a dropped slot or a database restore.
 
-    A row counts as published if its id is in a topic, or if its position is at most `delivered_until`. That
-    argument is required if records may have expired from Kafka; without it, Refused is raised. Raises Failed
-    if the relay is not set up or the connector does not stop.
+    A published row cannot be recognized once its record has expired from Kafka. If that may have happened,
+    Refused is raised unless `delivered_until` is given. All rows up to that outbox position then count as
+    published. Raises Failed if the relay is not set up or the connector does not stop.
     """
     relayed = check_to_relay(conn, client, definition)
     with pipeline_lock.hold(conn, definition.pipeline, say=say), _spooled(relayed) as records:
@@ -146,8 +151,14 @@ def check_to_relay(conn: Connection, client: ConnectClient, definition: Definiti
 def check_to_cdc(conn: Connection, client: ConnectClient, definition: Definition) -> _RelayedOutbox:
     """Check the prerequisites for a switch to the connector, and return the relay's setup. Changes nothing.
 
-    Raises the same errors as `check_to_relay`. Also raises Refused if dead letters are blocking rows or if
-    `apply` could not create an object, and Failed if Connect rejects the configuration.
+    Raises Refused if:
+
+    - outbox rows are waiting behind a dead letter, because the connector would never publish them;
+    - the connector's records would differ from the relay's;
+    - `apply` would be unable to create an object, or privileges, topics or disk space are missing.
+
+    Raises Failed if the relay is not set up or Kafka Connect rejects the connector's configuration, and
+    Unreachable if a server does not respond.
     """
     relayed = _relayed_outbox(conn, definition)
     _check_history(relayed)
@@ -213,13 +224,11 @@ def _spooled(relayed: _RelayedOutbox) -> SpooledTopics:
 
 
 def _archive_expired(relayed: _RelayedOutbox, records: SpooledTopics, until: int | None) -> int:
-    """Move the rows up to outbox position `until` to the history table, and return the row count.
+    """Move the rows that the user has declared delivered to the history table, and return their count.
 
-    The user passes `until` to state that these rows were delivered, even if their records have expired from
-    Kafka.
-
-    If `until` is None, nothing is moved. Instead, the function raises Refused if records may have expired,
-    because the relay would publish those rows a second time.
+    These are the rows up to outbox position `until`. The declaration is needed for rows whose records have
+    expired from Kafka, because the relay would publish them again. If `until` is None, nothing is moved, and
+    Refused is raised if such rows may exist.
     """
     conn, shape, table = relayed.conn, relayed.rows.shape, relayed.names.qualified(relayed.names.outbox)
     if until is not None:
@@ -256,9 +265,11 @@ def _archive(relayed: _RelayedOutbox, ids: list[bytes]) -> int:
 def to_cdc(conn: Connection, client: ConnectClient, definition: Definition, *, say: Say) -> SwitchResult:
     """Switch the outbox from the relay to the connector, and verify delivery with a canary.
 
-    Terminates the database sessions of the relay workers, which cannot restart while the slot exists. Writers
-    are blocked for a few tens of milliseconds during the cutover. Raises Refused if dead letters are blocking
-    rows, or if the connector has already published rows and its slot is missing.
+    Terminates the database sessions of the relay's workers. The relay then refuses to run for as long as the
+    connector's slot exists. Writers are blocked for a few tens of milliseconds during the cutover.
+
+    Raises Refused if rows are waiting behind a dead letter. Also raises Refused if the slot is missing and
+    the outbox may still contain rows that the connector published earlier.
     """
     relayed = check_to_cdc(conn, client, definition)
     with pipeline_lock.hold(conn, definition.pipeline, say=say), _workers_kept_out(relayed):
@@ -299,8 +310,8 @@ def _keep_connector(
 ) -> SwitchResult:
     """Handle a switch to the connector when the connector is already the publisher.
 
-    Resumes the connector if it is stopped, and verifies delivery. Raises Refused if an interrupted switch to
-    the relay has removed the connector's offset.
+    Resumes the connector if it is stopped, and verifies delivery. Raises Refused if it is stopped and has no
+    stored offset, which means that an earlier switch to the relay was interrupted.
     """
     names = (shard.connect.connector for shard in definition.shards)
     stopped = [name for name in names if (status := client.status(name)) and status.state == "STOPPED"]

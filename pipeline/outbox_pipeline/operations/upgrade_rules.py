@@ -4,9 +4,11 @@ The rules rest on three facts (the manual's page on pg_upgrade; tests/upgrades/t
 
 - When upgrading from PostgreSQL 16 or older, pg_upgrade drops logical slots without a warning.
 - When upgrading from 17 or newer, pg_upgrade requires fully consumed slots and recreates them at the end of
-  the new WAL. A stored offset would then be older than its slot, so the offset is removed beforehand.
-- PostgreSQL 17 added a fourth parameter to `pg_logical_emit_message`. If the privileges on the old function
-  were changed, pg_upgrade cannot restore them and fails halfway. `pg_upgrade --check` does not detect this.
+  the new WAL. The connector's stored offset would then lie before its slot, so the offset must be removed
+  before the upgrade.
+- PostgreSQL 17 changed the signature of `pg_logical_emit_message`. If anyone has changed the privileges on
+  this function, an upgrade from 16 or older to 17 or newer fails halfway, while restoring those privileges.
+  `pg_upgrade --check` does not detect this.
 """
 
 from __future__ import annotations

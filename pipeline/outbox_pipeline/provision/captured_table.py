@@ -30,8 +30,8 @@ def describe(
 ) -> CapturedTable | None:
     """Return a table's columns, trigger and partitioning details, or None if the table does not exist.
 
-    `config` is the connector's configuration. It names the publication whose publish_via_partition_root
-    setting is reported.
+    The result also tells whether the connector's publication has `publish_via_partition_root` set. The name
+    of that publication is taken from `config`, the connector's configuration.
     """
     live = tables.read(conn, table)
     if live is None:

@@ -45,9 +45,9 @@ def plan(
     wanted: Mapping[str, str],
     name: str,
 ) -> ObjectPlan:
-    """Compare a connector with its wanted configuration, property by property. Pure.
+    """Compare a connector's live configuration with the wanted one, and return the plan for it. Pure.
 
-    Secrets are hidden, unless they are references to a ConfigProvider.
+    The plan masks secret values. References such as `${env:PASSWORD}` reveal nothing and are shown.
     """
     statement = json.dumps({key: shown(key, value) for key, value in wanted.items()}, indent=2)
     if live is None:
@@ -123,10 +123,10 @@ def compare_registered(client: ConnectClient, definition: Definition, postgres_m
 
 
 def _block_if_foreign(planned: ObjectPlan, keys: Sequence[str]) -> ObjectPlan:
-    """Mark the plan as blocked if it would alter what a working connector reads or writes. Pure.
+    """Protect a working connector that was not created from this definition from being repurposed. Pure.
 
-    This protects a connector that was not created from this definition. `keys` lists the planned property
-    changes that would alter its source or its records. If there are none, `planned` is returned unchanged.
+    `keys` names the properties whose planned change would alter what the connector reads or writes. If there
+    are any, the plan is returned as blocked, so that `apply` refuses it. Otherwise it is returned unchanged.
     """
     if not keys:
         return planned
@@ -145,9 +145,11 @@ def _block_if_foreign(planned: ObjectPlan, keys: Sequence[str]) -> ObjectPlan:
 def check(client: ConnectClient, definition: Definition, postgres_major: int, *, logs_in: bool) -> None:
     """Raise an error if `register` would fail. Changes nothing.
 
-    Kafka Connect logs in to the database to validate a configuration. Pass `logs_in=False` to skip validation
-    if `apply` has yet to create or correct the connector's role. Raises Failed if Connect rejects the
-    configuration, and Refused if restarting the connector now could lose rows.
+    Raises Refused if updating the connector would restart it at a moment when that could lose rows. Raises
+    Failed if Kafka Connect finds the configuration invalid.
+
+    To validate the configuration, Connect logs in to the database with the connector's role. If that role is
+    not ready yet, pass `logs_in=False` to skip the validation.
     """
     if is_left_to_operator(definition):
         return

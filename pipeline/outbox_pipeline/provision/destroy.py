@@ -139,11 +139,11 @@ def destroy(
 def remove_shard(
     conn: psycopg.Connection[TupleRow], client: ConnectClient, shard: Definition, say: Say
 ) -> None:
-    """Remove a shard after it has delivered all its events.
+    """Remove a shard's connector, slot and publication, and its topics for logical messages.
 
-    This removes the shard's topics for logical messages, its connector, its slot and its publication. The
-    publication goes last, because the comment on it tells an interrupted reshard where to resume. The caller
-    must hold the pipeline's lock.
+    The shard must have delivered all its events, and the caller must hold the pipeline's lock. The
+    publication is dropped last, because its SQL comment records the progress that an interrupted reshard
+    needs to resume.
     """
     for name in event_topics.message_topics(shard):
         try:

@@ -144,9 +144,9 @@ def _plan_findings(planned: ObjectPlan) -> Iterator[Finding]:
 def _with_position_next_step(found: list[Finding]) -> list[Finding]:
     """Return the findings with more precise advice for a missing or unusable slot.
 
-    Two checks can report the same slot problem. `outboxctl plan` looks only at the slot. The check behind the
-    `slot_*` findings also looks at the connector's stored offset, so its advice is better. If `found` has
-    such a finding, its `next_step` replaces that of the finding from `plan`.
+    `found` can report the same slot problem twice. One finding comes from `outboxctl plan`, which looks only
+    at the slot. The other has a code `slot_*` and also considers the stored offset, so its advice is better.
+    Its `next_step` is copied into the first finding.
     """
     codes = tuple(code for code in PositionCode if code.startswith("slot_"))
     step = next((finding.next_step for finding in found if finding.code in codes), None)

@@ -55,8 +55,12 @@ def heartbeat_topic(definition: Definition) -> str:
 def plan(live: TopicState | None, spec: TopicSpec, *, add_partitions: bool = False) -> ObjectPlan:
     """Compare a topic with its specification and return the plan for it. Pure.
 
-    Extra partitions and a different replication factor are left unchanged. A topic with too few partitions is
-    blocked unless `add_partitions` is set, because adding partitions changes where keys are routed.
+    The plan is blocked, so that `apply` refuses it, in two cases:
+
+    - Partitions must be added and `add_partitions` is not set. Adding them moves keys to other partitions.
+    - Changing a setting could make Kafka delete or refuse events.
+
+    Extra partitions and a different replication factor are left unchanged.
     """
     if live is None:
         return ObjectPlan(KIND, spec.name, State.MISSING, statement=_statement(spec, spec.config))

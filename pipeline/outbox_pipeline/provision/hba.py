@@ -1,7 +1,7 @@
 """Determine which lines of pg_hba.conf allow a role to log in. Pure.
 
-The server uses the first matching line (PostgreSQL docs, "The pg_hba.conf File"). The client's address is
-unknown here, so a line is assumed to apply unless an earlier line completely shadows it.
+The server uses the first matching line (PostgreSQL docs, "The pg_hba.conf File"). The client's address is not
+known here, so every line for the role counts, unless an earlier line matches all of the same connections.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """Predict, record and report gaps: periods in which events may have been skipped.
 
-`apply` can recreate a missing publication or slot, but rows written before that are not delivered. It
-therefore records the period in the gap table.
+For example, `apply` can recreate a dropped slot or publication. The connector does not deliver the rows that
+were written while it was missing, so `apply` records that period in the gap table.
 """
 
 from __future__ import annotations
@@ -57,11 +57,10 @@ def foresee(conn: Connection, definition: Definition) -> tuple[Gap, ...]:
 def remember(
     conn: Connection, definition: Definition, foreseen: Iterable[Gap], say: Callable[[str], None]
 ) -> None:
-    """Store the gaps in `foreseen` (periods in which events may have been skipped), with now as their end.
+    """Record the gaps that `foresee` predicted in the table `<outbox>_gap`, as periods that end now.
 
-    They go into the table `<outbox>_gap`, which is created if necessary. A gap is skipped if the table
-    already has an ongoing gap with the same cause. If privileges are missing, a warning is passed to `say`
-    and no error is raised.
+    The table is created if necessary. A gap is not added if the table already has an ongoing gap with the
+    same cause. Missing privileges cause a warning through `say`, not an error.
     """
     try:
         if gap_table.create(conn, definition):
@@ -101,11 +100,11 @@ def warned(conn: Connection, definition: Definition, planned: ObjectPlan) -> Obj
 
 
 def findings(conn: Connection, definition: Definition) -> tuple[Finding, ...]:
-    """Return a finding for `doctor` about unresolved periods in which events may have been skipped.
+    """Return the findings for `doctor` about open gaps: periods in which events may have been skipped.
 
-    This can write to the database. If the publication is newer than the slot's position, the rows written in
-    between may be skipped. That period is first recorded in the table `<outbox>_gap`. A read-only session
-    cannot record it, so an extra warning is returned instead.
+    The function first looks for one kind of unrecorded gap: a publication that is newer than WAL that the
+    slot has yet to read. The connector may skip the rows in that WAL. Such a gap is written to the table
+    `<outbox>_gap`. In a read-only session, it is returned as an additional warning instead.
     """
     try:
         gap_table.add_late_publication(conn, definition)

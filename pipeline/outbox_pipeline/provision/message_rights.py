@@ -4,9 +4,9 @@ By default, PostgreSQL lets every role execute `pg_logical_emit_message`, and th
 such message. So any role can stop the connector in two ways (measured on Debezium 3.7.0.Final):
 
 - A message of 200 MB uses up the memory of the Connect worker.
-- A message of 1.6 MB with the heartbeat's prefix makes the task fail with RecordTooLargeException at every
-  restart. This affects only outboxes with a bytea payload. For other payloads, the converter replaces the
-  message's content with a placeholder.
+- If the outbox has a bytea payload, a message of 1.6 MB with the same prefix as a tick is too large for
+  Kafka. The task then fails with RecordTooLargeException at every restart. (With other payload types, the
+  message's content is not sent to Kafka.)
 """
 
 from __future__ import annotations

@@ -162,12 +162,13 @@ def compare(
     *,
     add_partitions: bool = False,
 ) -> Plan:
-    """Compare every object with the definition. Changes nothing.
+    """Compare every object of the pipeline with the definition, and return the plan. Changes nothing.
 
-    Queries PostgreSQL, Kafka and Connect concurrently, so that their time-outs do not add up. If Kafka or
-    Connect does not answer, its objects are marked as blocked and `unseen` in the plan. If the shards on the
-    server differ from the definition, the plan reports only this mismatch, because no statement would be safe
-    to run.
+    PostgreSQL, Kafka and Connect are queried concurrently, so that their time-outs do not add up. If Kafka or
+    Connect does not answer, its objects are marked as blocked and `unseen` in the plan.
+
+    If the server has a different shard layout than the definition, the plan reports nothing but that
+    mismatch, because no other change would be safe.
     """
     if other := sharding.other_layout(conn, definition):
         return Plan((other,))
@@ -217,11 +218,11 @@ def apply(
     say: Say,
     add_partitions: bool = False,
 ) -> Plan:
-    """Create missing objects and make all safe changes, one object at a time, under the pipeline's lock.
+    """Create the pipeline's missing objects and make all safe changes, under the pipeline's lock.
 
-    Returns each object's plan from before the change. Nothing is changed if a relay is publishing the outbox
-    or if `check` fails. If an object cannot be created or changed, an error is raised and earlier changes are
-    kept. Running `apply` again continues from that object.
+    Returns the plan as it was before the changes. Nothing is changed if a relay is publishing the outbox or
+    if `check` fails. Objects are then handled one at a time. If one fails, the error is raised and earlier
+    changes are kept, so running `apply` again continues with that object.
     """
     with pipeline_lock.hold(conn, definition.pipeline, say=say):
         publisher.refuse_connector_while_relayed(conn, definition)
@@ -292,16 +293,14 @@ def check(
 ) -> None:
     """Raise an error if `apply` would be unable to finish. Changes nothing.
 
-    - `error` is raised if any object is blocked, that is, if `apply` cannot create or change it. The message
-      lists all such objects.
-    - Refused is raised if a working connector was not created from this definition, or if restarting it could
-      lose rows.
-    - Failed is raised if Kafka Connect rejects the configuration. Connect logs in to the database to validate
-      it, so this check is skipped until the table and the connector's role are ready.
-    - Unreachable is raised if a system does not answer.
-
-    A paused or stopped connector does not count as blocked, because `apply` can still create everything else.
-    The caller can exempt other objects that it will repair first, by returning True from `repaired_before`.
+    - `error` is raised if `apply` cannot create or change some objects. The message lists them all. A paused
+      or stopped connector is ignored, and so is any object for which `repaired_before` returns True. Use that
+      for objects that the caller will repair before it calls `apply`.
+    - Refused is raised if `apply` would overwrite a working connector that was not created from this
+      definition, or would restart the connector at a moment when that could lose rows.
+    - Failed is raised if Kafka Connect rejects the connector's configuration. Connect needs the table and the
+      connector's role to validate it, so this check is skipped until they are ready.
+    - Unreachable is raised if a server does not answer.
     """
     found = compare(conn, client, definition, add_partitions=add_partitions)
     left = (one for one in found.objects if not debezium_connector.halted(one) and not repaired_before(one))

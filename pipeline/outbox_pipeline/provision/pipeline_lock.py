@@ -33,8 +33,8 @@ def hold(
 ) -> Iterator[None]:
     """Hold the pipeline's lock for the duration of a block.
 
-    Waits while another session holds the lock, reports that session once, and raises `error` after
-    `timeout_seconds`.
+    If another session holds the lock, this identifies that session through `say` and waits. Raises `error` if
+    the lock is still taken after `timeout_seconds`.
     """
     key = {"key": f"outbox-pipeline {pipeline}"}
     deadline, announced = clock() + timeout_seconds, False

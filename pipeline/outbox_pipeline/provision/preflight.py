@@ -101,9 +101,9 @@ def aggregate_types(
     aggregate_type: str | None = None,
     aggregate_id: str | None = None,
 ) -> set[str]:
-    """Return the distinct aggregate types of the rows that match the filters.
+    """Return the distinct aggregate types of the rows that match the filters. Reads the table once.
 
-    These determine which topics the command will write to. Reads the table once.
+    A command that is about to publish these rows uses the result to check its access to their topics.
     """
     query = shape.statement("preflight_read_types", table=table)
     values: dict[str, Any] = {

@@ -73,9 +73,10 @@ def plan(
 ) -> ObjectPlan:
     """Compare a publication with the definition and return the plan for it. Pure.
 
-    `owns_table` is True if the current role owns the outbox table or is about to create it. If the slot
-    already exists, it cannot deliver rows written while the publication was missing or incomplete. The plan
-    then includes a warning about those rows.
+    Set `owns_table` if the current role owns the outbox table or is about to create it.
+
+    If the publication needs repair and `slot` already exists, the plan includes a warning: rows written
+    before the repair will not be delivered.
     """
     name = definition.postgres.publication
     if live is None:

@@ -24,9 +24,10 @@ SHOWN_NAMES = 5
 
 @dataclass(frozen=True, slots=True)
 class RoleReach:
-    """The memberships of a role, and the databases, tables and schemas that it can access.
+    """What a role can access: other roles, databases, tables, schemas and logical decoding plug-ins.
 
-    `plugins` is the value of output_plugin_libraries, or None if that setting is missing or not visible.
+    `plugins` is the server setting `output_plugin_libraries`, which lists the allowed plug-ins. It is None if
+    the setting does not exist or cannot be read.
     """
 
     memberships: list[str]

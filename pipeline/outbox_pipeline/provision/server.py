@@ -89,10 +89,11 @@ _LOGICAL = {
 
 
 def _set(live: LiveServer, setting: str, value: str, how: str = "", *, then: str = "reload") -> str:
-    """Return instructions for changing a setting, with ALTER SYSTEM or through the managed service.
+    """Return instructions for the user on how to change a server setting.
 
-    `how` is wording to show instead of `= value`, such as "to a size that the disk can hold". `then` is what
-    makes the change take effect: "reload" or "restart".
+    For example: "ALTER SYSTEM SET wal_level = 'logical', and restart". A managed service gets its own
+    wording. If there is no exact `value` to recommend, `how` describes one, as in "to a size that the disk
+    can hold". `then` is "reload" or "restart".
     """
     if place := _PLACES.get(live.managed_by):
         wanted = f"{setting} {how}" if how else f"{setting} = {value}"

@@ -94,11 +94,11 @@ def plan(
 ) -> ObjectPlan:
     """Compare the outbox table with the definition and return the plan for it. Pure.
 
-    `taken` lists the days that already have rows in the default partition (see `days_in_default`).
+    `taken` lists the days whose partition cannot be created, because their rows are in the default partition.
 
-    Daily partitions are created in advance, with one spare day at the end. That spare partition is normally
-    missing between midnight and the next maintenance run. If nothing else differs, the plan includes it only
-    when `require_spare` is set.
+    Partitions should exist for the next DAYS_AHEAD days. The last of them is a spare, and is always missing
+    from midnight until the next maintenance run. If that is the only difference, the table counts as up to
+    date, unless `require_spare` is set.
     """
     if outbox.columns is not None:
         return _plan_adopted(live, outbox, rights)
@@ -144,9 +144,9 @@ def _plan_changes(
 
 
 def block_untrusted(outbox: Outbox, found: Untrusted) -> ObjectPlan:
-    """Return a blocked plan for an outbox table whose use could run the code of an untrusted role.
+    """Return a plan that makes `apply` refuse the outbox table, because using it could run untrusted code.
 
-    `found` describes the cause, such as the table's owner or a trigger.
+    `found` describes the cause, such as a table owner or a trigger that is not trusted.
     """
     own = found.object == str(outbox.table)
     return blocked(

@@ -40,8 +40,9 @@ class ClusterTopics:
 def read(definition: Definition) -> ClusterTopics:
     """Return the broker count and the state of the topics that the pipeline depends on.
 
-    No topics are read on a single-broker cluster. A group of topics (the pipeline's, Connect's or Kafka's) is
-    left empty if the user is not allowed to describe it. Raises Unreachable.
+    The topics come in three groups: the pipeline's own, Connect's internal topics and Kafka's internal
+    topics. A group is empty if the Kafka user may not describe it. All groups are empty if there is only one
+    broker, because nothing can be replicated then. Raises Unreachable.
     """
     admin = administrator(definition.kafka)
     brokers = len(admin.wait(admin.client.describe_cluster(), time_limits.KAFKA_ADMIN).nodes)

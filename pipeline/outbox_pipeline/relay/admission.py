@@ -1,11 +1,11 @@
 """Check that the relay can safely publish an outbox.
 
 The checks run at startup and whenever a worker opens a database session. The outbox must be set up for the
-relay, must not be published by a connector, and must not contain rows that would be published twice.
+relay, must not be published by a connector, and must not contain rows that are already in Kafka.
 
-Duplicates are possible if the database is an older copy, such as a restored backup. This is detected by
-comparing batch numbers. Each batch is recorded in PostgreSQL before it is published, so Kafka has a higher
-number only after a restore, a failover that lost the end of the WAL, or a reinitialization of the relay.
+Such rows can reappear after a database restore or a failover that lost commits. To detect this, the relay
+numbers its batches and stores each number first in PostgreSQL, then in Kafka. A higher number in Kafka means
+that the database has gone back in time, or that the relay's tables were recreated.
 """
 
 from __future__ import annotations
@@ -138,10 +138,11 @@ def _refuse_other_destination(conn: Connection, definition: Definition, names: R
 def admit(conn: Connection, definition: Definition, names: RelayNames, published: Mapping[int, int]) -> None:
     """Raise Refused if the outbox may contain rows that are already in Kafka and would be published again.
 
-    `published` maps each shard to its last batch number in Kafka. If Kafka is ahead of PostgreSQL, the
-    database is an older copy, such as a restored backup, so its rows are compared with the topics. If that
-    finds no duplicates, Kafka's batch numbers are saved in PostgreSQL, and the next start skips the
-    comparison. Raises Unreachable if a server does not respond.
+    `published` maps each shard to its last batch number in Kafka. If PostgreSQL has a lower number, the
+    database may have been restored from a backup, so the topics are searched for the outbox's rows. If none
+    is found, Kafka's numbers are copied to PostgreSQL, so that the next start need not search again.
+
+    Raises Unreachable if a server does not respond.
     """
     found = shards_ahead(conn, names, published)
     publisher.admit_relay(conn, definition, restored=bool(found))
@@ -151,10 +152,10 @@ def admit(conn: Connection, definition: Definition, names: RelayNames, published
 
 
 def shards_ahead(conn: Connection, names: RelayNames, published: Mapping[int, int]) -> dict[int, int]:
-    """Return {shard: Kafka's batch number} for the shards where Kafka is ahead of PostgreSQL.
+    """Return {shard: batch number} for shards whose last batch number is higher in Kafka than in PostgreSQL.
 
-    `published` is the result of `last_published`. Kafka must be read first, so that a batch published between
-    the two reads cannot make Kafka appear to be ahead.
+    `published` holds Kafka's numbers, from `last_published`. This function reads PostgreSQL's. In the
+    opposite order, a batch published between the two reads would cause a false alarm.
     """
     query = sql.SQL(statements.get("relay_read_batches")).format(batch=names.qualified(names.batch))
     noted = {int(shard): int(n) for shard, n in conn.execute(query)}
@@ -164,10 +165,9 @@ def shards_ahead(conn: Connection, names: RelayNames, published: Mapping[int, in
 def last_published(
     definition: Definition, names: RelayNames, shards: int, *, timeout_seconds: float = START_TIMEOUT_SECONDS
 ) -> dict[int, int]:
-    """Read each shard's last batch number from the progress topic in Kafka. Raises Unreachable.
+    """Return {shard: number of its last committed batch}, read from the relay's progress topic in Kafka.
 
-    Reads the ends of all partitions together, and starts further back where it finds only aborted batches. A
-    shard without a committed batch is left out.
+    A shard without a committed batch is left out. Raises Unreachable.
     """
     servers = f"Kafka at {definition.kafka.client.get('bootstrap.servers', '')}"
     consumer = new_client(Consumer, progress_config(definition, names))

@@ -1,9 +1,12 @@
-"""Decide where a shard resumes by comparing its batch numbers in PostgreSQL and Kafka. Pure.
+"""Decide whether a shard's last batch must be sent again when a worker takes over the shard. Pure.
 
-For each shard, PostgreSQL stores the number and event ids of the last batch. They are written in the
-transaction that deletes the previous batch's rows. Kafka stores the batch number in the same transaction as
-the batch's records. A worker that takes over a shard can therefore determine whether the last batch was
-published, no matter when the previous owner was killed.
+The relay publishes each batch in three steps:
+
+1. It stores the batch's number and event ids in PostgreSQL.
+2. It writes the records and the batch's number to Kafka, in one Kafka transaction.
+3. It deletes the batch's rows from the outbox, in the same transaction as step 1 of the next batch.
+
+Comparing the two numbers shows whether step 2 was completed, no matter when the previous owner was killed.
 """
 
 from __future__ import annotations
@@ -13,9 +16,11 @@ from dataclasses import dataclass
 
 @dataclass(frozen=True, slots=True)
 class Progress:
-    """The batch numbers that track a shard's progress.
+    """Where a shard stands in its sequence of numbered batches.
 
-    `published` identifies a batch that has reached Kafka but whose rows may still be in the outbox.
+    `last` is the highest number used so far. `published` is a batch that is in Kafka, but whose rows may
+    still have to be deleted from the outbox. `unsent` is a batch that is recorded in PostgreSQL and still has
+    to be sent.
     """
 
     last: int = 0  # the number of the last batch; the next batch gets a greater number
@@ -26,9 +31,9 @@ class Progress:
 def resume(noted: int | None, committed: int | None) -> Progress:
     """Return the state from which a worker continues after taking over a shard.
 
-    `noted` is the last batch number in PostgreSQL, or None if there has been no batch. `committed` is the
-    last batch number in Kafka, or None if the progress topic was recreated. If Kafka has no number, the last
-    batch is sent again, because duplicating events is better than losing them.
+    `noted` is the shard's last batch number in PostgreSQL, and `committed` is the last one in Kafka. Each is
+    None if there is no number. The batch `noted` is sent again unless Kafka's number shows that it arrived.
+    If Kafka has lost its number, this can duplicate events, which is better than losing them.
     """
     if noted is None:
         return Progress(last=committed or 0)

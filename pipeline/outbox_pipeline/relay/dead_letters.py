@@ -33,9 +33,9 @@ def find(
 ) -> list[dict[str, Any]]:
     """List dead letters, oldest failure first. Raises Failed if the outbox is not set up for a relay.
 
-    To fetch the next page, pass the two numbers from the last entry's `cursor` as `after`. In each entry,
-    `payload_bytes` is None unless `sizes` is set, and `occurred_at` is None if Python cannot represent the
-    timestamp.
+    Each entry is a dict. To fetch the next page, pass the two numbers in the last entry's `cursor` as
+    `after`. An entry's `payload_bytes` is filled in only if `sizes` is set. Its `occurred_at` is None if the
+    time is outside the range of Python's datetime.
     """
     wanted = outbox_shape.read(conn, definition.outbox).parse_id(str(event_id)) if event_id else None
     values = {"id": wanted, "aggregate_id": aggregate_id, "limit": limit, "sizes": sizes}

@@ -1,8 +1,8 @@
 """Publish the batches of a shard to a RabbitMQ exchange: at least once, in order per aggregate.
 
-RabbitMQ may reject or return one message and accept the next, for example if a full queue has room again. So
-an event is published only after the previous event of its aggregate was confirmed. Events of different
-aggregates are published without waiting.
+RabbitMQ may reject one message and accept the next, for example when a full queue has room again. That could
+reorder an aggregate's events. So each event is sent only after RabbitMQ has confirmed the previous event of
+the same aggregate. Events of different aggregates are sent together.
 """
 
 from __future__ import annotations

@@ -55,10 +55,10 @@ class RelayHealth:
 
 
 class MonitoredRelay:
-    """Provides the data for a relay's /health and /metrics endpoints.
+    """The source of the data for a relay's /health and /metrics endpoints.
 
-    `reports` returns the status of each running worker. `ended` returns the totals of workers that have
-    exited.
+    It gets the data from two callbacks. `reports` returns the status of each running worker. `ended` returns
+    the summed counters of the workers that have exited.
     """
 
     def __init__(

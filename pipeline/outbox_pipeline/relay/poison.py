@@ -1,8 +1,10 @@
 """Determine which rows cannot be published, and why. Pure.
 
-Kafka refuses a batch for one of three reasons. A *row* is too large or broken: it becomes a dead letter. A
-*topic* is missing or forbidden: its rows wait while others are published. Any other cause is temporary: the
-same batch is sent again.
+The relay's reaction to a batch that Kafka refuses depends on the cause:
+
+- A row is too large or invalid: the row becomes a dead letter, or the relay stops (see OnPoison).
+- A topic is missing or forbidden: the rows for that topic wait, and the other rows are published.
+- Anything else is treated as temporary: the same batch is sent again.
 """
 
 from __future__ import annotations

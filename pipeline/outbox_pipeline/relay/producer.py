@@ -1,8 +1,9 @@
 """Kafka producers that publish the batches of one shard.
 
-The transactional producer writes each batch and its batch number in one Kafka transaction. It avoids delivery
-callbacks, because the client raises SystemError when it runs them after a fatal error. `commit_transaction`
-reports the outcome reliably.
+ShardProducer writes each batch in one Kafka transaction. PlainProducer works without transactions.
+
+ShardProducer learns the outcome from `commit_transaction` rather than from delivery callbacks, because
+confluent-kafka raises SystemError when it runs a callback after a fatal error.
 """
 
 from __future__ import annotations
@@ -33,7 +34,7 @@ class Fenced(OutboxError):
 
 
 class RefusedBatch(OutboxError):
-    """Kafka refused a batch; none of its records is visible.
+    """The broker refused a batch. With Kafka transactions, consumers of committed data see none of it.
 
     `at` is the index of the refused row, if known. `spent` means that the producer cannot be used any more.
     """
@@ -54,10 +55,18 @@ class BrokenRows(RefusedBatch):
 
 
 class ShardProducer:
-    """The transactional producer of one shard. Used until the shard is released or the producer is fenced."""
+    """The transactional Kafka producer of one shard.
+
+    With each batch, it writes the batch's number to the relay's progress topic. A worker that takes over the
+    shard reads that number to find out whether the last batch was published.
+    """
 
     def __init__(self, config: dict[str, Any], progress: Mapping[str, Any], topic: str, shard: int) -> None:
-        """Create the producer. `progress` configures the consumer that reads the last batch's number."""
+        """Create the producer from the librdkafka properties in `config`.
+
+        `topic` is the progress topic, where the relay stores the number of each published batch. `progress`
+        holds the librdkafka properties for reading that topic.
+        """
         self._producer = new_client(Producer, config)
         self._progress = progress
         self._topic = topic

@@ -1,11 +1,11 @@
-"""Store each batch's number in Kafka, as an extra record in the batch's own transaction.
+"""Read the progress topic, in which the relay stores the number of each batch that it publishes.
 
-These records go to the progress topic, which has one partition per shard.
+The topic has one partition per shard. The number is written as a record, in the same Kafka transaction as the
+batch's events.
 
-The alternative, storing the number with `send_offsets_to_transaction`, is unsafe in librdkafka 2.16. If two
-producers in one process retry that call at the same time, one of them hangs forever. The cause is a
-process-wide variable in rd_kafka_txn_handle_TxnOffsetCommit (librdkafka#5456). A record also needs no
-additional request and, unlike a group's offset, does not expire.
+Storing the number as a consumer group's offset (`send_offsets_to_transaction`) would be unsafe in librdkafka
+2.16. If two producers in one process retry that call at the same time, one of them hangs forever
+(librdkafka#5456). An offset would also cost an additional request, and could expire.
 """
 
 from __future__ import annotations
@@ -44,9 +44,9 @@ class Abandoned(OutboxError):
 def check_rights(reason: KafkaError, topic: str, *, about_topic: bool) -> None:
     """Raise AccessDenied if the Kafka error `reason` means that the relay lacks ACLs for its transactions.
 
-    `topic` is the topic that stores the relay's batch numbers. Set `about_topic` if the error is known to
-    concern that topic. Otherwise TOPIC_AUTHORIZATION_FAILED is ignored, because it may concern an event
-    topic.
+    The relay needs ACLs on its transactional ids and on `topic`, where it stores its batch numbers. A
+    TOPIC_AUTHORIZATION_FAILED error could be about any topic, so it counts only if the caller knows that it
+    is about `topic` and sets `about_topic`.
     """
     if reason.code() in _FORBIDDEN or (
         about_topic and reason.code() == KafkaError.TOPIC_AUTHORIZATION_FAILED
@@ -89,9 +89,9 @@ def read_number(config: Mapping[str, Any], topic: str, shard: int, abandoned: Ev
 
 
 def _newest(consumer: Consumer, part: TopicPartition, abandoned: Event) -> int | None:
-    """Return the number of the last committed batch in the partition; None if there is none.
+    """Return the number of the last committed batch in a partition of the progress topic, or None.
 
-    Reads the tail of the partition, and starts further back as long as it finds only aborted batches.
+    The search begins near the end of the partition. If all batches there were aborted, it goes further back.
     """
     ends = consumer.get_watermark_offsets(part, timeout=CALL_SECONDS)
     if ends is None:
@@ -105,9 +105,10 @@ def _newest(consumer: Consumer, part: TopicPartition, abandoned: Event) -> int |
 
 
 def search_starts(low: int, end: int) -> Iterator[int]:
-    """Yield the offsets from which to search a partition for its last batch number, each further back.
+    """Yield ever earlier offsets from which to read a partition in search of its last committed record.
 
-    `low` and `end` are the partition's watermarks. The last offset is `low`; an empty partition yields none.
+    `low` and `end` are the partition's watermarks. For 0 and 1000, the offsets are 960, 600 and 0. Nothing is
+    yielded for an empty partition.
     """
     begin, span = end, FIRST_SPAN
     while begin > low:
@@ -117,10 +118,7 @@ def search_starts(low: int, end: int) -> Iterator[int]:
 
 
 def parse_number(value: Any) -> int | None:
-    """Parse the value of a Kafka record from the progress topic as a batch number.
-
-    A value that is not a valid number was not written by the relay. The result is None then.
-    """
+    """Return the batch number in a record value from the progress topic, or None if it is not a number."""
     return int(value) if value and value.isdigit() and len(value) < 20 else None
 
 

@@ -33,8 +33,8 @@ class RefusalDecision:
 def broken(rows: Sequence[Row], *, contract: bool) -> BrokenRows | None:
     """Return an error that lists the rows that cannot be converted to records, or None if all are valid.
 
-    If `contract` is True, each row must also have a value in the columns that the contract requires.
-    Otherwise the only check is that its aggregate type is valid in a topic name.
+    Every row needs an aggregate type that is valid in a topic name. Set `contract` if the outbox follows this
+    project's contract. Each row then also needs a value in every column that the contract requires.
     """
     why = why_undeliverable if contract else why_no_topic
     found = [(at, cause) for at, row in enumerate(rows) if (cause := why(row))]
@@ -48,9 +48,9 @@ def decide(
     on_poison: OnPoison,
     now: float,
 ) -> RefusalDecision:
-    """Decide what to do with a refused batch.
+    """Decide whether to retry a refused batch, split it, or take the offending rows out of it.
 
-    With OnPoison.STOP, raises Failed for a row that can never be published.
+    Raises Failed if a row can never be published and `on_poison` is STOP.
     """
     rows = owned.rows
     if isinstance(error, TopicUnavailable):

@@ -1,7 +1,7 @@
 """Plan and create the database and broker objects that the relay needs.
 
-The shard count is part of an index expression and determines which worker reads which rows. It is therefore
-fixed at setup, and workers read it from the database rather than from the command line.
+The number of shards is fixed at setup, because it is built into the outbox index through which workers find
+each shard's rows. Workers therefore read that number from the database, not from the command line.
 """
 
 from __future__ import annotations
@@ -194,8 +194,8 @@ def check_adopted(conn: psycopg.Connection[TupleRow], definition: Definition, sh
 def _plan_own_topic(live: TopicState | None, spec: TopicSpec) -> ObjectPlan:
     """Plan the changes to the progress topic, in which the relay stores its batch numbers.
 
-    Some changes, such as adding partitions, are blocked for event topics. They are allowed for this topic,
-    because they do not affect the stored numbers.
+    Unlike the plan for an event topic, this plan is never blocked. Changes such as adding partitions would be
+    risky for events, but do not affect the stored numbers.
     """
     planned = event_topics.plan(live, spec, add_partitions=True)
     if planned.state is State.BLOCKED:

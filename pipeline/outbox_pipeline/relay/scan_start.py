@@ -1,4 +1,4 @@
-"""Track the outbox position from which each shard is scanned, so that scans skip deleted rows. Pure.
+"""Track where to start scanning the outbox for each shard, so that scans skip deleted rows. Pure.
 
 Deleted rows stay in the index for as long as any snapshot can see them. If a transaction stays open for ten
 minutes, a scan from the start of the index must skip ten minutes of deleted events for every batch. Workers
@@ -6,10 +6,10 @@ avoid this by remembering a "scan start" for each shard: a position below which 
 
 The scan start must never move past a row that is not committed yet. A worker finds a safe limit like this:
 
-1. It reads the current value of the sequence that assigns positions.
-2. It lists the transactions that hold a write lock on the outbox. A writer has that lock before it takes a
-   position, so only these transactions can still commit a row at or below the value.
-3. It checks later that they have all ended. From then on, no new row can appear at or below the value,
+1. It reads the last value of the sequence that fills the `position` column, say 500.
+2. It lists the transactions that hold a write lock on the outbox. A writer takes that lock before it uses the
+   sequence, so only these transactions can still commit a row with a position up to 500.
+3. It checks later that they have all ended. From then on, no new row can appear at a position up to 500,
    because PostgreSQL releases locks only after a commit is visible.
 """
 
@@ -25,11 +25,11 @@ FORGET_SECONDS: Final = 60.0
 
 @dataclass(frozen=True, slots=True)
 class Horizon:
-    """The last outbox position handed out so far, and the transactions that may still commit rows up to it.
+    """A reading of the outbox's `position` sequence, and the transactions that were writing at that time.
 
-    `position` is the last value of the outbox's sequence. It is None if that value is unreliable, for example
-    because sessions preallocate values (CACHE). `writers` holds the transactions that had a write lock on the
-    outbox just after the value was read.
+    `position` is the sequence's last value. It is None if the value is unreliable, for example because
+    sessions preallocate values (CACHE). `writers` holds the transactions that had a write lock on the outbox
+    just after the reading. Once they have all ended, no new row can appear at or below `position`.
     """
 
     position: int | None
@@ -65,9 +65,11 @@ class ScanStarts:
     def settled(self, seen: Horizon, now: float) -> int | None:
         """Return the outbox position up to which no new row can appear, or None if it is not known yet.
 
-        Call this repeatedly. `seen` holds the last position handed out and the transactions that are writing
-        now. One such observation is remembered between calls. Once all of its transactions have ended, its
-        position is safe and is returned. The current `seen` then becomes the remembered observation.
+        Call this repeatedly. `seen` gives the current value of the outbox's `position` sequence, and the
+        transactions that are writing to the outbox now.
+
+        For example, the first call sees the value 500 and the writers A and B. Calls return None until both A
+        and B have ended. The next call returns 500, and the wait starts over with that call's `seen`.
         """
         if now >= self._since + FORGET_SECONDS:
             self.forget()
@@ -79,9 +81,10 @@ class ScanStarts:
         return candidate.position if candidate is not None else None
 
     def raise_to(self, lowest: Mapping[int, int]) -> None:
-        """Set the outbox position at which future scans of each shard start. `lowest` is {shard: position}.
+        """Set the outbox position at which future scans of each shard start.
 
-        The caller must query these positions after calling `settled`, not before. Otherwise a row could still
-        be committed at a lower position, and scans would miss it.
+        `lowest` maps each shard to the position of its first remaining row, capped just above the limit that
+        `settled` returned. Query these positions after calling `settled`, not before. Otherwise a row could
+        still be committed at a lower position, and scans would miss it.
         """
         self._lowest.update(lowest)

@@ -91,7 +91,7 @@ def _batch_size(definition: Definition) -> int:
 
 
 def progress_config(definition: Definition, names: RelayNames) -> dict[str, Any]:
-    """Return librdkafka's properties for the consumer that reads batch numbers. It commits no offsets."""
+    """Return librdkafka's properties for reading the relay's batch numbers from the progress topic."""
     return {
         **DEFAULT_SETTINGS,
         "reconnect.backoff.max.ms": RECONNECT_MS,

@@ -1,8 +1,8 @@
 """Decide which worker owns which shard. Pure.
 
-A shard's owner holds the shard's session-level advisory lock, and every worker holds a shared lock by which
-workers are counted. There is no coordinator: each worker reads both kinds of locks, and releases or acquires
-shards until it has its share.
+There is no coordinator, only PostgreSQL advisory locks. Every worker holds one shared lock, so that the
+workers can be counted. It also holds an exclusive lock for each shard that it owns. Each worker looks at
+these locks, and releases or acquires shards until it has its fair share.
 """
 
 from __future__ import annotations

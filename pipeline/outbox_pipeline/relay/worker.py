@@ -1,8 +1,8 @@
 """The relay worker, which acquires shards and publishes their rows until it is stopped.
 
 The main thread owns the PostgreSQL session and makes all decisions. Blocking broker calls run in separate
-threads, one per shard, and return futures. The session is therefore never idle for long. PostgreSQL
-terminates it and releases its locks only if the whole process freezes or exits.
+threads, one per shard, so a slow broker never leaves the session idle. If the session does stay idle, the
+whole process must be frozen. PostgreSQL then ends the session, which frees the shards for other workers.
 """
 
 from __future__ import annotations
@@ -69,8 +69,8 @@ class RelayWorker:
     ) -> None:
         """Create a worker.
 
-        `until` is the last outbox position to publish. It is set by `outboxctl switch`, which locks out all
-        other workers.
+        `until` makes the worker ignore rows after that outbox position. `outboxctl switch` uses this to
+        publish the relay's last rows before the connector takes over.
         """
         self._until = until
         self.report = WorkerReport()
@@ -324,9 +324,8 @@ class RelayWorker:
     def _replace_producer(self, session: RelaySession, owned: ShardPublisher, error: Fenced) -> None:
         """Replace a shard's unusable producer, or give up the shard if this session has lost its lock.
 
-        A new producer fences all earlier ones, so only the shard's owner may create one. Two things carry
-        over to the new producer: the retry delay, and the state of the binary search for a row that Kafka
-        rejects.
+        The lock is checked because a new producer fences all earlier ones, including that of a new owner. The
+        shard keeps its retry delay, and any search for a row that Kafka rejects continues where it was.
         """
         self.counters.fenced += 1
         self._say(f"shard {owned.shard}: {error.problem}")

@@ -1,8 +1,8 @@
 """A worker's session with PostgreSQL: locks, batches and notifications, all on one connection.
 
-A worker owns a shard by holding a session-level advisory lock, which lasts as long as the session. So after
-creating a shard's producer, the worker runs a query. If it succeeds, the session is alive, and the worker
-still owned the shard when it created the producer.
+A worker owns a shard by holding an advisory lock in this session, and loses the shard if the session ends.
+Any successful query therefore proves that the worker has owned its shards until now. The worker relies on
+this after creating a shard's Kafka producer, because only the owner may fence earlier producers.
 """
 
 from __future__ import annotations
@@ -34,8 +34,8 @@ class WorkersSeen:
     """The state of a relay's workers, as one worker reads it from PostgreSQL.
 
     `workers` is the number of workers. `held` contains the shards that any worker owns, and `mine` those that
-    this worker owns. `slot` is True if the connector's replication slot exists, which means that it was
-    created after the relay started.
+    this worker owns. `slot` is True if the connector's replication slot exists, a sign that a connector may
+    be publishing the same outbox.
     """
 
     workers: int
@@ -45,7 +45,7 @@ class WorkersSeen:
 
 
 class RelaySession:
-    """One worker's connection. Each call takes one round trip and may raise psycopg errors."""
+    """One relay worker's connection to PostgreSQL. Its methods may raise psycopg errors."""
 
     def __init__(self, conn: Connection, names: RelayNames, rows: RowFormat, shards: int) -> None:
         self.row_format = rows
@@ -194,13 +194,13 @@ class RelaySession:
     ) -> list[Row]:
         """Remove the previous batch from the outbox, and return the rows of the shard's next batch.
 
-        `published` is the number of the previous batch; `mode` decides whether its rows are deleted or
+        `published` is the number of the previous batch, and `mode` decides whether its rows are deleted or
         archived. The next batch has at most `limit` rows and skips the aggregate types in `unwritable`. Its
         row ids are stored under batch number `n`. If there are no rows, returns [] and stores no batch.
 
-        All of this is one SQL statement, because psycopg's pipeline mode can disable idle_session_timeout. A
-        frozen worker would then keep its shards forever (test_frozen_owner.py). The cause: psycopg sometimes
-        ends a pipeline with a Flush message, which stops PostgreSQL's idle timer without restarting it.
+        All of this is one SQL statement. Do not split it up and use psycopg's pipeline mode: that mode can
+        end with a Flush message, which stops PostgreSQL's timer for idle_session_timeout. A frozen worker
+        would then never lose its session, and would keep its shards forever (test_frozen_owner.py).
         """
         choice = {
             "shard": shard,

@@ -24,9 +24,8 @@ from outbox_pipeline.operations.adopt.survey import ANY_TOPIC, ExistingConnector
 class ServerAccess:
     """The settings for connecting to Kafka Connect and Kafka.
 
-    `keys` holds the same settings in the form in which they are written to the definition file. There, each
-    secret is replaced by a reference to an environment variable. `secrets` maps those variable names to their
-    values.
+    `connect` and `kafka` are ready for use. `keys` is the version for the definition file, in which each
+    secret is replaced by a reference to an environment variable. `secrets` is {variable name: secret}.
     """
 
     connect: Connect
@@ -84,9 +83,9 @@ def _read_properties(path: Path) -> dict[str, str]:
 def connectors_login(connector: ExistingConnector, environ: Mapping[str, str]) -> str:
     """Build a PostgreSQL connection string from the connector's own database credentials.
 
-    Returns "" if the environment already specifies a PostgreSQL server. Also returns "" if the connector has
-    no plain-text password. In that case libpq could fall back to a password stored on this machine, and send
-    it to whatever host the connector's configuration names.
+    Returns "" if `environ` already specifies a PostgreSQL server, or if the connector's configuration lacks
+    a plain-text host, port, user or password. A string without a password would be dangerous: libpq could
+    take one stored on this machine and send it to whatever host the connector names.
     """
     view = connector.view
     names = {"host": "hostname", "port": "port", "user": "user", "password": "password"}

@@ -1,6 +1,7 @@
 """Decide which properties of an existing connector `apply` should change. Pure.
 
-A property is corrected only if it can cause event loss. Corrections never change the format of event records.
+Corrections concern the safety of delivery, such as a setting that can lose events. They never change the
+format of event records.
 """
 
 from __future__ import annotations
@@ -70,10 +71,10 @@ def needed(survey: Survey, definition: Definition) -> list[Correction]:
 
 
 def _harmful(survey: Survey, definition: Definition) -> Iterator[str]:
-    """Yield the codes of the configuration problems that adoption must leave uncorrected.
+    """Yield the codes of configuration problems whose fix could break this connector or its consumers.
 
-    Fixing them could break this connector or its consumers. For example, transaction metadata stays enabled
-    if the connector has written to the transaction topic, because somebody may read it.
+    For example, transaction metadata is normally turned off. It must stay on if the connector has already
+    written to the transaction topic, because somebody may read that topic.
     """
     if len(survey.captured) > 1 and not survey.connector.option("predicate"):
         yield "errors-tolerance"  # its router fails on the rows of the other tables

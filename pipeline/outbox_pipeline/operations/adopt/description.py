@@ -42,7 +42,7 @@ _TIME_COLUMNS: Final = (
 class AdoptionChoices:
     """The settings that the user gives to `outboxctl adopt`, because they cannot be read from the servers.
 
-    `access` holds kafka.client, connect.url and connect.auth.
+    `access` holds the values for the definition file's keys `kafka.client`, `connect.url` and `connect.auth`.
     """
 
     access: Tree = field(repr=False)
@@ -174,9 +174,10 @@ def _record(survey: Survey) -> Tree:
 
 
 def _encoding(survey: Survey, part: str, *, structured: bool) -> Encoding:
-    """Return the encoding of the record's `key` or `value`.
+    """Return how the connector encodes one `part` of its records, either "key" or "value".
 
-    If the connector uses the worker's default converter, the encoding is inferred from sampled records.
+    The connector's converter setting determines the encoding. Without that setting, the Connect worker's
+    default applies, so the encoding is inferred from the sample records in `survey`.
     """
     config, binary = survey.connector.config, part == "value" and _is_binary(survey)
     if f"{part}.converter" in config:
@@ -188,9 +189,11 @@ def _encoding(survey: Survey, part: str, *, structured: bool) -> Encoding:
 
 
 def encoding_seen(raw: bytes, *, structured: bool) -> Encoding:
-    """Infer the encoding of a key or value from its bytes.
+    """Infer the encoding of a record's key or value from its bytes.
 
-    Set `structured` if the Event Router emits the value as an object (expanded JSON or an envelope).
+    Bytes such as `{"a": 1}` are ambiguous: a JSON converter may have encoded an object, or the payload may
+    have been passed on as plain text. Set `structured` if Debezium's Event Router hands the converter an
+    object. Such bytes then count as JSON rather than PLAIN.
     """
     try:
         text = raw.decode()
@@ -225,11 +228,13 @@ def _topics(survey: Survey) -> Tree:
 
 
 def _remaining_properties(survey: Survey, draft: Definition, needed: list[Correction]) -> Tree:
-    """Return the `connect.keep` and `connect.config` sections of the new definition file.
+    """Return the `connect.config` and `connect.keep` sections of the new definition file.
 
-    These sections cover the connector properties that the rest of the file, `draft`, does not reproduce.
-    `config` sets properties to explicit values, including the corrections in `needed`. `keep` lists the
-    properties that `apply` must leave alone: unset properties, `${...}` references and plain-text secrets.
+    `draft` is the definition without these sections. They make it match the existing connector:
+
+    - `config` sets the properties that `draft` would get wrong or omit, and the corrections in `needed`.
+    - `keep` lists the properties that `apply` must leave as they are: those that the connector does not set,
+      `${...}` references and plain-text secrets.
     """
     rendered = profile.render_for_oldest(draft)
     stored = corrections.corrected(survey.connector.stored, needed)

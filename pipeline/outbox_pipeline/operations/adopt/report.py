@@ -129,9 +129,10 @@ def _same(survey: Survey, definition: Definition, positions: offsets.Positions, 
 def _limits(conn: Connection, survey: Survey, definition: Definition) -> tuple[int, tuple[str, ...]]:
     """Find the outboxctl commands that cannot work for the adopted connector.
 
-    Commands such as `replay` must be able to rebuild a Kafka record from its outbox row. This is tested on a
-    sample of the connector's records. Returns the number of records that were rebuilt exactly, and one
-    message for each limitation found.
+    For example, `replay` must build the same Kafka record from an outbox row as the connector does. To test
+    this, sample records of the connector are rebuilt from their rows and compared.
+
+    Returns (number of sample records that matched, one message per limitation).
     """
     equal, reasons = 0, [str(one) for one in deviations(profile.render_for_oldest(definition), definition)]
     # Reading a table can run code written by the table's owner, who may not be trusted yet.

@@ -39,8 +39,8 @@ _RESOLVED: Final = (*_REQUIRED[1:], "slot.name", "publication.name", "table.incl
 class ExistingConnector:
     """The configuration of an existing connector.
 
-    `stored` is what Connect stores. `config` is the same with Debezium's defaults added and references
-    resolved.
+    `stored` is the configuration as Kafka Connect stores it. `config` adds Debezium's defaults, and has the
+    values that the user supplied for `${...}` references.
     """
 
     name: str
@@ -54,9 +54,10 @@ class ExistingConnector:
 
     @property
     def topic(self) -> str:
-        """The template for the names of the connector's topics, as written in `kafka.topic` of a definition.
+        """The template for the connector's topic names, in the syntax of the definition's `kafka.topic`.
 
-        The value is ANY_TOPIC if the topic names cannot be derived from the Event Router's settings alone.
+        It is derived from the settings of Debezium's Event Router. If they alone do not determine the topic
+        names, the value is ANY_TOPIC.
         """
         return topic_template(self.view, self.view.routers[0]) or ANY_TOPIC
 
@@ -91,11 +92,13 @@ class Survey:
 def existing_connector(
     name: str, stored: Mapping[str, str], resolved: Mapping[str, str]
 ) -> ExistingConnector:
-    """Check that a stored configuration can be adopted, and return it as an ExistingConnector. Pure.
+    """Check that a connector can be adopted, and return it as an ExistingConnector. Pure.
 
-    Only the Connect worker can resolve `${...}` references, so the user supplies the actual values of such
-    properties in `resolved`. Raises UsageError if a required value is missing there, or if an entry is
-    invalid. Raises Refused if the connector is not supported.
+    `stored` is its configuration in Kafka Connect. It may contain `${...}` references, which only the Connect
+    worker can resolve. `resolved` holds the values that the user supplied for them with `--resolve`.
+
+    Raises UsageError if `resolved` lacks a needed value, or names a property that is secret or has no
+    reference. Raises Refused if the connector is not supported.
     """
     where = f"connector {name}"
     stored = {key: value for key, value in stored.items() if key != "name"}
