@@ -239,8 +239,8 @@ def _limits(view: View) -> Iterator[Finding]:
     key = "slot.retry.delay.ms"
     if (delay := view.number(key, 10_000)) > 2000:
         cause = (
-            f"{key} is above 2000 (the default is 10000): a restart waits that long if the "
-            "previous connection still holds the slot"
+            f"{key} is above 2000 (the default is 10000): if the previous connection still holds the slot "
+            "at a restart, the connector waits for this delay before it tries again"
         )
         remedy, kind = f"set {key}=2000", _slow(delay, 10_000)
         yield Finding("slot-retry-delay", W, cause, remedy, MEASURED, kind=kind, assumes=(key,))

@@ -23,8 +23,8 @@ PATTERN_REFRESH_MS: Final = 2000
 _FIXED: Final = {
     "enable.auto.commit": (
         "true",
-        "the consumer only stores offsets; it relies on the Kafka client's auto-commit to commit them "
-        "before a partition is reassigned, because the broker refuses them afterwards",
+        "the consumer only stores offsets and needs the Kafka client's auto-commit to commit them. "
+        "Auto-commit does so before a partition is reassigned; the broker would refuse a later commit",
     ),
     "enable.auto.offset.store": (
         "false",
@@ -124,7 +124,9 @@ def connection_settings(kafka: Mapping[str, Any]) -> dict[str, Any]:
 def _refuse(given: Mapping[str, Any], name: str) -> None:
     for key, (value, reason) in _FIXED.items():
         if key in given and str(given[key]).lower() != value:
-            raise _refusal(name, key, given[key], reason, f"leave it out ({value})")
+            raise _refusal(
+                name, key, given[key], reason, f"remove this property; the consumer sets it to {value}"
+            )
     if given.get("auto.offset.reset") in ("latest", "largest", "end"):
         reason = "a new group would skip the records written before its first assignment"
         raise _refusal(name, "auto.offset.reset", "latest", reason, 'pass Consumer(..., start="latest")')

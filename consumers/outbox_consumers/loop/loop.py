@@ -236,7 +236,7 @@ class Loop:
             return
         self._size = max(1, len(done.events))
         log.warning(
-            "a batch of %d events took longer than %.0f s; the next one is limited to %d",
+            "a batch of %d events took longer than %.0f s; the next batch is limited to %d events",
             len(batch.events),
             self._settings.budget,
             self._size,

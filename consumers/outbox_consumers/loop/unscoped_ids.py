@@ -95,8 +95,9 @@ def _undeclared(event: Event) -> UndeclaredIds:
     topic, partition, offset = event.position
     text = ascii(event.id_text.decode("utf-8", "backslashreplace"))
     return UndeclaredIds(
-        f"the inbox contains the id {text} of record {topic}/{partition}/{offset}, but an earlier version "
-        "stored it without its topic: it may belong to this event or to an event from another topic",
-        remedy="list the topics that this consumer read with the earlier version: "
+        f"cannot tell whether record {topic}/{partition}/{offset} is a duplicate: the inbox contains the id "
+        f"{text}, but an earlier version of outbox-pipeline stored that id without its topic, so the entry "
+        "may belong to an event from another topic",
+        remedy="list the topics that this consumer read before outbox-pipeline was upgraded: "
         f'Consumer(..., unscoped_ids=["{topic}"]), or () for none',
     )

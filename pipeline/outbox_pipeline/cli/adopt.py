@@ -33,7 +33,9 @@ _FILE = click.Path(path_type=Path, dir_okay=False)
 @click.command()
 @click.option("--connector", "name", metavar="NAME", help="Connector to adopt.  [default: the only one]")
 @click.option(
-    "--file", type=_FILE, help="Read the connector from Connect's JSON or a KafkaConnector in YAML."
+    "--file",
+    type=_FILE,
+    help="Input file with the connector's configuration (Connect JSON or KafkaConnector YAML).",
 )
 @click.option("--url", metavar="URL", help="Address of Kafka Connect.  [env var: OUTBOX_CONNECT_URL]")
 @click.option("--kafka", metavar="HOST:PORT", help="Address of Kafka.  [env var: OUTBOX_KAFKA_BOOTSTRAP]")
@@ -77,7 +79,10 @@ def adopt(
     dry_run: bool,
     **chosen: Any,
 ) -> int:
-    """Write a definition file (-f FILE) for an existing outbox and Debezium connector.
+    """Write a definition file for an existing outbox and Debezium connector.
+
+    The global option -f names the file to write, as in `outboxctl -f shop.yaml adopt`. The option --file
+    after `adopt` is a different one: it names an input file with the connector's configuration.
 
     Changes nothing on any server, and never overwrites a file. Connects to PostgreSQL using $OUTBOX_PG_ADMIN
     or libpq's PG* variables.

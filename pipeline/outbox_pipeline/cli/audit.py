@@ -76,10 +76,10 @@ def audit_(
     a delivered event. Memory use does not grow with the number of events, so the command is suitable for a
     cron job.
 
-    Periods in which events may have been skipped (gaps) are reported until an audit has checked them. If no
-    event is missing, the audit marks the past gaps as checked. With --since, it leaves out gaps that may
-    affect earlier events. The audit writes only to the table of gaps, which is named after the outbox table,
-    for example outbox_gap.
+    A gap is a period in which events may have been skipped. Gaps are recorded in a table named after the
+    outbox table, for example outbox_gap, and are reported until an audit has checked them. If no event is
+    missing, the audit marks the past gaps as checked; it writes nothing else. A gap stays unchecked if it may
+    affect events older than --since, because the audit has not compared those events.
 
     With RabbitMQ, the audit cannot read the queues. Instead, an event counts as missing if the broker
     returned it or did not confirm it. The inbox is compared with the rows that the relay has archived.
@@ -177,6 +177,7 @@ def _why_open(gap: Gap, since: datetime | None) -> str:
     if since is not None and gap.may_affect_events_before(since):
         return "events older than --since may be affected; run outboxctl audit without --since"
     return (
-        "the period or one of its transactions was still open when the audit began (run outboxctl audit "
-        "again), or this role may not update the table of gaps"
+        "this gap, or a transaction from that time, may not have ended before the audit began. Run outboxctl "
+        "audit again. If this warning remains, check that this role may update table OUTBOX_gap, where "
+        "OUTBOX is the name of the outbox table"
     )

@@ -94,7 +94,7 @@ for command in (pause, resume, stop, restart, delete, offsets):
 @pass_connect_target
 @pass_invocation
 def list_(invocation: Invocation, connect: ConnectTarget) -> None:
-    """List every connector with its state, its version and the states of its tasks."""
+    """List every connector with its state, version and tasks."""
     with connect.client() as client:
         found = client.statuses()
     if invocation.json:
@@ -143,20 +143,24 @@ def validate(
     """Validate a connector configuration.
 
     Runs Kafka Connect's validation, plus outboxctl's checks for mistakes that Connect misses. Use outboxctl
-    doctor for the full set of checks. Harmless differences from this project's settings are not errors. If
-    --file is given without a definition or --url, Connect's validation is skipped.
+    doctor for the full set of checks. Harmless differences from this project's settings are not errors.
+
+    Connect's validation needs the address of Kafka Connect, from --url or from the definition file. If you
+    give --file and the address is not known, only outboxctl's checks run.
 
     Exits 1 if Connect rejects the configuration, 5 on a critical finding and 4 on a warning.
     """
     if json_file is not None and connect.url is None and not invocation.file.exists():
-        why = "to include its validation, give --url, or a definition with -f"
+        why = "to have Connect validate it too, give --url, or a definition with -f"
         return _validate_alone(invocation, *configuration.read_file(json_file, name), everything, why)
     with _wanted(connect, name, json_file) as (target, config, major):
         table = _captured(connect, target, config)
         try:
             plan = registration.prepare(target.client, target.name, config, postgres_major=major, table=table)
         except ReadOnlyConnect:  # validation is a PUT request
-            return _validate_alone(invocation, target.name, config, everything, "its REST API is read-only")
+            return _validate_alone(
+                invocation, target.name, config, everything, "Connect's REST API is read-only"
+            )
     if invocation.json:
         document = {"errors": _error_documents(plan.errors), "findings": _finding_documents(plan.findings)}
         output.json_document({"connector": plan.name, **document})
@@ -225,7 +229,7 @@ def register(
     An update of a working connector is also refused if the new configuration:
       - has critical findings
       - changes what the connector reads, or the format of its records
-      - needs a table or publication that outboxctl plan shows as blocked
+      - needs a table or publication that outboxctl apply cannot set up
 
     Use --force to update the connector anyway.
     """

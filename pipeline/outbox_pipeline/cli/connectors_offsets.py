@@ -36,7 +36,7 @@ yes_option = click.option("--yes", is_flag=True, help="Do not ask for confirmati
 
 @click.group()
 def offsets() -> None:
-    """Show and change the stored offset from which a connector resumes."""
+    """Show and change the offset from which a connector resumes."""
 
 
 @offsets.command()
@@ -79,10 +79,10 @@ def set_(
     dry_run: bool,
     yes: bool,
 ) -> None:
-    """Set the stored offset of a STOPPED connector to the WAL position X/Y.
+    """Set the stored offset of a STOPPED connector.
 
-    First counts the rows that the new offset would skip, and the rows that it would send again. Counting
-    reads the slot but does not advance it.
+    X/Y is the new offset, as a WAL position. The command first counts the rows that the new offset would
+    skip, and the rows that it would send again. Counting reads the slot but does not advance it.
 
     The change is refused (exit code 7) if rows would be skipped or cannot be counted. Use --accept-loss to
     change the offset anyway.

@@ -147,16 +147,18 @@ def delete(
 ) -> None:
     """Delete a connector. Its slot, offsets and topics remain.
 
-    Drop the slot too, or it keeps WAL until the disk is full. A new connector with the same name resumes
-    where the deleted connector left off. To delete the stored offset as well, run `connectors stop` and
-    `connectors offsets reset` first: both need the connector to exist.
+    If you keep the slot, a new connector with the same name resumes where the deleted connector left off. If
+    no connector will read the slot again, drop it: an unused slot keeps WAL until the disk is full.
+
+    To delete the stored offset as well, run `connectors stop` and `connectors offsets reset` first: both need
+    the connector to exist.
     """
     with connect.target(name) as target:
         before = target.status()
         slot = target.config().get("slot.name", "debezium")
         output.progress(
-            f"{target.name}: slot {slot} remains and keeps WAL until you drop it; offsets and topics remain, "
-            "so a new connector with the same name resumes where this one stops"
+            f"{target.name}: slot {slot} remains and keeps WAL until you drop it; offsets and topics remain "
+            "too. If you keep the slot, a new connector with the same name resumes where this one stops"
         )
         if before.state != "STOPPED" and not force:
             restart_guard.protect(target.client, target.name, "delete", target.database)

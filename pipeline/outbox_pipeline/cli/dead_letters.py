@@ -158,7 +158,7 @@ def redrive(
     rate: float,
     dry_run: bool,
 ) -> None:
-    """Retry dead letters, keeping their event ids and their order per key.
+    """Retry dead letters. They keep their event ids and their order per key.
 
     A running consumer or worker handles them within about a second. An event that fails again becomes a dead
     letter again.

@@ -102,9 +102,9 @@ def init(
 )
 @pass_invocation
 def status(invocation: Invocation, dsn: str, table: str) -> None:
-    """Show an inbox's consumers, partitions and jobs, and how far back it keeps event ids.
+    """Show an inbox's consumers, partitions and jobs.
 
-    Reads the whole table.
+    Also shows how far back the inbox keeps event ids. Reads the whole table.
     """
     with _session(dsn, "status", table) as conn, _explained(conn, table):
         parts = retention.partitions(conn, table)
@@ -181,7 +181,7 @@ def _queues(conn: psycopg.Connection, table: str) -> list[dict[str, Any]]:
 @click.option("--dry-run", is_flag=True, help="Show what would be done and change nothing.")
 @pass_invocation
 def maintain(invocation: Invocation, reference: str, keep: str | None, dry_run: bool) -> None:
-    """Create inbox partitions for the coming days and drop expired partitions.
+    """Create upcoming inbox partitions and drop expired ones.
 
     A partition expires when its events are too old for Kafka to deliver them again. By default, event ids are
     kept one day longer than the retention time of the topics that APP reads. Run this command once a day as

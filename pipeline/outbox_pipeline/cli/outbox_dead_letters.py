@@ -103,7 +103,7 @@ def requeue(
 def discard(
     invocation: Invocation, event_id: str | None, key: str | None, every: bool, dry_run: bool, yes: bool
 ) -> None:
-    """Delete dead letters permanently, unblocking later events of the same aggregates."""
+    """Delete dead letters permanently. This unblocks later events of the same aggregates."""
     _change(invocation, event_id, key, every, dry_run, verb="discarded", ask=not yes)
 
 

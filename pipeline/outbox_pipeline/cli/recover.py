@@ -82,7 +82,7 @@ def recover_(
         )
         if report.unexpected:
             output.warning(
-                "unexpected records have no row in the outbox: it was pruned, or lost in a restore"
+                "unexpected records have no row in the outbox: their rows were pruned, or lost in a restore"
             )
         still_open(report)
     return done.exit_code

@@ -60,8 +60,8 @@ STOP_SECONDS = 2.0  # how long to wait for the tickers to close their sessions
 @click.option(
     "--observe/--no-observe",
     default=None,
-    help="Write nothing: no ticks, no partitions, no pruning. This is the default if the connector "
-    "was not created by outboxctl apply.",
+    help="--observe writes nothing: no ticks, no partitions, no pruning. --no-observe allows these writes. "
+    "The default is --observe if outboxctl apply did not create the connector.",
 )
 @click.option("--no-tick", is_flag=True, help="Send no ticks, because another process sends them.")
 @click.option(
@@ -108,9 +108,9 @@ def watch(
     Reports each change of verdict, as a live view on a terminal and as log lines otherwise. Waits for
     unavailable servers. Given a folder or several -f options, watches all of those pipelines.
 
-    Sends a tick at the interval set by `watch.ticker`. A tick is a logical message that advances an idle slot
-    and measures the latency from commit to Kafka. Ticks are sent only if the connector captures this
-    pipeline's logical messages and no others. The tick topic must also exist, or the connector would hang.
+    Sends a tick every `watch.ticker`. A tick is a logical message that advances an idle slot and measures the
+    latency from commit to Kafka. Ticks are sent only if the connector captures this pipeline's logical
+    messages and no others. Their topic, <topic.prefix>.message, must exist, or the connector would hang.
 
     Runs maintenance at the --tidy-every interval: creates the coming week's partitions if the outbox is
     partitioned by day, and prunes rows older than outbox.keep. Maintenance failures are only logged.

@@ -103,10 +103,11 @@ def list_(invocation: Invocation, dsn: str, table: str) -> None:
 @_dry_run
 @pass_invocation
 def send_test(invocation: Invocation, name: str, reference: str, dry_run: bool) -> int:
-    """Send a signed webhook.test event to an endpoint, even if the endpoint is paused.
+    """Send a signed webhook.test event to an endpoint.
 
-    Uses the application's database and delivery policy. Run this command where the signing secret is
-    available. Exits 1 unless the endpoint responds with a 2xx status.
+    The event is sent even if the endpoint is paused. Uses the application's database and delivery policy. Run
+    this command where the signing secret is available. Exits 1 unless the endpoint responds with a 2xx
+    status.
     """
     sys.path.insert(0, str(Path.cwd()))
     app = application.load(reference)
@@ -147,7 +148,7 @@ def pause(invocation: Invocation, name: str, dsn: str, table: str, dry_run: bool
 @_dry_run
 @pass_invocation
 def resume(invocation: Invocation, name: str, dsn: str, table: str, dry_run: bool) -> None:
-    """Make an endpoint active, and try its waiting deliveries at once."""
+    """Resume sending to an endpoint. Its waiting deliveries are tried at once."""
     with _endpoints(dsn, table, dry_run) as endpoints:
         waiting = _backlog(endpoints, name)["waiting"]
         endpoints.resume(name)
@@ -194,7 +195,7 @@ def rotate(
 @_dry_run
 @pass_invocation
 def remove(invocation: Invocation, name: str, yes: bool, dsn: str, table: str, dry_run: bool) -> None:
-    """Delete an endpoint with its waiting deliveries and dead letters."""
+    """Delete an endpoint. Its waiting deliveries and dead letters are deleted too."""
     with _endpoints(dsn, table) as endpoints:
         backlog = _backlog(endpoints, name)
     change = f"remove, with {backlog['waiting']:,} waiting and {backlog['dead']:,} dead deliveries"
@@ -232,7 +233,7 @@ def deliveries(
     dsn: str,
     table: str,
 ) -> None:
-    """Show the delivery log of an endpoint, the newest attempt first."""
+    """Show an endpoint's delivery attempts, newest first."""
     before = paging.cursor_numbers(after, 1)[0] if after else None
 
     def read(limit: int) -> list[dict[str, Any]]:
@@ -265,7 +266,8 @@ def redeliver(
     """Send the dead letters of an endpoint again, with the same ids."""
     with _endpoints(dsn, table, dry_run) as endpoints:
         queued = endpoints.redeliver(name, ids)
-    _report(invocation, name, f"queue {queued:,} for redelivery", dry_run, queued=queued)
+    change = f"schedule {queued:,} {'event' if queued == 1 else 'events'} for redelivery"
+    _report(invocation, name, change, dry_run, queued=queued)
 
 
 @contextmanager

@@ -136,7 +136,7 @@ def _require_startable(positions: Positions, wanted: int) -> None:
     if wanted > positions.log_end:
         raise Refused(
             f"{lsn.text(wanted)} lies beyond the end of the log ({lsn.text(positions.log_end)}): "
-            "rows would be skipped without an error until the log reaches it"
+            "rows would be skipped without an error until the log reaches that position"
         )
     if wanted == 0:
         raise UsageError("0/0 is not a position to resume from", remedy="outboxctl connectors offsets reset")

@@ -173,8 +173,9 @@ def remedy(name: str, offset: SourceOffset, *, stopped: bool) -> str:
     command, name = "outboxctl connectors", shell_word(name)
     back = f"{command} offsets set {lsn.text(position)} {name} --yes && {command} resume {name}"
     if stopped:
-        return f"{back}  # resumes one byte earlier, where no record begins: nothing is skipped or repeated"
+        why = "resumes one byte before the stored offset. No WAL record begins there"
+        return f"{back}  # {why}, so no row is skipped or repeated"
     return (
-        "wait until the stored offset has advanced and repeat; if it does not advance: "
+        "wait until the stored offset has advanced and repeat the command; if the offset does not advance: "
         f"{command} stop {name} --force && {back}"
     )

@@ -24,8 +24,8 @@ from outbox_pipeline.relay.names import relay_names
 from outbox_pipeline.servers import outbox_shape
 
 _LIMITS = (
-    "a queue cannot be read, so an event counts as delivered once RabbitMQ has confirmed and routed it, "
-    "and duplicates are not detected"
+    "the audit does not read RabbitMQ's queues: an event counts as delivered once RabbitMQ has confirmed "
+    "and routed it, and duplicates are not detected"
 )
 _ARCHIVE = "run outboxctl relay --init --archive, then the relay with --mode archive"
 
@@ -53,7 +53,7 @@ def audit_confirms(
     if not live.dead_letter:
         raise Failed(f"outbox {shape.table} is not set up for a relay", remedy="run outboxctl apply")
     if inbox and not live.history:
-        raise UsageError("--inbox needs the published rows, and the relay deletes them", remedy=_ARCHIVE)
+        raise UsageError("--inbox needs the published rows, but the relay deletes them", remedy=_ARCHIVE)
     unpublished = [names.qualified(names.outbox), names.qualified(names.dead_letter)]
     tables = [*unpublished, names.qualified(names.history)] if live.history else unpublished
     with spooled_rows(conn, shape, tables, since=since) as written, temporary_spool() as handled:

@@ -86,8 +86,9 @@ class ReshardPlan:
             f"the oldest is {self.open_transactions[0]}" if self.open_transactions else "none is open now"
         )
         return (
-            f"writers wait for {int(cutover.LOCK_MILLISECONDS) // 1000} s at most, until open transactions "
-            f"with outbox rows have ended ({oldest}) and the cutover is committed"
+            f"writers wait for {int(cutover.LOCK_MILLISECONDS) // 1000} s at most, while the outbox is "
+            "locked and moved to the new shards. That time includes waiting for open transactions that have "
+            f"written to the outbox ({oldest})"
         )
 
     def steps(self) -> Iterator[str]:

@@ -24,7 +24,7 @@ def why_table_is_not_enough(conn: Connection, client: ConnectClient, definition:
         return ""
     captured = captured_table.captured_by(conn, render_for_oldest(definition))
     if others := [table for table in captured if table != definition.outbox.table]:
-        return f"it also captures {others[0]}"
+        return f"the connector also captures table {others[0]}"
     used = filter(
         topic_pattern(definition.kafka.topic).fullmatch, client.used_topics(definition.connect.connector)
     )
@@ -32,7 +32,7 @@ def why_table_is_not_enough(conn: Connection, client: ConnectClient, definition:
         definition.kafka, {*used, *(spec.name for spec in definition.kafka.aggregates.values())}
     )
     if not sample:
-        return "its topics hold no record to compare with a row"
+        return "the connector's topics are empty, so its record format cannot be checked against a row"
     names = relay_names(definition)
     tables = [names.outbox, names.history] if relay_objects.read(conn, names).history else [names.outbox]
     rows = row_format.read(conn, definition)

@@ -138,7 +138,7 @@ def check_to_relay(conn: Connection, client: ConnectClient, definition: Definiti
     if definition.connect.adopted and publisher.read_current(conn, definition) is not Publisher.RELAY:
         if reason := slot_contents.why_table_is_not_enough(conn, client, definition):
             problem, where = (
-                f"a relay cannot replace it: {reason}",
+                f"a relay cannot replace this connector: {reason}",
                 f"connector {definition.connect.connector}",
             )
             raise Refused(problem, where=where, remedy="nothing was changed; keep the connector")

@@ -124,7 +124,7 @@ def _refuse_unsupported(
     captured = captured_table.captured_by(conn, config) if config else []
     if others := [table for table in captured if table != definition.outbox.table]:
         raise Refused(
-            f"it also captures {others[0]}, whose changes this check cannot count",
+            f"the connector also captures table {others[0]}, whose changes this check cannot count",
             where=f"connector {name}",
             remedy='follow "Upgrading PostgreSQL" in the manual of Debezium',
         )

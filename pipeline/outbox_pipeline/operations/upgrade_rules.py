@@ -153,8 +153,8 @@ def _unread_log(connector: UpgradeConnector, server: UpgradeServer) -> Finding |
     return Finding(
         "slot-not-at-end",
         Severity.WARNING,
-        f"slot {state.slot_name} holds no event, but pg_upgrade refuses it if the last {end - confirmed:,} "
-        "bytes of WAL contain changes to this database",
+        f"slot {state.slot_name} holds no event, but pg_upgrade refuses the slot if the last "
+        f"{end - confirmed:,} bytes of WAL contain changes to this database",
         advance,
     )
 

@@ -157,7 +157,7 @@ def _warnings(live: TopicState, spec: TopicSpec) -> Iterator[str]:
     if live.replication_factor < spec.replication_factor:
         yield (
             f"{spec.name} has {live.replication_factor} replicas, the definition asks for "
-            f"{spec.replication_factor}: move them with kafka-reassign-partitions.sh"
+            f"{spec.replication_factor}: add replicas with kafka-reassign-partitions.sh"
         )
     if live.leaderless:
         yield f"{live.leaderless} partitions of {spec.name} have no leader and accept no events"

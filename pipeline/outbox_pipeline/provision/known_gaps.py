@@ -112,8 +112,9 @@ def findings(conn: Connection, definition: Definition) -> tuple[Finding, ...]:
         pass  # a separate finding reports that
     except psycopg.errors.ReadOnlySqlTransaction:
         cause = (
-            f"events may have been skipped: publication {definition.postgres.publication} is newer than WAL "
-            "that its slot still has to read, and this read-only session cannot record that"
+            f"events may have been skipped: publication {definition.postgres.publication} was created or "
+            "changed while its slot still had older rows to read; this session is read-only, so it cannot "
+            "record the affected period"
         )
         remedy = "run outboxctl doctor on the primary, in a session that can write"
         return (

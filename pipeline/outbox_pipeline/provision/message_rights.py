@@ -88,9 +88,10 @@ def plan(live: LiveMessageRights, definition: Definition, rights: Rights) -> Obj
     revoke = [sql.SQL(statements.get("revoke_messages", rights.server_major)).format()] if public else []
     found = (*grants, *revoke)
     if not live.ours:
-        who = ", ".join([*(["PUBLIC may"] if public else []), *(f"{r} may not" for r in live.lacking)])
+        wrong = [f"PUBLIC may execute {NAME}"] if public else []
+        wrong += [f"role {role} lacks the right to execute {NAME}" for role in live.lacking]
         warning = (
-            f"execute {NAME}: {who}; {rights.role} cannot change this function's grants, "
+            f"{', and '.join(wrong)}; {rights.role} cannot change this function's grants, "
             f"but its owner can: {on_one_line(found)}"
         )
         return ObjectPlan(KIND, NAME, State.PRESENT, warnings=(warning,))
@@ -99,7 +100,8 @@ def plan(live: LiveMessageRights, definition: Definition, rights: Rights) -> Obj
         changes.append(FieldChange("EXECUTE for PUBLIC", "granted", "revoked"))
     shown = text_of(found)
     if public:
-        shown = f"-- {NAME} {REASON};\n-- {AFFECTED} (postgres.restrict_messages: false leaves it)\n{shown}"
+        opt_out = "with postgres.restrict_messages: false, PUBLIC keeps the right"
+        shown = f"-- {NAME} {REASON};\n-- {AFFECTED} ({opt_out})\n{shown}"
     return ObjectPlan(
         KIND, NAME, State.DIFFERENT, changes=tuple(changes), statement=shown, sql=found, why=REASON * public
     )

@@ -204,8 +204,9 @@ def _plan_remote_objects(steps_to_apply: Sequence[ProvisioningStep]) -> tuple[Ob
 
 def _with_heartbeat_warning(planned: ObjectPlan) -> ObjectPlan:
     warning = (
-        "no process sends the heartbeat, so an idle slot does not advance: run outboxctl watch as a service "
-        "(it sends no heartbeat to a connector that apply did not create)"
+        "no process sends the heartbeat, so an idle slot does not advance: run outboxctl watch as a service. "
+        "If apply did not create the connector, see docs/explanation/slots.md first: by default, the watch "
+        "only observes such a connector"
     )
     return replace(planned, warnings=(*planned.warnings, warning))
 

@@ -163,19 +163,23 @@ def _missed_rows_warnings(
     database = definition.postgres.connector.database
     if slot is None or slot.lost or (slot.plugin, slot.database) != (PLUGIN, database):
         return  # the slot does not decode this publication; its own plan says what is wrong with it
-    window = (
-        f"rows of {definition.outbox.table} written from the moment publication {planned.name} was dropped "
-        f"(or stopped publishing the table) until {now:%Y-%m-%d %H:%M:%S} UTC"
+    rows = f"rows of {definition.outbox.table} that were written while the table was not published"
+    period = (
+        f"That period lasts from when publication {planned.name} was dropped or changed until "
+        f"{now:%Y-%m-%d %H:%M:%S} UTC"
     )
-    again = "outboxctl recover finds them by id and publishes them"
     if planned.state is State.MISSING and major <= 17:
         yield (
-            f"slot {definition.postgres.slot} is older than the publication and has reached "
-            f"{slot.confirmed_flush_lsn}: PostgreSQL {major} cannot decode {window}; if the connector stops "
-            f"with 'publication does not exist': {steps_past_publication(definition)}; then {again}"
+            f"PostgreSQL {major} cannot decode {rows}. {period}. Slot {definition.postgres.slot} is older "
+            f"than the publication and has reached {slot.confirmed_flush_lsn}. If the connector stops with "
+            f"'publication does not exist', skip these rows: {steps_past_publication(definition)}; then run "
+            "outboxctl recover to publish the skipped rows"
         )
     else:
-        yield f"slot {definition.postgres.slot} skips, without any error, {window}: {again}"
+        yield (
+            f"slot {definition.postgres.slot} skips, without any error, {rows}. {period}. To publish the "
+            "skipped rows, run outboxctl recover"
+        )
 
 
 def _entry(live: LivePublication, definition: Definition) -> Mapping[str, Any] | None:
@@ -196,7 +200,7 @@ def _filter_on_outbox(live: LivePublication, definition: Definition) -> FieldCha
         want = shard_filter.condition(shard, key).as_string(None) if shard else "none"
         return FieldChange("row filter", have or "none", want)
     if entry is not None and entry["columns"] is not None:
-        return FieldChange("column list", f"columns number {entry['columns']}", "none")
+        return FieldChange("column list", f"only the columns at positions {entry['columns']}", "none")
     return None
 
 
@@ -244,8 +248,8 @@ def surplus(live: LivePublication, definition: Definition) -> Iterator[str]:
         yield f"{name} publishes more than {table}: {more}; the slot decodes and sends all of it"
     if live.inserts and len(live.operations()) > 1:
         yield (
-            f"{name} publishes {', '.join(live.operations())}: only insert is needed, and the rest makes the "
-            "slot decode every pruned row"
+            f"{name} publishes {', '.join(live.operations())}: only insert is needed, and the other "
+            "operations make the slot decode every pruned row"
         )
 
 

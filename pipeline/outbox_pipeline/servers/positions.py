@@ -306,7 +306,8 @@ def _ahead(stored: int, log_end: int) -> Finding:
         PositionCode.OFFSET_AHEAD_OF_SLOT,
         Severity.CRITICAL,
         f"the stored offset lies {stored - log_end:,} bytes beyond the end of the log: the "
-        "server was restored or failed over, and rows are skipped without an error until the log reaches it",
+        "server was restored or failed over, and rows are skipped without an error until the log reaches "
+        "that offset",
         RECOVER,
     )
 
@@ -316,7 +317,8 @@ def _diverged(stored: int) -> Finding:
         PositionCode.HISTORY_DIVERGED,
         Severity.CRITICAL,
         f"the stored offset {lsn.text(stored)} is from before the server was restored or failed over: the "
-        "new log has passed that position, and rows written up to it are skipped without an error",
+        "server has since written different WAL up to that offset, and the connector skips the rows in that "
+        "WAL without an error",
         RECOVER,
     )
 

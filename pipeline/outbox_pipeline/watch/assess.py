@@ -224,7 +224,9 @@ def _no_tick(facts: Facts) -> tuple[str, ...]:
     if relay.relayed(facts):
         return ()
     if facts.sample.foreign and not facts.sample.drift:
-        return (f"{facts.sample.foreign}: it gets no ticks, and outboxctl watch only observes it",)
+        return (
+            f"{facts.sample.foreign}: this connector gets no ticks, and outboxctl watch only observes it",
+        )
     return (f"no tick is sent: {facts.sample.no_tick}",) if facts.sample.no_tick else ()
 
 

@@ -101,7 +101,7 @@ def test_the_relay_does_not_replace_a_connector_that_does_more(existing: Existin
     existing.sql("DELETE FROM outboxevent WHERE aggregateid = '1'")
     assert "rows that an application deletes at once" in refusal()
     existing.sql("CREATE TABLE heartbeat (id integer PRIMARY KEY)")
-    assert "it also captures public.heartbeat" in refusal()
+    assert "the connector also captures table public.heartbeat" in refusal()
     existing.run("destroy", "--yes", exits=ExitCode.REFUSED)
     existing.assert_consumers_saw_no_difference()
 

@@ -171,7 +171,7 @@ def test_an_undeclared_upgrade_stops_before_it_repeats_or_loses_an_event(bench: 
     with pytest.raises(UndeclaredIds) as caught:
         bench.applying().run()
     assert (bench.effects(), offset(bench, bench.topic)) == ([], 0)
-    assert f"'2' of record {bench.topic}/0/1" in str(caught.value)
+    assert f"record {bench.topic}/0/1 is a duplicate: the inbox contains the id '2'" in str(caught.value)
     remedy = f'unscoped_ids=["{bench.topic}"]'
     assert remedy in str(caught.value)
     with running(bench.applying(unscoped_ids=[bench.topic])) as app:

@@ -56,7 +56,7 @@ def test_plan_and_apply_create_outbox_and_exchange(unapplied: ToRabbitMQ) -> Non
     for command in ("plan", "apply", "slots", "alerts", "prune", "audit", "dead-letters outbox list"):
         answer = site.run("--json", *command.split())
         assert answer.code == 0, answer.err
-    assert "a queue cannot be read" in site.run("audit").out
+    assert "does not read RabbitMQ's queues" in site.run("audit").out
 
 
 def test_tls_and_refused_logins(to_rabbitmq: ToRabbitMQ) -> None:

@@ -129,7 +129,7 @@ def test_the_time_of_a_heartbeat_is_called_so() -> None:
         (replace(PROOF, proven_at=None, refused="may not read topic x"), "may not read topic x"),
         (replace(PROOF, unfound_types=("payment",)), "newest events of aggregate type payment are not"),
         (replace(PROOF, proven_at=None, ordered=False), "holds no event"),
-        (replace(PROOF, proven_at=None), "older than the Kafka records"),
+        (replace(PROOF, proven_at=None), "older than those records"),
     ],
 )
 def test_without_a_proof_it_is_unproven_and_says_what_is_missing(

@@ -216,5 +216,5 @@ def test_the_nearest_of_several_forecasts_is_shown() -> None:
     both = replace(answer.facts, left=None, reserve=(wal_limit, idle_timeout))
     alone = replace(both, reserve=(idle_timeout,))
     assert series(replace(answer, facts=both)) == series(replace(answer, facts=alone))
-    assert "would last" in "".join(stages.lines(both))
+    assert "if reading stops: " in "".join(stages.lines(both))
     assert stages.lines(both) == stages.lines(alone)

@@ -156,6 +156,7 @@ def _limits(conn: Connection, survey: Survey, definition: Definition) -> tuple[i
         )
     if reason := corrections.why_no_messages(survey, definition):
         found.append(
-            f"ticks, canaries, and usually switch and recover (they need logical messages): {reason}"
+            f"ticks and canaries: they are logical messages, and {reason}. The commands outboxctl switch and "
+            "outboxctl recover usually need logical messages too"
         )
     return equal, tuple(found)

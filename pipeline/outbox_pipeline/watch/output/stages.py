@@ -225,7 +225,8 @@ def _slot(facts: Facts) -> Stage:
         what = "lost" if facts.left.end.value == "invalidation" else "disk full"
         parts.append(f"{what} in {span(facts.left.earliest, facts.left.expected)}")
     elif (reserve := nearest(facts.reserve)) is not None and reserve.expected is not None:
-        parts.append(f"would last {span(reserve.earliest, reserve.expected)}")
+        what = "lost" if reserve.end.value == "invalidation" else "disk full"
+        parts.append(f"if reading stops: {what} in {span(reserve.earliest, reserve.expected)}")
     return Stage(1, "slot", slot.name, state, ", ".join(parts), _slot_severity(facts, slot))
 
 

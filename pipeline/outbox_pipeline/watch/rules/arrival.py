@@ -185,7 +185,7 @@ def lacking(facts: Facts, proof: ArrivalProof | None) -> str:
     if proof.proven_at is not None and proof.unfound_types:
         return (
             f"the newest events of aggregate type {', '.join(proof.unfound_types)} are not among the latest "
-            "records of their topics; outboxctl audit compares them all"
+            "records of their topics; outboxctl audit checks every event"
         )
     if proof.pending_since is not None:
         ago = duration(facts.sample.at - proof.pending_since)
@@ -203,6 +203,6 @@ def lacking(facts: Facts, proof: ArrivalProof | None) -> str:
     if not proof.ordered:
         return f"table {facts.names.table} holds no event that can be searched for in Kafka"
     return (
-        "the last events written are older than the Kafka records that were searched; the next event will "
-        "show whether events arrive"
+        "delivery cannot be checked until the next event is written: only recent Kafka records are searched, "
+        "and the outbox's newest events are older than those records"
     )

@@ -448,8 +448,8 @@ def heartbeat_missing(facts: Facts) -> Finding | None:
     return Finding(
         VerdictKey.HEARTBEAT_MISSING,
         urgency(facts, Severity.WARNING),
-        f"other tables or databases write WAL while the outbox is quiet, and {who}, so slot {slot.name} "
-        f"does not advance{waiting(facts)}{time_left(facts)}; the next event moves it",
+        f"slot {slot.name} does not advance, because the outbox is quiet and {who}; other tables or "
+        f"databases keep writing WAL{waiting(facts)}{time_left(facts)}; the next event will advance the slot",
         "outboxctl watch" if facts.names.ticker and not facts.sample.no_tick else "outboxctl doctor",
         evidence={"still_seconds": facts.confirmed_still, "flush_lag": lag, "tickers": 0},
     )

@@ -100,7 +100,7 @@ def wal_kept_by_other_slot(facts: Facts) -> Finding | None:
         VerdictKey.WAL_KEPT_BY_OTHER_SLOT,
         severity,
         f"{slot_title(other, postgres)} keeps {size(kept_by(other, postgres))} of WAL and does not move"
-        f"{worded(end)}, which stops every database on this server, including this pipeline's",
+        f"{worded(end)}; a full disk stops every database on this server, including this pipeline's",
         look_at_slot(other),
         evidence={"slot": other.name, "retained": kept_by(other, postgres), "pid": other.active_pid},
     )
@@ -153,11 +153,12 @@ def _seen(facts: Facts, slot: Slot, left: SecondsLeft) -> Iterator[tuple[str, st
     if left.end is End.DISK and facts.other is not None:
         yield slot_title(facts.other, postgres), look_at_slot(facts.other)
     if not slot.active:
-        yield "nobody uses it", "outboxctl connectors status"
+        yield "nobody uses the slot", "outboxctl connectors status"
     elif facts.unconfirmed:
-        when = f" (at its present rate it needs {duration(facts.eta)})" if facts.eta is not None else ""
+        eta = facts.eta
+        when = f" (catching up would take {duration(eta)} at the present rate)" if eta is not None else ""
         yield (
-            f"its consumer (process {slot.active_pid}) has not confirmed {size(facts.unconfirmed)}{when}, "
-            f"and its position has not moved for {duration(facts.confirmed_still)}",
+            f"the slot's consumer (process {slot.active_pid}) has not confirmed {size(facts.unconfirmed)}"
+            f"{when}, and its position has not moved for {duration(facts.confirmed_still)}",
             "outboxctl connectors status  # then read the worker's log",
         )

@@ -246,7 +246,7 @@ def kafka_unreachable(facts: Facts) -> Finding | None:
     waits = longest_wait(relay) if relay is not None else ""
     published = relay is not None and not relay.oldest_free_seconds and bool(facts.insert_rate)
     effect = (
-        "but the relay still publishes, so only this command cannot reach it"
+        "but the relay still publishes, so only this command cannot reach Kafka"
         if published
         else f"whether events arrive is not known{waits}"
     )

@@ -41,9 +41,9 @@ def kafka_unreachable(facts: Facts) -> Finding | None:
     if unseen.refused:
         effect = "it is not known whether events arrive and are read"
     elif still_delivers(facts):
-        effect = "but the connector still delivers, so only this command cannot reach it"
+        effect = "but the connector still delivers, so only this command cannot reach Kafka"
     elif isinstance(facts.sample.connect, Unseen):
-        effect = "Kafka Connect keeps its state there and cannot answer or deliver without it"
+        effect = "Kafka Connect keeps its state in Kafka and cannot answer or deliver without it"
     else:
         effect = "nothing can be delivered"
     return Finding(

@@ -157,7 +157,10 @@ def explain(exceptions: Sequence[str], context: FailureContext) -> ExplainedFail
     elif cause is FailureCause.KAFKA_LOGIN and not _overridden(context):
         step = f"{RESTART}  # after correcting producer.sasl.* and producer.ssl.* of the worker"
     if context.foreign and step.startswith(APPLY):
-        step = "outboxctl plan  # apply did not create this connector and would replace its configuration"
+        step = (
+            "outboxctl plan  # review the changes first: outboxctl apply would replace the configuration of "
+            "this connector, which was created some other way"
+        )
     return ExplainedFailure(cause, meaning, step)
 
 

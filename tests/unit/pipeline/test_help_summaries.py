@@ -1,0 +1,30 @@
+"""The summaries in the command lists of `outboxctl --help` and its groups are not cut off."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+import click
+
+from outbox_pipeline.cli import cli
+
+WIDTH = 78  # what click uses on a terminal with 80 columns
+
+
+def help_of_groups(context: click.Context) -> Iterator[str]:
+    group = context.command
+    if not isinstance(group, click.Group):
+        return
+    yield context.get_help()
+    for name in group.list_commands(context):
+        command = group.get_command(context, name)
+        assert command is not None
+        yield from help_of_groups(click.Context(command, context, name))
+
+
+def test_no_summary_is_cut_off_at_80_columns() -> None:
+    texts = list(help_of_groups(click.Context(cli, info_name="outboxctl", terminal_width=WIDTH)))
+    lines = [line for text in texts for line in text.partition("\nCommands:\n")[2].splitlines()]
+    assert len(texts) > 1
+    assert lines
+    assert [line for line in lines if line.endswith("...")] == []
