@@ -88,9 +88,9 @@ def _undefined_aliases(view: View) -> Iterator[Finding]:
             remedy = nearest(alias, listed) if listed else f"set {kind}={alias}"
             yield Finding("unlisted-alias", C, cause, remedy, MEASURED, assumes=(kind,))
         for alias in listed:
-            if not view.get(f"{kind}.{alias}.type"):
+            if not view.get(key := f"{kind}.{alias}.type"):
                 cause = f"{kind} lists {alias}, which has no type"
-                yield Finding("untyped-alias", C, cause, f"set {kind}.{alias}.type", MEASURED)
+                yield Finding("untyped-alias", C, cause, f"set {key}", MEASURED, assumes=(key,))
 
 
 def _unknown_keys(view: View) -> Iterator[Finding]:
@@ -147,7 +147,7 @@ def _pattern(view: View, alias: str, name: str) -> Iterator[Finding]:
                 "instead of the event topics"
             )
         remedy = "match <topic.prefix>.<schema>.<table>, the topic before routing"
-        yield Finding("predicate-pattern", C, cause, remedy, MEASURED)
+        yield Finding("predicate-pattern", C, cause, remedy, MEASURED, assumes=("topic.prefix",))
 
 
 def _placements(view: View) -> Iterator[Finding]:

@@ -311,7 +311,7 @@ def _secrets(view: View) -> Iterator[Finding]:
         if is_literal_secret(key, value):
             cause = f"{key} holds a plaintext secret that is readable through Connect's REST API"
             remedy = "let Connect resolve it: ${env:VARIABLE} or ${file:/path:key}"
-            yield Finding("literal-secret", C, cause, remedy, MEASURED, assumes=(key,))
+            yield Finding("literal-secret", C, cause, remedy, MEASURED)
 
 
 def _tls(view: View) -> Iterator[Finding]:

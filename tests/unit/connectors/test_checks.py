@@ -437,10 +437,14 @@ def test_every_code_has_a_case() -> None:
     assert codes == tested
 
 
-@pytest.mark.parametrize("key", sorted(GOOD.keys() - {"topic.prefix"}))  # the predicate check needs it
+@pytest.mark.parametrize("key", sorted(GOOD))
 def test_a_reference_in_place_of_a_good_value_is_no_mistake(key: str) -> None:
     found = check({**GOOD, key: "${env:VALUE}"}, debezium=V370, postgres_major=18)
-    assert {f.code for f in found} <= {"references", "untyped-alias"}
+    assert {f.code for f in found} <= {"references"}
+
+
+def test_a_reference_does_not_hide_a_password_in_the_same_value() -> None:
+    fires("literal-secret", GOOD, {"value.converter.schema.registry.url": "https://ada:plain@${env:HOST}/"})
 
 
 def test_a_reference_does_not_hide_a_finding_whose_text_contains_its_name() -> None:
