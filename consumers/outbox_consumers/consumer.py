@@ -338,8 +338,8 @@ class Consumer:
         `wait` is how many seconds to wait for a batch to become full. The loop ends after `stop` is called.
         Installs no signal handlers. Raises the same errors as `run`.
 
-        This mode never creates dead letters. That matters for an event so old that the inbox no longer
-        remembers its id: by default, `batch.transaction` raises Stopped for it. To continue instead, create
+        An event can be so old that the inbox no longer remembers its id. By default, `batch.transaction`
+        raises Stopped for such an event, because this mode has no dead letters. To continue instead, create
         the consumer with stale="process" or stale="skip".
         """
         self._stop.clear()

@@ -298,8 +298,10 @@ class JobWorker(RegisteredWorker):
     def _record_outcome(self, job: LeasedJob, record: Callable[[LazyConnection], bool]) -> None:
         """Write a job's outcome by calling the function `record`, and commit.
 
-        `record` must return False if this worker no longer holds the job. A database error is logged, not
-        raised. The worker then gives up its lease and registers again, which releases the job.
+        `record` must return False if this worker no longer holds the job.
+
+        A database error is logged, not raised. After such an error the worker replaces its lease with a new
+        one, so that the job can be taken again.
         """
         try:
             still_held = record(self._session.connection())

@@ -146,9 +146,9 @@ class Batches:
             raise
 
     def _remove_stale(self, events: Sequence[Event]) -> Sequence[Event]:
-        """Filter out events so old that the inbox cannot tell whether they were handled.
+        """Return the events to handle. Some may be so old that the inbox cannot tell if they were handled.
 
-        The consumer's `stale` setting decides whether they are skipped, handled anyway or raise Stopped.
+        The consumer's `stale` setting decides whether those are skipped, handled anyway or raise Stopped.
         """
         if self._clock() >= self._window_at:
             self._reader.forget_below(self._window(self._session.connection()))

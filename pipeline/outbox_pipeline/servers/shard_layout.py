@@ -55,7 +55,7 @@ class LiveShard:
 
 @dataclass(frozen=True, slots=True)
 class ShardLayout:
-    """All shards of a pipeline that exist."""
+    """A pipeline's shards as found in the database, which may differ from those in its definition."""
 
     shards: tuple[LiveShard, ...] = ()
 

@@ -127,7 +127,7 @@ class Facts:
 
     @property
     def is_copy(self) -> bool:
-        """Whether the slot is a standby's copy of a failover slot, which is not consumed there."""
+        """Whether the slot is on a standby and only mirrors a failover slot of the primary."""
         recovering = self.postgres is not None and self.postgres.server.in_recovery
         return recovering and self.slot is not None and (self.slot.synced or self.slot.failover)
 

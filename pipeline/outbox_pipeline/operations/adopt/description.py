@@ -230,11 +230,11 @@ def _topics(survey: Survey) -> Tree:
 def _remaining_properties(survey: Survey, draft: Definition, needed: list[Correction]) -> Tree:
     """Return the `connect.config` and `connect.keep` sections of the new definition file.
 
-    `draft` is the definition without these sections. They make it match the existing connector:
+    With these two sections, the definition `draft` matches the existing connector:
 
     - `config` sets the properties that `draft` would get wrong or omit, and the corrections in `needed`.
-    - `keep` lists the properties that `apply` must leave as they are: those that the connector does not set,
-      `${...}` references and plain-text secrets.
+    - `keep` lists the properties that `apply` must not touch. A property is kept if it is unset in the
+      connector, or if its value is a `${...}` reference or a plain-text secret.
     """
     rendered = profile.render_for_oldest(draft)
     stored = corrections.corrected(survey.connector.stored, needed)

@@ -101,7 +101,7 @@ def _since_checkpoint(server: ServerSample, points: Sequence[Point]) -> list[tup
 
 
 def observed_duration(points: Sequence[Point], server: ServerSample) -> float | None:
-    """Estimate how long a checkpoint takes from the most recent checkpoint.
+    """Estimate how long the most recent checkpoint took, in seconds.
 
     Returns None unless that checkpoint ended between two of the samples in `points`.
     """

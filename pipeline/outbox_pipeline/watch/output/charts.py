@@ -80,7 +80,7 @@ class Chart:
 
     @property
     def peak(self) -> float:
-        """The largest value of all lines and the limit."""
+        """The highest value that the chart must show, either on one of its lines or as its limit."""
         return max([self.limit.bytes if self.limit else 0, *(series.peak for series in self.series)])
 
 

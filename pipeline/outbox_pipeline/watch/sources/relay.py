@@ -92,8 +92,8 @@ class RelaySource:
         """Parse the query results. Return the relay's state, and whether to take another sample right away.
 
         Another sample is needed if the set of tables to read has changed, for example because the relay was
-        just set up. `trusted` says whether the relay's tables are safe to read. `readable` says whether this
-        role may read the outbox.
+        just set up. `trusted` is False if the tables belong to a role whose code must not run in this
+        session. `readable` says whether the watch has the SELECT privilege on the outbox.
         """
         objects = first(self._objects)
         if objects is None:
