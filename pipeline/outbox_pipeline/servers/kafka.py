@@ -10,6 +10,7 @@ import importlib
 import logging
 import time
 from collections.abc import Callable, Iterable, Mapping
+from concurrent import futures
 from concurrent.futures import Future
 from dataclasses import dataclass, field
 from typing import Any, Final, TypeVar
@@ -88,7 +89,10 @@ class Administrator:
         """
         deadline = self.clock() + timeout_seconds
         while not future.done():
-            self.client.poll(0.05)
+            futures.wait(
+                [future], timeout=0.05
+            )  # unlike poll(0.05), it returns as soon as the answer arrives
+            self.client.poll(0)  # runs the error callback
             if any(reason.code() in PERMANENT_ERRORS for reason in self.reasons) or self.clock() > deadline:
                 raise self._unreachable()
         try:

@@ -18,6 +18,7 @@ from outbox_connectors.definition import Kafka, TopicSpec
 from outbox_pipeline.errors import Unreachable
 from outbox_pipeline.servers import topics
 from outbox_pipeline.watch.sources.kafka import KafkaSource
+from outbox_pipeline.watch.sources.sample import KafkaSample
 from support.kafka_admin import administrator
 from support.waiting import PATIENCE_SECONDS, until
 
@@ -41,6 +42,12 @@ def kafka(bootstrap: str, prefix: str) -> Kafka:
 
 def make_topic(broker: Kafka, name: str, partitions: int) -> None:
     topics.create(broker, [TopicSpec(name, partitions, 1, {})])
+
+
+def first_look(source: KafkaSource) -> KafkaSample:
+    """Take a sample with a new list of topics: at first, a source may reuse the list of the previous test."""
+    sample = source.look()
+    return sample if sample.ends else source.look()
 
 
 def produce(bootstrap: str, topic: str, partition: int, count: int) -> None:
@@ -103,7 +110,7 @@ def test_a_sample_tells_ends_starts_and_what_groups_committed(stack: Stack, pipe
     commit(stack.kafka, group, TopicPartition(topic, 0, 4))
     never = f"{pipeline_name}.never"
 
-    sample = KafkaSource(broker, (group, never)).look()
+    sample = first_look(KafkaSource(broker, (group, never)))
 
     assert sample.ends == {(topic, 0): 5, (topic, 1): 2}
     assert sample.starts == {(topic, 0): 3, (topic, 1): 0}
@@ -128,7 +135,7 @@ def test_a_topic_that_was_deleted_since_the_last_look_is_left_out(stack: Stack, 
     for name in (kept, deleted):
         make_topic(broker, name, 1)
     source = KafkaSource(broker, ())
-    assert source.look().ends == {(kept, 0): 0, (deleted, 0): 0}
+    assert first_look(source).ends == {(kept, 0): 0, (deleted, 0): 0}
     admin = administrator(broker.client)
     admin.delete_topics([deleted])[deleted].result(PATIENCE_SECONDS)
     until(lambda: source.look().ends == {(kept, 0): 0}, "the deleted topic left out")
