@@ -267,6 +267,7 @@ def test_a_dead_letter_too_large_to_copy_lets_the_next_one_pass(bench: Bench, si
     copies = NewTopic(f"{bench.topic}.dead", 1, 1, config={"max.message.bytes": str(limit)})
     admin = administrator({"bootstrap.servers": bench.server.kafka})
     admin.create_topics([copies])[copies.topic].result(PATIENCE_SECONDS)
+    until(lambda: copies.topic in admin.list_topics(timeout=PATIENCE_SECONDS).topics, "the dead letter topic")
     event_id = bench.send(b"x" * size, partition=0)
     bench.send({"n": 2}, partition=0)
     bench.flush()
