@@ -15,10 +15,14 @@ Seen = TypeVar("Seen")
 PATIENCE_SECONDS = 240.0
 
 
-def until(look: Callable[[], Seen], what: str = "it", *, pause_seconds: float = 0.05) -> Seen:
-    """Look again and again until something true is seen, and return that; fail after `PATIENCE_SECONDS`."""
-    deadline = time.monotonic() + PATIENCE_SECONDS
+def until(look: Callable[[], Seen], what: str = "it", *, pause_seconds: float | None = None) -> Seen:
+    """Call `look` until it returns something true, and return that; fail after `PATIENCE_SECONDS`.
+
+    Without `pause_seconds`, the pause grows with the time waited, because looking takes CPU time too.
+    """
+    began = time.monotonic()
     while not (seen := look()):
-        assert time.monotonic() < deadline, f"waited too long: {what} did not happen; last seen: {seen!r}"
-        time.sleep(pause_seconds)
+        waited = time.monotonic() - began
+        assert waited < PATIENCE_SECONDS, f"waited too long: {what} did not happen; last seen: {seen!r}"
+        time.sleep(min(0.05 + waited / 8, 0.5) if pause_seconds is None else pause_seconds)
     return seen
