@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import os
 import signal
 
 from hypothesis import HealthCheck, settings
 
+from local_stack import tuning
 from support.run_length import LONG
 
 collect_ignore = [] if LONG else ["upgrades"]  # scripts/soak runs them
@@ -26,8 +28,10 @@ pytest_plugins = [
     "fixtures.secured",
 ]
 
+if not LONG:
+    os.environ.setdefault(tuning.VARIABLE, "1")
 
-# How long an example takes is the machine's affair.
+# On a busy machine any example can be slow.
 settings.register_profile("patient", deadline=None, suppress_health_check=[HealthCheck.too_slow])
 settings.load_profile("patient")
 

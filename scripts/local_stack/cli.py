@@ -13,7 +13,7 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 from typing import NoReturn
 
-from local_stack import credentials, logs, postgres, services
+from local_stack import credentials, logs, postgres, services, tuning
 from local_stack.accounts import server_account
 from local_stack.cluster import BROKER_COUNTS, BROKERS, WORKERS
 from local_stack.errors import StackError
@@ -40,6 +40,7 @@ def main(argv: Sequence[str]) -> int:
     """Run one command and return its exit code. Every failure is one line on stderr."""
     options = parser().parse_args(argv)
     prepare_process()
+    tuning.relax_timers()
     try:
         return run(options)
     except StackError as error:
@@ -239,6 +240,9 @@ def down(instance: Instance, _options: argparse.Namespace, progress: ProgressLog
 
 def reset(instance: Instance, _options: argparse.Namespace, progress: ProgressLog) -> None:
     with locked(instance, progress) as current:
+        # Their data is deleted anyway, and a graceful exit takes them several seconds.
+        java_servers = [name for name in (*WORKERS, *BROKERS) if services.running(current, name)]
+        services.kill(current, java_servers, progress)
         services.stop(current, NAMES, progress)
         remove(current)
     progress.say("stack", f"{instance.name} deleted")

@@ -11,6 +11,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from string import Template
 
+from local_stack import tuning
 from local_stack.cluster import BROKERS, WORKERS
 from local_stack.errors import StackError
 from local_stack.layout import Layout, checked_name
@@ -105,10 +106,12 @@ class Instance:
     def render(self, template: str, target: str, **names: object) -> Path:
         """Fill a template of connectors/runtime into the stack's own configuration folder.
 
-        For a secured stack, NAME-secured.SUFFIX is appended to the template NAME.SUFFIX.
+        For a secured stack, NAME-secured.SUFFIX is appended to the template NAME.SUFFIX. For a stack of
+        tests, NAME-tests.SUFFIX is appended if it exists.
         """
-        parts = [template, template.replace(".", "-secured.")] if self.secured else [template]
-        text = Template("\n".join((self.layout.runtime / part).read_text() for part in parts))
+        variants = {".": True, "-secured.": self.secured, "-tests.": tuning.is_for_tests()}
+        parts = [self.layout.runtime / template.replace(".", end) for end, used in variants.items() if used]
+        text = Template("\n".join(part.read_text() for part in parts if part.exists()))
         path = self.config(target)
         ports = {f"{name}_port": port for name, port in self.ports.items()}
         replace(path, text.substitute(ports, **names), mode=0o600)

@@ -16,6 +16,7 @@ import subprocess
 from collections.abc import Sequence
 from pathlib import Path
 
+from local_stack import tuning
 from local_stack.errors import StackError
 from local_stack.instance import Instance
 
@@ -73,9 +74,10 @@ def server(
 
 
 def tool(instance: Instance, libraries: Path, main: str, *arguments: str) -> list[str]:
-    """Return the command line of a tool that exits when it is done."""
-    program, _version = find()
-    return [program, *_flags(instance, "128m"), "-cp", str(libraries / "*"), main, *arguments]
+    """Return the command line of one of Kafka's tools. It uses the broker's class archive, if that exists."""
+    program, version = find()
+    archives = [f"-XX:SharedArchiveFile={path}" for path in libraries.glob(f"kafka-{version}.jsa")]
+    return [program, *_flags(instance, "128m"), *archives, "-cp", str(libraries / "*"), main, *arguments]
 
 
 def environment() -> dict[str, str]:
@@ -91,7 +93,8 @@ def environment() -> dict[str, str]:
 def _flags(instance: Instance, heap: str) -> list[str]:
     logging = instance.layout.runtime / "log4j2.properties"
     more = shlex.split(os.environ.get(FLAGS_VARIABLE, ""))
-    return [*FLAGS, f"-Xmx{heap}", f"-Dlog4j2.configurationFile={logging}", *more]
+    tuned = tuning.JAVA_FLAGS if tuning.is_for_tests() else ()
+    return [*FLAGS, *tuned, f"-Xmx{heap}", f"-Dlog4j2.configurationFile={logging}", *more]
 
 
 def _archive(instance: Instance, libraries: Path, service: str, version: str) -> str:

@@ -15,6 +15,7 @@ import psycopg
 from psycopg import sql
 from psycopg.conninfo import make_conninfo
 
+from local_stack import tuning
 from local_stack.accounts import Account, change_owner, server_account
 from local_stack.errors import NotReady, StackError
 from local_stack.instance import Instance, file_lock
@@ -95,6 +96,7 @@ def _initialize(instance: Instance, programs: Path, data: Path, account: Account
                     "--encoding",
                     "UTF8",
                 ),
+                *tuning.initdb_options(instance.major),
             ],
             env=_environment(),
             cwd="/",

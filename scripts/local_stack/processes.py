@@ -220,7 +220,7 @@ def has_exited(process: Process, seconds: float) -> bool:
     while process.alive:
         if time.monotonic() > deadline:
             return False
-        time.sleep(0.02)
+        time.sleep(0.05)
     return True
 
 

@@ -33,6 +33,7 @@ SERVICES = {
 NAMES = ("postgres", *BROKERS, *WORKERS, "oidc", "rabbitmq")
 ROOM = 200 * 2**20
 RETRY_SECONDS = 1.0
+POLL_SECONDS = 0.2  # each check of a starting server takes CPU time from it
 
 
 @dataclass(slots=True)
@@ -112,7 +113,8 @@ def start(instance: Instance, names: Sequence[str], progress: ProgressLog) -> No
                 starting[name] = (_launch(instance, SERVICES[name], progress), since)
             elif _is_ready(instance, SERVICES[name], process, since, progress):
                 del starting[name]
-        time.sleep(0.05)
+        if waiting or starting:
+            time.sleep(POLL_SECONDS)
 
 
 def _launch(instance: Instance, service: Service, progress: ProgressLog) -> Process:

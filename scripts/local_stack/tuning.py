@@ -1,0 +1,45 @@
+"""Settings for the stacks of tests, which run for minutes and share two cores with several other stacks.
+
+They trade what no test needs, such as surviving a power failure, for CPU time. The servers' part is in the
+templates `*-tests.*` of connectors/runtime. Benchmarks and the demo do not use these settings.
+"""
+
+from __future__ import annotations
+
+import os
+import sys
+from contextlib import suppress
+from pathlib import Path
+
+VARIABLE = "OUTBOX_STACK_FOR_TESTS"
+# The JVM's optimizing compiler pays off only for servers that run longer.
+JAVA_FLAGS = (
+    "-XX:TieredStopAtLevel=1",
+    "-XX:-UsePerfData",
+    *(["-XX:+UseTransparentHugePages"] if sys.platform == "linux" else []),
+)
+TIMER_SLACK_NANOSECONDS = 8_000_000
+
+
+def is_for_tests() -> bool:
+    """Return whether stacks are started with the settings for tests."""
+    return bool(os.environ.get(VARIABLE))
+
+
+def initdb_options(major: int) -> list[str]:
+    """Return additional options for initdb; there are none unless the stack is for tests."""
+    if not is_for_tests():
+        return []
+    # Hashing the password 4,096 times is half of a login's CPU time. The setting exists since PostgreSQL 16.
+    return ["--no-sync", *(["--set", "scram_iterations=1"] if major >= 16 else [])]
+
+
+def relax_timers() -> None:
+    """Let the kernel delay the timers of this process and its children, if the stack is for tests.
+
+    An idle Debezium connector wakes up hundreds of times a second. With this, its worker needs 3 % of a core
+    instead of 12 %. Has an effect only on Linux (proc_pid_timerslack_ns(5)).
+    """
+    if is_for_tests():
+        with suppress(OSError):
+            Path("/proc/self/timerslack_ns").write_text(str(TIMER_SLACK_NANOSECONDS))
