@@ -32,7 +32,7 @@ from support.waiting import PATIENCE_SECONDS, until
 
 pytestmark = [pytest.mark.stack, pytest.mark.slow, pytest.mark.timeout(7200)]
 
-DRIVEN_SECONDS = sized(120.0, 3600.0)
+DRIVEN_SECONDS = sized(60.0, 3600.0)
 LONGEST_SECONDS = sized(8.0, 60.0)  # how long a fault lasts
 SEEN_SECONDS = 20.0  # after its repair the watch may still speak of a fault so long
 AT_LAST = ("healthy", "idle", "consumer_flapping")

@@ -22,13 +22,12 @@ GROUP = "stuck-readers"
 
 
 @pytest.fixture
-def watched(watched_pipeline: Scene) -> Scene:
+def watched(scene: Scene) -> Scene:
     """The pipeline with the product's own thresholds, and a group that is watched."""
-    watched_pipeline.thresholds = replace(Thresholds(), stuck=3600.0, stalled_critical=3600.0)
-    watched_pipeline.forget()
-    section = replace(watched_pipeline.definition.watch, groups=(GROUP,))
-    watched_pipeline.sampler = Sampler.of(replace(watched_pipeline.definition, watch=section))
-    return watched_pipeline
+    scene.thresholds = replace(Thresholds(), stuck=3600.0, stalled_critical=3600.0)
+    section = replace(scene.definition.watch, groups=(GROUP,))
+    scene.sampler = Sampler.of(replace(scene.definition, watch=section))
+    return scene
 
 
 def test_a_record_that_a_group_does_not_get_past(watched: Scene) -> None:

@@ -43,12 +43,6 @@ WRONG_KAFKA_LOGIN = {
 }
 
 
-@pytest.fixture
-def failing(watched_pipeline: Scene) -> Scene:
-    """One pipeline for all causes: each test leaves it as it was."""
-    return watched_pipeline
-
-
 def status(scene: Scene) -> ConnectorStatus:
     found = scene.client.status(scene.definition.connect.connector)
     assert found is not None
@@ -205,34 +199,34 @@ BREAKS = {
 
 
 @pytest.mark.parametrize("name", BREAKS)
-def test_the_printed_step_makes_the_task_run(failing: Scene, name: str) -> None:
+def test_the_printed_step_makes_the_task_run(scene: Scene, name: str) -> None:
     broken = BREAKS[name]
-    assert until(lambda: [task.state for task in status(failing).tasks] == ["RUNNING"], "a running task")
-    broken.do(failing)
-    found = failed(failing, broken.write)
+    assert until(lambda: [task.state for task in status(scene).tasks] == ["RUNNING"], "a running task")
+    broken.do(scene)
+    found = failed(scene, broken.write)
     print(name, found["verdict"], "|", found["cause"], "|", found["next_step"])
     assert found["verdict"] == broken.verdict.value
     assert found["evidence"]["failure"] == broken.failure.value
     assert broken.says in found["cause"]
-    follow(failing, found["next_step"])
-    runs_and_delivers(failing)
+    follow(scene, found["next_step"])
+    runs_and_delivers(scene)
 
 
-def test_a_right_on_the_topic_is_granted_as_printed(failing: Scene) -> None:
-    until(lambda: [task.state for task in status(failing).tasks] == ["RUNNING"], "a running task")
-    refuse_topic(failing)
+def test_a_right_on_the_topic_is_granted_as_printed(scene: Scene) -> None:
+    until(lambda: [task.state for task in status(scene).tasks] == ["RUNNING"], "a running task")
+    refuse_topic(scene)
     try:
-        found = failed(failing)
+        found = failed(scene)
         print(found["cause"], "|", found["next_step"])
         assert found["evidence"]["failure"] == FailureCause.TOPIC_RIGHT.value
-        assert failing.definition.kafka.topic_of("order") in found["cause"]
-        unset = follow(failing, found["next_step"], check=False)
+        assert scene.definition.kafka.topic_of("order") in found["cause"]
+        unset = follow(scene, found["next_step"], check=False)
         assert "CONNECT_USER" in unset.stderr, "nothing is granted to a user whom nobody has named"
-        follow(failing, found["next_step"], CONNECT_USER="ANONYMOUS")
-        until(lambda: [task.state for task in status(failing).tasks] == ["RUNNING"], "a running task")
+        follow(scene, found["next_step"], CONNECT_USER="ANONYMOUS")
+        until(lambda: [task.state for task in status(scene).tasks] == ["RUNNING"], "a running task")
     finally:
-        allow_topics(failing)
-    runs_and_delivers(failing)
+        allow_topics(scene)
+    runs_and_delivers(scene)
 
 
 def failed(scene: Scene, write: Callable[[Scene], None] | None = None) -> dict[str, Any]:

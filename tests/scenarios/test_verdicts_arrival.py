@@ -17,35 +17,24 @@ from pathlib import Path
 import psycopg
 import pytest
 
-from fixtures.pipeline_under_watch import QUICK, Scene, applied
-from fixtures.stack import Stack
+from fixtures.pipeline_under_watch import Scene
 from outbox_connectors.findings import Severity
 from outbox_pipeline import outbox
 from outbox_pipeline.watch.sources.sample import ArrivalProof
 from outbox_pipeline.watch.verdict import Verdict, VerdictKey
 from support.kafka_admin import administrator
+from support.run_length import sized
 from support.waiting import until
 
 pytestmark = [pytest.mark.stack, pytest.mark.slow, pytest.mark.timeout(900)]
 
 ALARM_SECONDS = 90.0  # Connect stores offsets, and then confirms, every minute
+QUIET_SECONDS = sized(15.0, 40.0)  # long enough for several stored offsets and searches in Kafka
 
 
-@pytest.fixture(scope="module")
-def pipeline(stack: Stack, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Scene]:
-    name = f"arrival_{int(time.time())}"
-    with applied(stack, name, tmp_path_factory.mktemp(name)) as scene:
-        yield scene
-        assert scene.outboxctl("destroy", "--yes").returncode == 0
-
-
-@pytest.fixture
-def scene(pipeline: Scene, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Scene]:
+@pytest.fixture(autouse=True)
+def _in_empty_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)  # `register` keeps the configuration that it replaces in this folder
-    pipeline.thresholds = QUICK
-    pipeline.begin_test()
-    yield pipeline
-    pipeline.forget()
 
 
 def change(scene: Scene, **properties: str) -> None:
@@ -112,17 +101,38 @@ def test_a_connector_changed_by_hand(scene: Scene, key: str, value: str) -> None
     until(lambda: nothing_missing(scene), "an audit without missing events", pause_seconds=2)
 
 
+@contextmanager
+def restart_lsn_behind_stored_offset(scene: Scene) -> Iterator[None]:
+    """Hold the slot's restart_lsn back with an open transaction.
+
+    Once restart_lsn has passed the stored offset, Debezium refuses to start: that is `offset_behind_slot`.
+    """
+    with scene.connect() as conn, conn.transaction(force_rollback=True):
+        conn.execute("CREATE TEMPORARY TABLE holds_the_slot ()")
+        ((began,),) = conn.execute("SELECT (pg_current_wal_insert_lsn() - '0/0')::bigint").fetchall()
+
+        def stored() -> int:
+            offset = scene.client.offsets(scene.definition.connect.connector)
+            return (offset and offset.resume_at) or 0
+
+        until(lambda: stored() > began, "an offset after the transaction's start", pause_seconds=0.5)
+        yield
+
+
 def test_a_slot_that_was_moved_forward_by_hand(scene: Scene) -> None:
     """No configuration differs and every state is RUNNING: only the ids tell."""
     name, slot = scene.definition.connect.connector, scene.definition.postgres.slot
     with scene.load():
-        scene.expect(VerdictKey.HEALTHY, steady=3)
-        scene.client.stop(name)
-        scene.expect(VerdictKey.CONNECTOR_STOPPED, VerdictKey.CONSUMER_DOWN, steady=10)
-        with scene.connect() as conn:
-            conn.execute("SELECT pg_replication_slot_advance(%s, pg_current_wal_lsn())", (slot,))
-        scene.client.resume(name)
-        verdict = scene.expect(VerdictKey.EVENTS_NOT_ARRIVING, seconds=ALARM_SECONDS)
+        with restart_lsn_behind_stored_offset(scene):
+            scene.expect(VerdictKey.HEALTHY, steady=3)
+            scene.client.stop(name)
+            scene.expect(VerdictKey.CONNECTOR_STOPPED, VerdictKey.CONSUMER_DOWN, steady=10)
+            with scene.connect() as conn:
+                # This record lets the slot's restart_lsn advance. The server writes one every 15 s by itself.
+                conn.execute("SELECT pg_log_standby_snapshot()")
+                conn.execute("SELECT pg_replication_slot_advance(%s, pg_current_wal_lsn())", (slot,))
+            scene.client.resume(name)
+            verdict = scene.expect(VerdictKey.EVENTS_NOT_ARRIVING, seconds=ALARM_SECONDS)
         assert "order" in verdict.cause
         follow(scene, verdict)
         scene.expect(VerdictKey.HEALTHY, steady=5)
@@ -194,7 +204,7 @@ def test_a_writer_that_mostly_rolls_back(scene: Scene) -> None:
 
     with scene.load(), repeated(write):
         scene.expect(VerdictKey.HEALTHY)
-        quietly(scene, 40, VerdictKey.HEALTHY)
+        quietly(scene, QUIET_SECONDS, VerdictKey.HEALTHY)
 
 
 def test_prune_under_load(scene: Scene) -> None:
@@ -204,7 +214,7 @@ def test_prune_under_load(scene: Scene) -> None:
     try:
         with scene.load(), repeated(lambda: scene.outboxctl("prune"), pause_seconds=5):
             scene.expect(VerdictKey.HEALTHY)
-            quietly(scene, 40, VerdictKey.HEALTHY)
+            quietly(scene, QUIET_SECONDS, VerdictKey.HEALTHY)
     finally:
         scene.file.write_text(keep)
 
@@ -214,7 +224,7 @@ def test_a_large_backlog_is_catching_up(scene: Scene) -> None:
         scene.expect(VerdictKey.HEALTHY)
         scene.client.stop(scene.definition.connect.connector)
         scene.expect(VerdictKey.CONNECTOR_STOPPED)
-        for _ in range(20):
+        for _ in range(sized(4, 20)):
             scene.write(5000)
         scene.client.resume(scene.definition.connect.connector)
         scene.expect(VerdictKey.CATCHING_UP)

@@ -22,8 +22,8 @@ from support.waiting import PATIENCE_SECONDS, until
 pytestmark = [pytest.mark.stack, pytest.mark.slow, pytest.mark.timeout(1800)]
 
 
-ROWS = 300_000 if LONG else 100_000
-DELIVERED = (0, 20_000, 150_000) if LONG else (0, 40_000)
+ROWS = 300_000 if LONG else 30_000
+DELIVERED = (0, 20_000, 150_000) if LONG else (0, 6_000)
 INSERT = """
     INSERT INTO outbox (id, aggregate_type, aggregate_id, event_type, event_version, payload, occurred_at)
     SELECT uuidv7(), 'order', CAST(n AS text), 'Placed', 1, '{"filler": "01234567890123456789"}', now()

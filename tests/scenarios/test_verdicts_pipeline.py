@@ -19,8 +19,8 @@ from pathlib import Path
 import pytest
 from confluent_kafka import Consumer
 
-from fixtures.pipeline_under_watch import STACK, Scene, applied
-from fixtures.stack import _instance, run
+from fixtures.pipeline_under_watch import Scene, applied
+from fixtures.stack import _instance
 from outbox_pipeline.servers import lsn, topics
 from outbox_pipeline.watch.past.history import History
 from outbox_pipeline.watch.sampling import Sampler
@@ -88,7 +88,7 @@ def test_taken_by_another_client(scene: Scene) -> None:
         scene.client.stop(name)
         scene.expect(VerdictKey.CONNECTOR_STOPPED)
         postgres = scene.definition.postgres
-        conninfo = scene.stack.conninfo("scene")
+        conninfo = scene.stack.conninfo(scene.database)
         with consuming(
             conninfo, postgres.slot, postgres.publication, Manner.NEVER_CONFIRMS, "pg_recvlogical"
         ):
@@ -272,7 +272,7 @@ def test_connector_deleted(scene: Scene) -> None:
 
 def test_restored_from_an_older_copy(scene: Scene) -> None:
     """A snapshot of the whole data directory, slots included: the stored offset is in its future."""
-    data = _instance(STACK).data("postgres")
+    data = _instance(scene.stack.name).data("postgres")
     copy = data.with_name("postgres.copy")
     _stopped(scene, lambda: shutil.copytree(data, copy, symlinks=True))
     _own(data, copy)
@@ -341,9 +341,9 @@ def _let_the_log_pass_the_stored_offset(scene: Scene) -> None:
 
 
 def _stopped(scene: Scene, change: Callable[[], object]) -> None:
-    run(STACK, "stop", "postgres")
+    scene.stack.stop("postgres")
     change()
-    run(STACK, "start", "postgres")
+    scene.stack.start("postgres")
 
 
 def _own(like: Path, tree: Path) -> None:
@@ -381,7 +381,7 @@ def test_slot_made_anew_behind_a_stored_offset(scene: Scene) -> None:
 
 def test_the_time_that_is_left_comes_true(scene: Scene) -> None:
     """Connect stopped under load, a cap set: the end comes where `status` said, `earliest` not later."""
-    with applied(scene.stack, "ahead", scene.file.parent) as ahead, ahead.load():
+    with applied(scene.stack, scene.file.parent) as ahead, ahead.load():
         ahead.act = scene.act
         ahead.expect(VerdictKey.HEALTHY)
         scene.stack.stop("connect")

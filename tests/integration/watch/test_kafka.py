@@ -20,6 +20,7 @@ from outbox_pipeline.servers import topics
 from outbox_pipeline.watch.sources.kafka import KafkaSource
 from outbox_pipeline.watch.sources.sample import KafkaSample
 from support.kafka_admin import administrator
+from support.run_length import sized
 from support.waiting import PATIENCE_SECONDS, until
 
 TESTS = Path(__file__).parents[2]
@@ -32,7 +33,7 @@ COORDINATOR_STARTS = (
     KafkaError.COORDINATOR_NOT_AVAILABLE,
     KafkaError.COORDINATOR_LOAD_IN_PROGRESS,
 )
-RACING_SECONDS = 30.0  # AdminClient.list_offsets ended it in less than 20, on two busy cores
+RACING_SECONDS = sized(5.0, 30.0)  # AdminClient.list_offsets ended it in less than 20, on two busy cores
 
 
 def kafka(bootstrap: str, prefix: str) -> Kafka:
