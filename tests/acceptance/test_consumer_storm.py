@@ -8,13 +8,13 @@ from __future__ import annotations
 import random
 import signal
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 
 from fixtures.consumer import Bench, make_bench
-from fixtures.stack import Database, Stack, in_use, run, running_stack
+from fixtures.stack import Database, Stack, run
 from outbox_connectors.errors import ExitCode
 from support.commit_cutter import CommitCutter
 from support.consumer_storm import PATIENCE, Storm, Writer
@@ -23,28 +23,17 @@ from support.run_length import SEED, sized
 SECONDS = sized(0.0, 120.0)
 EVENTS = sized(4_000, 100_000)
 RATE = sized(100, 850)  # events per second, until every kind of fault has occurred
-STACK = "storm"
 
 pytestmark = [
-    pytest.mark.postgres,
-    pytest.mark.kafka,
     pytest.mark.slow,
     pytest.mark.timeout(SECONDS + 5 * PATIENCE),
 ]
 
 
-@pytest.fixture(scope="module")
-def servers() -> Iterator[Stack]:
-    """A stack of its own, because its servers are killed."""
-    with in_use(STACK):
-        run(STACK, "up", "postgres", "kafka")
-        yield running_stack(STACK)
-
-
 @pytest.fixture
-def bench(servers: Stack, new_database: Callable[[Stack], Database], pipeline_name: str) -> Bench:
-    run(STACK, "up", "postgres", "kafka")  # another storm may have left them dead
-    return make_bench(servers, new_database(servers), pipeline_name, partitions=6)
+def bench(broker: Stack, database: Database, pipeline_name: str) -> Iterator[Bench]:
+    yield make_bench(broker, database, pipeline_name, partitions=6)
+    run(broker.name, "up", "postgres", "kafka")  # the storm kills them
 
 
 @pytest.mark.parametrize("protocol", ["consumer", "classic"])

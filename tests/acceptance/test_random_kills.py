@@ -26,8 +26,8 @@ from support.waiting import PATIENCE_SECONDS
 
 ROOT = Path(__file__).parents[2]
 OUTBOXCTL = str(Path(sys.executable).with_name("outboxctl"))
-SECONDS = sized(40.0, 600.0)
-RATE = 200
+SECONDS = sized(20.0, 600.0)  # the last round of kills is finished after this time
+RATE = sized(50, 200)
 VICTIMS = ("connect", "kafka", "postgres", "consumer")
 
 pytestmark = [
@@ -86,7 +86,7 @@ def wait_for(condition: Callable[[], bool], seconds: float) -> bool:
         with contextlib.suppress(psycopg.OperationalError):
             if condition():
                 return True
-        time.sleep(0.5)
+        time.sleep(2)  # each check reads all events and effects
     return False
 
 
@@ -118,8 +118,9 @@ class WholePipeline:
         return done.stdout
 
     def prepare(self) -> None:
-        applied = outboxctl(self.env, "apply")
-        assert applied.returncode == 0, applied.stderr
+        for options in (["--no-wait"], []):  # the second apply only waits for a canary
+            applied = outboxctl(self.env, "apply", *options)
+            assert applied.returncode == 0, applied.stderr
         made = outboxctl(self.env, "inbox", "init", "--dsn", from_file(self.env["LEDGER_DSN"]))
         assert made.returncode == 0, made.stderr
         with psycopg.connect(self.env["LEDGER_DSN"]) as conn:

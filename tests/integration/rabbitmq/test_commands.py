@@ -12,6 +12,7 @@ from ipaddress import ip_address
 from pathlib import Path
 
 import psutil
+import pytest
 import requests
 
 from fixtures.provision import PROGRAM, Pipeline
@@ -191,6 +192,7 @@ def test_rows_that_belong_to_kafka_are_left_alone(to_rabbitmq: ToRabbitMQ) -> No
     assert len(to_rabbitmq.take_ids()) == 1
 
 
+@pytest.mark.usefixtures("quick_apply")
 def test_a_switch_admits_the_relay_to_the_outbox_of_a_former_connector(
     own_pipeline: Pipeline, to_rabbitmq: ToRabbitMQ
 ) -> None:

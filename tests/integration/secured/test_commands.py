@@ -147,6 +147,7 @@ def test_recover_publishes_what_a_dropped_slot_missed(secured_shop: SecuredShop)
     assert shop.run("--json audit").document()["missing"] == []
 
 
+@pytest.mark.usefixtures("quick_apply")
 def test_replay_change_prune_destroy_and_apply_again(secured_shop: SecuredShop) -> None:
     """The changed connector logs in with a password full of special characters, from a file."""
     shop, file = secured_shop, secured_shop.instance.connector_secrets_file
@@ -164,6 +165,6 @@ def test_replay_change_prune_destroy_and_apply_again(secured_shop: SecuredShop) 
     replace(shop, sections={"outbox": {"keep": "1s"}}).run("prune")
     assert (key,) not in shop.sql("SELECT aggregate_id FROM outbox")
     shop.run("destroy --data --yes")
-    apply_page(shop, "--no-wait")
+    apply_page(shop)
     shop.send()
     await_delivery(shop)
