@@ -24,8 +24,9 @@ check: install ## lint, unit and architecture tests: no server, under a minute
 test: install ## all checks and tests, on stacks of their own
 	@scripts/test
 
-test-matrix: install ## the database tests on PostgreSQL 14, 15, 16, 17 and 18
+test-matrix: install ## the database tests on PostgreSQL 14 to 18, the unit tests on Python 3.11 to 3.14
 	@scripts/test --matrix
+	@scripts/try-pythons
 
 lint: install ## ruff, mypy --strict, import rules
 	@scripts/lint

@@ -35,6 +35,7 @@ jobs:
           java-version: "21"
           cache: maven
       - run: .ci/run
+      - run: scripts/try-pythons
       - if: failure()
         uses: actions/upload-artifact@v5
         with:

@@ -7,46 +7,73 @@ import signal
 import subprocess
 import sys
 from collections.abc import Sequence
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
-from threading import Thread
 from types import FrameType
 
+from local_stack import tuning
+from test_lanes import machine
 from test_lanes.background import BackgroundStep
 from test_lanes.lanes import Lane, Place
 from test_lanes.session import Session
-from test_lanes.stacks import JAVA_FLAGS, StackDidNotStart, Stacks
+from test_lanes.stacks import StackDidNotStart, Stacks
 
 ROOT = Path(__file__).resolve().parents[2]
 LOGS = Path(".stack/test-logs")
 ALL_MAJORS = "14 15 16 17 18"
 
-# Tests wait a lot for their servers. So they run in lanes in parallel, each with a stack of its own; those of
-# `test-consumer` and `test-relay` never start Kafka Connect. The first lane runs whatever the others do not
-# name. The lanes start in this order, the longest first.
+# Tests spend most of their time waiting for servers, so they run in parallel lanes, each with its own stack.
+# Every stack costs CPU time to start and while it is idle, so there are only as many lanes as keep two cores
+# busy. They are of about equal length. Tests that restart Kafka come early, while it has few topics to load.
+# The first lane runs whatever the others do not name.
 FIRST = "test"
 BESIDE = {
     "test-operations": ("integration/operations",),
-    "test-scenarios": ("scenarios/test_verdicts_pipeline.py", "scenarios/test_verdicts_large_transaction.py"),
-    "test-verdicts": ("scenarios/test_verdicts_arrival.py", "scenarios/test_stuck_groups.py"),
-    "test-acceptance": ("acceptance", "integration/stack"),
-    "test-connect": ("integration/connect",),
-    "test-consumer": ("integration/consumer",),
-    "test-watch": ("integration/watch",),
-    "test-adopt": ("integration/adopt", "conformance", "integration/rabbitmq"),
-    "test-failures": ("scenarios/test_task_failures.py", "scenarios/test_verdicts_relay.py"),
-    "test-faults": ("scenarios/test_random_faults.py", "scenarios/test_restarts.py"),
-    "test-relay": ("integration/relay",),
-    "test-durable": ("integration/durable", "integration/webhooks"),
-    "test-hostile": ("integration/secured", "fuzz"),
+    "test-verdicts": (
+        "scenarios/test_verdicts_pipeline.py",
+        "scenarios/test_verdicts_large_transaction.py",
+        "scenarios/test_verdicts_relay.py",
+        "integration/watch/test_kafka.py",
+    ),
+    "test-arrival": ("integration/stack", "scenarios/test_verdicts_arrival.py"),
+    "test-connect": ("scenarios/test_task_failures.py", "integration/connect"),
+    "test-adopt": (
+        "scenarios/test_random_faults.py",
+        "integration/adopt",
+        "conformance",
+        "integration/rabbitmq",
+    ),
+    "test-acceptance": (
+        "acceptance/test_random_kills.py",
+        "acceptance/test_readme.py",
+        "acceptance/test_tutorial.py",
+        "scenarios/test_stuck_groups.py",
+        "scenarios/test_restarts.py",
+        "acceptance/test_demo.py",  # last, because it leaves its pipeline running
+    ),
+    # The remaining lanes do not run Kafka Connect all the time.
+    "test-consumer": ("acceptance/test_consumer_storm.py", "integration/consumer"),
+    "test-relay": ("integration/webhooks", "integration/relay", "fuzz"),
     "test-postgres": (
         "scenarios/test_verdicts_holders.py",
         "scenarios/test_verdicts_postgres.py",
         "scenarios/test_verdicts_standby.py",
+        "integration/provision/test_postgres.py",
+        "integration/provision/test_refusals.py",
+        "integration/provision/test_server_settings.py",
+        "integration/durable",
     ),
-    "test-unit": ("unit", "architecture"),
+    "test-unit": (
+        "unit",
+        "architecture",
+        "acceptance/test_site.py",
+        "integration/outbox",
+        "integration/watch/test_command.py",
+        "integration/watch/test_hang_ups.py",
+        "integration/secured",
+    ),
 }
-STARTED_EARLY = (FIRST, "test-connect")  # while lint runs; the others when their first test needs a server
-WHEEL = "scripts/try-pythons"
+WHEEL = ("scripts/try-pythons", "--quick")
 
 
 def main(arguments: list[str]) -> int:
@@ -55,8 +82,9 @@ def main(arguments: list[str]) -> int:
     os.environ.pop(
         "PYTHONPATH", None
     )  # scripts/test set it to find this program; tests find theirs themselves
-    for variable, flags in JAVA_FLAGS.items():
-        os.environ.setdefault(variable, flags)
+    os.environ.setdefault(tuning.VARIABLE, "1")
+    os.environ.setdefault("MAVEN_OPTS", " ".join(tuning.JAVA_FLAGS))
+    machine.prefer_throughput()
     LOGS.mkdir(parents=True, exist_ok=True)
     signal.signal(signal.SIGINT, signal.default_int_handler)  # a shell's background job inherits it ignored
     signal.signal(signal.SIGTERM, _interrupt)
@@ -92,11 +120,11 @@ def run_pytest(arguments: list[str], stacks: Stacks) -> int:
 def run_everything(stacks: Stacks) -> int:
     """Run lint, then all tests in lanes and the wheel test in parallel; stop the stacks at the end."""
     try:
-        say(f"\n== {' and '.join(STARTED_EARLY)} start in the background")
-        starting = Starting(stacks)
-        say("\n== lint")
-        subprocess.run(["scripts/lint"], check=True)
-        starting.wait()
+        say("\n== lint, while the servers are prepared")
+        with ThreadPoolExecutor(1) as aside:
+            prepared = aside.submit(_prepare, stacks)
+            subprocess.run(["scripts/lint"], check=True)
+            prepared.result()
         lanes = planned()
         for name, names in BESIDE.items():
             say(f"\n== lane {name}: {' '.join(names)}")
@@ -108,27 +136,9 @@ def run_everything(stacks: Stacks) -> int:
         stacks.down(FIRST, *BESIDE)
 
 
-class Starting:
-    """Stacks that start in the background."""
-
-    def __init__(self, stacks: Stacks) -> None:
-        self._stacks = stacks
-        self._error: StackDidNotStart | None = None
-        self._thread = Thread(target=self._start, daemon=True)
-        self._thread.start()
-
-    def _start(self) -> None:
-        try:
-            self._stacks.up_with_archives(STARTED_EARLY[0])
-            self._stacks.up(*STARTED_EARLY[1:])
-        except StackDidNotStart as error:
-            self._error = error
-
-    def wait(self) -> None:
-        """Wait until the stacks have started; raises StackDidNotStart."""
-        self._thread.join()
-        if self._error is not None:
-            raise self._error
+def _prepare(stacks: Stacks) -> None:
+    stacks.reset(FIRST, *BESIDE)
+    stacks.create_archives(FIRST)
 
 
 def planned() -> list[Lane]:

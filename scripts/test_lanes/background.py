@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import signal
 import subprocess
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from pathlib import Path
 from types import TracebackType
@@ -14,14 +14,15 @@ from types import TracebackType
 class BackgroundStep:
     """A program that runs in the background. Leaving the block kills it if it is still running."""
 
-    def __init__(self, program: str, log: Path) -> None:
-        self._program = program
+    def __init__(self, command: Sequence[str], log: Path) -> None:
+        self._command = command
+        self._program = " ".join(command)
         self._log = log
 
     def __enter__(self) -> BackgroundStep:
         with self._log.open("wb") as log:
             self._process = subprocess.Popen(
-                [self._program],
+                self._command,
                 stdin=subprocess.DEVNULL,
                 stdout=log,
                 stderr=subprocess.STDOUT,

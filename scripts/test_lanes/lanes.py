@@ -19,8 +19,6 @@ from test_lanes.report import Case, read_report
 LOOK_SECONDS = 0.5
 PROGRESS_SECONDS = 30.0
 END_SECONDS = 60.0
-# A lane waits most of the time, but its idle servers take a tenth of a core: more lanes make a run slower.
-AT_ONCE = max(5, 2 * (os.cpu_count() or 1) + 1)
 
 
 @dataclass(frozen=True, slots=True)
@@ -123,7 +121,7 @@ def run_lanes(
     say: Callable[[str], None],
     show: Callable[[LaneEnd], None],
 ) -> tuple[LaneEnd, ...]:
-    """Run up to AT_ONCE lanes in parallel and return how they ended, in the order of the lanes.
+    """Run the lanes in parallel and return how they ended, in the order of the lanes.
 
     `say` gets the progress of every lane each half minute, and `show` gets each lane as soon as it has ended.
     A lane that takes longer than the limit is interrupted. If this function is interrupted, so are all lanes.
@@ -131,9 +129,9 @@ def run_lanes(
     running: list[Running] = []
     ends: dict[str, LaneEnd] = {}
     try:
+        running.extend(Running(lane, place) for lane in lanes)
         told = time.monotonic()
         while len(ends) < len(lanes):
-            running += [Running(lane, place) for lane in lanes[len(running) : len(ends) + AT_ONCE]]
             time.sleep(LOOK_SECONDS)
             for lane in [one for one in running if one.lane.name not in ends]:
                 in_time = lane.seconds <= limit_seconds

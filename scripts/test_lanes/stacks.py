@@ -1,18 +1,9 @@
-"""Start and stop the stacks that lanes run on, through scripts/stack.
-
-The servers of a test run for seconds or minutes, so they use most of their CPU time to start. Two measures
-halve it (Kafka 4 s to 2 s, Connect 3 s to 2 s): the class archive that a service writes at its first graceful
-exit, and switching off the JVM's second compiler, which pays off only for servers that run longer.
-"""
+"""Start and stop the stacks that lanes run on, through scripts/stack."""
 
 from __future__ import annotations
 
 import subprocess
 from pathlib import Path
-
-JAVA_FLAGS = dict.fromkeys(
-    ("OUTBOX_STACK_JAVA_FLAGS", "MAVEN_OPTS"), "-XX:TieredStopAtLevel=1 -XX:-UsePerfData"
-)
 
 
 class StackDidNotStart(Exception):
@@ -31,24 +22,29 @@ class Stacks:
         for name in names:
             self._run(name, "up")
 
-    def up_with_archives(self, name: str) -> None:
-        """Start a stack, and create the class archives that speed up all stacks if they are missing.
+    def create_archives(self, name: str) -> None:
+        """Start and stop a stack, unless the class archives that speed up every later start exist.
 
         Raises StackDidNotStart.
         """
-        self._run(name, "up")
         if not list((self._root / ".stack/lib/kafka").glob("*.jsa")):
-            self._run(name, "stop", "connect", "kafka")
             self._run(name, "up")
+            self._run(name, "stop", "connect", "kafka")
+
+    def reset(self, *names: str) -> None:
+        """Delete the data that earlier runs left in these stacks; raises StackDidNotStart."""
+        for name in names:
+            if (self._root / ".stack" / name).exists():
+                self._run(name, "reset")
 
     def fresh(self, name: str) -> None:
         """Start a stack without the data of earlier runs; raises StackDidNotStart."""
-        self._run(name, "reset")
-        self._run(name, "up")
+        self.reset(name)
+        self.up(name)
 
     def down(self, *names: str) -> None:
         """Stop stacks, whether or not they run."""
-        for name in names:
+        for name in [name for name in names if any((self._root / ".stack" / name / "run").glob("*.json"))]:
             subprocess.run(
                 [self._root / "scripts/stack", "--name", name, "down"],
                 stdin=subprocess.DEVNULL,

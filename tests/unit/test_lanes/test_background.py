@@ -20,7 +20,7 @@ def program(folder: Path, text: str) -> str:
 @pytest.mark.parametrize(("code", "expected"), [(0, 0), (3, 1)])
 def test_its_output_is_shown_and_a_failure_is_the_runs(tmp_path: Path, code: int, expected: int) -> None:
     said: list[str] = []
-    with BackgroundStep(program(tmp_path, f"echo built; exit {code}"), tmp_path / "log") as step:
+    with BackgroundStep([program(tmp_path, f"echo built; exit {code}")], tmp_path / "log") as step:
         assert step.finish(said.append) == expected
     assert "built" in said[0]
     assert ("failed" in said[-1]) == bool(code)
@@ -30,7 +30,7 @@ def test_an_interrupted_run_ends_it_with_all_its_processes(tmp_path: Path) -> No
     pid_file = tmp_path / "pid"
     command = program(tmp_path, f"sleep 600 & echo $! > {pid_file}.new; mv {pid_file}.new {pid_file}; wait")
     with pytest.raises(KeyboardInterrupt):
-        _interrupted(BackgroundStep(command, tmp_path / "log"), pid_file)
+        _interrupted(BackgroundStep([command], tmp_path / "log"), pid_file)
     pid = int(pid_file.read_text())
     while _running(pid):
         time.sleep(0.01)
