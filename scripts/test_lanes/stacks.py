@@ -43,14 +43,18 @@ class Stacks:
         self.up(name)
 
     def down(self, *names: str) -> None:
-        """Stop stacks, whether or not they run."""
-        for name in [name for name in names if any((self._root / ".stack" / name / "run").glob("*.json"))]:
-            subprocess.run(
-                [self._root / "scripts/stack", "--name", name, "down"],
-                stdin=subprocess.DEVNULL,
-                capture_output=True,
-                check=False,
-            )
+        """Stop stacks, whether or not they run. Their logs and data are kept."""
+        for name in names:
+            running = [file.stem for file in (self._root / ".stack" / name / "run").glob("*.json")]
+            # A graceful exit takes a broker with hundreds of topics half a minute on a busy machine.
+            if java_servers := [service for service in ("connect", "kafka") if service in running]:
+                self._try(name, "kill", *java_servers)
+            if running:
+                self._try(name, "down")
+
+    def _try(self, name: str, *command: str) -> None:
+        arguments = [str(self._root / "scripts/stack"), "--name", name, *command]
+        subprocess.run(arguments, stdin=subprocess.DEVNULL, capture_output=True, check=False)
 
     def _run(self, name: str, *command: str) -> None:
         log = self._logs / f"stack-{name}.log"
