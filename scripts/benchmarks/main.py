@@ -61,7 +61,7 @@ ERRORS = (subprocess.SubprocessError, psycopg.Error, KafkaException, OutboxError
 DESCRIPTION = "Measure the pipeline and the consumers next to Debezium's defaults and hand-written code."
 EPILOG = """\
 Starts a stack of its own and stops it at the end. Prints one table with the median and the best round of
-every variant, and how long each part took. Takes about twelve minutes on two quiet cores. Exit code: 0
+every variant, and how long each part took. Takes about nine minutes on two quiet cores. Exit code: 0
 measured, even if a goal was missed; 1 a part failed, and the figures before it were printed; 2 wrong usage.
 """
 

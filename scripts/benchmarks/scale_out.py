@@ -50,14 +50,14 @@ class Delivery:
 
 
 def measure(name: str, events: int, log: Log) -> list[Figure]:
-    """Deliver a backlog with 4, 2 and 1 shards, on a stack with four workers."""
+    """Deliver a backlog of `events` for each shard, with 4, 2 and 1 shards, on a stack with four workers."""
     limited, name = {}, f"{name}-workers"
     with started(name, ("--workers", "4"), SETTINGS, java_flags="-XX:TieredStopAtLevel=1") as servers:
         for shards in (4, 2, 1):
             with applied(servers, shards, {}) as pipeline:
                 pipeline.write(WARM_UP_EVENTS * shards)
                 pipeline.await_delivery()
-                limited[shards] = _deliver(load(Layout(), name), pipeline, events)
+                limited[shards] = _deliver(load(Layout(), name), pipeline, events * shards)
                 log(f"scale-out, {VARIANTS[shards]}: {limited[shards].rate:,.0f} events/s")
     return [
         *_figures(LIMITED, "events/s", {shards: one.rate for shards, one in limited.items()}),

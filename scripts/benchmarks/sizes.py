@@ -13,7 +13,7 @@ class Size:
     latency_seconds: float
     backlog_rounds: int
     backlog_events: int
-    scale_out_events: int
+    scale_out_events: int  # for each shard
     consumer_rounds: int
     bulk_events: int
     single_events: int
@@ -37,7 +37,7 @@ QUICK = Size(
     latency_seconds=4,
     backlog_rounds=1,
     backlog_events=30_000,
-    scale_out_events=60_000,
+    scale_out_events=15_000,
     consumer_rounds=2,
     bulk_events=60_000,
     single_events=8_000,
@@ -60,7 +60,7 @@ DEFAULT = Size(
     latency_seconds=4,
     backlog_rounds=1,
     backlog_events=60_000,
-    scale_out_events=200_000,
+    scale_out_events=50_000,
     consumer_rounds=2,
     bulk_events=80_000,
     single_events=20_000,
@@ -83,7 +83,7 @@ LONG = Size(
     latency_seconds=10,
     backlog_rounds=3,
     backlog_events=100_000,
-    scale_out_events=400_000,
+    scale_out_events=100_000,
     consumer_rounds=5,
     bulk_events=200_000,
     single_events=30_000,
