@@ -110,9 +110,15 @@ class Unparker:
         return route
 
     def _gives_up(self, event: Event, attempts: int) -> bool:
-        """Return whether a parked event has used up the attempts that its handler allows."""
+        """Return whether a parked event has used up its attempts and becomes a dead letter.
+
+        A handler with on_failure="stop" does not want later events to overtake a failed one. So its events
+        stay in their queue, unless the retry strategy sets `max_attempts`.
+        """
         route = None if event.raw_type is None else self._routes.find(event.raw_type)
-        return self._retry.exhausted(attempts) if route is None else route.gives_up(attempts, self._retry)
+        if route is None or route.on_failure == "stop":
+            return self._retry.exhausted(attempts)
+        return route.gives_up(attempts, self._retry)
 
     def _resolve(self, parked: ParkedEvent, event: Event, failure: Failure) -> None:
         """Schedule another retry for a parked event that failed, or make it a dead letter. Commits.

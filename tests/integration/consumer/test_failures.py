@@ -123,6 +123,25 @@ def test_a_redriven_letter_that_still_fails_comes_back(bench: Bench) -> None:
     assert letter["attempts"] == 5
 
 
+def test_a_parked_event_whose_handler_stops_is_not_overtaken(bench: Bench) -> None:
+    broken, attempts = Broken(0), []
+    app = failing(bench, broken, "park", retry=QUICK)
+
+    @app.handler("Paid", on_failure="stop")
+    def paid(conn: psycopg.Connection[Any], event: Event) -> None:
+        attempts.append(event.id)
+        raise ValueError("not yet")
+
+    for number, kind in enumerate(("Placed", "Paid", "Placed")):
+        bench.send({"n": number}, kind=kind)
+    bench.flush()
+    with running(app):
+        until(lambda: bench.query("SELECT count(*) FROM inbox_parked") == [(3,)])
+        broken.numbers.clear()
+        until(lambda: len(attempts) > 6 or letters(bench))
+    assert (letters(bench), bench.effects()) == ([], [0])
+
+
 def test_a_discarded_letter_is_gone_and_its_event_stays_seen(bench: Bench) -> None:
     broken = Broken(0)
     event_id = bench.send({"n": 0})
