@@ -168,9 +168,8 @@ def maintain(
         with _bounded(conn, lock_seconds):
             _create(conn, table, day)
     if todo.drop:
-        newest = max(p.day for p in todo.drop if p.day is not None)
         with _bounded(conn, lock_seconds):
-            _drop(conn, table, todo.drop, _ids_of(newest)[1])
+            _drop(conn, table, todo.drop, todo.before)
     return _prune(conn, table, todo.before, lock_seconds)
 
 
@@ -198,34 +197,47 @@ def _create(conn: psycopg.Connection[Any], table: str, day: date) -> None:
     conn.execute(sql.compose("restore_claims", inbox=sql.table(table)), moved)
 
 
-def _drop(conn: psycopg.Connection[Any], table: str, old: Sequence[Partition], before: UUID) -> None:
-    """Drop the expired partitions `old`, and record in the journal table that ids below `before` are gone.
+def _drop(conn: psycopg.Connection[Any], table: str, old: Sequence[Partition], before: datetime) -> None:
+    """Drop the expired partitions `old`, and record in the journal that their ids are gone.
 
-    Consumers read this limit from the journal. Without it, they would take a redelivered old event for a new
-    one.
-
-    A partition can also hold random ids that fell into its range by chance. They may have been received
-    recently, so they are moved to the default partition instead of being dropped.
+    A partition can also hold ids that are not UUIDv7 and only sort into its range. Those that were received
+    at `before` or later are moved to the default partition instead of being dropped.
     """
     schema = table.rpartition(".")[0]
     tables = [sql.table(f"{schema}.{p.name}" if schema else p.name) for p in old]
     cursor = psycopg.Cursor(conn, row_factory=dict_row)
     # Read before the first DROP, so that consumers do not wait while the partitions are scanned.
-    kept = [cursor.execute(sql.compose("read_timeless_claims", partition=one)).fetchone() for one in tables]
+    queries = [sql.compose("read_timeless_claims", partition=one) for one in tables]
+    kept = [cursor.execute(query, {"before": before}).fetchone() for query in queries]
     for partition, moved in zip(tables, kept, strict=True):
         conn.execute(sql.compose("drop_inbox_day", partition=partition))
         conn.execute(sql.compose("restore_claims", inbox=sql.table(table)), moved)
-    names = ", ".join(partition.name for partition in old)
-    note = {"action": "dropped", "before": before, "detail": names}
+    newest = max(partition.day for partition in old if partition.day is not None)
+    _record_dropped(conn, table, _ids_of(newest)[1], ", ".join(partition.name for partition in old))
+
+
+def _record_dropped(conn: psycopg.Connection[Any], table: str, limit: UUID, detail: str) -> None:
+    """Record in the journal that the inbox no longer has the UUIDv7 ids below `limit`.
+
+    Consumers read this limit. Without it, they would take a redelivered old event for a new one.
+    """
+    note = {"action": "dropped", "before": limit, "detail": detail}
     conn.execute(sql.compose("add_journal", journal=sql.journal(table)), note)
 
 
 def _prune(conn: psycopg.Connection[Any], table: str, before: datetime, lock_seconds: float) -> int:
+    """Delete the rows of the default partition that were received earlier than `before`; return their number.
+
+    These include UUIDv7 ids if their day had no partition, for example because maintenance did not run.
+    """
     statement = sql.compose("prune_inbox_default", partition=sql.table(f"{table}_default"))
+    cursor = psycopg.Cursor(conn, row_factory=tuple_row)
     total, deleted = 0, -1
     while deleted:
         with _bounded(conn, lock_seconds):
-            deleted = conn.execute(statement, {"before": before}).rowcount
+            ((deleted, newest),) = cursor.execute(statement, {"before": before, "first": first_id(before)})
+            if newest is not None:
+                _record_dropped(conn, table, UUID(int=newest.int + 1), "rows of the default partition")
         total += deleted
     return total
 

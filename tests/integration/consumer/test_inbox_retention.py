@@ -89,9 +89,8 @@ def test_maintenance_creates_future_days_and_drops_those_that_no_topic_can_deliv
             claim(conn, "billing", [id_of(NOW - 9 * DAY), id_of(NOW - 4 * DAY), id_of(NOW), uuid4()])
         conn.execute("UPDATE inbox_default SET received_at = now() - interval '9 days'")
         conn.execute(f"DROP TABLE inbox_p{NOW + 7 * DAY:%Y%m%d}".encode())
-        with (
-            conn.transaction()
-        ):  # received now: one in the day that is dropped, one in the day that is created
+        # These are received now: one in the day that is dropped, one in the day that is created.
+        with conn.transaction():
             claim(conn, "shipping", [random_id_near(NOW - 9 * DAY), random_id_near(NOW + 7 * DAY)])
     shipping = "SELECT * FROM inbox WHERE consumer = 'shipping' ORDER BY event_id"
     recent = bench.query(shipping)
@@ -105,6 +104,20 @@ def test_maintenance_creates_future_days_and_drops_those_that_no_topic_can_deliv
     assert bench.query("SELECT action FROM inbox_journal") == [("dropped",)]
     again = json.loads(outboxctl(capsys, "inbox", "maintain", app_module, "--json"))
     assert (again["dropped"], again["created"], again["pruned"]) == ([], [], 0)
+
+
+def test_events_are_stale_once_their_ids_are_pruned_from_the_default_partition(bench: Bench) -> None:
+    """That is where the ids of days without a partition go. An id from the future makes nothing stale."""
+    old, later, future = id_of(NOW - 20 * DAY), id_of(NOW - 19 * DAY), id_of(NOW + 400 * DAY)
+    with bench.database.connect() as conn:
+        conn.execute(retention.create_day("inbox", (NOW - 30 * DAY).date()))
+        with conn.transaction():
+            claim(conn, "billing", [old, future, random_id_near(NOW - 30 * DAY)])
+        conn.execute("UPDATE inbox SET received_at = now() - interval '20 days'")
+        todo = retention.plan(retention.partitions(conn, "inbox"), NOW, 6 * DAY)
+        assert retention.maintain(conn, "inbox", todo) == 2  # the third row went with its partition
+        window = retention.window_start(conn, "inbox")
+    assert [retention.is_stale(one.bytes, window) for one in (old, later)] == [True, False]
 
 
 def test_a_window_shorter_than_the_topic_s_retention_is_refused(
