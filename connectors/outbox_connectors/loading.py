@@ -203,11 +203,15 @@ class _Tree:
             text = interpolate(written, self._environ)
         except MissingVariable as missing:
             name = missing.name
-            remedy = f"export it, give a default as ${{{name}:-value}}, or write $${{ for a plain ${{"
+            remedy = (
+                f"export it, give a default as ${{{name}:-value}}, or write '$${{' to get a literal '${{'"
+            )
             raise DefinitionError(f"variable {name} is not set", where=where, remedy=remedy) from None
         except BrokenReference:
-            remedy = "write ${NAME}, ${NAME:-default} or ${provider:path:key}; $${ is a plain ${"
+            remedy = (
+                "write ${NAME}, ${NAME:-default} or ${provider:path:key}; for a literal '${', write '$${'"
+            )
             raise DefinitionError(
-                "${ does not start a valid variable or reference", where=where, remedy=remedy
+                "'${' does not start a valid variable or reference", where=where, remedy=remedy
             ) from None
         return Scalar(where, kind, written, text, interpolated=text != written)

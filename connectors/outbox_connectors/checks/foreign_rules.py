@@ -32,8 +32,8 @@ _HEARTBEAT: Final = (
     "write a Struct: the producer waits forever for a missing topic and delivers no later event"
 )
 _FAILING: Final = (
-    "find out in the worker's log which rows are dropped: with the strict setting (fail or none), "
-    "the first such row stops the connector"
+    "find out in the worker's log which rows are dropped before you change this property: once errors are "
+    "no longer tolerated, the first such row stops the connector"
 )
 
 # Maps a finding's code to its new severity and advice. None and "" keep the original ones.
@@ -47,8 +47,8 @@ FOREIGN_REMEDIES: Final[dict[str, tuple[Severity | None, str]]] = {
     "binary-mode": (Severity.WARNING, _READERS),
     "expand-json": (
         Severity.WARNING,
-        "find out whether payloads have null members or mixed arrays; without expansion, JsonConverter "
-        "writes the payload as a quoted string",
+        "find out whether payloads have null members or mixed arrays before you turn this option off, "
+        "because that changes what consumers get: JsonConverter then writes the payload as a quoted string",
     ),
     "no-router": (
         Severity.WARNING,

@@ -133,7 +133,8 @@ def _expectations(view: View) -> Iterator[Finding]:
         value = view.get(wanted.key) or wanted.default
         if value.lower() in {good.lower() for good in wanted.good}:
             continue
-        shown = f"{wanted.key}={value}" if view.get(wanted.key) else f"{wanted.key} (absent: {value or '?'})"
+        unset = f"{wanted.key} is not set, and its default ({value})" if value else f"{wanted.key} (not set)"
+        shown = f"{wanted.key}={value}" if view.get(wanted.key) else unset
         remedy = f"set {wanted.key}={wanted.good[0]}"
         if (wanted.key, value.lower()) not in renamed_rules.VALUES:
             cause = f"{shown} {wanted.cause}"
@@ -239,8 +240,8 @@ def _limits(view: View) -> Iterator[Finding]:
     key = "slot.retry.delay.ms"
     if (delay := view.number(key, 10_000)) > 2000:
         cause = (
-            f"{key} is above 2000 (the default is 10000): if the previous connection still holds the slot "
-            "at a restart, the connector waits for this delay before it tries again"
+            f"{key} is {delay}, which is more than the recommended 2000: if the previous connection still "
+            "holds the slot at a restart, the connector waits this long before it tries again"
         )
         remedy, kind = f"set {key}=2000", _slow(delay, 10_000)
         yield Finding("slot-retry-delay", W, cause, remedy, MEASURED, kind=kind, assumes=(key,))

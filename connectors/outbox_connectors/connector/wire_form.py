@@ -225,7 +225,7 @@ def _expected_options(definition: Definition) -> Iterator[tuple[str, str, str, s
     yield "tracing.span.context.field", "", "", "tracing adds headers"
     yield "tracing.with.context.field.only", "true", "true", "tracing adds headers"
     expand, tombstone = str(record.expand_json).lower(), str(record.tombstone_on_empty).lower()
-    yield "table.expand.json.payload", "false", expand, "the value is not what record.expand_json says"
+    yield "table.expand.json.payload", "false", expand, "JSON expansion does not match record.expand_json"
     if not definition.follows_contract:  # in the contract, NULL is a tombstone and no payload is blank
         yield (
             "route.tombstone.on.empty.payload",

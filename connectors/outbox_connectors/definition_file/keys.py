@@ -189,9 +189,10 @@ KEYS: Final = (
         "Marks a pre-existing connector. It gets only the properties derived from this file, and none of "
         "our defaults. `outboxctl adopt` sets this."),
     Key("connect.keep", types.PROPERTIES, "",
-        "Properties of an adopted connector that apply leaves unchanged. For each, say how Connect stores "
-        "it: `absent` if it is not set, `secret` if it holds a plaintext secret, or else its "
-        "${provider:...} reference. outboxctl takes the actual values from the rest of this file."),
+        "Properties of an adopted connector that `outboxctl apply` leaves unchanged. Map each property name "
+        "to what Kafka Connect holds for it: the word `absent` (not set), the word `secret` (a plaintext "
+        "secret), or its ${provider:...} reference. When outboxctl needs the real value, such as the "
+        "database host, it uses the other keys of this file."),
     Key("connect.managed_by", types.MANAGED_BY, "outboxctl",
         "Who registers the connector: outboxctl, or operator (such as Strimzi). With operator, `outboxctl "
         "plan` still shows differences, but `outboxctl apply` does not change the connector."),

@@ -70,9 +70,9 @@ def check_consumer(conn: psycopg.Connection[Any], table: str, consumer: str) -> 
         claim(conn, consumer, [uuid4()], table=table)
     except errors.InsufficientPrivilege:
         raise InboxUnusable(
-            f"this role may not use {table} as the consumer {consumer!r}",
-            remedy="use that consumer's role, or run outboxctl inbox init --grant <this role> "
-            "with one --consumer for each of the role's consumers",
+            f"this database role may not record events in {table} for the consumer {consumer!r}",
+            remedy="connect with that consumer's role, or run outboxctl inbox init --grant <this role> "
+            "with one --consumer for each consumer that uses this role",
         ) from None
     finally:
         cursor.execute("ROLLBACK")

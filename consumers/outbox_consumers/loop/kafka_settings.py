@@ -23,8 +23,8 @@ PATTERN_REFRESH_MS: Final = 2000
 _FIXED: Final = {
     "enable.auto.commit": (
         "true",
-        "the consumer only stores offsets and needs the Kafka client's auto-commit to commit them. "
-        "Auto-commit does so before a partition is reassigned; the broker would refuse a later commit",
+        "offsets would never be committed. The consumer marks an offset as done once its event is handled, "
+        "and relies on the Kafka client's auto-commit to send the marked offsets to the broker",
     ),
     "enable.auto.offset.store": (
         "false",
@@ -129,7 +129,8 @@ def _refuse(given: Mapping[str, Any], name: str) -> None:
             )
     if given.get("auto.offset.reset") in ("latest", "largest", "end"):
         reason = "a new group would skip the records written before its first assignment"
-        raise _refusal(name, "auto.offset.reset", "latest", reason, 'pass Consumer(..., start="latest")')
+        remedy = 'if you want to skip them, remove this property and pass Consumer(..., start="latest")'
+        raise _refusal(name, "auto.offset.reset", "latest", reason, remedy)
     if str(given.get("auto.commit.interval.ms", 1)) == "0":
         raise _refusal(name, "auto.commit.interval.ms", 0, "0 switches the commits off", "use 1000")
     if "default.topic.config" in given:

@@ -32,7 +32,7 @@ class MappedReader(EventReader):
         self._id_location, self._type_location = layout.where("id"), layout.where("type")
         fallbacks = layout.locations["type"][1:]
         if fallbacks and fallbacks[-1].part == "topic" and not fallbacks[-1].argument:
-            self._type_location += " with a handler of that name"
+            self._type_location += " (the topic name counts as a type only if a handler is registered for it)"
         self._untyped: set[int] = set()  # id() of the records without a type in the last batch
 
     def read(self, messages: Sequence[Message]) -> RecordBatch:

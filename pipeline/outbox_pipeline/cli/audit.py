@@ -177,7 +177,7 @@ def _why_open(gap: Gap, since: datetime | None) -> str:
     if since is not None and gap.may_affect_events_before(since):
         return "events older than --since may be affected; run outboxctl audit without --since"
     return (
-        "this gap, or a transaction from that time, may not have ended before the audit began. Run outboxctl "
-        "audit again. If this warning remains, check that this role may update table OUTBOX_gap, where "
-        "OUTBOX is the name of the outbox table"
+        "the audit may have started too early, while this gap or a transaction from that time was still "
+        "open. Run outboxctl audit again. If this warning remains, check that this role may update table "
+        "OUTBOX_gap, where OUTBOX is the name of the outbox table"
     )

@@ -183,7 +183,10 @@ def discard(
     yes: bool,
     dry_run: bool,
 ) -> None:
-    """Delete dead letters. Their events still count as handled."""
+    """Delete dead letters.
+
+    The ids of their events stay in the inbox, so these events are skipped if they arrive again.
+    """
     with _session(dsn, "discard", table) as conn:
         found = _find(conn, wanted, table)
         if found and not dry_run:

@@ -138,7 +138,8 @@ def status(invocation: Invocation, dsn: str, table: str) -> None:
         ["PARTITION", "DAY", "ROWS", "SIZE"],
     )
     output.line()
-    output.line(f"expired: all ids before {since}" if since else "expired: nothing yet")
+    expired = f"the inbox no longer keeps the ids of events created before {since}"
+    output.line(f"expired: {expired}" if since else "expired: nothing yet")
     for entry in forgotten:
         output.line(f"forgotten on {entry['at']:%Y-%m-%d %H:%M} by {entry['by']}: {entry['detail']}")
     for queue in queues:

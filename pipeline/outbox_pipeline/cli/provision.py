@@ -219,8 +219,8 @@ def _print_applied(invocation: Invocation, done: Plan, delivery: delivery_check.
         output.line("the task runs, but delivery was not tested: run outboxctl audit")
     else:
         output.line(
-            f"proved: task running after {delivery.steady_seconds:.1f} s, canary from PostgreSQL to Kafka in "
-            f"{delivery.canary_seconds * 1000:.0f} ms"
+            f"proved: the task is running (watched for {delivery.steady_seconds:.1f} s), and a canary went "
+            f"from PostgreSQL to Kafka in {delivery.canary_seconds * 1000:.0f} ms"
         )
 
 

@@ -21,7 +21,7 @@ def prune_(invocation: Invocation, dry_run: bool) -> int:
     small batches.
 
     The command is refused (exit code 7) if none of the old rows can be proven delivered. It is also
-    refused if an old snapshot would prevent VACUUM from removing the deleted rows.
+    refused if a long-running transaction would prevent VACUUM from removing the deleted rows.
     """
     definition = invocation.definition()
     with postgres.as_admin(definition, "outboxctl prune") as conn:

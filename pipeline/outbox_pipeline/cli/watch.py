@@ -110,7 +110,7 @@ def watch(
 
     Sends a tick every `watch.ticker`. A tick is a logical message that advances an idle slot and measures the
     latency from commit to Kafka. Ticks are sent only if the connector captures this pipeline's logical
-    messages and no others. Their topic, <topic.prefix>.message, must exist, or the connector would hang.
+    messages and no others. Ticks need the topic <topic.prefix>.message; without it the connector would hang.
 
     Runs maintenance at the --tidy-every interval: creates the coming week's partitions if the outbox is
     partitioned by day, and prunes rows older than outbox.keep. Maintenance failures are only logged.

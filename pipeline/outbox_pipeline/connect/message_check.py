@@ -131,11 +131,11 @@ def why_harmful(definition: Definition, prefix: str) -> str:
 def refuse(definition: Definition, prefix: str, what: str) -> None:
     """Raise Refused if a logical message with this prefix could stop the connector.
 
-    `what` names the message in the error text, for example "the cutover".
+    `what` names the step that needs the message. It appears in the error text, for example "the cutover".
     """
     if reason := why_harmful(definition, prefix):
         raise Refused(
-            f"{what} was not written: {reason}",
+            f"{what} needs a logical message, but it is not safe to write one: {reason}",
             where=f"pipeline {definition.pipeline}",
             remedy="see outboxctl plan: a logical message could block a connector that differs from the "
             "definition",

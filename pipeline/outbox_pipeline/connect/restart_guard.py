@@ -95,8 +95,8 @@ def reason_to_wait(
         return ""
     more = f" and {len(transactions) - 1} more" if len(transactions) > 1 else ""
     return (
-        f"rows could be lost: the stored offset is of type {offset.message_type} and an outbox "
-        f"transaction is open: {transactions[0]}{more}"
+        f"rows could be lost: the stored offset points to a {offset.message_type}, and a restart from there "
+        f"can skip rows of an outbox transaction that is still open: {transactions[0]}{more}"
     )
 
 
@@ -173,8 +173,8 @@ def remedy(name: str, offset: SourceOffset, *, stopped: bool) -> str:
     command, name = "outboxctl connectors", shell_word(name)
     back = f"{command} offsets set {lsn.text(position)} {name} --yes && {command} resume {name}"
     if stopped:
-        why = "resumes one byte before the stored offset. No WAL record begins there"
-        return f"{back}  # {why}, so no row is skipped or repeated"
+        why = "Debezium can skip rows only if it resumes exactly at a row, and no row begins at that byte"
+        return f"{back}  # resumes one byte before the stored offset; no row is skipped or repeated. {why}"
     return (
         "wait until the stored offset has advanced and repeat the command; if the offset does not advance: "
         f"{command} stop {name} --force && {back}"

@@ -93,16 +93,16 @@ class Gap:
     def __str__(self) -> str:
         rows = "rows" if self.events is None else f"up to {self.events:,} rows"
         which = "written in that time" if self.code in IN_THE_INTERVAL else "written before then"
-        return f"{self.cause}{self._interval()}: {rows} {which} may be in no topic"
+        return f"{self.cause} ({self._interval()}): {rows} {which} may be in no topic"
 
     def _interval(self) -> str:
         began = None if self.began_after is None else _time(self.began_after)
         ended = None if self.ended_at is None else _time(self.ended_at)
         if ended is None:
-            return " until now" if began is None else f" from {began} until now"
+            return "until now" if began is None else f"from {began} until now"
         if began is None or began == ended:
-            return f" at {ended}" if began == ended else f" until {ended}"
-        return f" from {began} to {ended}"
+            return f"at {ended}" if began == ended else f"until {ended}"
+        return f"from {began} to {ended}"
 
     def document(self) -> dict[str, Any]:
         """Return the gap as a JSON document."""

@@ -151,7 +151,8 @@ def _prove_unpublished(
     began = not restored and read_stored(conn, definition) is Publisher.RELAY
     if count and not began:
         why = "; a restore or failover set the database back" if restored else ""
-        raise Refused(f"{count:,} rows are in the topics already{why}", where=table, remedy=TO_RELAY)
+        problem = f"{count:,} rows are in the topics already{why}. The relay would publish them again"
+        raise Refused(problem, where=table, remedy=TO_RELAY)
 
 
 def _with_kafka(definition: Definition, remedy: str) -> str:

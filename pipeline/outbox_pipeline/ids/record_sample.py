@@ -75,8 +75,8 @@ def compare(
     if without_row and (not pairs or any(now - _written_at(one) < PRUNED_AFTER for one in without_row)):
         return SampleComparison(
             0,
-            f"{len(without_row)} of the newest records have no row in {rows.shape.table}: rows that an "
-            "application deletes at once can be published only by the connector",
+            f"{len(without_row)} of the newest records have no row in {rows.shape.table}: if the "
+            "application deletes its rows right after inserting them, only the connector can publish them",
         )
     for equal, (arrived, row) in enumerate(pairs):
         if part := _differing_part(arrived, row, rows):

@@ -192,8 +192,8 @@ def _refuse_to_skip_slot(conn: Connection, client: ConnectClient, definition: De
     """
     if reason := slot_contents.why_table_is_not_enough(conn, client, definition):
         raise Refused(
-            f"{cause}. A recovery would skip changes that only the slot holds, and they may be impossible "
-            f"to rebuild from the outbox table: {reason}",
+            f"{cause}. A recovery skips the slot's unread changes and publishes them from the outbox table "
+            f"instead. Here that could lose events: {reason}",
             where=f"connector {definition.connect.connector}",
             remedy="nothing was changed; see docs/how-to/adopt.md, section 4",
         )

@@ -86,9 +86,9 @@ class ReshardPlan:
             f"the oldest is {self.open_transactions[0]}" if self.open_transactions else "none is open now"
         )
         return (
-            f"writers wait for {int(cutover.LOCK_MILLISECONDS) // 1000} s at most, while the outbox is "
-            "locked and moved to the new shards. That time includes waiting for open transactions that have "
-            f"written to the outbox ({oldest})"
+            f"writers wait for {int(cutover.LOCK_MILLISECONDS) // 1000} s at most: the outbox is locked "
+            "while new rows are redirected to the new shards. To get the lock, reshard must first wait for "
+            f"open transactions that have written to the outbox ({oldest}); this counts towards the limit"
         )
 
     def steps(self) -> Iterator[str]:

@@ -142,9 +142,7 @@ def check_to_relay(conn: Connection, client: ConnectClient, definition: Definiti
                 f"connector {definition.connect.connector}",
             )
             raise Refused(problem, where=where, remedy="nothing was changed; keep the connector")
-        message_check.refuse(
-            definition, definition.heartbeat_prefix, "the logical message needed to switch back"
-        )
+        message_check.refuse(definition, definition.heartbeat_prefix, "a later switch back to the connector")
     return relayed
 
 

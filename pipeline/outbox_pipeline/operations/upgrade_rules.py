@@ -145,7 +145,8 @@ def _unread_log(connector: UpgradeConnector, server: UpgradeServer) -> Finding |
         return Finding(
             "offset-stored",
             Severity.CRITICAL,
-            f"connector {connector.name} has delivered every event; the upgrade would invalidate its offset",
+            f"the upgrade would invalidate the stored offset of connector {connector.name}. The offset can "
+            "be reset safely, because the connector has delivered every event",
             f"{connector.command('offsets reset --yes')} && {advance}",
         )
     if confirmed == end:
@@ -153,8 +154,9 @@ def _unread_log(connector: UpgradeConnector, server: UpgradeServer) -> Finding |
     return Finding(
         "slot-not-at-end",
         Severity.WARNING,
-        f"slot {state.slot_name} holds no event, but pg_upgrade refuses the slot if the last "
-        f"{end - confirmed:,} bytes of WAL contain changes to this database",
+        f"pg_upgrade may refuse slot {state.slot_name}, which is {end - confirmed:,} bytes behind the end of "
+        "the WAL. It does so if those bytes contain any change to this database. The slot holds no event, so "
+        "it is safe to advance it",
         advance,
     )
 

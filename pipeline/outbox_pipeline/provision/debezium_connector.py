@@ -59,7 +59,8 @@ def plan(
             KIND,
             name,
             f"reads another source: {moved[0].field} is {moved[0].have}, expected {moved[0].want}",
-            "choose another connect.connector: this one may deliver the events of another pipeline",
+            "choose another connect.connector: the existing connector of that name may belong to another "
+            "pipeline",
             changes=changes,
         )
     if status is not None and status.state in HALTED:

@@ -177,8 +177,8 @@ def _slot_findings(conn: psycopg.Connection[TupleRow], definition: Definition) -
         yield Finding(
             "publication-late",
             Severity.WARNING,
-            f"publication {definition.postgres.publication} was created or changed after the position that "
-            f"slot {name} has reached: rows written before the change are not delivered",
+            f"publication {definition.postgres.publication} was created or changed, and slot {name} is "
+            "still reading WAL from before that change: rows written before the change are not delivered",
             RECOVER,
             "measured on PostgreSQL 18",
         )

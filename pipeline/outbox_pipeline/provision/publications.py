@@ -165,15 +165,15 @@ def _missed_rows_warnings(
         return  # the slot does not decode this publication; its own plan says what is wrong with it
     rows = f"rows of {definition.outbox.table} that were written while the table was not published"
     period = (
-        f"That period lasts from when publication {planned.name} was dropped or changed until "
+        f"The table was unpublished from when publication {planned.name} was dropped or changed until "
         f"{now:%Y-%m-%d %H:%M:%S} UTC"
     )
     if planned.state is State.MISSING and major <= 17:
         yield (
             f"PostgreSQL {major} cannot decode {rows}. {period}. Slot {definition.postgres.slot} is older "
             f"than the publication and has reached {slot.confirmed_flush_lsn}. If the connector stops with "
-            f"'publication does not exist', skip these rows: {steps_past_publication(definition)}; then run "
-            "outboxctl recover to publish the skipped rows"
+            f"'publication does not exist', skip the rows with these commands: "
+            f"{steps_past_publication(definition)}; then run outboxctl recover to publish the skipped rows"
         )
     else:
         yield (

@@ -120,7 +120,8 @@ class _WorkerProcesses:
             self._fail(
                 Failed(
                     f"a worker process cannot start (exit {ended.code}, its reason is above)",
-                    remedy='a program that calls relay.run with workers needs if __name__ == "__main__"',
+                    remedy="if your own program calls relay.run with workers, put that call under the guard "
+                    '`if __name__ == "__main__":`',
                 )
             )
         self.say(f"worker {ended.place} died (exit {ended.code}), starting another")

@@ -336,9 +336,9 @@ def _behind(stored: int, slot: SlotState) -> Iterator[Finding]:
         yield Finding(
             PositionCode.OFFSET_BEHIND_SLOT,
             Severity.WARNING,
-            f"the stored offset is older than confirmed_flush_lsn {lsn.text(slot.confirmed)}: the server "
-            "skips ahead to that position; this is harmless if someone set or restored an older offset, "
-            "but otherwise events are missing",
+            "events may be missing: the stored offset is older than confirmed_flush_lsn "
+            f"{lsn.text(slot.confirmed)}, and the server skips ahead to that position. This is harmless only "
+            "if someone set or restored an older offset",
             AUDIT,
         )
 

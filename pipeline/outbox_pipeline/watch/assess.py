@@ -243,5 +243,5 @@ def _missing_rights(postgres: PostgresSample | None) -> tuple[str, ...]:
         return ()
     return (
         "without pg_monitor this role cannot see the size of pg_wal, the age of transactions or the "
-        "consumer's status updates: GRANT pg_monitor TO this role",
+        "connector's status updates: GRANT pg_monitor TO this role",
     )

@@ -76,7 +76,7 @@ def test_a_connector_that_drops_its_slot_is_not_restarted(existing: ExistingOutb
     existing.run("connectors", "restart", exits=ExitCode.REFUSED)
     step = existing.run("--json", "apply", exits=ExitCode.REFUSED).document()["error"]["remedy"]
     existing.sql("CREATE TABLE heartbeat (id integer PRIMARY KEY)")
-    assert "changes that only the slot holds" in existing.run("recover", exits=ExitCode.REFUSED).err
+    assert "skips the slot's unread changes" in existing.run("recover", exits=ExitCode.REFUSED).err
     existing.sql("DROP TABLE heartbeat")
     with existing.writing():
         existing.run(*shlex.split(step, comments=True)[1:])
@@ -95,11 +95,11 @@ def test_the_relay_does_not_replace_a_connector_that_does_more(existing: Existin
     def refusal() -> str:
         return existing.run("switch", "--to", "relay", exits=ExitCode.REFUSED).err
 
-    assert "needed to switch back" in refusal()
+    assert "a later switch back to the connector" in refusal()
     existing.edit("key: plain", "key: json_with_schema")  # a wrong guess about the worker's converter
     assert "the key of the record at offset" in refusal()
     existing.sql("DELETE FROM outboxevent WHERE aggregateid = '1'")
-    assert "rows that an application deletes at once" in refusal()
+    assert "deletes its rows right after inserting them" in refusal()
     existing.sql("CREATE TABLE heartbeat (id integer PRIMARY KEY)")
     assert "the connector also captures table public.heartbeat" in refusal()
     existing.run("destroy", "--yes", exits=ExitCode.REFUSED)

@@ -120,7 +120,7 @@ def test_no_handlers(bench: Bench) -> None:
     ("reference", "code", "words"),
     [
         ("nowhere:app", ExitCode.USAGE, "no module named nowhere"),
-        ("refused:app", ExitCode.USAGE, "enable.auto.commit=False: the consumer only stores offsets"),
+        ("refused:app", ExitCode.USAGE, "enable.auto.commit=False: offsets would never be committed"),
         ("good:app", ExitCode.UNREACHABLE, "refused"),
     ],
 )

@@ -96,7 +96,7 @@ def test_a_restricted_role_does_all_of_its_own_work(role: str, bench: Bench) -> 
     durable._new_worker("one", kill=False).run(lambda: durable.counters.done == 1)
     assert (bench.effects(), bench.query("SELECT count(*) FROM inbox")) == ([1, 2], [(1,)])
 
-    with pytest.raises(InboxUnusable, match="may not use inbox as the consumer 'mail'"):
+    with pytest.raises(InboxUnusable, match="may not record events in inbox for the consumer 'mail'"):
         bench.applying("mail", dsn=dsn).run()
     assert outboxctl(f"{OWN_ROWS} --consumer mail", bench.dsn, role) == 0
     with running(bench.applying("mail", dsn=dsn)) as app:

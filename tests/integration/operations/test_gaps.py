@@ -147,7 +147,7 @@ def test_a_publication_that_was_missing_and_made_again_by_hand(pipeline: Pipelin
         written_rows(pipeline, written, 20)
         found = status(pipeline)  # the watch that saw it has ended
         assert (found["verdict"], found["severity"]) == ("events_missing", "critical")
-        assert "was missing from" in found["cause"]
+        assert "was missing (from" in found["cause"]
         assert 60 <= found["evidence"]["gaps"][0]["events"] <= 200
         doctor = pipeline.run("--json", "doctor")
         assert doctor.out, doctor.err

@@ -146,7 +146,7 @@ def test_refusals_and_a_slot_lost_after_the_cutover(own_pipeline: Pipeline) -> N
         assert "max_replication_slots is 64, " in refusal(one, "reshard", "64")
         with one.site.admin() as conn, pipeline_lock.hold(conn, site.definition.pipeline, say=print):
             assert "has been changing pipeline" in refusal(one, "reshard", "2")  # as switch and recover do
-        assert "moved to the new shards" in done(one, "reshard", "2", "--dry-run").out
+        assert "redirected to the new shards" in done(one, "reshard", "2", "--dry-run").out
         interrupt(one, 3, "a slot created")
         assert refusal(one, "recover").endswith("or cancel it: outboxctl reshard 1")
         done(one, "reshard", "1")

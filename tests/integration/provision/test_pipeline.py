@@ -31,8 +31,8 @@ def test_from_nothing_to_a_proven_way_and_back(pipeline: Pipeline) -> None:
     assert before.code == 3
     applied = pipeline.run("apply")
     assert (applied.code, applied.err.count("created")) == (0, 9)
-    assert re.search(r"proved: task running after \d+\.\d s", applied.out)
-    assert "canary from PostgreSQL to Kafka in" in applied.out
+    assert re.search(r"proved: the task is running \(watched for \d+\.\d s\)", applied.out)
+    assert "canary went from PostgreSQL to Kafka in" in applied.out
     assert pipeline.run("plan").code == 0
 
     pipeline.sql("DROP PUBLICATION {publication}")

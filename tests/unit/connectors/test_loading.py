@@ -136,7 +136,7 @@ def changed(old: str, new: str) -> str:
         (changed("pipeline: shop", "pipeline: [shop]"), 1, "must be a single value, not a list"),
         (changed("    host: db\n", ""), 4, "postgres.connector.host is missing"),
         (changed("host: db", "host: ${NONE}"), 4, "variable NONE is not set; export it, give a default"),
-        (changed("host: db", "host: ${}"), 4, "${ does not start a valid variable"),
+        (changed("host: db", "host: ${}"), 4, "'${' does not start a valid variable"),
         (changed("host: db", "host: db\n    port: http"), 5, "write a whole number"),
         (changed("host: db", "host: db\n    port: 70000"), 5, "1 to 65535"),
         (changed("host: db", "host: db\n    sslmode: verify"), 5, "did you mean verify-ca?"),

@@ -38,7 +38,7 @@ def test_the_caller_overrides_the_defaults() -> None:
 @pytest.mark.parametrize(
     ("given", "reason"),
     [
-        ({"enable.auto.commit": False}, "before a partition is reassigned"),
+        ({"enable.auto.commit": False}, "offsets would never be committed"),
         ({"enable.auto.offset.store": "true"}, "a crash would lose events"),
         ({"isolation.level": "read_uncommitted"}, "aborted transactions"),
         ({"auto.offset.reset": "latest"}, 'pass Consumer(..., start="latest")'),

@@ -96,8 +96,8 @@ def test_a_bucket_that_is_partly_on_disk_keeps_its_order() -> None:
         (GapCode.SLOT_LOST, 200.0, 100.0, "without --since"),
         (GapCode.PUBLICATION_MISSING, 200.0, 250.0, "without --since"),
         (GapCode.PUBLICATION_MISSING, None, 100.0, "without --since"),
-        (GapCode.PUBLICATION_MISSING, 200.0, 100.0, "may not have ended before the audit began"),
-        (GapCode.SLOT_LOST, 200.0, None, "may not have ended before the audit began"),
+        (GapCode.PUBLICATION_MISSING, 200.0, 100.0, "the audit may have started too early"),
+        (GapCode.SLOT_LOST, 200.0, None, "the audit may have started too early"),
     ],
 )
 def test_the_warning_says_why_a_gap_stays_open(

@@ -160,7 +160,7 @@ def test_the_finding_names_the_interval_the_number_and_the_step() -> None:
     found = events_missing(with_gaps(gap))
     assert found is not None
     assert (found.code, found.severity) == ("events_missing", Severity.CRITICAL)
-    assert found.cause.startswith("publication x was missing from 2001-09-09 01:46:40 UTC to ")
+    assert found.cause.startswith("publication x was missing (from 2001-09-09 01:46:40 UTC to ")
     assert found.next_step.startswith("outboxctl recover")
     assert not found.next_step.startswith("outboxctl apply")
     under_way = events_missing(with_gaps(replace(gap, ended_at=None, inserted_before=4990)))
@@ -173,7 +173,7 @@ def test_several_gaps_are_one_sentence() -> None:
     small = Gap(GapCode.SLOT_MOVED, "slot x was moved", None, 1e9, None, 2)
     large = Gap(GapCode.PUBLICATION_MISSING, "publication x was missing", None, 1e9, None, 60)
     text = described([small, large])
-    assert text.startswith("publication x was missing until 2001-09-09")
+    assert text.startswith("publication x was missing (until 2001-09-09")
     assert text.endswith("and 1 more such gap with up to 2 rows")
 
 

@@ -118,7 +118,7 @@ def test_an_unfinished_reshard_shows_the_time_left() -> None:
     layout = shard_layout.parse(live, "a", "a")
     found = verdict(*(with_postgres(down(one), layout=layout) for one in growing(300)))
     assert found.key == "reshard_unfinished"
-    assert "the slot is invalidated" in found.cause
+    assert "the slot will be invalidated" in found.cause
 
 
 def test_metrics_of_a_slot_are_labelled_and_the_others_appear_once() -> None:

@@ -88,7 +88,7 @@ def test_a_young_pin_is_named_with_half_of_the_time_left(rate: float, cap: int, 
 @pytest.mark.parametrize(
     ("confirms", "words", "step"),
     [
-        (True, "no cause was found", "outboxctl slots"),
+        (True, "No cause was found", "outboxctl slots"),
         (False, "has not confirmed", "outboxctl connectors status"),
     ],
 )

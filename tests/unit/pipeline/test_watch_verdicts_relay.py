@@ -93,7 +93,7 @@ def test_a_shard_without_worker_is_named_once_it_lasts() -> None:
     waits = relayed(HEALTHY, held=held, oldest_free_seconds=20.0)
     assert verdict(waits).key is VerdictKey.RELAY_SHARD_UNOWNED
     single = verdict(relayed(HEALTHY, held=frozenset(range(7)), workers=1, oldest_free_seconds=20.0))
-    assert "1 shard of 8 has no worker, though 1 worker runs: the events of its aggregates" in single.cause
+    assert "1 shard of 8 has no worker, although 1 worker is running. That shard's events" in single.cause
 
 
 def test_events_that_wait_while_workers_run_are_named_with_their_cause() -> None:

@@ -156,7 +156,7 @@ def _limits(conn: Connection, survey: Survey, definition: Definition) -> tuple[i
         )
     if reason := corrections.why_no_messages(survey, definition):
         found.append(
-            f"ticks and canaries: they are logical messages, and {reason}. The commands outboxctl switch and "
-            "outboxctl recover usually need logical messages too"
+            f"ticks and canaries: these test messages stay off, because {reason}. They are sent as logical "
+            "messages, which outboxctl switch and outboxctl recover usually need too"
         )
     return equal, tuple(found)

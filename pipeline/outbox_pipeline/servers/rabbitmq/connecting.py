@@ -80,7 +80,7 @@ def _closed_channel(cause: exceptions.ChannelClosedByBroker, broker: RabbitMQ) -
     where = str(broker)
     if cause.reply_code == spec.NOT_FOUND:
         create = "run outboxctl apply" if broker.declare else "create it"
-        remedy = f"while no relay runs, {create} and bind the queues"
+        remedy = f"stop any running relay, then {create} and bind the queues before you start a relay"
         return ExchangeMissing(f"exchange {broker.exchange} does not exist", where=where, remedy=remedy)
     if cause.reply_code == spec.ACCESS_REFUSED:
         remedy = (

@@ -185,7 +185,7 @@ def _time_left(facts: Facts) -> Iterator[Metric]:
     )
     reserve = GaugeMetricFamily(
         "outbox_reserve_seconds",
-        "Time until the slot is invalidated or the disk is full, if consumption stopped now.",
+        "Time until the slot is invalidated or the disk is full, if the connector stopped now.",
         labels=("pipeline", "end", "bound"),
     )
     pipeline = facts.names.pipeline
@@ -213,7 +213,7 @@ def _slot(facts: Facts) -> Iterator[Metric]:
         ("outbox_slot_lost", "1 if the slot is invalidated.", float(slot is not None and slot.lost)),
         ("outbox_slot_active", "1 if a process uses the slot.", float(slot is not None and slot.active)),
         ("outbox_slot_retained_bytes", "WAL the slot keeps.", facts.retained),
-        ("outbox_slot_unconfirmed_bytes", "WAL that the consumer has not confirmed.", facts.unconfirmed),
+        ("outbox_slot_unconfirmed_bytes", "WAL that the connector has not confirmed.", facts.unconfirmed),
         (
             "outbox_slot_safe_wal_bytes",
             "safe_wal_size: WAL that can be written before the slot is at risk of being lost.",

@@ -28,7 +28,11 @@ def collected(facts: Facts) -> Iterator[Metric]:
             ("workers", "Sessions of the relay's workers.", relay.workers),
             ("shards", "Shards of the relay.", relay.shards),
             ("unowned_shards", "Shards that no worker owns.", relay.unowned if relay.shards else None),
-            ("dead_letter_rows", "Rows that could not be published, 10000 at most.", relay.dead_letters),
+            (
+                "dead_letter_rows",
+                "Rows that could not be published. Counting stops at 10000.",
+                relay.dead_letters,
+            ),
             (
                 "oldest_unpublished_seconds",
                 "Age of the oldest row that the relay has not published; 0 if there is none. Measured from "

@@ -40,7 +40,7 @@ def severity_by_time(left: SecondsLeft | None, base: Severity, limits: Threshold
 
 
 def time_left(facts: Facts) -> str:
-    """Format the current forecast as a message suffix, such as `; the disk is full in ...`.
+    """Format the current forecast as a message suffix, such as `; the disk will be full in ...`.
 
     Returns an empty string if there is no forecast or it is more than FAR_SECONDS away.
     """
@@ -48,7 +48,7 @@ def time_left(facts: Facts) -> str:
 
 
 def worded(left: SecondsLeft | None) -> str:
-    """Format a forecast as a message suffix, such as `; the slot is invalidated in ...`.
+    """Format a forecast as a message suffix, such as `; the slot will be invalidated in ...`.
 
     Returns an empty string if there is no forecast or it is more than FAR_SECONDS away.
     """
@@ -56,9 +56,11 @@ def worded(left: SecondsLeft | None) -> str:
         return ""
     if min(seconds for seconds in (left.earliest, left.expected) if seconds is not None) > FAR_SECONDS:
         return ""
-    what = "the slot is invalidated" if left.end.value == "invalidation" else "the disk is full"
+    what = "the slot will be invalidated" if left.end.value == "invalidation" else "the disk will be full"
     basis = (
-        f" (from {duration(left.history_seconds)} of history)" if left.history_seconds < 86_400 * 0.9 else ""
+        f" (estimated from {duration(left.history_seconds)} of history)"
+        if left.history_seconds < 86_400 * 0.9
+        else ""
     )
     return f"; {what} in {span(left.earliest, left.expected)}{basis}"
 

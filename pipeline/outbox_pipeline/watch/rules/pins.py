@@ -64,7 +64,7 @@ def pinned_by_transaction(facts: Facts) -> Finding | None:
         VerdictKey.PINNED_BY_TRANSACTION,
         urgency(facts, Severity.WARNING),
         f"{oldest.title}{age} keeps {size(max(gap, facts.retained if near else 0))} of WAL for slot "
-        f"{slot.name}; the consumer is not at fault and restarting it will not help{time_left(facts)}",
+        f"{slot.name}; the connector is not at fault and restarting it will not help{time_left(facts)}",
         look_at(oldest),
         evidence={
             "xid": oldest.xid,
@@ -115,12 +115,13 @@ def time_running_out(facts: Facts) -> Finding | None:
     if severity is Severity.OK:
         return None
     seen = list(_seen(facts, slot, left))
-    words = "; ".join(said for said, _ in seen) or "no cause was found"
+    causes = "; ".join(said for said, _ in seen)
+    words = f"Likely cause: {causes}" if seen else "No cause was found"
     step = seen[0][1] if seen else "outboxctl slots  # shows which slot keeps WAL; changes nothing"
     return Finding(
         VerdictKey.TIME_RUNNING_OUT,
         severity,
-        f"slot {slot.name} keeps {size(facts.retained or 0)} of WAL and does not advance{time_left(facts)}: "
+        f"slot {slot.name} keeps {size(facts.retained or 0)} of WAL and does not advance{time_left(facts)}. "
         f"{words}",
         step,
         evidence={"retained": facts.retained, "wal_rate": facts.wal_rate, "end": left.end.value},

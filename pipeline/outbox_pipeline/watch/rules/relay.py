@@ -158,13 +158,13 @@ def relay_shard_unowned(facts: Facts) -> Finding | None:
     lasted = facts.sample.at - max(owned, default=points[0].at)
     if lasted < limit and (relay.oldest_free_seconds or 0.0) < limit:
         return None
-    have, their = ("has", "its") if relay.unowned == 1 else ("have", "their")
+    have, their = ("has", "That shard's") if relay.unowned == 1 else ("have", "Those shards'")
     return Finding(
         VerdictKey.RELAY_SHARD_UNOWNED,
         severity_by_wait(facts, relay),
-        f"{count(relay.unowned, 'shard')} of {relay.shards} {have} no worker{since(lasted)}, though "
-        f"{count(relay.workers, 'worker runs', 'workers run')}: "
-        f"the events of {their} aggregates wait{longest_wait(relay)}",
+        f"{count(relay.unowned, 'shard')} of {relay.shards} {have} no worker{since(lasted)}, although "
+        f"{count(relay.workers, 'worker is', 'workers are')} running. "
+        f"{their} events are not being published{longest_wait(relay)}",
         "outboxctl relay  # starts another worker, which takes the free shards. Then stop the old workers "
         "with SIGTERM and check their logs",
         evidence={"shards": relay.shards, "held": sorted(relay.held), "workers": relay.workers},

@@ -116,11 +116,12 @@ def unexplained_wal(facts: Facts) -> Finding | None:
     return Finding(
         VerdictKey.UNEXPLAINED_WAL,
         Severity.WARNING,
-        f"pg_wal holds {size(found)}, {size(excess)} more than slots, wal_keep_size and max_wal_size "
+        f"pg_wal holds {size(found)}, which is {size(excess)} more than expected from the slots, "
+        "wal_keep_size and max_wal_size: "
         + (
-            "account for: archive_command fails"
+            "archive_command fails"
             if failing
-            else "account for: the cause may be a base backup, slow archiving, or an idle server "
+            else "the cause may be a base backup, slow archiving, or an idle server "
             "that will not free its WAL until a transaction runs"
         ),
         psql("SELECT * FROM pg_stat_archiver")
