@@ -121,10 +121,10 @@ def partitions(conn: psycopg.Connection[Any], table: str) -> tuple[Partition, ..
 
 
 def window_start(conn: psycopg.Connection[Any], table: str) -> bytes:
-    """Return the oldest UUIDv7, as bytes, that the inbox can still recognise as a duplicate.
+    """Return the oldest event id (a UUIDv7, as bytes) for which the inbox still detects duplicates.
 
-    Older ids were in daily partitions that have been dropped. Returns empty bytes if no partition has been
-    dropped yet.
+    The inbox forgets older ids when it drops their daily partitions. Returns empty bytes if no
+    partition has been dropped yet.
     """
     cursor = psycopg.Cursor(conn, row_factory=tuple_row)
     row = cursor.execute(sql.compose("read_window", journal=sql.journal(table)), binary=True).fetchone()
@@ -132,7 +132,10 @@ def window_start(conn: psycopg.Connection[Any], table: str) -> bytes:
 
 
 def consumers(conn: psycopg.Connection[Any], table: str) -> list[dict[str, Any]]:
-    """Return each consumer's number of inbox rows, and the times of its first and last. Reads all rows."""
+    """Count the inbox rows of each consumer. Scans the whole table.
+
+    Each result also says when the consumer's oldest and newest events were received.
+    """
     cursor = psycopg.Cursor(conn, row_factory=dict_row)
     return cursor.execute(sql.compose("count_inbox", inbox=sql.table(table))).fetchall()
 
@@ -166,7 +169,7 @@ def maintain(
     """
     for day in todo.create:
         with _bounded(conn, lock_seconds):
-            _create(conn, table, day)
+            add_partition(conn, table, day)
     if todo.drop:
         with _bounded(conn, lock_seconds):
             _drop(conn, table, todo.drop, todo.before)
@@ -181,7 +184,7 @@ def _bounded(conn: psycopg.Connection[Any], lock_seconds: float) -> Iterator[Non
         yield
 
 
-def _create(conn: psycopg.Connection[Any], table: str, day: date) -> None:
+def add_partition(conn: psycopg.Connection[Any], table: str, day: date) -> None:
     """Create the partition of a day, and move the rows that belong in it out of the default partition.
 
     PostgreSQL refuses to create a partition while the default partition holds rows in its range (PostgreSQL
@@ -198,10 +201,11 @@ def _create(conn: psycopg.Connection[Any], table: str, day: date) -> None:
 
 
 def _drop(conn: psycopg.Connection[Any], table: str, old: Sequence[Partition], before: datetime) -> None:
-    """Drop the expired partitions `old`, and record in the journal that their ids are gone.
+    """Drop the expired inbox partitions in `old`, and record the drop in the inbox's journal table.
 
-    A partition can also hold ids that are not UUIDv7 and only sort into its range. Those that were received
-    at `before` or later are moved to the default partition instead of being dropped.
+    The inbox is partitioned by the timestamp inside UUIDv7 event ids. Other ids have no timestamp, so
+    even a recent one can land in an expired partition. If such an id was received at or after the time
+    `before`, it is kept by moving it to the default partition.
     """
     schema = table.rpartition(".")[0]
     tables = [sql.table(f"{schema}.{p.name}" if schema else p.name) for p in old]
@@ -217,18 +221,20 @@ def _drop(conn: psycopg.Connection[Any], table: str, old: Sequence[Partition], b
 
 
 def _record_dropped(conn: psycopg.Connection[Any], table: str, limit: UUID, detail: str) -> None:
-    """Record in the journal that the inbox no longer has the UUIDv7 ids below `limit`.
+    """Record in the inbox's journal table that all UUIDv7 ids below `limit` have been dropped.
 
-    Consumers read this limit. Without it, they would take a redelivered old event for a new one.
+    Consumers read this limit so that they do not mistake a redelivered old event for a new one.
     """
     note = {"action": "dropped", "before": limit, "detail": detail}
     conn.execute(sql.compose("add_journal", journal=sql.journal(table)), note)
 
 
 def _prune(conn: psycopg.Connection[Any], table: str, before: datetime, lock_seconds: float) -> int:
-    """Delete the rows of the default partition that were received earlier than `before`; return their number.
+    """Delete old rows from the inbox's default partition, and return how many were deleted.
 
-    These include UUIDv7 ids if their day had no partition, for example because maintenance did not run.
+    A row is old if it was received earlier than `before`. Rows with UUIDv7 ids are deleted too. They
+    normally go to daily partitions, but land in the default partition if their day's partition is
+    missing.
     """
     statement = sql.compose("prune_inbox_default", partition=sql.table(f"{table}_default"))
     cursor = psycopg.Cursor(conn, row_factory=tuple_row)
@@ -277,7 +283,10 @@ def forget(
 
 
 def last_forgotten(conn: psycopg.Connection[Any], table: str) -> list[dict[str, Any]]:
-    """Return the latest journal entries written by `forget` (time, role and reason), newest first."""
+    """Return the latest journal entries about event ids that `forget` deleted from the inbox.
+
+    Each entry has the time, the database role and the reason. The newest entry comes first.
+    """
     query = sql.compose("read_forgotten", journal=sql.journal(table))
     return psycopg.Cursor(conn, row_factory=dict_row).execute(query).fetchall()
 

@@ -106,6 +106,19 @@ def test_maintenance_creates_future_days_and_drops_those_that_no_topic_can_deliv
     assert (again["dropped"], again["created"], again["pruned"]) == ([], [], 0)
 
 
+def test_setting_up_again_after_days_without_maintenance_keeps_the_ids(database: Database) -> None:
+    """The ids of days without a partition are in the default partition, where they block its creation."""
+    handled = [id_of(NOW), id_of(NOW - 3 * DAY), random_id_near(NOW + DAY)]
+    with database.connect() as conn:
+        schema.apply(conn, schema.steps(today=(NOW - 20 * DAY).date()))
+        with conn.transaction():
+            claim(conn, "billing", handled)
+        schema.apply(conn, schema.steps())
+        with conn.transaction():
+            assert claim(conn, "billing", handled) == set()
+        assert conn.execute("SELECT event_id FROM inbox_default").fetchall() == [(handled[1],)]
+
+
 def test_events_are_stale_once_their_ids_are_pruned_from_the_default_partition(bench: Bench) -> None:
     """That is where the ids of days without a partition go. An id from the future makes nothing stale."""
     old, later, future = id_of(NOW - 20 * DAY), id_of(NOW - 19 * DAY), id_of(NOW + 400 * DAY)
