@@ -1,4 +1,4 @@
-"""The contract: how an outbox row becomes a Kafka record.
+"""Define how an outbox row becomes a Kafka record: the contract between writers and consumers.
 
-`outbox_pipeline` and `outbox_consumers` depend on this package; it depends on neither.
+`outbox_pipeline` and `outbox_consumers` both depend on this package. It imports neither of them.
 """

@@ -233,12 +233,13 @@ class ManagedBy(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class KeptProperty:
-    """An entry of `connect.keep`: a connector property that updates must leave as `outboxctl adopt` found it.
+    """A connector property that must keep its original form when the connector is updated.
 
-    `stored` says what Kafka Connect holds for the property:
+    When `outboxctl adopt` takes over an existing connector, it lists these properties in the definition
+    under `connect.keep`. `stored` describes the original form, and is one of:
 
     - `absent`: the property is not set.
-    - `secret`: a plaintext secret, which is not copied into the definition.
+    - `secret`: the value is a plaintext secret, which is not copied into the definition.
     - A reference such as `${env:DB_HOST}`, which the Connect worker resolves.
     """
 
@@ -248,7 +249,7 @@ class KeptProperty:
 
 @dataclass(frozen=True, slots=True)
 class Connect:
-    """Kafka Connect's address, the connector's name and property overrides."""
+    """A pipeline's Kafka Connect settings, such as the URL, connector name and property overrides."""
 
     url: str  # may carry a path prefix
     connector: str  # the connector's name

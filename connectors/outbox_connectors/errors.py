@@ -67,7 +67,7 @@ class UsageError(OutboxError):
 
 
 class EventError(OutboxError, ValueError):
-    """An event that could never be delivered, rejected before the database is touched."""
+    """Raised for an event that could never be delivered, before any SQL is sent."""
 
     exit_code = ExitCode.USAGE
 

@@ -33,7 +33,7 @@ _UNFIT: Final = "a number does not fit PostgreSQL's numeric"
 
 
 class UnsafeAggregateType(EventError):
-    """An aggregate type that cannot be part of a Kafka topic name."""
+    """Raised when an event's aggregate type cannot be used in a Kafka topic name."""
 
 
 class InvalidText(EventError):

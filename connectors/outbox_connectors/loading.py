@@ -88,11 +88,12 @@ def loads(text: str, *, source: str, environ: Mapping[str, str]) -> Definition:
 
 
 def _with_kept_values(definition: Definition) -> Definition:
-    """Return a copy of the definition in which each entry of `connect.keep` has its `value` filled in.
+    """Return a copy of the definition with `value` filled in for each entry of `connect.keep`.
 
-    `connect.keep` lists the connector properties that updates must leave as they are. The file says only what
-    Kafka Connect holds for each, such as `${env:DB_HOST}`. `value` is what `apply` would otherwise set the
-    property to, such as `db.internal`.
+    `connect.keep` lists the connector properties that `outboxctl apply` must not overwrite. For each
+    property, the definition file gives only the text stored in Kafka Connect, such as
+    `${env:DB_HOST}`. `value` is what `apply` would write if the property were not listed, such as
+    `db.internal`.
     """
     connect = definition.connect
     if not connect.keep:

@@ -1,7 +1,8 @@
-"""Render a connector's configuration for a definition, a Debezium version and a PostgreSQL version.
+"""Render a connector's configuration from a pipeline definition.
 
-The properties and their reasons are listed in `event_router.yaml`; this module selects them and fills in
-values.
+`event_router.yaml` lists the connector properties and explains why each is set. This module
+selects the properties that apply to the given Debezium and PostgreSQL versions, and fills in
+their values.
 """
 
 from __future__ import annotations
@@ -94,10 +95,11 @@ class Property:
     routes: bool = False
 
     def applies(self, form: str, payload: str, debezium: Version) -> bool:
-        """Return whether a connector with this setup needs the property.
+        """Return whether a connector with the given settings and Debezium version needs this property.
 
-        `form` says what advances an idle slot: "ticker" for the ticks of `outboxctl watch`, or "heartbeat"
-        for Debezium's own heartbeats. `payload` is the type of the payload column.
+        `form` says how the replication slot is advanced while the outbox is idle. "ticker" means that
+        `outboxctl watch` sends periodic messages. "heartbeat" means that Debezium uses its own heartbeats.
+        `payload` is the type of the payload column.
         """
         if self.form not in ("", form) or self.payload not in ("", payload):
             return False
@@ -128,7 +130,10 @@ def properties() -> tuple[Property, ...]:
 
 
 def render(definition: Definition, *, debezium: Version, postgres_major: int) -> dict[str, str]:
-    """Render the complete connector configuration; `connect.config` overrides every other property."""
+    """Build the complete Debezium connector configuration from the definition.
+
+    Properties that the definition sets under `connect.config` take precedence over generated ones.
+    """
     chosen = {p.key: value for p, value in _chosen(definition, debezium, postgres_major)}
     if definition.connect.adopted:
         alias = router_alias(definition.connect.config)
@@ -209,9 +214,11 @@ def pattern(name: str) -> str:
 def _topic_creation(definition: Definition) -> dict[str, str]:
     """Render the `topic.creation.*` properties, which tell Kafka Connect how to create missing topics.
 
-    Connect applies default settings, except to topics that belong to a named creation group. The topics for
-    heartbeats and canaries form one group. Each aggregate type with its own topic settings forms another. The
-    result is empty for a connector that was taken over with `outboxctl adopt`.
+    The properties define default topic settings, and groups of topics that override the defaults. One
+    group is for the pipeline's internal messages, such as heartbeats. There is also a group for each
+    aggregate type that has its own topic settings.
+
+    Returns an empty dict for a connector that was taken over with `outboxctl adopt`.
     """
     if definition.connect.adopted:
         return {}
@@ -297,10 +304,10 @@ def protected_overrides(
 
 
 def known_losses(definition: Definition, *, debezium: Version) -> tuple[Finding, ...]:
-    """Return a warning if the definition enables Debezium's own heartbeats, which can lose events.
+    """Return a warning if the connector would use Debezium's built-in heartbeats.
 
-    The loss is caused by known bugs in Debezium. By default, `watch.ticker` is set and ticks replace these
-    heartbeats, so the result is empty.
+    Known bugs in Debezium can lose events when these heartbeats are enabled. A default definition gets
+    no warning: it sets `watch.ticker`, so ticks from `outboxctl watch` replace the heartbeats.
     """
     if definition.watch.ticker is not None or "heartbeat.interval.ms" not in render_for_oldest(definition):
         return ()

@@ -26,7 +26,7 @@ class JsonText:
 
 
 class Place(StrEnum):
-    """The part of the record that a column of the outbox table becomes."""
+    """Where an outbox column ends up in the Kafka record: topic name, key, value, header or nowhere."""
 
     TOPIC = "topic"
     KEY = "key"
@@ -115,7 +115,10 @@ class Event:
 
 
 class EventFields(TypedDict, total=False):
-    """The keyword arguments shared by all functions that create an Event, excluding the id and timestamp."""
+    """The keyword arguments common to all functions that create an Event.
+
+    The event's id and timestamp are not among these arguments.
+    """
 
     aggregate_type: Required[str]
     aggregate_id: Required[str]
@@ -190,11 +193,16 @@ _TIMESTAMP = re.compile(
 
 
 def wire_time(printed: str) -> str:
-    """Convert a timestamptz that PostgreSQL printed in UTC to the text of the `occurred_at` header.
+    """Convert PostgreSQL's text for a timestamptz to the format of the `occurred_at` header.
 
-    The text has six fraction digits and ends in `Z`. As in Debezium's ZonedTimestamp, years after 9999 have a
-    plus sign, years before 1 are counted from zero (44 BC is -0043), and `infinity` is unchanged. Raises
-    ValueError for a text in another time zone or date style.
+    Raises ValueError unless `printed` is in UTC and in the ISO date style.
+
+    The result has six fractional digits and ends in `Z`. Special cases follow Debezium's
+    ZonedTimestamp:
+
+    - Years after 9999 get a plus sign.
+    - 1 BC is year 0, and earlier years are negative: 44 BC is -0043.
+    - `infinity` and `-infinity` are returned unchanged.
     """
     if printed in ("infinity", "-infinity"):
         return printed

@@ -203,9 +203,10 @@ class Consumer:
         cursor: bool = False,
         version: int | None = None,
     ) -> Callable[[H], H]:
-        """Register a function `(conn, event)` for an event type.
+        """Register a function `(conn, event)` as the handler for an event type.
 
-        The function's writes through `conn` are committed in the same transaction as the claim of the event.
+        The handler's writes through `conn` are committed in the same transaction that records the event in
+        the inbox.
 
         `on_failure` decides what happens to an event whose handler raises an exception:
 
@@ -215,20 +216,21 @@ class Consumer:
           RetryStrategy's `max_attempts` (5 if not set).
         - "stop": like "dead_letter", but the consumer stops after the last attempt.
 
-        `version` is the version of `event.data` that the handler expects. Older payloads are converted to it
-        (see `upcast`), or rejected if that is impossible. Without `version`, all upcasts are applied.
+        `version` is the version of `event.data` that the handler expects. Older payloads are converted by
+        the functions registered with `upcast`. A payload that cannot be converted is rejected. Without
+        `version`, all registered conversions are applied.
 
-        By default, the handlers of a batch run in psycopg's pipeline mode, which saves round trips. A
-        database error may then be raised at a later statement than the one that caused it. The consumer rolls
-        the batch back and retries the failing event without pipeline mode. `pipeline=False` turns the mode
-        off for this handler.
+        By default, handlers run in psycopg's pipeline mode, which saves round trips. In this mode, a
+        database error may be raised at a later statement than the one that caused it. After an error, the
+        consumer rolls the batch back and retries the failing event without pipeline mode. `pipeline=False`
+        turns the mode off for this handler.
 
-        With `cursor=True` the function is `(cursor, event)`, and all events share one cursor. That is much
-        cheaper than `conn.execute`, which creates a cursor for each statement. Each statement replaces the
-        result of the previous one.
+        With `cursor=True`, the handler's signature is `(cursor, event)`, and all events share one cursor.
+        That is much cheaper than `conn.execute`, which creates a cursor for each statement. The shared
+        cursor holds only the result of the latest statement.
 
-        An `async def` handler gets an AsyncConnection in the same transaction, without pipeline mode. It may
-        await several things at once, but the next event is not handled until it returns.
+        An `async def` handler gets an AsyncConnection in the same transaction, without pipeline mode. The
+        handler may await several things at once, but the next event waits until the handler returns.
         """
 
         def register(function: H) -> H:
@@ -263,10 +265,11 @@ class Consumer:
         return register
 
     def upcast(self, event_type: str, *, from_version: int) -> Callable[[U], U]:
-        """Register a function `(data)` that converts a payload from `from_version` to the next version.
+        """Return a decorator that registers a function to upgrade old payloads of `event_type`.
 
-        Upcasts form a chain: an event of version 1 passes through the upcasts from version 1, 2 and so on.
-        The payload of the record does not change.
+        The function takes a payload of version `from_version` and returns the payload of the next version.
+        These functions are chained: a version 1 payload is upgraded to version 2, then to 3, and so on.
+        The original Kafka record is not changed.
         """
 
         def register(function: U) -> U:
@@ -328,19 +331,19 @@ class Consumer:
 
     @contextmanager
     def batches(self, *, max_size: int = 1000, wait: float = 0.0) -> Iterator[Batches]:
-        """Read events in batches, in a loop that you write instead of handlers.
+        """Read batches of events in your own loop, as an alternative to registering handlers.
 
             with app.batches(max_size=500) as batches:
                 for batch in batches:
                     with batch.transaction() as (conn, events):
                         ...
 
-        `wait` is how many seconds to wait for a batch to become full. The loop ends after `stop` is called.
-        Installs no signal handlers. Raises the same errors as `run`.
+        `wait` is how many seconds to wait for a batch to fill. The loop ends after `stop` is called.
+        This method installs no signal handlers. It raises the same errors as `run`.
 
-        An event can be so old that the inbox no longer remembers its id. By default, `batch.transaction`
-        raises Stopped for such an event, because this mode has no dead letters. To continue instead, create
-        the consumer with stale="process" or stale="skip".
+        An event is stale if it is too old for the inbox to tell whether it is a duplicate. By default,
+        `batch.transaction` raises Stopped for a stale event. To continue instead, create the consumer
+        with stale="process" or stale="skip".
         """
         self._stop.clear()
         database = located(self._database)
@@ -424,7 +427,7 @@ class Consumer:
 
     @property
     def watched(self) -> MonitoredConsumer:
-        """The health and metrics of this consumer, in the form that its HTTP health port serves."""
+        """The object from which the HTTP health server reads this consumer's health and metrics."""
         limit = 3 * self._loop_settings.budget
         return MonitoredConsumer(self.name, self.counters, self._state, limit, self._clock.now)
 
@@ -438,9 +441,10 @@ class Consumer:
         return retention.window_of(retentions(self._settings, self.topics), keep)
 
     def subscription(self) -> Subscription:
-        """Return the topics and event types that this consumer handles, and how it derives event ids.
+        """Return this consumer's topics, its event types, and its rules for deriving event ids.
 
-        If the consumer has no handlers because it uses `batches`, the result covers all event types.
+        A consumer that reads events with `batches` has no handlers. Its subscription covers all event
+        types.
         """
         types = frozenset(self._routes.by_type if self._routes.fallback is None else ())
         return Subscription(self.topics, types, self._naming, self._layout, self._unscoped_ids or ())

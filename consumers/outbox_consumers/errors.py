@@ -73,7 +73,10 @@ class ReadOnlyDatabase(Refused):
 
 
 class RefusedWindow(Refused):
-    """The requested inbox retention would delete the ids of events that Kafka can still redeliver."""
+    """Raised if the requested retention period for the inbox is too short.
+
+    The inbox would forget events that Kafka can still redeliver, so duplicates could go undetected.
+    """
 
 
 class InboxUnusable(Failed):
@@ -103,14 +106,14 @@ class TooManyDeadLetters(Stopped):
 
 
 class UnknownEventType(Stopped):
-    """An event has a type without a handler, and the consumer is set to unknown="fail"."""
+    """Raised if no handler is registered for an event's type and the consumer has unknown="fail"."""
 
 
 class UntypedRecords(Stopped):
-    """The consumer stopped because no record read so far has an event type.
+    """The consumer stopped because none of the records that it has read has an event type.
 
-    The name of the type header is probably configured wrongly. Skipping the records would then lose every
-    event.
+    The consumer is probably looking for the type in the wrong header. It stops instead of skipping the
+    records, because with a wrong header name it would skip every event.
     """
 
 
@@ -125,15 +128,24 @@ class UndeclaredIds(Stopped):
 
 
 class NotDelivered(Failed):
-    """The copy of a dead letter did not reach its topic. Nothing is lost: the event is retried."""
+    """A failed event could not be copied to the dead letter topic.
+
+    The event is not lost: it will be retried.
+    """
 
 
 class UnprovenTransaction(Failed):
-    """The commit could not be confirmed, so the Kafka offsets of its events are not stored."""
+    """The consumer could not confirm that a database transaction was committed.
+
+    The Kafka offsets of the events in the transaction are therefore not stored.
+    """
 
 
 class SwallowedDatabaseError(UnprovenTransaction):
-    """A handler caught a database error and returned: PostgreSQL would turn COMMIT into ROLLBACK."""
+    """A handler caught a database error and returned normally.
+
+    The error has aborted the transaction, so PostgreSQL would turn a COMMIT into a ROLLBACK.
+    """
 
 
 class TransactionEndedByHandler(UnprovenTransaction):

@@ -205,7 +205,10 @@ class Event:
         return self._data
 
     def _upcast(self, data: Any) -> Any:
-        """Apply the upcasts up to the version that the handler expects."""
+        """Convert the payload `data` to the version that the handler expects, one version at a time.
+
+        Raises UnreadablePayload if the registered conversions (upcasts) do not lead to that version.
+        """
         route = getattr(self, "_route", None)
         if route is None or (route.version is None and not route.upcasts):
             return data

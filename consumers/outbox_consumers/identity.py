@@ -33,11 +33,15 @@ _BLANK: Final = b" \t\r\n\v\f\0"
 
 @dataclass(frozen=True, slots=True)
 class IdentityRules:
-    """The names of the id and type headers, and the scope within which non-UUID ids are unique.
+    """The rules for reading an event's id and type from a Kafka record.
 
-    By default each topic is its own scope. `scope="shop"` puts all topics in one scope, and `scope={"orders":
-    "shop"}` sets the scope of the listed topics only. Raises UsageError if a header name or a scope is empty
-    or contains NUL.
+    `id_header` and `type_header` name the headers that hold the id and the type.
+
+    An id that is not a UUID, such as 42, is unique only within a namespace, called its scope. By
+    default, each topic is a separate scope. `scope="shop"` puts all topics in one scope named "shop".
+    `scope={"orders": "shop"}` puts only the topic "orders" in that scope.
+
+    Raises UsageError if a header name or a scope is empty or contains NUL.
     """
 
     id_header: str = ID_HEADER
@@ -63,13 +67,14 @@ class IdentityRules:
         return self.id_header == ID_HEADER and self.type_header == TYPE_HEADER
 
     def scope_of(self, topic: str, source: bytes | None = None) -> str:
-        """Return the scope within which a record's non-UUID id is unique.
+        """Return the scope of a record's event id, which is the namespace in which the id is unique.
 
-        Without `source`, this is the scope configured for `topic`, or else the topic name.
+        Only ids that are not UUIDs need a scope. Normally the result is the scope configured for `topic`.
+        If none is configured, the result is the topic name.
 
-        `source` names the record's producer, in formats such as CloudEvents. If it is given, each
-        producer has its own scope: the result combines `source` with the configured scope, if any, and does
-        not contain the topic name.
+        Some formats, such as CloudEvents, name the producer of each record. Pass that name as `source` to
+        give each producer its own scope. The result then consists of the configured scope (possibly
+        empty) and `source`.
         """
         given = self.scope if isinstance(self.scope, str) else self.scope.get(topic, "")
         return f"{given}/{source.hex()}" if source else given or topic
@@ -80,10 +85,11 @@ USUAL: Final = IdentityRules()
 
 @dataclass(frozen=True, slots=True)
 class Identity:
-    """The id under which the inbox stores a record (`packed`, 16 bytes), and where it came from.
+    """The id by which the inbox recognizes a Kafka record.
 
-    `own` says whether the record has an id. `text` is that id if it is not a UUID, such as b"42", and is
-    empty otherwise.
+    `packed` is the id as the inbox stores it, in 16 bytes. `own` is True if the record carries an event
+    id, and False if an id had to be derived for it. If the record's event id is not a UUID, `text`
+    holds the original value, such as b"42". Otherwise `text` is empty.
     """
 
     packed: bytes
@@ -92,7 +98,10 @@ class Identity:
 
 
 def identify(headers: Headers, position: tuple[str, int, int], naming: IdentityRules) -> Identity:
-    """Return the id of a record. Never raises, whatever the headers contain."""
+    """Return the id under which the inbox stores a Kafka record.
+
+    `position` is the record's (topic, partition, offset). Never raises, whatever the headers contain.
+    """
     text = header_value(headers, naming.id_header, 0)
     return identity_of(text, naming.scope_of(position[0]), headers, position)
 
@@ -151,15 +160,19 @@ def says_nothing(text: bytes) -> bool:
 
 
 def scoped_id(scope: str, text: bytes) -> bytes:
-    """Return the inbox id for a non-UUID id, computed as a UUIDv5 of `scope` and `text`."""
+    """Convert an event id that is not a UUID into a UUIDv5 that the inbox can store.
+
+    `text` is the original id. `scope` names the namespace in which that id is unique, such as its
+    topic. The result is a hash of both.
+    """
     name = scope.encode() + b"\0" + text
     return UUID(bytes=sha1(_SCOPED_IDS.bytes + name, usedforsecurity=False).digest()[:16], version=5).bytes
 
 
 def unscoped_id(text: bytes) -> bytes:
-    """Derive an inbox id from the raw id `text` alone, without a scope such as the topic.
+    """Convert the event id `text` to the 16-byte inbox id that earlier package versions stored.
 
-    Earlier versions of this package stored all ids this way.
+    The result depends only on `text`, and not on a scope such as the event's topic.
     """
     try:
         packed = unhexlify(text.replace(b"-", b""))
@@ -177,7 +190,10 @@ def position_id(topic: str, partition: int, offset: int) -> bytes:
 
 
 def _dead_letter_id(headers: Headers) -> bytes:
-    """Return the original event id from a dead letter copy's headers, or empty bytes for other records."""
+    """Return the original event id of a record that was republished from the dead letter topic.
+
+    The id is read from `headers`. Returns b"" for any other record.
+    """
     text = header_value(headers, DEAD_LETTER_ID_HEADER, len(headers))
     packed = b"" if text is None else packed_uuid(text)
     return b"" if packed == NIL else packed

@@ -27,7 +27,10 @@ def outbox_dsn() -> str:
 
 @pytest.fixture
 def outbox_connection(outbox_dsn: str) -> Iterator[psycopg.Connection[Any]]:
-    """A connection in a transaction that never commits, with the inbox tables in it."""
+    """Provide a test with a database connection whose transaction is never committed.
+
+    The inbox tables are created in that transaction before the test starts.
+    """
     with testing.connection(outbox_dsn) as conn:
         schema.apply(conn, schema.steps())
         yield conn

@@ -78,9 +78,10 @@ def connection(dsn: str = "") -> Iterator[psycopg.Connection[Any]]:
 
 @dataclass(frozen=True, slots=True)
 class Crash:
-    """The result of one `crash_matrix` run.
+    """The result of one attempt by `crash_matrix` to kill the application under test.
 
-    `killed` is true if the process reached `step` for the `nth` time and was killed there.
+    `step` is a point in the handling of an event, such as "claimed". The process was to be killed the
+    `nth` time it reached that point. `killed` is false if it never got that far.
     """
 
     step: str

@@ -102,13 +102,17 @@ def with_kind(finding: Finding) -> Finding:
 
 
 def as_difference(finding: Finding) -> Finding:
-    """Return the finding, with severity `ok` if it is only a harmless difference from our own settings."""
+    """Lower a finding's severity to `ok` if it only reports a harmless non-standard setting.
+
+    Any other finding is returned unchanged.
+    """
     return replace(finding, severity=Severity.OK) if finding.kind is FindingKind.DIFFERS else finding
 
 
 def mentioned(findings: Iterable[Finding], *, everything: bool = False) -> tuple[Finding, ...]:
-    """Return the findings to print.
+    """Select the findings to print.
 
-    Harmless differences from this project's settings are included only if `everything` is true.
+    Some findings only report a harmless difference between a connector's settings and the ones that
+    this project uses. These findings are left out unless `everything` is true.
     """
     return tuple(found for found in findings if everything or found.kind is not FindingKind.DIFFERS)

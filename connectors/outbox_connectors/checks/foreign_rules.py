@@ -180,9 +180,10 @@ def follows_contract(view: View) -> bool:
 
 
 def adapt_remedy(finding: Finding, view: View) -> Finding:
-    """Return the finding adjusted for a connector that does not use this project's record format.
+    """Adjust a finding for a connector that does not use this project's record format.
 
-    Its kind and severity may change, and a risky remedy is replaced with advice to investigate first.
+    The returned finding may have a different kind and severity. If the usual remedy would be risky for
+    such a connector, the finding advises the user to investigate first.
     """
     if finding.any_format:
         return finding
@@ -195,7 +196,10 @@ def adapt_remedy(finding: Finding, view: View) -> Finding:
 
 
 def _only_differs(finding: Finding, view: View) -> bool:
-    """Return whether the reported setting is a valid choice for a connector with a custom record format."""
+    """Return whether `finding` reports only a harmless difference from this project's settings.
+
+    Such differences are acceptable in a connector that has its own table layout or record format.
+    """
     if finding.kind is FindingKind.LOSES_EVENTS:
         return False
     if finding.code == "publication-autocreate":

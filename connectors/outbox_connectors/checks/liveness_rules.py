@@ -83,7 +83,11 @@ def _often(view: View) -> Iterator[Finding]:
 
 
 def _nothing_moves(view: View) -> Iterator[Finding]:
-    """Yield a finding if neither heartbeats nor captured logical messages can advance an idle slot."""
+    """Yield a finding if nothing can advance the replication slot while the outbox is idle.
+
+    To advance an idle slot, the connector must either send heartbeats or capture logical messages
+    (written with `pg_logical_emit_message`).
+    """
     if view.heartbeats:
         return
     if view.get("message.prefix.exclude.list"):

@@ -1,6 +1,7 @@
-"""Check the EventRouter: aliases, predicate, placements, routing, converters.
+"""Check the connector properties that configure Debezium's outbox Event Router.
 
-Connect's own validation accepts most typing errors in these properties.
+The checks cover transform aliases, the predicate, the placement of extra columns, topic routing and
+converters. Kafka Connect's own validation misses most typos in these properties.
 """
 
 from __future__ import annotations

@@ -14,8 +14,10 @@ from outbox_connectors.findings import Finding, Severity
 def sslmode_findings(host: str, mode: str, *, prefix: str) -> Iterator[Finding]:
     """Yield a warning if a remote database is accessed with an sslmode weaker than verify-full.
 
-    A host name without a dot is assumed to be a container on the same machine, and is not reported. `prefix`
-    completes the setting names in the warning: with `database.`, it names `database.sslmode`.
+    A host name without a dot is assumed to be a container on the same machine, and gets no warning.
+
+    `prefix` is prepended to the setting names in the warning. For example, the prefix "database."
+    turns `sslmode` into `database.sslmode`.
     """
     if mode.lower() != "verify-full" and ("." in host or ":" in host) and not _is_local(host):
         cause = (
@@ -28,7 +30,7 @@ def sslmode_findings(host: str, mode: str, *, prefix: str) -> Iterator[Finding]:
 
 
 def plain_http_findings(connect: Connect) -> Iterator[Finding]:
-    """Report Basic or Bearer authentication over http:// to another host."""
+    """Warn if a password or token is sent to a remote Kafka Connect host over unencrypted HTTP."""
     url = urlsplit(connect.url)
     if (
         (connect.auth.bearer or connect.auth.user)

@@ -46,11 +46,14 @@ _UNRESOLVED: Final = re.compile(r"failed to resolve host (?:None|'[^']*'): (?:\[
 
 
 def unreachable(message: str, where: str, *, dsn: str, database: str, otherwise: str = "") -> Unreachable:
-    """Convert libpq's `message` about a failed connection to a one-line Unreachable error with a remedy.
+    """Build a one-line Unreachable error from libpq's message about a failed connection.
 
-    The remedy may tell the user to correct the connection string or the database name. `dsn` and `database`
-    say what these two settings are called, such as `postgres.admin`. `otherwise` is the remedy for a message
-    that is not recognised.
+    The error includes a remedy, which is chosen according to `message`. If the message is not
+    recognised, `otherwise` is used as the remedy.
+
+    A remedy may name a setting that the user should correct. `dsn` is the name of the setting that
+    holds the connection string, such as "postgres.admin". `database` is the name of the setting that
+    holds the database name.
     """
     lines = dict.fromkeys(" ".join(line.split()) for line in message.splitlines() if line.strip())
     problem = _UNRESOLVED.sub(r"the host's name cannot be resolved: \1", "; ".join(lines))

@@ -90,7 +90,7 @@ class View:
 
     @property
     def references(self) -> tuple[str, ...]:
-        """The names of the properties whose value is a `${provider:...}` reference, except secrets."""
+        """The names of the non-secret properties whose value contains a `${provider:...}` reference."""
         return tuple(key for key, text in self.config.items() if holds_reference(text) and not is_secret(key))
 
     @property

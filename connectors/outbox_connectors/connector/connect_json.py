@@ -23,7 +23,7 @@ class NoRecord(ValueError):
 
 
 class _NotExpandable(ValueError):
-    """Raised if the Event Router would leave a payload as a string instead of expanding it."""
+    """Raised if Debezium's Event Router would keep a payload as a string, not convert it to a struct."""
 
 
 def dumps(value: Any) -> str:

@@ -49,15 +49,19 @@ class Drift:
 
 
 def drift(definition: Definition, live: Mapping[str, str], postgres_major: int) -> tuple[Drift, ...]:
-    """Return the changes to a live connector that could lose events or silently stop the pipeline.
+    """Find changed connector settings that could lose events or silently stop the pipeline.
 
-    `live` is compared with the configuration that `apply` would set, including the overrides in
-    `connect.config`. Changes that affect the routing of events come first. The following are not reported:
+    `live` is the connector's current configuration. It is compared with the configuration that
+    `outboxctl apply` would set, including the overrides in `connect.config`. Differences that affect
+    the routing of events are listed first.
+
+    Two kinds of value are never reported:
 
     - A value that `apply` would set for the oldest or the newest supported Debezium version.
     - A `${provider:...}` reference, because only a Connect worker can resolve it.
 
-    The result is empty if `live` is so different that `apply` cannot have created the connector.
+    If the configurations are very different, the connector is assumed not to have been created by
+    `apply`, and the result is empty.
     """
     renderings = [
         profile.render(definition, debezium=version, postgres_major=postgres_major)
@@ -79,11 +83,11 @@ def drift(definition: Definition, live: Mapping[str, str], postgres_major: int) 
 
 
 def _protecting(definition: Definition, wanted: Mapping[str, str]) -> dict[str, Property]:
-    """Return the properties to check for drift, keyed by name.
+    """Return the connector properties to check for drift, keyed by name.
 
-    The candidates are those marked `protects` in `event_router.yaml`. For a standard connector, only the
-    candidates that the expected configuration `wanted` sets are returned. For a connector that was adopted or
-    has a custom format, all are returned, because it may rely on a property staying unset.
+    Only properties that have a `protects` entry in `event_router.yaml` are checked. Normally, a
+    property must also appear in `wanted`, the expected configuration. This second condition does not
+    apply to an adopted connector or a custom record format, which may rely on a property being unset.
     """
     router = f"transforms.{router_alias(wanted)}."
     known = {p.key.replace("transforms.outbox.", router): p for p in profile.properties() if p.protects}

@@ -1,9 +1,10 @@
 """Answer two questions about a live connector by examining its configuration. Performs no I/O.
 
-1. Did `outboxctl apply` create the connector? Kafka Connect does not record who registered it. So the
-   properties that say what the connector reads are compared with those that `apply` would set.
-2. Is it safe to send a tick or a canary? A connector that is not set up for these logical messages may ignore
-   them, fail, or stop delivering events.
+1. Did `outboxctl apply` create the connector? Kafka Connect does not record this. The answer is
+   inferred by comparing key properties, such as the slot name, with the values `apply` would set.
+2. Is it safe to write logical messages (`pg_logical_emit_message`)? The pipeline uses them to
+   advance an idle slot and to test delivery. A connector that is not configured for them may
+   ignore them, fail, or stop delivering events.
 """
 
 from __future__ import annotations
@@ -70,12 +71,13 @@ def why_no_message(
 ) -> str:
     """Explain why a logical message with `prefix` must not be sent, or return "" if it may be sent.
 
-    Depending on its configuration `live`, the connector could ignore the message or fail on it. `live` is
-    None if there is no connector.
+    `live` is the connector's current configuration, or None if there is no connector. Some
+    configurations make the connector ignore the message or fail on it.
 
-    The connector also needs the topic `<topic.prefix>.message`, to which it writes logical messages. Without
-    that topic, it waits forever and delivers no more events, although it stays RUNNING (measured on Debezium
-    3.7.0.Final). `topic_exists` must therefore be True. None means unknown, and is treated as unsafe.
+    `topic_exists` says whether the topic for logical messages, `<topic.prefix>.message`, exists. None
+    means unknown. The message is allowed only if the value is True. Without the topic, the connector
+    waits forever and delivers no more events, although its state is still RUNNING (measured on
+    Debezium 3.7.0.Final).
     """
     if live is None:
         return f"there is no connector {definition.connect.connector}"

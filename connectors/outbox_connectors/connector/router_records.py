@@ -77,10 +77,10 @@ def obstacles(definition: Definition, columns: Mapping[str, TableColumn]) -> Ite
 
 @dataclass(frozen=True, slots=True)
 class RouterRecords:
-    """A builder that converts the rows of one table to Kafka records, as the Event Router would.
+    """Converts the rows of one table to the Kafka records that Debezium's Event Router would write.
 
-    Call `obstacles` first to check that the table is supported. `run_id` is the value of the
-    `__debezium.context.runId` header, which identifies one run of the publisher.
+    Call `obstacles()` first to check that the table is supported. `run_id` identifies one run of the
+    publishing process. It is written to the header `__debezium.context.runId`.
     """
 
     definition: Definition

@@ -38,9 +38,9 @@ _UTF_8: Final = ("UTF-8", "UTF8")
 
 @dataclass(frozen=True, slots=True)
 class Deviation:
-    """A connector property that makes records differ from the format in the definition.
+    """A mismatch between a connector property and the record format that the definition specifies.
 
-    `changes` describes in words how the records differ.
+    The field `changes` describes, in words, how the property affects the Kafka records.
     """
 
     key: str
@@ -412,7 +412,7 @@ def _harmless(key: str) -> bool:
 
 
 def _decides(view: View, key: str) -> bool:
-    """Return whether a property can change an event's record."""
+    """Return whether the connector property `key` can affect the Kafka record of an event."""
     if key.startswith("transforms."):
         return key.split(".")[1] in view.names("transforms")
     if key.startswith("predicates."):

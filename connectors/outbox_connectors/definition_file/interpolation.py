@@ -1,4 +1,7 @@
-"""Replace `${NAME}` and `${NAME:-default}`, and leave Kafka's `${provider:...}` alone."""
+"""Expand environment variables in a definition file: `${NAME}` and `${NAME:-default}`.
+
+References to Kafka config providers, written `${provider:...}`, are left unchanged.
+"""
 
 from __future__ import annotations
 
@@ -26,7 +29,10 @@ class MissingVariable(KeyError):
 
 
 class BrokenReference(ValueError):
-    """A `${` that is neither a variable nor a reference to a config provider."""
+    """Raised if a value in a definition file contains a malformed `${...}` reference.
+
+    A valid reference names an environment variable or a Kafka Connect config provider.
+    """
 
 
 def interpolate(text: str, environ: Mapping[str, str]) -> str:
@@ -55,5 +61,8 @@ def interpolate(text: str, environ: Mapping[str, str]) -> str:
 
 
 def refers_to_provider(text: str) -> bool:
-    """Return whether the whole value is one `${provider:...}` reference, so that it contains no secret."""
+    """Return whether `text` consists of exactly one `${provider:...}` reference.
+
+    Such a value only tells Kafka Connect where to look, so it cannot reveal a secret.
+    """
     return PROVIDER_REFERENCE.fullmatch(text) is not None

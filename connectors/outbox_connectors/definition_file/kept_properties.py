@@ -21,14 +21,15 @@ SECRET: Final = "secret"
 
 
 def effective(stored: Mapping[str, str], keep: Mapping[str, KeptProperty]) -> dict[str, str]:
-    """Prepare `stored`, a connector's configuration in Kafka Connect, for comparison with the definition.
+    """Return a connector's configuration with its expected differences from the definition removed.
 
-    `keep` lists the properties that are expected to look different in Connect. For example, Connect may hold
-    `${env:DB_HOST}` where the definition says `db.internal`. Each such property gets the definition's value,
-    or is removed if the definition has none. It then does not show up as a difference.
+    `stored` is the configuration in Kafka Connect. `keep` lists the properties that are expected to
+    differ. For example, Connect may hold `${env:DB_HOST}` where the definition says `db.internal`. In
+    the result, these properties have the definition's values. A property is omitted if the definition
+    has no value for it.
 
-    If Connect no longer holds what `keep` expects, someone has changed the property. It is then left as it
-    is, so that the comparison shows the change. A changed secret cannot be detected.
+    `keep` also records the value that Connect should hold. If Connect holds another value, the result
+    retains that value, so that a comparison reveals the change. Changes to secrets cannot be detected.
     """
     config = dict(stored)
     for key, kept in keep.items():
@@ -42,15 +43,17 @@ def effective(stored: Mapping[str, str], keep: Mapping[str, KeptProperty]) -> di
 def to_store(
     wanted: Mapping[str, str], keep: Mapping[str, KeptProperty], secrets: Mapping[str, str]
 ) -> dict[str, str]:
-    """Prepare the configuration `wanted` for Kafka Connect, preserving the properties in `connect.keep`.
+    """Return the connector configuration to send to Kafka Connect, based on `wanted`.
 
-    For example, an adopted connector may hold `${env:DB_HOST}` where the definition says `db.internal`. An
-    update must not overwrite that reference. Each property in `keep` therefore gets its original form back: a
-    reference, a secret, or no value at all. However, if `wanted` differs from the definition in such a
-    property, the change is deliberate and `wanted` wins.
+    Some properties must keep their original form in an update. For example, a connector may hold the
+    reference `${env:DB_HOST}` where the definition says `db.internal`. `keep` lists these properties.
+    Each one is restored to its original form: a reference, a plaintext secret, or unset.
 
-    `secrets` holds the secret values that Connect currently stores. Raises Failed if one is missing, as
-    happens after the connector has been deleted.
+    If a property's value in `wanted` differs from the definition, the change is taken as deliberate.
+    That property is not restored.
+
+    `secrets` holds the secret values that Connect currently stores. Raises Failed if a required secret
+    is missing, for example because the connector was deleted.
     """
     config = dict(wanted)
     for key, kept in keep.items():

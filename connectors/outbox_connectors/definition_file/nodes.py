@@ -1,9 +1,9 @@
-"""The definition file as a tree of nodes with line numbers, and typed access to it.
+"""Represent the YAML definition file as a tree of nodes, and read typed values from the tree.
 
-Types and defaults of the keys come from the table in `keys`.
+The module `keys` declares the type and the default value of each key.
 
-Every access either returns a value or raises DefinitionError with file, line, cause and remedy. A message
-never shows a value that came from an environment variable, because that may be a secret.
+Reading an invalid value raises DefinitionError, which gives the file, line, cause and remedy. Error
+messages never show values from environment variables, because those values may be secrets.
 """
 
 from __future__ import annotations
@@ -46,7 +46,7 @@ class Scalar:
 
 @dataclass(frozen=True, slots=True)
 class Items:
-    """A list."""
+    """A YAML list. `where` is its location in the definition file."""
 
     where: str
     items: tuple[Node, ...]
@@ -109,7 +109,7 @@ class Section:
         return self._get(key) is not None
 
     def fault(self, key: str, problem: str, remedy: str = "") -> DefinitionError:
-        """Build an error about a key of this section, with the key's line."""
+        """Build a DefinitionError for `key` that points to the key's line in the definition file."""
         where = self._node.key_where.get(key, self.where)
         return DefinitionError(f"{self._name(key)} {problem}", where=where, remedy=remedy)
 
@@ -123,11 +123,13 @@ class Section:
         return DefinitionError(f"{self._name(key)} is missing", where=self.where, remedy="add it")
 
     def text(self, key: str, *, pipeline: str = "", required: bool = True) -> str:
-        """Read a string value and validate it against the key's type.
+        """Read the string value of `key`, and validate it against the key's type.
 
-        An absent key gives its default, with `<pipeline>` replaced by the `pipeline` argument. If the key has
-        no default, an absent or empty value raises DefinitionError. With `required=False`, it gives ""
-        instead.
+        If the key is absent, its default is used. The placeholder `<pipeline>` in a default is replaced by
+        the `pipeline` argument.
+
+        If the key has no default and its value is absent or empty, raises DefinitionError. Pass
+        `required=False` to get "" instead of that error.
         """
         row, scalar = self._keys[key], self._scalar(key)
         default = "" if row.default is None and not required else row.default
@@ -149,12 +151,19 @@ class Section:
         return Secret(self.text(key))
 
     def shown(self, key: str, value: str) -> str:
-        """Quote a key's value for an error message, leaving variables unexpanded so that no secret leaks."""
+        """Return the value of `key` as written in the file, quoted for use in an error message.
+
+        Variable references are not expanded, because their values may be secrets.
+        """
         node = self._get(key)
         return repr(node.written if isinstance(node, Scalar) else value)
 
     def parsed(self, key: str, parse: Callable[[str], T]) -> T:
-        """Read a value with `parse`, whose ValueError becomes a DefinitionError."""
+        """Read the value of `key` and convert it with the function `parse`.
+
+        An absent key gets its default value. Raises DefinitionError if `parse` rejects the value in the file
+        with a ValueError.
+        """
         row, scalar = self._keys[key], self._scalar(key)
         if scalar is None:
             return parse(row.default or "")
@@ -165,7 +174,11 @@ class Section:
             raise self.fault(key, problem, row.type.remedy) from None
 
     def integer(self, key: str, default: int | None = None) -> int:
-        """Read a whole number within the bounds of its type. `default` overrides the key's own default."""
+        """Return the value of `key` as an integer, after checking that it is in the allowed range.
+
+        If the file does not set `key`, the `default` argument is returned. Without that argument, the
+        key's built-in default is used.
+        """
         if default is not None and self._scalar(key) is None:
             return default
         value, bounds = self.parsed(key, int), self._keys[key].type

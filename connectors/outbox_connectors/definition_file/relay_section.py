@@ -1,4 +1,4 @@
-"""Read the section `relay` of a definition file: where the relay publishes."""
+"""Read the `relay` section of a definition file, which says where the relay sends events."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
-"""Build the `Definition` from the tree of a definition file, and check rules that involve several keys.
+"""Build a `Definition` from a parsed YAML file, and check the rules that span several keys.
 
-The keys with their types and defaults are listed in `keys`.
+The `keys` module lists every key with its type and default value.
 """
 
 from __future__ import annotations

@@ -77,7 +77,10 @@ def _is_publication(name: str) -> str:
 
 
 def is_aggregate_type(name: str) -> str:
-    """Validate an aggregate type, returning "" if it is valid or a hint describing the expected format."""
+    """Check whether `name` is a valid aggregate type.
+
+    Returns "" if it is valid. Otherwise returns a hint that describes the expected format.
+    """
     usable = re.fullmatch(record.AGGREGATE_TYPE_PATTERN, name) and name not in (".", "..")
     if usable and len(name) <= record.MAX_AGGREGATE_TYPE:
         return ""

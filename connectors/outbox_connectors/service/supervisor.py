@@ -25,9 +25,10 @@ LONG_RUN_SECONDS: Final = 60.0
 
 @dataclass(frozen=True, slots=True)
 class ProcessExit:
-    """How a child process ended.
+    """Details of how a child process ended.
 
-    `place` is the process's name. `pause` is the delay in seconds before it would be restarted.
+    `place` is the name of the process. `pause` is the number of seconds to wait if the process is to
+    be restarted.
     """
 
     place: str
@@ -40,9 +41,10 @@ class Work(Protocol):
     """The callbacks that a Supervisor uses to start and stop children and handle their messages and exits."""
 
     def target(self, place: str, channel: Connection) -> tuple[Callable[..., object], tuple[object, ...]]:
-        """Return the function that a new process runs, and its arguments. Called before each start.
+        """Return `(function, arguments)` for a new child process to run.
 
-        `place` is the process's name. `channel` is the child's end of its pipe to the supervisor.
+        The supervisor calls this method each time it starts a child. `place` is the child's name.
+        `channel` is the child's end of the pipe to the supervisor.
         """
 
     def ask_to_stop(self, process: BaseProcess, channel: Connection | None) -> None:
@@ -52,10 +54,16 @@ class Work(Protocol):
         """
 
     def receive(self, place: str, message: object) -> None:
-        """Handle a message from a process. Raise an OutboxError to stop all processes."""
+        """Handle a message from the child process whose name is `place`.
+
+        An implementation can raise an OutboxError to make the supervisor stop all child processes.
+        """
 
     def handle_exit(self, ended: ProcessExit) -> bool:
-        """Return whether to start the process again. Raise an OutboxError to stop all processes."""
+        """Handle the exit of a child process, and return True if the process should be restarted.
+
+        An implementation can raise an OutboxError to make the supervisor stop all processes.
+        """
 
     def report(self, place: str, text: str) -> None:
         """Print or log a supervisor message about the process named `place`."""
@@ -69,7 +77,10 @@ class Wakeup(Protocol):
         """The file descriptor, which becomes readable when the supervisor should wake up."""
 
     def wait(self, seconds: float) -> bool:
-        """Clear the pending wake-up. The supervisor always passes `seconds=0`, so the call does not block."""
+        """Consume a pending wake-up signal, waiting up to `seconds` for one to arrive.
+
+        The supervisor always passes 0, so its calls never block.
+        """
 
 
 @dataclass(slots=True)
@@ -117,10 +128,13 @@ class Supervisor:
         self._clock = clock
 
     def run(self, stopping: Callable[[], bool], wakeup: Wakeup | None = None) -> None:
-        """Supervise the processes until all are done or `stopping()` is true, then stop any still running.
+        """Supervise the child processes until all of them are done or `stopping()` returns True.
 
-        `stopping` is called every CHECK_SECONDS, and whenever `wakeup` becomes readable. Raises the first
-        OutboxError that `work` raises, after all processes have ended.
+        Children that are still running are then stopped. `stopping` is called every CHECK_SECONDS, and
+        whenever `wakeup` becomes readable.
+
+        If the supervisor's `Work` object raises an OutboxError, the first such error is re-raised after
+        all children have ended.
         """
         try:
             while not stopping() and not all(member.done for member in self._members):
@@ -148,7 +162,10 @@ class Supervisor:
         member.process, member.channel, member.started = process, ours, now
 
     def _handle_events(self, seconds: float, wakeup: Wakeup | None = None, *, stopping: bool = False) -> None:
-        """Wait at most `seconds` for messages, exits and wake-ups, and handle them."""
+        """Wait until a child process sends a message or exits, then handle all messages and exits.
+
+        The wait also ends after `seconds`, or when `wakeup` is triggered.
+        """
         awaited: list[Connection | int] = [] if wakeup is None else [wakeup.readable]
         for member in self._members:
             awaited += [member.process.sentinel] if member.process else []

@@ -24,9 +24,10 @@ class RunningJob:
 
 
 class JobsInProgress:
-    """The jobs leased by one worker.
+    """The jobs that one worker has leased.
 
-    Each method is atomic, so a job cannot be run by one thread and released by the other.
+    The worker's two threads share this object. Each method is atomic, so one thread cannot release a
+    job that the other thread has taken to run.
     """
 
     def __init__(self) -> None:
@@ -61,13 +62,16 @@ class JobsInProgress:
             self._handled.append(job)
 
     def take_handled(self) -> list[LeasedJob]:
-        """Remove and return the handled jobs, which the caller has to mark as done."""
+        """Return the jobs whose handlers have finished, and stop tracking them.
+
+        The caller must mark these jobs as done in the database.
+        """
         with self._lock:
             jobs, self._handled = self._handled, []
             return jobs
 
     def take_waiting(self) -> list[LeasedJob]:
-        """Remove and return the waiting jobs."""
+        """Remove and return all jobs that are still waiting to be run."""
         with self._lock:
             jobs = list(self._waiting)
             self._waiting.clear()

@@ -295,10 +295,11 @@ class DurableInbox(JobApplication):
         return dead_jobs.discard(conn, [job.position for job in jobs], self._table)
 
     def mend(self, conn: psycopg.Connection[Any]) -> int:
-        """Repair the queue after job rows were deleted or changed by hand.
+        """Repair the job queue after its rows were deleted or changed by hand.
 
-        A job waits for the previous job with the same key. If that job was deleted, it would wait forever.
-        This method unblocks such jobs and returns the number of keys repaired. Reads all waiting jobs.
+        Jobs with the same key run in order, so deleting one job can leave the next one blocked forever.
+        This method scans all waiting jobs and unblocks the stranded ones. Returns the number of keys
+        whose jobs were unblocked.
         """
         count = cursor_of(conn).execute(
             job_tables.compose("durable_repair_queues", self._table), {"consumer": self.name}, prepare=False
@@ -308,9 +309,10 @@ class DurableInbox(JobApplication):
 
 
 def _claim_first(id: UUID, fresh: set[UUID]) -> bool:
-    """Return whether `id` is in `fresh`, the set of newly claimed ids, and remove it from the set.
+    """Remove `id` from the set `fresh`, and return whether it was there.
 
-    If several jobs have the same id, only the first therefore counts as new.
+    `fresh` holds the ids that the inbox had not seen before. Removing the id ensures that, of several
+    jobs with the same id, only the first counts as new.
     """
     if id not in fresh:
         return False

@@ -93,9 +93,9 @@ class JobApplication(ABC):
     def window(self, keep: timedelta | None = None) -> timedelta | None:
         """Return how long the inbox must keep event ids, or None if it must keep them forever.
 
-        Ids must be kept longer than the topics keep their records. Pass `keep` to ask for more than that
-        minimum. Raises RefusedWindow if `keep` is below it. Without topics there is no minimum, and `keep` is
-        returned unchanged.
+        The minimum follows from the retention of the Kafka topics, because an id must outlive its
+        record. Pass `keep` to request a longer time. Raises RefusedWindow if `keep` is below the
+        minimum. If the application reads no topics, `keep` is returned unchanged.
         """
         return keep if self._receiver is None else self._receiver.window(keep)
 

@@ -57,7 +57,10 @@ class LazyConnection(HandlerConnection):
 
 
 class WorkerSession(ConsumerSession):
-    """A session whose transactions begin with the first statement. Used by one thread."""
+    """The PostgreSQL session of a job worker. Not thread-safe.
+
+    A transaction is not opened until its first SQL statement is executed.
+    """
 
     def __init__(self, database: Database) -> None:
         super().__init__(database)

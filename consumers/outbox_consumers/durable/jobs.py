@@ -28,12 +28,13 @@ _NO_FAILURES: Final = FailureHistory()
 
 @dataclass(frozen=True, slots=True)
 class Job:
-    """A job for a queue: `Job("SendInvoice", {"order": 42}, key="42")`.
+    """A job to add to a queue, for example `Job("SendInvoice", {"order": 42}, key="42")`.
 
-    Jobs with the same key are handled in the order in which they were added, one at a time; a job with
-    an empty key waits for no other job. Jobs with a higher `priority` go first, then older ones. `run_at`
-    is the earliest time to run (aware datetime). A second job with the same `id` is ignored; without an
-    `id` every job is new.
+    - `key`: jobs with the same key run one at a time, in the order in which they were added. A job
+      with an empty key does not wait for other jobs.
+    - `priority`: jobs with a higher priority run first. At equal priority, older jobs run first.
+    - `run_at`: the earliest time at which the job may run. It must have a time zone.
+    - `id`: a second job with the same id is ignored. Jobs without an id are never deduplicated.
     """
 
     type: str

@@ -43,15 +43,18 @@ class JobPlacement:
 
 
 def place_jobs(new: Sequence[tuple[int, bytes]], heads: dict[bytes, int], locked: set[int]) -> JobPlacement:
-    """Decide which new jobs are first in their key's queue (its head), and which must wait.
+    """Decide which new jobs may run next, and which must wait for an earlier job with the same key.
 
-    Jobs are identified by their `position` column. `new` lists the new jobs as (position, queue), oldest
-    first. `heads` maps each queue to its current head. `locked` holds the heads that this transaction was
-    able to lock.
+    Jobs with the same key form a queue. The first job in a queue is its head. Each job is identified
+    by its `position` column.
 
-    If a head could not be locked, another worker may be finishing it right now. That worker could miss a job
-    that starts waiting at this moment. New jobs in such a queue are therefore left out of the result, and are
-    placed later.
+    - `new` lists the new jobs as (position, queue), oldest first.
+    - `heads` maps each queue to its current head.
+    - `locked` holds the heads that this transaction was able to lock.
+
+    If a queue's head could not be locked, the new jobs of that queue are left out of the result, for a
+    later call to decide. Another worker may be finishing the head right now, and could overlook a job
+    that has only just joined the queue.
     """
     made: dict[bytes, int] = {}
     behind: list[int] = []

@@ -181,10 +181,10 @@ class LeaseRenewal:
             self._woken.set()
 
     def _check_running(self, conn: psycopg.Connection[Any]) -> None:
-        """Enforce the time limit of the running job.
+        """Enforce the time limit of the job that the worker is running.
 
-        If the job is slow, even within its limit, release the worker's other jobs so that they do not wait
-        for it.
+        A worker leases several jobs at once. If the running job takes more than SLOW_JOB_SECONDS, the
+        remaining jobs are released so that other workers can run them.
         """
         worker, now = self._worker, self._clock()
         if worker is None:
@@ -213,7 +213,11 @@ class LeaseRenewal:
                 self._counters.done += self._queue.finish(conn, worker, handled)
 
     def _end_overdue(self, conn: psycopg.Connection[Any], worker: int, running: RunningJob) -> None:
-        """Take the job away from a handler that exceeds its time limit; its effects will not be committed."""
+        """Fail a job whose handler has exceeded its time limit.
+
+        The handler's running statement is cancelled, and its writes are never committed. If the lease's
+        `kill` option is set and the handler is still running after the grace period, the process exits.
+        """
         job, limit = running.job, running.limit or 0
         late = self._clock() - running.since - limit
         if self._lease.kill and late > self._lease.grace:

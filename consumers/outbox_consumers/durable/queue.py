@@ -64,7 +64,7 @@ class JobQueue:
         return self._key_queues.sort_new(conn) if mine and mine[0] else 0
 
     def activate_due(self, conn: psycopg.Connection[Any]) -> int:
-        """Mark delayed jobs that are now due as ready, and return the number of jobs changed."""
+        """Mark jobs as ready if their delay has expired, and return how many jobs were marked."""
         values = {"consumer": self._consumer, "limit": ACTIVATE_AT_ONCE}
         return cursor_of(conn).execute(self._activate, values, prepare=False).rowcount
 

@@ -121,10 +121,10 @@ class JobWorker(RegisteredWorker):
 
     @contextmanager
     def _in_progress(self, job: LeasedJob, route: Route) -> Iterator[LazyConnection]:
-        """Mark a job as running for the duration of the block, and yield the connection for its handler.
+        """Mark a job as running during a `with` block, and yield the connection for the job's handler.
 
-        The thread that renews the lease watches the running job and enforces its time limit. When the block
-        ends, its duration is recorded in `route`, which tracks how long the handler takes.
+        While the job is marked as running, a background thread enforces its time limit. When the block
+        ends, the elapsed time is added to the handler's timing statistics in `route`.
         """
         conn, begun = self._session.connection(), self._time.now()
         self._jobs.begin(RunningJob(job, begun, route.timeout, route.max_attempts))
@@ -139,9 +139,10 @@ class JobWorker(RegisteredWorker):
         route.call(conn, job.event)
 
     def _handle_together(self, job: LeasedJob, route: Route) -> None:
-        """Call a fast handler in a transaction shared with other jobs.
+        """Run the job's handler in a transaction that is shared with other jobs.
 
-        If the handler fails, the transaction is rolled back and each job is handled again separately.
+        If the handler fails, the shared transaction is rolled back. Each of its jobs is then run again in a
+        separate transaction.
         """
         self._flush_handled()
         if not self._group:
@@ -170,9 +171,9 @@ class JobWorker(RegisteredWorker):
         self._flush_handled()
 
     def _flush_group(self) -> None:
-        """Mark the jobs in the shared transaction as done and commit.
+        """Mark the current group of jobs as done, and commit the transaction that they share.
 
-        If this fails, each job is handled again in its own transaction.
+        If marking or committing fails, each job is run again in its own transaction.
         """
         if not self._group:
             return
@@ -192,9 +193,10 @@ class JobWorker(RegisteredWorker):
         self._redo_alone()
 
     def _flush_handled(self) -> None:
-        """Mark as done the jobs whose handlers made no database writes, and commit.
+        """Mark finished jobs as done if their handlers wrote nothing to the database, then commit.
 
-        Do not call this while `together=True` handlers have uncommitted writes: it would commit them too.
+        Handlers registered with `together=True` share a transaction. Do not call this method while that
+        transaction has uncommitted writes, because they would be committed too.
         """
         jobs, self._handled_count = self._jobs.take_handled(), 0
         if not jobs:
@@ -296,12 +298,12 @@ class JobWorker(RegisteredWorker):
         return dead
 
     def _record_outcome(self, job: LeasedJob, record: Callable[[LazyConnection], bool]) -> None:
-        """Write a job's outcome by calling the function `record`, and commit.
+        """Write a job's outcome to the database, and commit.
 
-        `record` must return False if this worker no longer holds the job.
+        The callback `record` does the writing. It must return False if this worker no longer holds the job.
 
-        A database error is logged, not raised. After such an error the worker replaces its lease with a new
-        one, so that the job can be taken again.
+        A database error is logged, not raised. The worker then gives up its lease (its time-limited
+        ownership of jobs) and takes a new one. This releases the job for another attempt.
         """
         try:
             still_held = record(self._session.connection())

@@ -54,10 +54,12 @@ def read_whole(
 def redrive(
     conn: psycopg.Connection[Any], found: Sequence[dict[str, Any]], table: str, rate: float = 0
 ) -> None:
-    """Requeue dead letters and dead jobs. Consumers pick them up about a second after the commit.
+    """Requeue the dead letters and dead jobs in `found`, so that they are tried again.
 
-    `rate` is the number of entries released per second, or 0 for no limit. The order per key is kept. Does
-    not commit.
+    Does not commit. Consumers pick up the entries about a second after the caller commits. Entries
+    with the same key keep their order.
+
+    `rate` is the number of entries to release to consumers per second, or 0 for no limit.
     """
     letters, jobs = _positions(found)
     if letters:
@@ -67,7 +69,10 @@ def redrive(
 
 
 def discard(conn: psycopg.Connection[Any], found: Sequence[dict[str, Any]], table: str) -> None:
-    """Delete dead letters and dead jobs; their ids still count as handled. Does not commit."""
+    """Delete the dead letters and permanently failed jobs listed in `found`.
+
+    The inbox still treats the deleted events as handled. Does not commit.
+    """
     letters, jobs = _positions(found)
     if letters:
         dead_letter.discard(conn, letters, table)
@@ -76,6 +81,6 @@ def discard(conn: psycopg.Connection[Any], found: Sequence[dict[str, Any]], tabl
 
 
 def _positions(found: Sequence[dict[str, Any]]) -> tuple[list[int], list[int]]:
-    """Split entries into dead letters and dead jobs, and return the row ids (`position`) of each kind."""
+    """Return two lists of row ids: one for the dead letters in `found`, and one for the dead jobs."""
     letters = [one["position"] for one in found if one["kind"] == EVENT]
     return letters, [one["position"] for one in found if one["kind"] == JOB]

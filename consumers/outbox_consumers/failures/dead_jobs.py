@@ -66,6 +66,9 @@ def redrive(conn: psycopg.Connection[Any], positions: Sequence[int], table: str,
 
 
 def discard(conn: psycopg.Connection[Any], positions: Sequence[int], table: str) -> int:
-    """Delete dead jobs and return the number deleted. Their ids stay in the inbox. Does not commit."""
+    """Delete jobs that have failed permanently, and return the number deleted. Does not commit.
+
+    Their event ids stay in the inbox, so a redelivered event does not become a job again.
+    """
     values = {"positions": list(positions)}
     return cursor_of(conn).execute(job_tables.compose("durable_discard", table), values).rowcount

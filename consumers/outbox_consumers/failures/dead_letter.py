@@ -1,7 +1,8 @@
-"""Dead letters: events that are not retried any more, stored byte for byte in the consumer's database.
+"""Dead letters: failed events that the consumer no longer retries.
 
-A dead letter is committed in the same transaction as the claim of its event. An operator can redrive it: it
-then becomes a parked event, which the consumer tries again (see `parked`).
+A dead letter is stored byte for byte in the consumer's database. It is committed in the same
+transaction that adds the event's id to the inbox. An operator can redrive a dead letter. Redriving
+moves the event to the table of events that wait for a retry (see the `parked` module).
 """
 
 from __future__ import annotations
@@ -73,7 +74,7 @@ class DeadLetterLimiter:
         self._good = self._bad = 0.0
 
     def note_handled(self, events: int) -> None:
-        """Count handled events."""
+        """Count successfully handled events. Any success resets the count of consecutive dead letters."""
         if events:
             self._row = 0
             self._note(events, 0)
@@ -108,7 +109,10 @@ class DeadLetterCopy(Protocol):
     """Receives a copy of each dead letter."""
 
     def send(self, event: Event, history: FailureHistory, error: BaseException) -> None:
-        """Send a copy and return once it is stored. Raises an exception if that fails."""
+        """Send a copy of a dead letter, and wait until the destination has stored it.
+
+        Raises an exception if the copy could not be stored.
+        """
         ...
 
 
@@ -151,16 +155,20 @@ class DeadLetters:
         log.error("dead letter %r after %d attempts: %s", event, history.attempts, error, extra=extra)
 
     def note_handled(self, events: int) -> None:
-        """Count successfully handled events. The limit on the share of dead letters needs this count."""
+        """Count events that were handled successfully.
+
+        The count is needed to limit the percentage of events that become dead letters.
+        """
         self._limiter.note_handled(events)
 
 
 def row(consumer: str, event: Event, history: FailureHistory, error: str) -> dict[str, object]:
-    """Return the column values for storing an event in a table. `message_of` restores its Kafka record.
+    """Return the column values for storing an event as a dead letter or a parked event.
 
-    The `key` column holds `event.raw_key`. A custom RecordLayout may read that from the payload or a header,
-    so it can differ from the Kafka record's key. In that case the record's key is saved as an extra header,
-    so that the record can be restored exactly.
+    `message_of` can rebuild the original Kafka record from these values.
+
+    The `key` column holds the event's key. With a custom RecordLayout, the event's key can differ from
+    the Kafka record's key. The record's key is then saved as an extra header, so that it is not lost.
     """
     topic, partition, offset = event.position
     key, headers = event.raw_key, event.record_headers
@@ -277,7 +285,7 @@ def find(
 
 
 def values_of(wanted: DeadLetterFilter) -> dict[str, object]:
-    """Return a filter as statement parameters."""
+    """Convert a dead letter filter to a dict of SQL query parameters."""
     return {
         "consumer": wanted.consumer,
         "event_type": wanted.event_type,
@@ -291,11 +299,12 @@ def values_of(wanted: DeadLetterFilter) -> dict[str, object]:
 
 
 def redrive(conn: psycopg.Connection[Any], positions: Sequence[int], table: str, rate: float) -> int:
-    """Requeue dead letters as parked events and return the number requeued.
+    """Queue dead letters for another attempt, and return how many were queued. Does not commit.
 
-    The consumer handles them in order per aggregate. `rate` is the number of events released per second, or 0
-    for no limit. Their ids stay in the inbox, so a redelivery from Kafka is still a duplicate. Does not
-    commit.
+    The events move to the table of parked events, and the consumer handles them in order per
+    aggregate. `rate` limits how many events become due per second; 0 means no limit.
+
+    The event ids stay in the inbox, so a redelivery from Kafka is still skipped as a duplicate.
     """
     statement = sql.compose(
         "redrive_dead_letters", dead_letter=sql.dead_letter(table), parked=sql.parked(table)
@@ -305,6 +314,9 @@ def redrive(conn: psycopg.Connection[Any], positions: Sequence[int], table: str,
 
 
 def discard(conn: psycopg.Connection[Any], positions: Sequence[int], table: str) -> int:
-    """Delete dead letters and return the number deleted. Their ids stay in the inbox. Does not commit."""
+    """Delete the dead letters at `positions`, and return how many were deleted.
+
+    The event ids stay in the inbox, so the events still count as handled. Does not commit.
+    """
     statement = sql.compose("discard_dead_letters", dead_letter=sql.dead_letter(table))
     return conn.execute(statement, {"positions": list(positions)}).rowcount

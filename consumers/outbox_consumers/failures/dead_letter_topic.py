@@ -40,11 +40,13 @@ class DeadLetterTopic:
         self._producer: Producer | None = None
 
     def send(self, event: Event, history: FailureHistory, error: BaseException) -> None:
-        """Send a copy of a dead letter and wait for the acknowledgement. Raises NotDelivered without one.
+        """Send a copy of a failed event to the dead letter topic, and wait for Kafka's acknowledgement.
 
-        If Kafka refuses the copy as too large, a short copy is sent instead, so that the event does not block
-        its partition forever. It holds only the event's id and the headers that describe the failure, and is
-        marked with OMITTED_HEADER.
+        If Kafka rejects the copy as too large, a stub is sent instead, so that the event does not block its
+        partition forever. The stub holds only the event's id, the headers that describe the failure, and
+        OMITTED_HEADER.
+
+        Raises NotDelivered if Kafka does not acknowledge the record.
         """
         headers = dead_letter_headers(event, history, error, self._group)
         problem = self._deliver(event.message.value(), event.message.key(), headers)

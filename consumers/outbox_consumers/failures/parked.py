@@ -1,8 +1,10 @@
-"""Parked events: a failed event and the later events of its key wait in a table, in order.
+"""Park failed events: store them in a table, where they wait for a retry.
 
-A parked event does not hold up its partition, so other aggregates continue at once. The transaction that
-parks an event also claims it, so a redelivery from Kafka counts as a duplicate. The event is retried only
-from the table.
+Later events with the same key are parked behind the failed event, in order. Events with other keys
+are not delayed, even in the same partition.
+
+The transaction that parks an event also records its id in the inbox. If Kafka delivers the event
+again, the consumer skips it as a duplicate. A parked event is retried only from the table.
 """
 
 from __future__ import annotations
@@ -36,7 +38,10 @@ _LONGEST_QUEUE: Final = 2000  # bytes; longer names are hashed to fit an index e
 
 @dataclass(frozen=True, slots=True)
 class ParkedEvent:
-    """The oldest parked event of an aggregate, locked by the transaction that read it."""
+    """The first event in an aggregate's queue of parked events.
+
+    Its row is locked by the transaction that read it.
+    """
 
     position: int
     event: Event
@@ -45,10 +50,12 @@ class ParkedEvent:
 
 
 def queue_of(event: Event) -> bytes:
-    """Return the name of the queue in which a parked event waits. There is one queue per topic and key.
+    """Return the name of the queue in which an event waits while it is parked (set aside for later).
 
-    An event without a key has a queue to itself. Keep this in step with `redrive_dead_letters.sql`, which
-    builds the same names in SQL.
+    Events with the same topic and key share a queue. An event without a key gets its own queue.
+
+    `redrive_dead_letters.sql` builds the same names in SQL. If you change this function, change that
+    file too.
     """
     key = event.raw_key
     if key is None:
@@ -79,20 +86,23 @@ class Parked:
         self._postpone = sql.compose("postpone_parked", parked=parked)
 
     def read_queues(self, cursor: psycopg.Cursor[Any]) -> None:
-        """Refresh `queues`, the cache of which aggregates have parked events.
+        """Reload `queues`, the cached set of aggregates whose events are parked (set aside for a retry).
 
-        Call this after claiming a batch of events, not before. After a rebalance, the partition's previous
-        owner may still be parking some of the same events. The claim waits for that owner's transaction to
-        end, so a later read sees everything that it parked.
+        Call this after inserting a batch's ids into the inbox, not before. After a rebalance, the
+        partition's previous consumer may still be parking events from the same batch. The insert waits for
+        that consumer's transaction to end, so the reload sees those events.
         """
         self.queues = {queue for (queue,) in cursor.execute(self._queues, {"consumer": self._consumer})}
 
     def split(self, events: Sequence[Event]) -> tuple[Sequence[Event], Sequence[Event]]:
-        """Return (events that can be handled now, events whose aggregate already has parked events).
+        """Split events into two lists: those to process now, and those to park.
 
-        There is one exception. An event that must become a dead letter because it is too old for the inbox
-        always goes into the first list. Parking it would bypass that rejection, because parked events are
-        passed straight to their handlers.
+        To park an event is to store it in a table for later. An event must be parked if its aggregate
+        already has parked events, so that their order is preserved.
+
+        The exception is an event that is too old for the inbox's duplicate check. It always goes into the
+        first list, where it is rejected as a dead letter. If it were parked, it would later reach its
+        handler without being rejected.
         """
         if not self.queues:
             return events, ()
@@ -111,7 +121,11 @@ class Parked:
         error: BaseException | None = None,
         delay: float = 0.0,
     ) -> None:
-        """Add an event to its queue, in the caller's transaction. `delay` is in seconds."""
+        """Store an event in the table of parked events, to be tried in `delay` seconds at the earliest.
+
+        The event waits behind any parked events with the same topic and key. The insert runs in the
+        caller's transaction.
+        """
         text = describe(error) if error else "waits behind a failed event of the same key"
         values = row(self._consumer, event, history, text) | {"queue": queue_of(event), "delay": delay}
         cursor.execute(self._park, values)
@@ -132,17 +146,14 @@ class Parked:
         return ParkedEvent(found["position"], event, found["queue"], history)
 
     def identified(self, conn: psycopg.Connection[Any], stored: Event) -> Event | None:
-        """Decode a parked event again if it was stored without a type, and return the event to handle.
+        """Return a parked event ready for handling, or None if it turns out to be a duplicate.
 
-        An event has no type if its record was unreadable, for example. The application's RecordLayout may
-        have been fixed since. The possible results are:
+        If `stored` has an event type, it is returned unchanged. Otherwise its Kafka record is decoded
+        again, because the application may have fixed its RecordLayout since the event was parked. If
+        decoding still fails, the error is raised.
 
-        1. `stored` has a type: it is returned unchanged.
-        2. Decoding still fails: the error is raised.
-        3. Decoding gives a different id, which the inbox already has: the event is a duplicate, and None is
-           returned.
-        4. Otherwise the decoded event is returned. If its id has changed, the new id is claimed in the
-           caller's transaction.
+        Decoding may give the event a new id. If the inbox already has that id, the event is a duplicate. If
+        not, the id is inserted into the inbox in the caller's transaction.
         """
         if stored.raw_type is not None:
             return stored
@@ -154,7 +165,10 @@ class Parked:
         return event if is_new else None
 
     def remove(self, cursor: psycopg.Cursor[Any], parked: ParkedEvent) -> bool:
-        """Delete an event from its queue, in the caller's transaction. Return False if it was not there."""
+        """Delete a parked event (one set aside for a later attempt), in the caller's transaction.
+
+        Returns False if the event was no longer in the table.
+        """
         return cursor.execute(self._unpark, {"position": parked.position}).rowcount == 1
 
     def postpone(

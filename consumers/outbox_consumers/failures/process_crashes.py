@@ -61,8 +61,8 @@ class ProcessCrashes:
 
         Call this on every new connection, in autocommit mode.
 
-        It also deletes any attempt counts that this process left behind when it lost its previous connection.
-        They would otherwise be mistaken for crashes.
+        When a connection is lost, this process may leave counts of unfinished attempts in the database.
+        This method deletes those counts, so that they are not mistaken for crashes.
         """
         if not self._disabled:
             self._run(conn, "join_members", member=self._member)
@@ -71,10 +71,11 @@ class ProcessCrashes:
             self._uncleared.clear()
 
     def find_crashed(self, conn: psycopg.Connection[Any]) -> None:
-        """Look for crashed processes of this consumer, and delete their registrations.
+        """Find crashed processes of this consumer, and delete their registrations from the database.
 
-        If there was one, an event of the next batch may have caused the crash. `suspects` is then set to the
-        batch size, so that the loop handles that many events one by one.
+        If a process has crashed, the event that caused the crash may be in the next batch. To isolate that
+        event, this method sets `suspects` to the batch size. The consumer then handles that many events one
+        at a time.
         """
         if self._disabled:
             return
@@ -92,7 +93,10 @@ class ProcessCrashes:
             self._run(conn, "leave_members", member=self._member)
 
     def not_handled(self, conn: psycopg.Connection[Any], events: Sequence[Event]) -> list[Event]:
-        """Return the events that are not in the inbox yet. Only these can have caused a crash."""
+        """Return the events that the inbox table does not yet record as handled.
+
+        An event that was handled successfully cannot be the cause of a process crash.
+        """
         ids = PackedIds.of([event.packed_id for event in events])
         cursor = cursor_of(conn).execute(
             self._statements["seen_events"], {"consumer": self._consumer, "ids": ids}, binary=True

@@ -51,11 +51,17 @@ class HandlerConnection(psycopg.Connection[Any]):
         raise transaction_ended()
 
     def rollback(self) -> None:
-        """Raise TransactionEndedByHandler: to roll back, a handler raises an exception."""
+        """Always raise TransactionEndedByHandler, because a handler must not end the transaction.
+
+        A handler that wants its writes rolled back should raise an exception instead.
+        """
         raise transaction_ended()
 
     def wait_for(self, function: Callable[..., Coroutine[Any, Any, object]], argument: object) -> object:
-        """Run an asynchronous handler to completion, on an AsyncConnection in the same transaction."""
+        """Call the async handler `function` and block until it finishes.
+
+        The handler receives an AsyncConnection that shares this connection's transaction.
+        """
         if self._async_view is None:
             self._async_view = AsyncView(self)
         return self._async_view.wait_for(function, argument)
@@ -94,16 +100,22 @@ class AsyncHandlerConnection(psycopg.AsyncConnection[Any]):
         raise transaction_ended()
 
     async def rollback(self) -> None:
-        """Raise TransactionEndedByHandler: to roll back, a handler raises an exception."""
+        """Raise TransactionEndedByHandler, because a handler must not end the transaction itself.
+
+        A handler that wants a rollback should raise an exception instead.
+        """
         raise transaction_ended()
 
 
 class AsyncView:
-    """An AsyncConnection and event loop that let async handlers use the consumer's libpq connection.
+    """Lets async handlers use the consumer's synchronous database connection.
 
-    The libpq connection is shared because the claim and the handler's writes must be in one transaction. The
-    synchronous and asynchronous wrappers are never used at the same time. The event loop runs only during a
-    handler call, so a task that is unfinished when the handler returns is suspended.
+    A handler's writes must be in the same transaction as the consumer's insert into the inbox. This
+    class therefore wraps the consumer's libpq connection in an AsyncConnection. The synchronous
+    connection and the AsyncConnection are never used at the same time.
+
+    The event loop runs only during a handler call. If a handler leaves an asyncio task unfinished, the
+    task is suspended when the handler returns.
     """
 
     def __init__(self, conn: HandlerConnection) -> None:
@@ -118,7 +130,7 @@ class AsyncView:
         return self._loop.run_until_complete(function(self._conn, argument))
 
     def close(self) -> None:
-        """Close the event loop, not the connection."""
+        """Close the asyncio event loop. The database connection stays open."""
         self._loop.run_until_complete(self._loop.shutdown_asyncgens())
         self._loop.close()
 

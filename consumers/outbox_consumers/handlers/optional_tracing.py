@@ -1,4 +1,7 @@
-"""Trace handlers if the application uses OpenTelemetry, and import nothing of it otherwise."""
+"""Add tracing to event handlers if the application uses OpenTelemetry.
+
+This module does not load OpenTelemetry unless the application has already imported it.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Retries: the delays, and which errors are transient."""
+"""Compute retry delays, and decide which errors are transient."""
 
 from __future__ import annotations
 

@@ -62,10 +62,10 @@ class Route:
         self.function(conn, [event] if self.batch_of else event)
 
     def note_duration(self, seconds: float) -> None:
-        """Update the estimate of how long a call of this handler takes.
+        """Update the estimated duration of this route's handler after a call that took `seconds`.
 
-        The estimate rises at once after a slower call, and falls by at most 10 % after a faster one. Job
-        workers use it to recognise quick handlers, whose jobs they commit in batches.
+        After a slower call, the estimate jumps to `seconds`. After a faster call, it falls by at most 10 %.
+        Workers use the estimate to recognise fast handlers, and commit the jobs of those in batches.
         """
         self.seconds = seconds if self.seconds == _NOT_CALLED else max(seconds, 0.9 * self.seconds)
 
@@ -84,13 +84,19 @@ class Route:
 
 
 class Upcasts:
-    """The upcasts of one application by event type: each converts a payload to the next version."""
+    """A registry of one application's upcasts, by event type and payload version.
+
+    An upcast is a function that converts an event's payload from one version to the next.
+    """
 
     def __init__(self) -> None:
         self._by_type: dict[str, dict[int, Upcast]] = {}
 
     def add(self, event_type: str, from_version: int, function: Upcast) -> None:
-        """Register an upcast. Raises UsageError if this event type and version already have one."""
+        """Register an upcast: a function that converts a payload from `from_version` to the next version.
+
+        Raises UsageError if an upcast is already registered for this event type and version.
+        """
         registered = self._by_type.setdefault(event_type, {})
         if from_version in registered:
             raise UsageError(f"two upcasts of {event_type} from version {from_version}")
@@ -105,19 +111,22 @@ class Upcasts:
 
 
 class Routes:
-    """The handlers of one Consumer or DurableInbox by event type, and the upcasts of their payloads.
+    """The registry of event handlers for one Consumer or DurableInbox.
 
-    Three attributes hold the handler for a special case:
+    It maps each event type to its handler. It also holds the upcasts: functions that convert a payload
+    to its next version.
 
-    - `fallback`: an event whose type has no handler of its own.
-    - `untyped`: a record without a type.
-    - `stale`: an event so old that the inbox no longer remembers its id.
+    Three attributes each hold the handler for a special case, or None to skip such events:
 
-    None means that such events are skipped. With `trusts_stale`, however, old events go to their usual
-    handler.
+    - `fallback` handles an event whose type has no handler of its own.
+    - `untyped` handles a record that has no event type.
+    - `stale` handles an event that is too old to be checked for duplicates.
 
-    If `stops_untyped` is true, the consumer stops when no record so far has had a type. The name of the type
-    header is then probably wrong.
+    Two flags change these rules:
+
+    - If `trusts_stale` is true, old events go to the normal handler for their type.
+    - If `stops_untyped` is true, a record without a type stops the consumer, unless a record with a
+      type has been seen. This catches a misconfigured name for the type header.
     """
 
     def __init__(
@@ -191,7 +200,7 @@ class Routes:
         return copied
 
     def find(self, event_type: bytes | None) -> Route | None:
-        """Return the route for an event type (as raw bytes), or the fallback route if it has no handler."""
+        """Return the route for `event_type`, or the fallback route if that type has no handler."""
         return self.by_type.get(event_type, self.fallback)
 
 

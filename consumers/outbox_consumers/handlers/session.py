@@ -68,7 +68,7 @@ class Database:
 
     @property
     def timeouts(self) -> dict[str, str]:
-        """The time-outs as PostgreSQL settings."""
+        """The lock timeout and the idle-in-transaction timeout in PostgreSQL's format, such as `500ms`."""
         return {
             "lock_timeout": f"{round(self.lock_timeout * 1000)}ms",
             "idle_timeout": f"{round(self.idle_timeout * 1000)}ms",

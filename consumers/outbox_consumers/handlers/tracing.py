@@ -66,10 +66,10 @@ def _around_event(tracer: Tracer, event_type: str, attributes: Attributes, funct
 
 
 def _around_batch(tracer: Tracer, attributes: Attributes, function: Handler) -> Handler:
-    """Return a batch handler that runs in a span with links to the traces of all its events.
+    """Wrap a batch handler in a tracing span that links to the trace of every event in the batch.
 
-    The span is named after the type of the events. The Kafka consumers of DurableInbox and Webhooks put
-    several types into one batch; its span is named `process events`.
+    If all events have the same type, the span is named after that type. Otherwise it is named
+    `process events`.
     """
 
     def handle(conn: Any, events: Sequence[Event]) -> object:
@@ -121,7 +121,10 @@ def _context(event: Event) -> Context:
 
 
 def _about(event: Event) -> Attributes:
-    """Return the span attributes of an event. A job that did not come from Kafka has no topic."""
+    """Return the attributes that describe an event in a tracing span.
+
+    Topic, partition and offset are included only if the event came from Kafka.
+    """
     topic, partition, offset = event.position
     kind = event.raw_type or b""
     about = {

@@ -33,7 +33,10 @@ Id = TypeVar("Id", UUID, str)
 
 
 class PackedIds(bytes):
-    """A binary `uuid[]`. Ten times cheaper to create than a list of UUID objects (measured)."""
+    """Event ids encoded as a `uuid[]` in PostgreSQL's binary format.
+
+    In measurements, building this value was ten times faster than building a list of UUID objects.
+    """
 
     @classmethod
     def of(cls, ids: Sequence[bytes]) -> PackedIds:
@@ -43,7 +46,7 @@ class PackedIds(bytes):
 
 
 class PackedIdsDumper(Dumper):
-    """Passes the packed array to PostgreSQL unchanged."""
+    """A psycopg adapter that sends a `PackedIds` value to PostgreSQL as a binary `uuid[]`."""
 
     format = pq.Format.BINARY
     oid = _UUID_ARRAY_OID
@@ -234,11 +237,14 @@ class Claims(Protocol):
     careful: bool  # whether the next claim expects duplicates
 
     def claim(self, cursor: psycopg.Cursor[Any], events: Sequence[Event]) -> Sequence[Event]:
-        """Claim events and return the ones that are not duplicates, in order."""
+        """Record the events in the inbox table, and return the new ones in their original order.
+
+        An event that was already in the inbox is a duplicate and is left out.
+        """
         ...
 
     def give_back(self, cursor: psycopg.Cursor[Any], events: Sequence[Event]) -> None:
-        """Release the claims of events that were not handled."""
+        """Remove unhandled events from the inbox, so that they do not count as duplicates later."""
         ...
 
 
@@ -247,14 +253,14 @@ def _begin(cursor: psycopg.Cursor[Any]) -> None:
 
 
 class Inbox:
-    """Claims events in the inbox table for one consumer.
+    """Detects duplicate events for one consumer by inserting their ids into the inbox table.
 
-    There are two claim statements. A plain INSERT fails on a duplicate. An INSERT with ON CONFLICT skips
-    duplicates and returns the new ids, but costs PostgreSQL twice as much.
+    This insert is called a claim. Normally it is a plain INSERT, which fails on a duplicate. While the
+    `careful` flag is set, it is an INSERT ... ON CONFLICT, which skips duplicates but is twice as
+    expensive.
 
-    The slower statement is used while `careful` is true, which means that duplicates are likely. `careful`
-    starts as true, and becomes false after a batch without duplicates. It becomes true again when a duplicate
-    is found. The caller also sets it after a rebalance, because Kafka then redelivers records.
+    The flag is set at the start and whenever a duplicate is found. The caller also sets it after a
+    rebalance, because Kafka then redelivers records. A batch without duplicates clears the flag.
     """
 
     def __init__(

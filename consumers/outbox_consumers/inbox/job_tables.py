@@ -74,7 +74,7 @@ def missing(conn: psycopg.Connection[Any], table: str = DEFAULT_TABLE) -> tuple[
 
 
 def index_names(table: str) -> tuple[str, ...]:
-    """Return the names of the indexes of the table of jobs, in the order of INDEXES."""
+    """Return the names of the job table's indexes, in the order of INDEXES."""
     return tuple(index_name(table, f"job_{kind}") for kind in INDEXES)
 
 

@@ -26,10 +26,11 @@ _JOB_SUFFIXES: Final = ("_job", "_worker")
 
 
 def steps(table: str, roles: Sequence[str], consumers: Sequence[str], *, jobs: bool) -> tuple[Step, ...]:
-    """Return the DDL steps that let each role access only the rows of `consumers`.
+    """Return the DDL steps that restrict `roles` to the inbox rows that belong to `consumers`.
 
-    They replace the role's earlier restriction. If `jobs` is true, they also cover the tables of the job
-    queue. If `consumers` is empty, there are no steps.
+    The steps create row-level security policies, replacing any that were created for these roles
+    earlier. If `jobs` is true, the job queue's tables are restricted too. Returns no steps if
+    `consumers` is empty.
     """
     if not consumers:
         return ()

@@ -37,10 +37,12 @@ class Backlog:
         return partition in self._held
 
     def hold(self, messages: list[Message], due: float, history: FailureHistory = NO_FAILURES) -> None:
-        """Append records from a single partition to its backlog.
+        """Append records to their partition's backlog, where they wait for a retry.
 
-        If the partition has no backlog yet, one is created. It is retried at the time `due`, and `history`
-        holds the failures of its first record. An existing backlog keeps its own time and history.
+        All records must be from the same partition.
+
+        `due` and `history` are used only if the partition has no backlog yet. `due` is the time of the
+        retry on the monotonic clock. `history` describes the failures of the first record.
         """
         partition = partition_of(messages[0])
         held = self._held.get(partition)
@@ -50,7 +52,11 @@ class Backlog:
             self._held[partition] = HeldRecords(list(messages), due, history)
 
     def hold_each(self, messages: Iterable[Message], due: float) -> None:
-        """Append each record to its partition's backlog. A new backlog is retried at `due`."""
+        """Append each record to its partition's backlog, where it waits for a retry.
+
+        `due` is the time of the retry, on the monotonic clock. It applies only to partitions that have no
+        backlog yet.
+        """
         for message in messages:
             self.hold([message], due)
 
@@ -82,7 +88,7 @@ class Backlog:
         return [partition for _, partition in sorted(ready)]
 
     def seconds_until_due(self, now: float, longest: float) -> float:
-        """Return the number of seconds until the next partition is due, at most `longest`."""
+        """Return the seconds until the next retry of any blocked partition, capped at `longest`."""
         return max(0.0, min([longest, *(held.due - now for held in self._held.values())]))
 
     def longer_than(self, limit: int) -> set[Partition]:

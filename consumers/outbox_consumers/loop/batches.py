@@ -1,4 +1,7 @@
-"""Batches for an application's own loop, with the same guarantees as the loop of `Consumer.run`."""
+"""Let an application iterate over batches of events instead of calling `Consumer.run`.
+
+The delivery guarantees are the same in both cases.
+"""
 
 from __future__ import annotations
 
@@ -23,7 +26,10 @@ MAX_YIELDS: Final = 3  # maximum number of times that the same batch is yielded
 
 
 class Batch:
-    """A batch of events. `transaction` yields those that have not been handled yet."""
+    """A batch of events read from Kafka.
+
+    Use `with batch.transaction()` to process the events. Events that were already handled are left out.
+    """
 
     def __init__(
         self,
@@ -45,14 +51,17 @@ class Batch:
 
     @contextmanager
     def transaction(self) -> Iterator[tuple[psycopg.Connection[Any], Sequence[Event]]]:
-        """Open a transaction, claim the batch's events, and yield the connection and the new events in order.
+        """Open a transaction for the batch, and yield (connection, new events in order).
 
-        The transaction is committed at the end of the block, or rolled back if the block raises an exception.
-        Raises SwallowedDatabaseError, TransactionEndedByHandler or UnprovenTransaction if the commit cannot
-        be confirmed. If you catch the error and keep iterating, you get the same batch again.
+        The event ids are inserted into the inbox in this transaction. An event is new if its id was not
+        there yet.
 
-        Raises Stopped before the block begins if an event is so old that the inbox no longer remembers its
-        id. Create the consumer with stale="process" or stale="skip" to avoid that.
+        The transaction commits at the end of the `with` block, or rolls back if the block raises. Raises
+        SwallowedDatabaseError, TransactionEndedByHandler or UnprovenTransaction if the commit cannot be
+        confirmed. If you catch the error and keep iterating, you get the same batch again.
+
+        Raises Stopped before the block begins if an event is too old for the inbox to check for duplicates.
+        To avoid this error, create the consumer with stale="process" or stale="skip".
         """
         try:
             current = self._remove_stale(self.events)
@@ -74,7 +83,10 @@ class Batch:
         self._counters.skipped += stale
 
     def skip(self) -> None:
-        """Skip the batch: its offsets are stored, its events are not claimed."""
+        """Skip this batch without handling its events.
+
+        The consumer's offsets move past the batch, but the events are not recorded in the inbox.
+        """
         self.done = True
         self._counters.skipped += len(self.events)
 
@@ -146,9 +158,11 @@ class Batches:
             raise
 
     def _remove_stale(self, events: Sequence[Event]) -> Sequence[Event]:
-        """Return the events to handle. Some may be so old that the inbox cannot tell if they were handled.
+        """Apply the consumer's `stale` setting to `events`, and return the events to handle.
 
-        The consumer's `stale` setting decides whether those are skipped, handled anyway or raise Stopped.
+        An event is stale if it is so old that the inbox cannot tell whether it was already handled.
+        "process" keeps a stale event, and "skip" drops it. "dead_letter" raises Stopped, because
+        `Consumer.batches` does not support dead letters.
         """
         if self._clock() >= self._window_at:
             self._reader.forget_below(self._window(self._session.connection()))

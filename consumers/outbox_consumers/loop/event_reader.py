@@ -1,7 +1,8 @@
 """Turn Kafka records into events: find their type, id and handler, and report suspicious ids.
 
-A malformed record raises no error here. The consumer is stopped only if none of the records it has seen has a
-type. The type is then probably in another header, and skipping the records would lose every event.
+In general, a malformed record raises no error here. There is one exception: if no record so far has
+had an event type, UntypedRecords is raised to stop the consumer. The consumer is then probably
+looking for the type in the wrong header, and would lose every event if it skipped such records.
 """
 
 from __future__ import annotations
@@ -36,9 +37,10 @@ _LONGEST_NUMBER: Final = 20  # digits; a sequence has no longer numbers
 
 @dataclass(frozen=True, slots=True)
 class RecordBatch:
-    """A batch of Kafka records in delivery order, with an event for each record that has a handler.
+    """A batch of Kafka records in delivery order, and the events read from them.
 
-    `events` can be shorter than `records`, so each event stores the index of its record in `_place`.
+    A record without a handler produces no event, so `events` can be shorter than `records`. To link
+    the two, `event._place` holds the index of the event's record in `records`.
     """
 
     records: Sequence[Message]
@@ -87,9 +89,12 @@ class EventReader:
         self._window = max(window, _ABOVE_NIL)
 
     def read(self, messages: Sequence[Message]) -> RecordBatch:
-        """Return a batch of the records, with an event for each record that has a handler.
+        """Convert Kafka records to events, and return both in a RecordBatch.
 
-        Raises UntypedRecords when none of the records so far has had a type.
+        A record without a handler produces no event, unless the consumer's settings make it fail or
+        become a dead letter. A record with unreadable headers produces an event that is rejected.
+
+        Raises UntypedRecords if this reader has never seen a record with an event type.
         """
         handlers, window, new = self._routes.by_type, self._window, Event.__new__
         usual_type = TYPE_HEADER if self._naming.is_usual else None
@@ -127,9 +132,12 @@ class EventReader:
         return RecordBatch(messages, events)
 
     def event(self, message: Message) -> Event:
-        """Convert a record to an event, whether or not its event type has a handler.
+        """Convert a Kafka record to an event, even if there is no handler for its event type.
 
-        Reports a missing id, or a numeric id that is lower than an earlier one in the same partition.
+        Two problems are counted, and logged when first seen:
+
+        - The record has no event id.
+        - The id is a number that is lower than an earlier id in the same partition.
         """
         event = Event.of(message, self._naming)
         self._note_id(event)
@@ -192,14 +200,14 @@ class EventReader:
         return True
 
     def _read_foreign(self, message: Message, place: int, events: list[Event]) -> Message | None:
-        """Convert a record that `read` cannot convert on its fast path, and append the event to `events`.
+        """Convert a Kafka record to an event and append the event to `events`, unless it is skipped.
 
-        The record may come from a third-party outbox, or have a type without a handler. Nothing is appended
-        if it is to be skipped. `place` is its index in the batch.
+        This is the slow path of `read`. It is used, for example, for records from a third-party outbox.
+        `place` is the record's index in the batch.
 
-        The return value serves the check for a wrong type header. If that check is enabled and the record has
-        no type, the record is returned, so that `read` can show it in the error. Otherwise, and for
-        housekeeping records such as heartbeats, the result is None.
+        Normally returns None. Returns the record itself if it has no event type and the consumer is
+        configured to stop on untyped records. The caller can then show the record in its error message.
+        Internal records such as heartbeats are never returned.
         """
         headers = read_headers(message)
         kind = None if headers is None else type_of(headers, self._naming)
@@ -221,9 +229,10 @@ class EventReader:
         return message if self._routes.stops_untyped else None
 
     def _require_types(self, events: Sequence[Event], untyped: Message | None) -> None:
-        """Raise UntypedRecords if the batch has a record without a type, and no record has had a type yet.
+        """Raise UntypedRecords if none of the Kafka records read so far has an event type.
 
-        `untyped` is that record, or None if there is none. The error shows it as an example.
+        `untyped` is a record from the current batch that has no event type. The error message uses it as an
+        example. If `untyped` is None, nothing is raised.
         """
         self.seen.typed = any(event.raw_type is not None for event in events)
         if untyped is None or self.seen.typed:

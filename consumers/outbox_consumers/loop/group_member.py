@@ -1,9 +1,11 @@
-"""Membership in the consumer group: fetch records, store offsets, track assigned and revoked partitions.
+"""Take part in a Kafka consumer group: fetch records, store offsets and track partition assignments.
 
-The Kafka client is used by a single thread, except that it is closed in a second one.
+Only one thread uses the Kafka client. The exception is closing the client, which happens in a
+separate thread.
 
-The client runs this module's callbacks inside poll, consume and close. They only set attributes and never
-raise. An exception in a callback would make the client lose records that it has already taken from its queue.
+The client runs this module's callbacks inside `poll`, `consume` and `close`. The callbacks only set
+attributes and never raise. If a callback raised, the client would lose the records that it had
+already taken from its queue.
 """
 
 from __future__ import annotations
@@ -77,7 +79,10 @@ class CommitWatch:
 
 
 class GroupMember:
-    """A member of the consumer group and its partitions, from `open` to `close`."""
+    """Wraps a Kafka consumer and tracks the partitions assigned to it.
+
+    `open` joins the consumer group, and `close` leaves it.
+    """
 
     def __init__(
         self,
@@ -147,10 +152,13 @@ class GroupMember:
         return changed
 
     def store(self, messages: Iterable[Message]) -> None:
-        """Store the offset following each record, for the Kafka client to commit later.
+        """Mark records as processed, so that the Kafka client commits their offsets later.
 
-        Pass one record per partition. If a partition is no longer assigned, its offset is dropped and the
-        `fenced` counter is incremented. The next owner detects the redelivered events as duplicates.
+        Pass only the last processed record of each partition.
+
+        If this consumer has lost a partition, that partition's offset is not stored, and the `fenced`
+        counter is incremented. The partition's new owner receives the events again and skips them as
+        duplicates.
         """
         client = self._required()
         for message in messages:
@@ -287,10 +295,10 @@ class GroupMember:
             client.resume(names)
 
     def _request_commit(self, client: Consumer) -> None:
-        """Request an offset commit, at most once every COMMIT_REQUEST_SECONDS.
+        """Start an asynchronous offset commit to test whether this consumer is still in its group.
 
-        This tests whether the member still belongs to the group: the broker rejects the commit of a member
-        that it has replaced.
+        The broker rejects the commit if another consumer has replaced this one. At most one commit is
+        started every COMMIT_REQUEST_SECONDS.
         """
         if self._clock() < self._request_at:
             return

@@ -65,9 +65,9 @@ _CALLBACKS: Final = ("error_cb", "stats_cb", "throttle_cb", "log_cb", "on_commit
 def defaults(batch_size: int) -> dict[str, Any]:
     """Return the default Kafka properties of a consumer.
 
-    They keep the prefetch queue small, so it is often full. librdkafka normally pauses fetching for a whole
-    second when that happens, so they also lower fetch.queue.backoff.ms. In a measurement, the shorter pause
-    raised throughput from 18,000 to 86,000 events/s.
+    The defaults keep the prefetch queue small, so the queue is often full. librdkafka normally stops
+    fetching for a whole second when the queue is full. The defaults shorten that pause to 10 ms
+    (fetch.queue.backoff.ms). In a measurement, this raised throughput from 18,000 to 86,000 events/s.
     """
     return {
         "auto.commit.interval.ms": 1000,

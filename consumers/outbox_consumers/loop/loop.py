@@ -1,16 +1,12 @@
-"""The loop of a consumer: fetch records, apply them, store their offsets, hold failed records.
+"""The consumer's main loop: fetch records from Kafka, handle them and store their offsets.
 
-    records of a partition that waits for a retry ---------> kept in memory, in order, until the retry
-    all others: one transaction for the batch --succeeds--> store offsets
-                                 |fails
-                                 v
-    halves of the batch, down to single records --succeeds--> store offsets
-                                 |fails
-                                 v
-    retry later (the partition waits), park, dead letter or stop: see `failures`
+Each batch is handled in one database transaction. Its offsets are stored after the transaction has
+committed. If the batch fails, the loop splits it into smaller parts until it finds the event that
+fails. That event is retried later, is parked, becomes a dead letter, or stops the consumer (see
+`failures`).
 
-The loop keeps polling Kafka during retry delays. Records that are waiting for a retry are held in an
-in-memory backlog.
+While a partition waits for a retry, its records are kept in memory, in order. The loop keeps
+polling Kafka during the wait.
 """
 
 from __future__ import annotations
@@ -126,9 +122,9 @@ class Loop:
             self._session.close()
 
     def _prepare(self, stopping: Callable[[], bool]) -> None:
-        """Read how far back the inbox remembers ids, and look for crashed processes of this consumer.
+        """Read the inbox's retention window, and check whether any process of this consumer crashed.
 
-        While the database is unreachable, this is retried until `stopping` returns true.
+        If the database is unreachable, both steps are retried until they succeed or `stopping` returns True.
         """
         while not stopping():
             try:
@@ -291,10 +287,11 @@ class Loop:
                     self._store([free])
 
     def _handle_parked(self) -> None:
-        """Handle parked events that are due, for up to UNPARK_SECONDS.
+        """Handle the parked events that are due, for up to UNPARK_SECONDS.
 
-        The time limit keeps the loop fetching records even if many parked events are due. Once a minute, this
-        method also rereads how far back the inbox remembers event ids.
+        The time limit lets the loop return to fetching records from Kafka.
+
+        Once a minute, this method also rereads how far back the inbox remembers event ids.
         """
         now = self._clock.now
         if now() < self._unpark_at or self._outage.waiting():
@@ -366,11 +363,11 @@ class Loop:
         return counters.failures + counters.transient + counters.dead_letters
 
     def _note_pipeline_failure(self, cause: Failure) -> None:
-        """Turn off psycopg's pipeline mode if it keeps making batches fail.
+        """Count a batch failure that psycopg's pipeline mode may have caused.
 
-        Call this when a batch has failed, but all its events succeeded when retried in smaller groups. The
-        likely cause is a handler that does not work in pipeline mode. The mode is turned off after
-        MAX_PIPELINE_FAILURES such batches.
+        Call this when a batch failed as a whole, but its events all succeeded in smaller groups. The likely
+        cause is a handler that does not work in pipeline mode. After MAX_PIPELINE_FAILURES failures,
+        pipeline mode is turned off.
         """
         if cause.kind in _NO_EVENTS_FAULT or not self._transaction.pipelines:
             return

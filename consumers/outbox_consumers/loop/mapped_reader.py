@@ -36,9 +36,12 @@ class MappedReader(EventReader):
         self._untyped: set[int] = set()  # id() of the records without a type in the last batch
 
     def read(self, messages: Sequence[Message]) -> RecordBatch:
-        """Return a batch of the records, with an event for each one that has a handler or is unreadable.
+        """Convert Kafka records to a batch of events.
 
-        Raises UntypedRecords when none of the records so far has had a type.
+        A record becomes an event if it has a handler or if it is unreadable. The batch also keeps all of
+        the original records.
+
+        Raises UntypedRecords if no event type has been found in any record read so far.
         """
         events: list[Event] = []
         suspect: Message | None = None
@@ -90,11 +93,12 @@ class MappedReader(EventReader):
         return self._routes.untyped
 
     def _has_type(self, event: Event) -> bool:
-        """Return whether a record has an event type, for the check that detects a wrong type header.
+        """Return whether a record has an event type.
 
-        Some layouts use the topic name as the type of a record that has none. Every record would then pass
-        the check. So a type taken from the topic name in this way counts only if a handler is registered for
-        it.
+        This is used to detect that the consumer is reading the type from the wrong header.
+
+        A consumer can be configured to fall back to the topic name when a record has no type. That would
+        hide a wrong header. The fallback therefore counts as a type only if a handler is registered for it.
         """
         kind = event.raw_type
         if kind is None or kind in self._routes.by_type:

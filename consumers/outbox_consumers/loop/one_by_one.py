@@ -26,7 +26,10 @@ log = logging.getLogger("outbox_consumers")
 
 
 class OneByOne:
-    """Applies single records. Used for retries and to find the failing event of a batch."""
+    """Processes Kafka records one at a time instead of in batches.
+
+    The consumer does this to retry an event, and to find out which event made a batch fail.
+    """
 
     def __init__(
         self,
@@ -51,10 +54,12 @@ class OneByOne:
         self._clock = clock
 
     def apply(self, message: Message, history: FailureHistory) -> bool:
-        """Process one record and return whether its offset can be stored.
+        """Process one Kafka record, and return whether the consumer may advance its offset past it.
 
-        False means that the record is in the backlog for a retry. Raises InboxUnusable if the inbox cannot be
-        used, and Stopped if the failure policy or the dead letter limit stops the consumer.
+        Returns False if the record failed and is waiting to be retried.
+
+        Raises InboxUnusable if the inbox cannot be used. Raises Stopped if the consumer must stop because
+        of its failure policy or its limit on dead letters.
         """
         batch = self._reader.read([message])
         for event in batch.events:
@@ -100,8 +105,8 @@ class OneByOne:
     def _resolve(self, event: Event, failure: Failure, history: FailureHistory) -> bool:
         """Count an event's failure and apply the failure policy.
 
-        Returns True if the event was parked or dead-lettered, and False if it was put in the backlog for a
-        retry. Raises Stopped if the consumer must stop.
+        Returns True if the event was parked or became a dead letter. Returns False if it is kept in memory
+        for a retry. Raises Stopped if the consumer must stop.
         """
         since = history.since or datetime.now(UTC)
         if failure.kind is FailureKind.OUTAGE:
@@ -127,11 +132,14 @@ class OneByOne:
         return False
 
     def _move(self, event: Event, failure: Failure, history: FailureHistory, delay: float) -> bool:
-        """Carry out the failure policy for a failed event: park it, make it a dead letter, or raise Stopped.
+        """Apply the failure policy to a failed event, and return whether the event was moved to a table.
 
-        Returns True if the event was parked or became a dead letter. A parked event is retried after `delay`
-        seconds. Returns False if the policy is to block the partition and retry, which the caller must
-        arrange.
+        The policy chooses one of four outcomes:
+
+        - Park the event: store it in a table, to be retried after `delay` seconds. Returns True.
+        - Store the event as a dead letter. Returns True.
+        - Retry the event while its partition waits. Returns False; the caller must schedule the retry.
+        - Stop the consumer. Raises Stopped.
         """
         route: Route = event._route
         exhausted = route.gives_up(history.attempts, self._strategy)

@@ -34,11 +34,11 @@ class Outage:
         self.retry_at = 0.0  # monotonic
 
     def __bool__(self) -> bool:
-        """Return whether the last attempt failed."""
+        """Return whether an outage is in progress: the last attempt to use the database failed."""
         return self._attempts > 0
 
     def waiting(self) -> bool:
-        """Return whether it is too early for the next attempt."""
+        """Return whether it is still too early to try the database again."""
         return self._clock.now() < self.retry_at
 
     def note_failure(self, error: Exception) -> float:

@@ -36,9 +36,10 @@ class Outcome(Enum):
 
 @dataclass(frozen=True, slots=True)
 class Stores:
-    """The objects through which a consumer reads and writes its tables: inbox, dead letters, parked events.
+    """The objects that give a consumer access to its inbox, dead letters and parked events.
 
-    `window` is a function that reads the oldest id that the inbox still remembers.
+    `window` is a function that queries how far back the inbox remembers events. It returns an event id:
+    the inbox no longer holds any id below that one.
     """
 
     claims: Claims
@@ -48,10 +49,11 @@ class Stores:
 
 
 class EventTransaction:
-    """Applies events through their handlers. Every method ends its transaction before it returns.
+    """Runs event handlers inside database transactions. No method leaves a transaction open.
 
-    An event's claim and its handler's writes are committed together. Each commit is checked, because
-    PostgreSQL silently turns the COMMIT of a failed transaction into a ROLLBACK.
+    An event's id is inserted into the inbox table in the same transaction as its handler's writes.
+    The result of each commit is checked, because PostgreSQL silently turns the COMMIT of a failed
+    transaction into a ROLLBACK.
     """
 
     def __init__(
@@ -67,9 +69,10 @@ class EventTransaction:
         self.pipelines = True  # False: handlers of a batch wait for each statement's result
 
     def expect_duplicates(self) -> None:
-        """Make the next claim use the slower INSERT, which skips duplicates instead of failing on them.
+        """Make the next insert of event ids into the inbox skip duplicates instead of failing.
 
-        Call this after a rebalance or a failure, when events may arrive a second time.
+        Skipping duplicates is slower. Call this after a rebalance or a failure, because events may then
+        arrive a second time.
         """
         self._claims.careful = True
 
@@ -78,14 +81,14 @@ class EventTransaction:
         self._reader.forget_below(self._stores.window(self._session.connection()))
 
     def apply_batch(self, events: Sequence[Event], late: Callable[[], bool]) -> int | None:
-        """Claim and handle a batch of events in one transaction.
+        """Record a batch of events in the inbox and call their handlers, all in one transaction.
 
-        Returns None if all events were processed. An error from a handler or PostgreSQL rolls the transaction
-        back and is re-raised.
+        Returns None if all events were processed. If a handler or PostgreSQL raises an error, the
+        transaction is rolled back and the error is re-raised.
 
-        `late()` is checked between handler calls, and returns true when time is up. The events handled so far
-        are then committed, and the others are left unclaimed. The result then says where to continue: it is
-        the index of the first unprocessed record in the RecordBatch that the events came from.
+        `late()` is called between handlers to check whether time is up. If it returns true, only the events
+        handled so far are committed. The method then returns the index of the first unprocessed record in
+        the original batch of Kafka records.
         """
         counters = self._counters
         with _rollback_on_error(self._session):
@@ -129,10 +132,11 @@ class EventTransaction:
         return outcome
 
     def add_dead_letter(self, event: Event, history: FailureHistory, error: BaseException) -> Outcome:
-        """Claim an event and make it a dead letter instead of handling it.
+        """Record an event in the inbox and store it as a dead letter, without calling its handler.
 
-        Raises TooManyDeadLetters when the limit is exceeded, and NotDelivered when Kafka does not accept the
-        copy for the dead letter topic.
+        Returns DUPLICATE if the event is already in the inbox. Raises TooManyDeadLetters if the limit on
+        dead letters is exceeded. Raises NotDelivered if the event cannot be copied to the dead letter
+        topic.
         """
         with self._claiming(event) as cursor:
             if cursor is not None:
@@ -143,7 +147,11 @@ class EventTransaction:
         return Outcome.DEAD
 
     def park(self, event: Event, history: FailureHistory, error: BaseException, delay: float) -> Outcome:
-        """Claim a failed event and park it at the head of its aggregate's queue for a later retry."""
+        """Park a failed event: store it in a table, to be retried after `delay` seconds.
+
+        Later events of the same aggregate wait behind it. The event's id is added to the inbox in the same
+        transaction. If the inbox already has the id, nothing is parked and the result is DUPLICATE.
+        """
         with self._claiming(event) as cursor:
             if cursor is not None:
                 self._parked.park(cursor, event, history, error, delay)
@@ -163,7 +171,11 @@ class EventTransaction:
 
     @contextmanager
     def _claiming(self, event: Event) -> Iterator[psycopg.Cursor[Any] | None]:
-        """Claim an event in a new transaction and yield its cursor, or None if the event is a duplicate."""
+        """Begin a transaction, insert the event's id into the inbox, and yield the cursor.
+
+        Yields None instead if the id is already in the inbox. The transaction is committed when the block
+        exits, or rolled back on an error.
+        """
         with _rollback_on_error(self._session):
             cursor = self._session.begin()
             fresh = self._claims.claim(cursor, [event])
@@ -200,9 +212,10 @@ class EventTransaction:
         return Outcome.PROCESSED
 
     def _handle(self, cursor: psycopg.Cursor[Any], events: Sequence[Event], late: Callable[[], bool]) -> int:
-        """Call the handlers and return the number of events handled.
+        """Call the handlers for `events`, and return the number of events handled.
 
-        If `late()` becomes true, the remaining events are left unhandled and their claims are released.
+        If `late()` returns True, the remaining events are not handled. Their ids are removed from the inbox
+        again, so that these events can be handled later.
         """
         progress = _Progress()
         try:
@@ -219,11 +232,14 @@ class EventTransaction:
     def _park_behind(
         self, cursor: psycopg.Cursor[Any], waiting: Sequence[Event], cut: int | None
     ) -> Sequence[Event]:
-        """Park the events in `waiting`, whose keys already have a parked event. Return the ones parked.
+        """Park the events in `waiting`, and return the events that were parked.
 
-        If the batch ran out of time, `cut` is the index of its first unprocessed record. Events from that
-        record on are not parked. Their claims are released instead, so that they can be processed later. If
-        `cut` is None, all events are parked.
+        To park an event is to store it in a table for later processing. Each event in `waiting` has to
+        wait because an earlier event with the same key is already parked.
+
+        `cut` is None unless the batch ran out of time. In that case, `cut` is the index of the batch's
+        first unprocessed record, and events at or after that index are not parked. Their ids are removed
+        from the inbox, so that they will not be mistaken for duplicates later.
         """
         done = [event for event in waiting if cut is None or event._place < cut]
         left = waiting[len(done) :]

@@ -1,4 +1,7 @@
-"""Run events through an application's handlers on a test's connection, without Kafka and without a commit."""
+"""Run an application's event handlers in a test, without Kafka.
+
+The handlers use a database connection that the test provides. Nothing is committed.
+"""
 
 from __future__ import annotations
 

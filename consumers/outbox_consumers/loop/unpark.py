@@ -1,4 +1,8 @@
-"""Retry parked events that are due, taking each aggregate's oldest event first to preserve order."""
+"""Retry parked events when they are due.
+
+An event is parked in a table if it failed, or if an earlier event of the same aggregate failed. To
+preserve order, each aggregate's oldest event is retried first.
+"""
 
 from __future__ import annotations
 
@@ -25,7 +29,11 @@ log = logging.getLogger("outbox_consumers")
 
 
 class Unparker:
-    """Retries parked events. Every consumer process runs an Unparker, which locks each event it handles."""
+    """Retries parked events, which wait in a table because they or an earlier event failed.
+
+    Every consumer process runs its own Unparker. An event is locked while it is being handled, so two
+    processes cannot handle it at the same time.
+    """
 
     def __init__(
         self,
@@ -110,10 +118,11 @@ class Unparker:
         return route
 
     def _gives_up(self, event: Event, attempts: int) -> bool:
-        """Return whether a parked event has used up its attempts and becomes a dead letter.
+        """Return whether to stop retrying a failed event and make it a dead letter.
 
-        A handler with on_failure="stop" does not want later events to overtake a failed one. So its events
-        stay in their queue, unless the retry strategy sets `max_attempts`.
+        The event is parked: it waits in a table, and later events with the same key wait behind it. Giving
+        up lets those events proceed. A handler with on_failure="stop" requires strict order, so its events
+        are retried indefinitely unless the retry strategy sets `max_attempts`.
         """
         route = None if event.raw_type is None else self._routes.find(event.raw_type)
         if route is None or route.on_failure == "stop":

@@ -1,8 +1,11 @@
-"""Recognise events handled by earlier versions of this package, which stored non-UUID ids without a topic.
+"""Detect duplicates of events that an earlier version of this package handled.
 
-Suppose the inbox has such an old entry for the id 42, and an event with the id 42 arrives. It may be a
-duplicate, or the entry may come from another topic. To decide, the consumer needs `unscoped_ids`: the list of
-topics that it consumed with the earlier version. If that setting is missing, it stops at such an event.
+If an event id is not a UUID, the inbox stores it together with its topic. Earlier versions stored
+the id alone, which makes their entries ambiguous. Suppose an event with the id 42 arrives, and the
+inbox has an old entry for 42. The entry may be for this event, or for an event from another topic.
+
+The setting `unscoped_ids` resolves the ambiguity. It lists the topics that were consumed with the
+earlier version. Without this setting, the consumer stops when an event matches an old entry.
 """
 
 from __future__ import annotations
@@ -31,13 +34,14 @@ def checked_topics(topics: Sequence[str] | None) -> tuple[str, ...] | None:
 
 
 class ScopedClaims:
-    """Claims events, and also detects duplicates that were handled by an earlier version of this package.
+    """Records events in the inbox and detects duplicates, including ids stored in an old format.
 
-    Earlier versions stored non-UUID ids without their topic, so a normal claim does not find them. Looking
-    for them costs one extra statement for each batch with non-UUID ids.
+    The inbox stores an id that is not a UUID together with its topic. Earlier versions of this package
+    stored the id alone, so the normal duplicate check misses their entries. This class looks for those
+    entries too, at the cost of one extra statement per batch that has non-UUID ids.
 
-    `topics` lists the topics that were consumed with such a version, as names or as patterns that begin with
-    `^`. It is None if the application has not said which they are.
+    `topics` lists the topics that the application consumed with an earlier version. Each item is a
+    topic name or a pattern that begins with `^`. None means that the application has not listed them.
     """
 
     def __init__(
@@ -51,7 +55,7 @@ class ScopedClaims:
 
     @property
     def careful(self) -> bool:
-        """Whether the next claim expects duplicates."""
+        """Whether duplicates are likely, so that the next insert into the inbox uses ON CONFLICT."""
         return self._claims.careful
 
     @careful.setter
@@ -59,10 +63,12 @@ class ScopedClaims:
         self._claims.careful = value
 
     def claim(self, cursor: psycopg.Cursor[Any], events: Sequence[Event]) -> Sequence[Event]:
-        """Claim a batch of events and return the ones that are not duplicates.
+        """Insert the ids of a batch of events into the inbox, and return the events that are new.
 
-        Raises UndeclaredIds if an event matches an inbox entry of an earlier package version, and the
-        application has not set `unscoped_ids` to say which topics that version consumed.
+        Earlier versions of this package stored non-UUID ids without their topic. An event that matches
+        such an old entry may or may not be a duplicate. The setting `unscoped_ids` decides this by listing
+        the topics that the old entries came from. Raises UndeclaredIds if an event matches an old entry
+        and the setting is missing.
         """
         fresh = self._claims.claim(cursor, events)
         if not self._seen.derived or self._topics == ():
@@ -81,11 +87,14 @@ class ScopedClaims:
         ]
 
     def give_back(self, cursor: psycopg.Cursor[Any], events: Sequence[Event]) -> None:
-        """Undo the claim of events that were not handled."""
+        """Remove unhandled events from the inbox table, so that they count as new when they come again."""
         self._claims.give_back(cursor, events)
 
     def _may_be_old(self, event: Event) -> bool:
-        """Return whether the inbox may hold this event's id in the old format, without its topic."""
+        """Return whether an earlier version of this package may have stored this event's id.
+
+        Earlier versions stored a non-UUID id in the inbox without the event's topic.
+        """
         if not getattr(event, "id_text", b""):
             return False
         return self._topics is None or includes_topic(self._topics, event.position[0])

@@ -90,10 +90,10 @@ class Fleet:
         self._count = 0
 
     def run(self, stop: threading.Event) -> None:
-        """Run until `stop` is set or SIGTERM or SIGINT arrives, then stop all processes.
+        """Run the child processes until `stop` is set or SIGTERM or SIGINT arrives, then stop them.
 
-        Raises Failed if a child reports a fatal error. An unreachable database or broker is fatal only at a
-        child's first start. After a restart it is not, and the child is started again later.
+        Raises Failed if a child reports a fatal error. An unreachable database or broker is fatal only when
+        a child starts for the first time. If a restarted child cannot connect, it is restarted again later.
         """
         supervisor = Supervisor(
             list(self._places),

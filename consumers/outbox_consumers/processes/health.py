@@ -77,11 +77,13 @@ class MonitoredConsumer:
         self._clock = clock
 
     def health(self) -> Health:
-        """Report the consumer as healthy if it has polled recently and can reach the database.
+        """Report the consumer as healthy if it has polled Kafka recently and can reach the database.
 
-        The last poll must be within max.poll.interval.ms, because after that Kafka reassigns the consumer's
-        partitions. A consumer that Kafka has removed permanently is not reported here: it exits, which closes
-        its health port.
+        "Recently" means within max.poll.interval.ms. After that time, Kafka reassigns the consumer's
+        partitions.
+
+        This check does not cover a consumer that Kafka has removed permanently. Such a consumer exits,
+        which closes its health port.
         """
         state = self.state
         silent = self._clock() - state.polled_at if state.polled_at else 0.0

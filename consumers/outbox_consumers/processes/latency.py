@@ -66,7 +66,11 @@ class EventLatencies:
         self.to_effect = LatencyHistogram()
 
     def note(self, events: Sequence[TimedEvent], now: float) -> None:
-        """Record the latencies of up to SAMPLED events that were committed at `now` (epoch seconds)."""
+        """Record the latencies of a batch of events that the consumer has handled.
+
+        `now` is the time at which the consumer committed the batch, in epoch seconds. At most SAMPLED
+        events of the batch are measured.
+        """
         for event in events[:: -(-len(events) // SAMPLED) or 1]:
             occurred = _occurred_at(event)
             if occurred is None:

@@ -57,12 +57,15 @@ class MappedEvent(Event):
         self.packed_id = identity_of(None, "", self.record_headers, self.position).packed
 
     def restore(self, packed_id: bytes, event_type: str, key: bytes | None) -> None:
-        """Set the id, type and key to the values stored in the event's table row."""
+        """Set the id, type and key of an event that is being reloaded from the database."""
         self.packed_id, self._raw_type, self._raw_key = packed_id, event_type.encode() or None, key
 
     @property
     def raw_key(self) -> bytes | None:
-        """The event's key as bytes, read from where the layout says. Defaults to the Kafka record's key."""
+        """The event's key as bytes.
+
+        This is the Kafka record's key, unless the RecordLayout specifies another source.
+        """
         return self._raw_key
 
     @property
@@ -96,10 +99,10 @@ class MappedEvent(Event):
 
 
 def read_event(message: Message, naming: IdentityRules, layout: RecordLayout | None) -> Event:
-    """Create an event from a record.
+    """Convert a Kafka record to an `Event`.
 
-    A malformed record still gives an event. But if decoding fails for a reason outside the record, such as an
-    unreachable schema registry, that error is raised.
+    An `Event` is returned even if the record is malformed. An exception is raised only if decoding
+    fails for an external reason, such as an unreachable schema registry.
     """
     if layout is None:
         return Event.of(message, naming)

@@ -117,14 +117,15 @@ class RecordLayout:
         return replace(_NAMED[name], **changes) if changes else _NAMED[name]
 
     def where(self, name: str) -> str:
-        """Format a field's locations for use in an error or log message."""
+        """Describe where in a Kafka record the field `name` is expected, for an error or log message."""
         return " or ".join(map(str, self.locations[name])) or "no location"
 
 
 def foreign_layout(record: RecordLayout | str) -> RecordLayout | None:
-    """Return the RecordLayout for a `record=` argument, which is a layout or the name of one.
+    """Resolve `record`, a RecordLayout or the name of one, to a RecordLayout.
 
-    Returns None for the layout of this project's own outbox, whose records are read by faster code.
+    Returns None for the standard "outbox" layout. Standard records are decoded by dedicated, faster
+    code that needs no RecordLayout.
     """
     layout = record if isinstance(record, RecordLayout) else RecordLayout.named(record)
     return None if layout == _NAMED["outbox"] else layout

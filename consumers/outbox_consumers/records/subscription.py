@@ -1,4 +1,4 @@
-"""Which records a consumer handles, and under which ids its inbox stores them."""
+"""Decide which Kafka records a consumer handles, and which ids represent them in its inbox."""
 
 from __future__ import annotations
 
@@ -17,8 +17,11 @@ from outbox_consumers.records.record_layout import RecordLayout
 class Subscription:
     """The topics and event types that a consumer handles, and its rules for reading records.
 
-    An empty `topics` or `types` matches everything. `unscoped` lists the topics that may have been consumed
-    with an earlier version of this package, which stored non-UUID ids without their scope.
+    An empty `topics` or `types` matches everything.
+
+    If an event id is not a UUID, the inbox stores a hash of the id and its scope (by default, its
+    topic). Earlier versions of this package left the scope out. `unscoped` lists the topics that may
+    have been consumed with such a version.
     """
 
     topics: tuple[str, ...] = ()
@@ -28,15 +31,17 @@ class Subscription:
     unscoped: tuple[str, ...] = ()
 
     def inbox_ids(self, message: Message) -> tuple[bytes, ...]:
-        """Return the ids to look for in the inbox to find out whether the consumer has handled this record.
+        """Return the ids under which the inbox may have stored this record.
 
-        - No id, if the consumer does not subscribe to the record's topic or event type.
-        - Two ids, if the record's id is not a UUID and its topic is in `unscoped`. The second is the form
-          that earlier versions of this package stored. Finding either one is enough.
-        - One id in all other cases, even if the record is malformed or has no type.
+        The consumer has handled the record if the inbox contains any of these ids. There is normally
+        one id, even for a malformed record. There are two special cases:
 
-        If decoding fails for a reason outside the record, such as an unreachable schema registry, that error
-        is raised.
+        - The result is empty if the consumer does not subscribe to the record's topic or event type.
+        - Earlier versions of this package stored non-UUID ids in a different form. For topics listed in
+          `self.unscoped`, that older form is returned as a second id.
+
+        If decoding fails for an external reason, such as an unreachable schema registry, that error is
+        raised.
         """
         topic = message.topic() or ""
         if self.topics and not includes_topic(self.topics, topic):

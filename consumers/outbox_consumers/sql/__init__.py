@@ -44,17 +44,23 @@ def parked(inbox: str) -> sql.Identifier:
 
 
 def journal(inbox: str) -> sql.Identifier:
-    """Quote the name of the table that logs an inbox's dropped partitions and manually deleted claims."""
+    """Return the quoted name of an inbox's journal table.
+
+    The journal logs which inbox partitions were dropped and which inbox rows were deleted by hand.
+    """
     return table(f"{inbox}_journal")
 
 
 def member(inbox: str) -> sql.Identifier:
-    """Quote the name of an inbox's table of running processes."""
+    """Return the quoted name of the table `<inbox>_member`, which lists the running processes."""
     return table(f"{inbox}_member")
 
 
 def attempt(inbox: str) -> sql.Identifier:
-    """Quote the name of the table that counts attempts for events suspected of crashing a process."""
+    """Return the quoted name of an inbox's attempt table.
+
+    When an event is suspected of crashing the consumer, this table counts the attempts to handle it.
+    """
     return table(f"{inbox}_attempt")
 
 

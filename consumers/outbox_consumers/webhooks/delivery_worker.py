@@ -49,7 +49,10 @@ _LOGGED_BYTES: Final = 300  # length of the response excerpt in log messages; th
 
 
 class DeliveryWorker(RegisteredWorker):
-    """Delivers webhooks. `clock` returns epoch seconds."""
+    """A worker that takes webhook jobs from the database, sends the requests and records the results.
+
+    The constructor's `clock` argument is a function that returns the current Unix time in seconds.
+    """
 
     def __init__(
         self,
@@ -96,9 +99,12 @@ class DeliveryWorker(RegisteredWorker):
             self._round(take=False)
 
     def _round(self, *, take: bool) -> bool:
-        """Record finished requests in one transaction. If `take` is set, also lease jobs and send them.
+        """Save the results of finished webhook requests, and optionally start new requests.
 
-        Returns True if a full batch of jobs was read, which means that more may be waiting.
+        If `take` is true, waiting jobs are leased in the transaction that saves the results. Their
+        requests start after the commit.
+
+        Returns True if a full batch of jobs was read, which means that more jobs may be waiting.
         """
         conn, now = self._session.connection(), datetime.fromtimestamp(self._clock(), UTC)
         changed, taken, held, new = [], [], 0, 0
@@ -127,7 +133,10 @@ class DeliveryWorker(RegisteredWorker):
         self.renewal.wake()
 
     def _collect(self, requests: int) -> None:
-        """Wait until `requests` requests have finished, and keep their results for `_round` to record."""
+        """Wait for the given number of HTTP requests to finish.
+
+        Their results are kept in memory until the method `_round` writes them to the database.
+        """
         for _ in range(requests):
             endpoint, job, result = self._ended.get()
             number = job.attempts + 1

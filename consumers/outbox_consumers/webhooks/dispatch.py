@@ -41,19 +41,22 @@ RECORD_SECONDS: Final = 10.0  # for a stopping worker to record its last attempt
 
 
 class Webhooks(JobApplication):
-    """An application that sends events from Kafka or your own transactions to subscribed endpoints.
+    """An application that delivers events as webhooks to subscribed HTTP endpoints.
 
         app = Webhooks("shop-webhooks", kafka={"bootstrap.servers": "..."}, dsn="...", topics=["orders"])
         app.run(workers=2)
 
-    Register endpoints with `Endpoints`, on the same inbox `table`. Each event becomes one job for each
-    endpoint that subscribes to its type. Delivery is at least once, with the event's id in the header
-    `webhook-id`. Events with the same key reach an endpoint in order. A slow or failing endpoint does not
-    delay the others.
+    Events are read from Kafka, or added with `publish` in your own database transaction. Register
+    endpoints with the `Endpoints` class, and give it the same `table` as this application.
 
-    The delivery log and delivered jobs are kept for `keep` seconds. During that time, `Endpoints.redeliver`
-    can send an event again. `resolve` returns the IP addresses of a host name, and `clock` returns the time
-    in epoch seconds. The other arguments are the same as for `DurableInbox`.
+    Each event becomes one job for each endpoint that subscribes to its type. Delivery is at least once,
+    with the event's id in the header `webhook-id`. Events with the same key reach an endpoint in order.
+    A slow or failing endpoint does not delay the others.
+
+    Delivered jobs and the delivery log are kept for `keep` seconds. During that time,
+    `Endpoints.redeliver` can send an event again. `resolve` returns the IP addresses of a host name,
+    and `clock` returns the time in epoch seconds. The other arguments are the same as for
+    `DurableInbox`.
     """
 
     def __init__(

@@ -27,7 +27,10 @@ _NAME: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,99}")
 
 @dataclass(frozen=True, slots=True)
 class Endpoint:
-    """A webhook endpoint's URL and the references to its signing secrets."""
+    """A webhook endpoint, with its URL and signing secrets.
+
+    The secret fields hold references such as `${env:NAME}`, not the secrets themselves.
+    """
 
     name: str
     url: str
@@ -36,7 +39,10 @@ class Endpoint:
     previous_until: datetime | None = None
 
     def secrets(self, now: float) -> tuple[str, ...]:
-        """Return the reference to the current signing secret, plus the previous one during a rotation."""
+        """Return references to the signing secrets that are valid at `now` (epoch seconds).
+
+        The current secret comes first. During a secret rotation, the previous secret follows.
+        """
         if self.previous_secret and self.previous_until and now < self.previous_until.timestamp():
             return self.secret, self.previous_secret
         return (self.secret,)
@@ -98,7 +104,10 @@ class Endpoints:
         return endpoint
 
     def status(self) -> list[dict[str, Any]]:
-        """List all endpoints with their state and backlog. Reads every undelivered job."""
+        """List all endpoints with their state and backlog.
+
+        The query scans all undelivered webhooks, so its cost grows with the backlog.
+        """
         return self._execute("webhook_read_status").fetchall()
 
     def pause(self, name: str) -> None:

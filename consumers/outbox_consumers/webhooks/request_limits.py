@@ -55,7 +55,7 @@ class RequestLimits:
         self._running[endpoint] += 1
 
     def end(self, endpoint: str, delivered: bool) -> None:
-        """Record that a request has finished, and adjust the endpoint's limit."""
+        """Record that a request has finished, and adjust the endpoint's limit on concurrent requests."""
         limit = self._limits[endpoint]
         self._limits[endpoint] = min(limit + 1, self._highest) if delivered else max(limit // 2, FIRST_LIMIT)
         self._running[endpoint] -= 1

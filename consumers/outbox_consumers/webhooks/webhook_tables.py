@@ -27,7 +27,10 @@ _INIT: Final = "run outboxctl inbox init --webhooks"
 
 
 def names(table: str) -> dict[str, str]:
-    """Return the names of the webhook tables and the status view, keyed by SQL placeholder name."""
+    """Return the names of the two webhook tables and the status view, all prefixed with `table`.
+
+    The keys of the result are "endpoint", "attempt" and "status".
+    """
     return {kind: f"{table}_webhook_{kind}" for kind in ("endpoint", "attempt", "status")}
 
 
@@ -44,7 +47,7 @@ def placeholders(table: str) -> dict[str, Composable]:
 
 @cache
 def compose(name: str, table: str) -> bytes:
-    """Return a statement with its table names filled in."""
+    """Load the SQL statement called `name` and fill in the names of the webhook tables."""
     return sql.compose(name, **placeholders(table))
 
 
@@ -69,11 +72,12 @@ def steps(table: str = DEFAULT_TABLE, roles: Sequence[str] = ()) -> tuple[Step, 
 def execute(
     conn: psycopg.Connection[Any], table: str, statement: str, **values: object
 ) -> psycopg.Cursor[dict[str, Any]]:
-    """Execute the webhook SQL statement with the name `statement`, and return the cursor.
+    """Execute a named SQL statement on the webhook tables, and return the cursor.
 
-    The statement is not prepared, because a plan made for an empty table could stay in use after the table
-    has grown. Raises InboxUnusable if the webhook tables are missing, and InboxDenied if a privilege is
-    missing.
+    `statement` is the statement's name, not its SQL. It is not run as a prepared statement, because a
+    query plan made for an empty table could stay in use after the table has grown.
+
+    Raises InboxUnusable if the webhook tables are missing, and InboxDenied if a privilege is missing.
     """
     cursor = psycopg.Cursor(conn, row_factory=dict_row)
     try:
