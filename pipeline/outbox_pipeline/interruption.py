@@ -20,16 +20,19 @@ _REPEAT_SECONDS = 0.001
 
 
 class Interruption:
-    """Records whether the main thread received a Ctrl-C between `watch()` and `ignore_from_now()`."""
+    """Records whether the user pressed Ctrl-C.
+
+    Call `watch()` to start recording, and `ignore_from_now()` to stop.
+    """
 
     def __init__(self) -> None:
         self.received = False
         self._main = 0
 
     def watch(self) -> None:
-        """Raise KeyboardInterrupt on SIGINT from now on, and record that the signal arrived.
+        """Install a SIGINT handler that records the signal and raises KeyboardInterrupt.
 
-        Does nothing if SIGINT is ignored, as in background jobs started by a shell.
+        Does nothing if the process ignores SIGINT, as a shell's background jobs do.
         """
         if signal.getsignal(signal.SIGINT) is not signal.SIG_IGN:
             self._main = _thread.get_ident()

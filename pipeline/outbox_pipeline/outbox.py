@@ -111,25 +111,30 @@ def add(
     allow_autocommit: bool = False,
     **fields: Unpack[EventFields],
 ) -> UUID:
-    """Write one event in the caller's transaction and return its id. Never commits.
+    """Write one event in the caller's transaction and return the event's id. Never commits.
 
-    `aggregate_type` selects the topic, and `aggregate_id` is the record's key: events of one aggregate are
-    delivered in commit order. `payload` is a JSON value (a JsonText if it is already encoded), bytes for an
-    outbox with a bytea column, or None for a tombstone. `traceparent` must be passed explicitly; it is not
-    taken from the current trace context.
+    `aggregate_type` selects the topic. `aggregate_id` becomes the key of the Kafka record. The events
+    of one aggregate are delivered in commit order. `traceparent` is not taken from the current trace
+    context, so pass it explicitly.
 
-    `event_id` defaults to a new UUIDv7. Pass your own so that a retried request cannot write the event twice:
-    the primary key rejects the duplicate. `occurred_at` defaults to the current time of this machine.
+    `payload` is normally a JSON value. Wrap JSON that is already encoded in JsonText. Pass bytes if
+    the payload column has type bytea, or None for a tombstone.
 
-    `keep=False` deletes the row again in the same transaction, so that the event is only in the WAL. The row
-    is kept anyway if a relay is set up, because a relay reads the table.
+    `event_id` defaults to a new UUIDv7. Pass your own id to keep a retried request from writing the
+    event twice: the primary key rejects the duplicate. `occurred_at` defaults to the current time on
+    this machine.
 
-    `table` is the name of the outbox, or an OutboxTable for a table with custom columns. If that table
-    generates its own ids, the returned id is not the id of the row.
+    With `keep=False`, the row is inserted and then deleted in the same transaction. Debezium still
+    reads the event from the WAL. The option is ignored if the outbox is set up for the relay, this
+    project's own publisher, which reads the table instead of the WAL.
 
-    Raises EventError for an invalid event, before anything is sent. Raises UsageError in autocommit mode.
-    Also raises UsageError if the payload's type does not match its column; the transaction is then aborted.
-    Other psycopg errors are raised unchanged.
+    `table` is the name of the outbox table. If the table has custom columns, pass an OutboxTable. If
+    the table generates its own ids, the returned id is not the id of the row.
+
+    Raises EventError for an invalid event, before any SQL is sent. Raises UsageError if `conn` is in
+    autocommit mode outside a transaction, unless `allow_autocommit` is set. Also raises UsageError if
+    the payload's type does not match its column; the transaction is then aborted. Other psycopg
+    errors are raised unchanged.
     """
     one = event(event_id=event_id, occurred_at=occurred_at, **fields)
     query, values = _one(one, table)
@@ -180,10 +185,12 @@ def add_many(
     table: str | TableName | OutboxTable = DEFAULT_TABLE,
     allow_autocommit: bool = False,
 ) -> list[UUID]:
-    """Write events in the given order, a thousand per round trip, and return their ids. Never commits.
+    """Write events to the outbox in the given order, and return their ids. Never commits.
 
-    All events are validated before the first one is sent, so all are kept in memory: pass at most some tens
-    of thousands at a time. Raises EventError for the first invalid event, and UsageError as `add` does.
+    All events are loaded into memory and validated before any is sent, so pass no more than a few tens
+    of thousands per call. They are then sent to PostgreSQL in chunks of 1,000.
+
+    Raises EventError for the first invalid event. Raises UsageError in the same cases as `add`.
     """
     ids, chunks = _many(events, table)
     removal = None if keep else _removal(ids, table)

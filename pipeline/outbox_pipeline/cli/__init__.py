@@ -142,7 +142,10 @@ pass_invocation = click.make_pass_decorator(Invocation)
 
 
 class LazyGroup(click.Group):
-    """A click group that imports a command only when it is called. --help takes its text from COMMANDS."""
+    """A click group that delays importing a command's module until the command is needed.
+
+    The command list in `--help` is built from the COMMANDS mapping, so it needs no imports.
+    """
 
     def list_commands(self, ctx: click.Context) -> list[str]:
         return list(COMMANDS)
@@ -307,7 +310,8 @@ def interrupted(*, as_json: bool) -> int:
 def as_own_error(error: Exception) -> Exception:
     """Convert a psycopg or confluent-kafka exception to an OutboxError.
 
-    Other exceptions are returned unchanged. Neither library is imported unless it is already loaded.
+    A failure to load libpq is also converted. Other exceptions are returned unchanged. This function
+    does not load either library if it is not loaded yet.
     """
     if isinstance(error, ImportError) and "no pq wrapper" in str(error):
         return Failed(

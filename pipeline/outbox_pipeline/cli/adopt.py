@@ -121,9 +121,9 @@ def adopt(
 def observed_definition(invocation: Invocation, *, reads_rows: bool) -> Definition:
     """Derive a definition from the connector given with --connector, without correcting unsafe settings.
 
-    Set `reads_rows` if the command will query the outbox table. Such a query can run code that the table's
-    owner wrote, with this session's privileges. With `reads_rows`, the definition therefore omits
-    `outbox.owner`, the setting that marks the owner as trusted.
+    Pass `reads_rows=True` if the command will query the outbox table. Such a query can run code written
+    by the table's owner, with this session's privileges. With `reads_rows`, the definition therefore
+    omits `outbox.owner`, the setting that marks the owner as trusted.
     """
     access = _access(invocation.url, None, None)
     with ConnectClient(access.connect) as client:

@@ -1,4 +1,4 @@
-"""`outboxctl audit`: compare the ids of outbox, topics and inbox."""
+"""`outboxctl audit`: compare the event ids in the outbox, the Kafka topics and a consumer's inbox."""
 
 from __future__ import annotations
 
@@ -72,14 +72,14 @@ def audit_(
 ) -> int:
     """Compare the event ids in the outbox, the topics and an inbox.
 
-    Exits 5 if an event is missing from the topics. With --inbox, also exits 5 if the consumer has not applied
-    a delivered event. Memory use does not grow with the number of events, so the command is suitable for a
-    cron job.
+    Exits 5 if an event is missing from the topics. With --inbox, also exits 5 if the consumer has not
+    applied a delivered event. Memory use does not grow with the number of events, so the command is
+    suitable for a cron job.
 
-    A gap is a period in which events may have been skipped. Gaps are recorded in a table named after the
-    outbox table, for example outbox_gap, and are reported until an audit has checked them. If no event is
-    missing, the audit marks the past gaps as checked; it writes nothing else. A gap stays unchecked if it may
-    affect events older than --since, because the audit has not compared those events.
+    When events may have been skipped, outboxctl records the affected period, called a gap, in a table
+    such as outbox_gap. It keeps reporting the gap until an audit finds no event missing and closes the
+    gap. Closing gaps is the only change that an audit makes. With --since, a gap stays open if it may
+    affect events from before that time.
 
     With RabbitMQ, the audit cannot read the queues. Instead, an event counts as missing if the broker
     returned it or did not confirm it. The inbox is compared with the rows that the relay has archived.
@@ -171,7 +171,10 @@ def still_open(report: audit.AuditReport) -> None:
 
 
 def _why_open(gap: Gap, since: datetime | None) -> str:
-    """Explain why an audit that found no missing event has left a gap open."""
+    """Explain why `gap` is still open although the audit found no events missing.
+
+    A gap is a period in which events may have been lost. A successful audit normally closes it.
+    """
     if gap.ended_at is None:
         return "the cause may not be fixed yet (see outboxctl status)"
     if since is not None and gap.may_affect_events_before(since):

@@ -41,7 +41,7 @@ class Target:
         return conn
 
     def status(self) -> ConnectorStatus:
-        """Read the connector's state; raises Failed if it does not exist."""
+        """Fetch the connector's status from Kafka Connect. Raises Failed if there is no such connector."""
         status = self.client.status(self.name)
         if status is None:
             raise self.client.absent(self.name)
@@ -50,8 +50,8 @@ class Target:
     def positions(self, config: Mapping[str, str]) -> Positions:
         """Read the connector's slot, its stored offset and the current end of the WAL.
 
-        `diverged` is set in the result if the offset is known to point into WAL that a restore or failover
-        discarded.
+        A restore or failover can discard WAL. If the offset is known to point into discarded WAL, the
+        result has its `diverged` flag set.
         """
         with self.database(config.get("database.dbname", "")) as conn:
             known: frozenset[int] = frozenset()
@@ -90,7 +90,8 @@ class ConnectTarget:
     def connect(self) -> Connect:
         """Return the connection settings for Kafka Connect.
 
-        `url`, if set, overrides the definition's address. Credentials come from the definition, if any.
+        The settings come from the pipeline definition, but `self.url` overrides the address if it is set.
+        Without a definition, the settings contain no credentials.
         """
         definition = self.definition()
         if self.url is None:
@@ -131,10 +132,10 @@ class ConnectTarget:
 
 
 def each_shard(command: Callable[..., int | None]) -> Callable[..., int | None]:
-    """Decorate a command so that it runs for each shard's connector when no connector is named.
+    """Decorate a command to run once for each shard's connector, unless the user names a connector.
 
-    A failure on one shard does not stop the others, and the most important exit code is returned. With
-    --json, the documents are printed as one array.
+    If one run fails, the remaining runs still take place. `most_important` chooses the final exit
+    code. With --json, the outputs of all runs are printed as one JSON array.
     """
 
     @wraps(command)

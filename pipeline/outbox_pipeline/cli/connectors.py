@@ -114,9 +114,8 @@ def list_(invocation: Invocation, connect: ConnectTarget) -> None:
 def status(invocation: Invocation, connect: ConnectTarget, name: str | None) -> int:
     """Show a connector and its tasks.
 
-    For a failure, shows the stack trace line that contains the cause.
-
-    Exit code 5 if the connector or a task FAILED, 4 if it does not deliver for another reason.
+    If the connector or a task has failed, shows the cause from the stack trace and exits with code 5.
+    If the connector is not delivering events for another reason, exits with code 4.
     """
     with connect.target(name) as target:
         found = target.status()
@@ -142,11 +141,12 @@ def validate(
 ) -> int:
     """Validate a connector configuration.
 
-    Runs Kafka Connect's validation, plus outboxctl's checks for mistakes that Connect misses. Use outboxctl
-    doctor for the full set of checks. Harmless differences from this project's settings are not errors.
+    Asks Kafka Connect to validate the configuration, and also checks for mistakes that Connect misses.
+    Settings that differ harmlessly from the recommended ones are not errors. For more checks, run
+    outboxctl doctor.
 
-    Connect's validation needs the address of Kafka Connect, from --url or from the definition file. If you
-    give --file and the address is not known, only outboxctl's checks run.
+    The address of Kafka Connect comes from --url or from the definition file. If you have neither, you
+    can still validate a configuration with --file, but Connect's own validation is skipped.
 
     Exits 1 if Connect rejects the configuration, 5 on a critical finding and 4 on a warning.
     """
@@ -276,16 +276,18 @@ def _refuse_to_replace(
     *,
     from_file: bool,
 ) -> None:
-    """Raise Refused if updating a working connector from `before` to the configuration `wanted` is unsafe.
+    """Raise Refused if a configuration update could break a connector that currently works.
 
-    An update is unsafe in these cases:
+    `before` is the current configuration, and `wanted` is the new one. The update is refused if:
 
-    - Validating `wanted` gave a critical finding.
-    - `wanted` changes what the connector reads, such as the table.
-    - `wanted` changes the format of the records.
+    - Validation found a critical problem in the new configuration.
+    - The connector would read from a different source, such as another table.
+
+    If the connector is the one in the pipeline's definition and `from_file` is False, the update is
+    also refused if:
+
+    - The format of the Kafka records would change.
     - `outboxctl apply` cannot set up the outbox table or the publication.
-
-    The last two are checked only for the pipeline's own connector, and only if `from_file` is False.
     """
     if not registration.is_working(target.status()):
         return

@@ -151,10 +151,13 @@ def _confirmed(
 
 
 def _remember(target: Target, positions: Positions, change: str, skipped: int | None) -> None:
-    """Record a change of the stored offset as a gap, so that later commands warn about skipped rows.
+    """Record that the connector's offset was changed, so that later commands warn about skipped rows.
 
-    `skipped` is the number of rows that the change skips, or None if unknown. If it is 0, the gap is closed
-    at once. Nothing is recorded for a connector that does not use the pipeline's slot.
+    The change is stored in the gap table, which lists periods in which events may have been lost.
+    `skipped` is the number of skipped rows, or None if unknown. If `skipped` is 0, the entry is stored
+    as already resolved.
+
+    Does nothing if the connector does not use the pipeline's replication slot.
     """
     definition = target.definition
     if definition is None or positions.slot_name != definition.postgres.slot:

@@ -134,7 +134,11 @@ def _seconds(text: str, option: str) -> float:
 
 
 class _Lines:
-    """Logs a line whenever the verdict or severity changes, and a periodic status line in between."""
+    """Prints the pipeline's health as log lines.
+
+    A line is printed whenever the main finding or its severity changes. While nothing changes, a status
+    line is printed every STATUS_LINE_SECONDS.
+    """
 
     def __init__(self, watch: RunningWatch, as_json: bool, prefix: str = "") -> None:
         self._watch, self._json, self._prefix = watch, as_json, prefix

@@ -43,7 +43,7 @@ def lines(text: str) -> None:
 
 
 def labelled(label: str, text: str, *, colour: str, bold: bool | None = None) -> None:
-    """Print one line of a result that begins with a coloured label."""
+    """Print `label` in colour, followed by `text` on the same line."""
     click.echo(click.style(escaped(label), fg=colour, bold=bold) + excerpt(text))
 
 

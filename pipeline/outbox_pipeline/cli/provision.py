@@ -45,10 +45,11 @@ def systems(
 ) -> Iterator[tuple[psycopg.Connection[TupleRow], ConnectClient]]:
     """Yield an admin connection to PostgreSQL and a Kafka Connect client.
 
-    Raises Refused if using the outbox's tables could run an untrusted role's code, such as a trigger. Pass
-    `only_look=True` to skip this check in a command that reads only the system catalogs.
+    Raises Refused if a query on the outbox's tables could execute code that an untrusted role
+    controls, such as a trigger. A command that reads only the system catalogs can skip this check
+    with `only_look=True`.
 
-    A psycopg error inside the block is raised as Unreachable or Failed.
+    A psycopg error inside the block is re-raised as Unreachable or Failed.
     """
     database = definition.postgres.connector.database
     try:

@@ -33,9 +33,11 @@ delivered_until_option = click.option(
 def switch_(invocation: Invocation, publisher: str, delivered_until: int | None, dry_run: bool) -> int:
     """Switch a live outbox from the connector to the relay, or back.
 
-    Each event is published by either the connector or the relay; none is lost. If the command is interrupted,
-    run it again. After --to relay, you must start outboxctl relay. With --to cdc, the command stops the
-    relay's workers and starts the connector for you.
+    No event is lost: each one is published by either the connector or the relay. If the command is
+    interrupted, run it again.
+
+    After switching with --to relay, start the relay yourself by running outboxctl relay. With --to cdc,
+    the command stops the relay's workers and starts the connector for you.
     """
     if delivered_until is not None and publisher != "relay":
         raise UsageError("--delivered-until requires --to relay")

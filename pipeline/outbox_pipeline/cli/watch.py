@@ -1,4 +1,4 @@
-"""`outboxctl watch`: monitor a pipeline, send its ticks and run the maintenance of its outbox."""
+"""`outboxctl watch`: monitor a pipeline, keep its slot advancing and maintain its outbox table."""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Kafka Connect: REST client, registration of connectors, stored offsets, the canary."""
+"""Manage connectors and their stored offsets through the Kafka Connect REST API.
+
+This package also sends canaries: test messages whose arrival in Kafka proves that delivery works.
+"""
 
 from outbox_pipeline.connect.client import ConnectClient
 

@@ -78,7 +78,10 @@ class ConnectorStatus:
 
     @property
     def exceptions(self) -> tuple[str, ...]:
-        """The exceptions in the connector's own trace, one line each, outermost first."""
+        """The exceptions in the stack trace of the connector itself, not of its tasks.
+
+        Each exception is one line of text. The outermost exception comes first.
+        """
         return exceptions(self.trace)
 
     @property
@@ -110,7 +113,10 @@ class SourceOffset:
 
     @property
     def resume_at(self) -> int | None:
-        """The position at which reading resumes: `lsn_proc`, or `lsn` if `lsn_proc` is None."""
+        """The WAL position from which Debezium resumes reading after a restart.
+
+        This is the offset's `lsn_proc` field. If that field is missing, the `lsn` field is used.
+        """
         return self.lsn if self.lsn_proc is None else self.lsn_proc
 
     @property
@@ -146,7 +152,10 @@ def exceptions(trace: str) -> tuple[str, ...]:
 
 
 def _causes(lines: Iterable[str]) -> Iterable[str]:
-    """Yield each exception of a trace as one line, outermost first; a message may span lines."""
+    """Yield one string for each exception in a Java stack trace, outermost exception first.
+
+    Stack frames are omitted. A multi-line exception message is joined into one line.
+    """
     cause: list[str] = []
     for line in lines:
         if line.startswith("Caused by: "):
@@ -166,7 +175,7 @@ def _short(cause: str) -> str:
 
 
 def worker(body: Mapping[str, Any]) -> ConnectWorker:
-    """Parse `GET /`."""
+    """Parse Kafka Connect's response to `GET /`: the worker's version and the Kafka cluster id."""
     return ConnectWorker(str(body.get("version", "")), str(body.get("kafka_cluster_id", "")))
 
 
@@ -177,7 +186,10 @@ def plugin(body: Mapping[str, Any]) -> Plugin:
 
 
 def field_errors(body: Mapping[str, Any]) -> tuple[FieldError, ...]:
-    """Parse `PUT /connector-plugins/X/config/validate`: one entry per error, in Connect's order."""
+    """Extract the errors from Kafka Connect's response to a configuration validation request.
+
+    `body` is the response to `PUT /connector-plugins/X/config/validate`. The errors keep their order.
+    """
     return tuple(
         FieldError(str(entry["value"].get("name", "")), " ".join(str(message).split()))
         for entry in body.get("configs", ())

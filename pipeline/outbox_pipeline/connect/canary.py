@@ -1,8 +1,9 @@
-"""Prove delivery from PostgreSQL to Kafka: write a logical message and wait for it in its topic.
+"""Test delivery by writing a logical message (the "canary") and waiting for it in Kafka.
 
-A RUNNING connector may deliver nothing: Connect also reports RUNNING if the slot is lost, the publication is
-wrong or the producer is blocked (measured on Debezium 3.7.0.Final). A canary that arrives has passed the
-write-ahead log, the slot, Debezium, the converters and the producer.
+The status RUNNING does not prove that a connector delivers. Kafka Connect reports RUNNING even if
+the slot is lost, the publication is wrong or the producer is blocked (observed with Debezium
+3.7.0.Final). The canary tests the whole path: the WAL, the slot, Debezium, the converters and the
+producer.
 """
 
 from __future__ import annotations
@@ -31,7 +32,7 @@ READ_SECONDS = 0.1
 
 @dataclass(frozen=True, slots=True)
 class CanaryArrival:
-    """The delivery time and WAL position of a canary that reached Kafka."""
+    """The latency and WAL position of a canary, a test message sent from PostgreSQL to Kafka."""
 
     seconds: float
     lsn: str
@@ -39,7 +40,10 @@ class CanaryArrival:
 
 @dataclass(frozen=True, slots=True)
 class PathState:
-    """The state of slot, connector and topic when a canary did not arrive."""
+    """The state of the replication slot, the connector and the topic.
+
+    It is used to explain why a test message (a canary) did not reach Kafka.
+    """
 
     slot: LiveSlot | None
     connect_problem: str  # why Kafka Connect did not answer; empty if it did
@@ -97,9 +101,10 @@ def send_and_wait(
 def _refuse_harmful(
     conn: psycopg.Connection[TupleRow], definition: Definition, diverged: Collection[int]
 ) -> None:
-    """Raise an error if a canary cannot be sent safely.
+    """Raise an error if it is unsafe to send a canary, the message that tests delivery to Kafka.
 
-    The error is Failed if the slot or the connector is known to be broken, and Refused otherwise.
+    The exception is `Failed` if the slot or the connector is known to be broken. If sending is unsafe
+    for any other reason, the exception is `Refused`.
     """
     reason = message_check.why_not(definition, definition.canary_prefix)
     if not reason:
@@ -161,7 +166,10 @@ def read_path(
 
 
 def explain_failure(seen: PathState, definition: Definition, position: int) -> tuple[str, str]:
-    """Return a (problem, remedy) pair for a canary that was written at `position` but did not arrive."""
+    """Explain why a canary (a test message) did not reach Kafka, as a (problem, remedy) pair.
+
+    `position` is the WAL position at which the canary was written.
+    """
     slot_failure = _slot_failure(seen, definition)
     if slot_failure is not None or seen.slot is None:
         return slot_failure or ("", "")

@@ -117,12 +117,12 @@ class ConnectClient:
     # One connector
 
     def config(self, name: str) -> dict[str, str] | None:
-        """Return a connector's configuration for comparison with the definition, or None if there is none.
+        """Return a connector's configuration, or None if the connector does not exist.
 
-        A connector taken over with `outboxctl adopt` may store a reference, such as `${env:DB_HOST}`, where
-        the definition has a value, such as `db.internal`. The definition lists such properties under
-        `connect.keep`. For these, the result has the definition's value, or no entry if the definition has no
-        value.
+        The result is adjusted for comparison with the pipeline's definition file. Properties listed under
+        `connect.keep` in that file get their value from the file, or are omitted if the file has no value.
+        For example, Connect may store `${env:DB_HOST}` while the result has `db.internal`. A property is
+        not adjusted if Connect stores a different value than `connect.keep` expects.
 
         Use `stored_config` to get the configuration exactly as Connect stores it.
         """
@@ -130,14 +130,15 @@ class ConnectClient:
         return None if stored is None else kept_properties.effective(stored, self._keep.get(name, {}))
 
     def to_store(self, name: str, rendered: Mapping[str, str]) -> dict[str, str]:
-        """Return the properties to send to Connect for `rendered`, a configuration built from the definition.
+        """Convert `rendered`, a connector configuration, to the properties to send to Kafka Connect.
 
-        A connector taken over with `outboxctl adopt` keeps the original form of the properties listed under
-        `connect.keep`. This method restores that form:
+        When `outboxctl adopt` takes over an existing connector, some properties must keep their original
+        form. The definition lists them under `connect.keep`. This method restores each of them:
 
-        - A value that was a reference becomes one again: `db.internal` becomes `${env:DB_HOST}`.
-        - A property that was unset is removed.
-        - A plain-text secret is copied from the registered connector. Raises Failed if it is no longer there.
+        - If the original was a reference such as `${env:DB_HOST}`, the reference replaces the value.
+        - If the property was originally unset, it is removed.
+        - If the original was a plain-text secret, the secret is copied from the registered connector.
+          Raises Failed if that connector no longer has the secret.
         """
         keep = self._keep.get(name, {})
         return kept_properties.to_store(rendered, keep, (self.stored_config(name) if keep else None) or {})

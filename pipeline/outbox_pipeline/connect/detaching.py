@@ -28,14 +28,14 @@ def detach(
 ) -> None:
     """Stop the connector, wait until its slot is inactive, and call `change_offset(connector_name)`.
 
-    When this function returns, the connector has sent its last record. A STOPPED status and an inactive slot
-    do not prove that, but a successful offset change does: Connect accepts one only after the task has closed
-    its producer. `change_offset` is therefore retried until it succeeds.
+    `change_offset` is retried until it succeeds. Kafka Connect accepts an offset change only after the
+    connector's task has closed its producer. Success therefore guarantees that the connector will send
+    no more records. A STOPPED status and an inactive slot are not enough to guarantee this.
 
-    If there is no connector, only waits for the slot. Idempotent.
+    If the connector does not exist, this function only waits for the slot. It is safe to call twice.
 
-    Raises Failed after time_limits.SLOT_DETACH seconds. `again` is the outboxctl subcommand that the error
-    message asks the user to rerun.
+    Raises Failed if it has not finished within time_limits.SLOT_DETACH seconds. `again` names the
+    outboxctl subcommand that the error message tells the user to rerun.
     """
     name = definition.connect.connector
     registered = client.config(name) is not None

@@ -1,4 +1,7 @@
-"""Restart the failed tasks of a connector after the same checks as `connectors restart --failed`."""
+"""Restart the failed tasks of a connector, unless the restart would fail or lose rows.
+
+The safety checks are the same as those of `outboxctl connectors restart --failed`.
+"""
 
 from __future__ import annotations
 

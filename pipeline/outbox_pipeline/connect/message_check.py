@@ -1,8 +1,9 @@
-"""Check that a logical message can be written without blocking the registered connector.
+"""Check that writing a logical message to the WAL will not block the Debezium connector.
 
-Ticks, canaries and cutover messages are all logical messages. If a connector captures a message whose topic
-does not exist, it waits for the topic indefinitely. The connector stays RUNNING but delivers no further
-events.
+The pipeline writes logical messages to advance an idle slot, to test delivery, and to hand over
+from one publisher to another. The connector forwards these messages to a Kafka topic. If the topic
+does not exist, the connector waits for it indefinitely. The connector then delivers no more
+events, although its state is still RUNNING.
 """
 
 from __future__ import annotations
@@ -18,11 +19,11 @@ from outbox_pipeline.servers import time_limits, topics
 
 
 class MessageCheck:
-    """A check that writing a logical message, such as a tick, will not block the connector.
+    """Checks whether a logical message can be written to the WAL without blocking the connector.
 
-    A connector blocks, for example, if the topic for such messages is missing. The check reads the
-    connector's configuration from Connect and looks up the topic in Kafka. If either server does not respond,
-    its previous answer is used. Not thread-safe.
+    For example, a logical message blocks the connector if its Kafka topic does not exist. The check
+    reads the connector's configuration from Kafka Connect and looks up the topic in Kafka. If a server
+    does not respond, the check uses that server's previous answer. Not thread-safe.
     """
 
     def __init__(
@@ -63,18 +64,21 @@ class MessageCheck:
         return foreign or ownership.why_no_message(self._definition, self._live, prefix, self._topic_exists)
 
     def harmless(self, prefix: str) -> bool:
-        """Return whether the connector ignores logical messages with this prefix, or does not exist.
+        """Return True if logical messages with this prefix cannot affect the connector.
 
-        Makes no request: it uses the connector configuration last read by `why_not` or `why_foreign`. Returns
-        False if neither has had an answer from Connect yet.
+        They cannot affect it if the connector is configured to ignore the prefix, or if there is no
+        connector.
+
+        This method does not contact Kafka Connect. It uses the configuration that `why_not` or
+        `why_foreign` last fetched, and returns False if no fetch has succeeded yet.
         """
         return self._seen and (self._live is None or not ownership.captures(self._live, prefix))
 
     def why_foreign(self) -> str:
-        """Return why the connector must be treated as someone else's, or "" if it need not be.
+        """Return a message if the connector may not have been created by `outboxctl apply`.
 
-        A connector is treated as someone else's if `outboxctl apply` did not create it, or if Connect could
-        not be asked. Returns "" if the connector does not exist.
+        The message either gives the evidence or says that Kafka Connect could not be queried. Returns an
+        empty string if `outboxctl apply` created the connector, or if the connector does not exist.
         """
         self._look()
         if not self._seen:
@@ -129,9 +133,10 @@ def why_harmful(definition: Definition, prefix: str) -> str:
 
 
 def refuse(definition: Definition, prefix: str, what: str) -> None:
-    """Raise Refused if a logical message with this prefix could stop the connector.
+    """Raise Refused if writing a logical message with this prefix could stop the connector.
 
-    `what` names the step that needs the message. It appears in the error text, for example "the cutover".
+    `what` is used in the error text. It names the operation that needs the logical message, for
+    example "the cutover".
     """
     if reason := why_harmful(definition, prefix):
         raise Refused(

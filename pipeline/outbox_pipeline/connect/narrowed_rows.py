@@ -19,7 +19,10 @@ _SIGN = re.compile(r"Unable to find \w+ field .* in event|is not a valid field n
 
 
 def look(status: ConnectorStatus | None) -> Finding | None:
-    """Return a finding if the connector failed on a row with missing columns, otherwise None. Pure."""
+    """Return a finding if the connector failed because the publication left out required columns.
+
+    Returns None otherwise. Performs no I/O.
+    """
     if status is None or not status.failed or not _SIGN.search(status.trace_line):
         return None
     return Finding(

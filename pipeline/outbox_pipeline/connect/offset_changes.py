@@ -1,4 +1,7 @@
-"""Plan changes of a stored offset, and refuse those that would skip rows."""
+"""Plan changes to the offset that Kafka Connect stores for a connector.
+
+A change that would skip outbox rows is refused, unless the caller accepts the loss.
+"""
 
 from __future__ import annotations
 

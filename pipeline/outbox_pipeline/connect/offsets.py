@@ -71,7 +71,10 @@ class Positions:
 
 @dataclass(frozen=True, slots=True)
 class HeldTransaction:
-    """A committed transaction that the slot can still send. Positions are integers."""
+    """A committed transaction that the replication slot still retains and can send to the connector.
+
+    WAL positions (LSNs) are given as integers.
+    """
 
     commit_at: int  # start of its COMMIT record
     rows: int
@@ -112,13 +115,15 @@ def read(
 
 
 def is_diverged(conn: psycopg.Connection[Any], offset: SourceOffset | None, known: Collection[int]) -> bool:
-    """Return whether the stored offset is known to point into WAL that a restore or failover discarded.
+    """Return whether the connector's offset points into WAL that a restore or failover discarded.
 
-    Either of two signs is enough:
+    Returns True in two cases:
 
-    - The offset is in `known`, the list of such offsets found earlier.
-    - The server's last checkpoint happened after the offset's transaction committed, yet has a lower WAL
-      position than the offset. Positions normally only grow, so the WAL must have been rewound.
+    - The offset's WAL position is in `known`, the positions already found to be discarded.
+    - The server's last checkpoint is later in time than the offset, but earlier in the WAL. This is
+      only possible if the WAL was rewound.
+
+    False means only that no evidence was found.
     """
     if offset is None or offset.resume_at is None:
         return False
@@ -158,11 +163,14 @@ def peek(
 ) -> tuple[HeldTransaction, ...]:
     """List the transactions that an inactive slot can still send, without advancing the slot.
 
-    The result is used to predict what happens if the connector resumes at `position` instead of at its stored
-    `offset`. See `HeldTransaction` for the row counts that each entry has.
+    `offset` is the connector's stored offset, and `position` is a proposed replacement. The result shows
+    how many rows the connector would skip or repeat if it resumed at `position`.
 
-    Decodes all WAL that the slot keeps, for at most time_limits.PEEK_ALL seconds. Raises psycopg.Error on
-    timeout, if the slot is active or lost, or if the publication or a privilege is missing.
+    This function decodes all the WAL that the slot retains. It raises psycopg.Error if:
+
+    - Decoding takes more than time_limits.PEEK_ALL seconds.
+    - The slot is active or lost.
+    - The publication or a required privilege is missing.
     """
     with conn.transaction(), conn.cursor(row_factory=class_row(HeldTransaction)) as cursor:
         cursor.execute(sql.get("set_statement_timeout"), {"milliseconds": int(time_limits.PEEK_ALL * 1000)})

@@ -31,9 +31,9 @@ RESTART_SECONDS = 5.0  # time allowed for a restart to appear in Connect's statu
 
 @dataclass(frozen=True, slots=True)
 class Registration:
-    """The planned changes and validation results for registering a connector.
+    """A plan for creating or updating a connector, with the results of validating its configuration.
 
-    If `errors` is not empty, the connector is not registered.
+    If `errors` is not empty, the configuration is invalid and cannot be applied.
     """
 
     name: str
@@ -92,7 +92,10 @@ def prepare(
 
 
 def unregistered(name: str, config: Mapping[str, str]) -> Registration:
-    """Validate a configuration offline, treating the server versions and the table as unknown. Pure."""
+    """Check a connector configuration without contacting Kafka Connect or PostgreSQL.
+
+    The checks treat the server versions and the structure of the outbox table as unknown.
+    """
     ours = config.get("connector.class") == DEBEZIUM_POSTGRES
     findings = tuple(checks.check(config)) if ours else ()
     return Registration(name, False, differences({}, config), (), literal_secrets(config), findings)
@@ -130,13 +133,13 @@ def is_working(status: ConnectorStatus) -> bool:
 def foreign(
     live: Mapping[str, str], wanted: Mapping[str, str], definition: Definition | None
 ) -> tuple[str, ...]:
-    """Return the names of the properties that suggest that a connector belongs to another pipeline. Pure.
+    """List the properties that suggest that a connector belongs to another pipeline.
 
-    `live` is the connector's current configuration, and `wanted` is the one for this pipeline. A property is
-    returned if it differs between the two and is of one of these kinds:
+    Compares the connector's current configuration (`live`) with this pipeline's (`wanted`), without
+    any I/O. Only two kinds of difference count:
 
-    - It selects what the connector reads, as `table.include.list` does.
-    - Its value in `live` gives records a format other than the one in `definition`. This kind is not checked
+    - The property selects what the connector reads, for example `table.include.list`.
+    - The live value changes the record format from what `definition` specifies. This check is skipped
       if `definition` is None.
     """
     form = [one.key for one in deviations(live, definition)] if definition is not None else []

@@ -53,10 +53,11 @@ class OpenTransaction:
 
 
 def risky_types(debezium: Version | None) -> frozenset[str]:
-    """Return the kinds of stored offset from which this Debezium version can lose rows when it restarts.
+    """Return the types of WAL message at which this Debezium version cannot safely resume.
 
-    An offset's kind is the entry that it points to, such as a transaction's BEGIN or COMMIT. If the version
-    is unknown (None), both BEGIN and COMMIT count as risky.
+    A connector's stored offset points to a message, such as a transaction's BEGIN or COMMIT. If that
+    message has one of the returned types, a restart can lose rows. If the version is unknown (None),
+    both BEGIN and COMMIT are returned.
     """
     if debezium is not None and debezium >= FIXES_COMMIT_OFFSETS:
         return frozenset({"BEGIN"})
@@ -64,10 +65,11 @@ def risky_types(debezium: Version | None) -> frozenset[str]:
 
 
 def step_back(offset: SourceOffset) -> int | None:
-    """Return a position from which Debezium can resume safely: one byte before the stored offset.
+    """Return a WAL position from which Debezium can resume safely: one byte before `offset`.
 
-    Debezium can skip rows if it resumes exactly at the position of a row. Rows start at multiples of eight
-    bytes, so no row can be at the returned position. Returns None if `offset` contains no position.
+    Debezium can skip rows if it resumes exactly where a row's WAL entry starts. WAL entries start at
+    multiples of eight bytes, so none starts at the returned position. Returns None if `offset`
+    contains no position.
     """
     return None if offset.resume_at is None else offset.resume_at - 1
 
@@ -130,7 +132,11 @@ def protect_slot(client: ConnectClient, name: str, action: str) -> None:
 def protect_offset(
     client: ConnectClient, name: str, action: str, database: Callable[[str], psycopg.Connection[Any]]
 ) -> None:
-    """Raise Refused if a restart from the stored offset could skip rows; see `protect`."""
+    """Raise Refused if the connector could skip rows when it restarts from its stored offset.
+
+    `action` names the requested operation in the error message. `database` opens a connection, given a
+    database name.
+    """
     offset = client.offsets(name)
     debezium = running_version(client, name)
     if offset is None or offset.message_type not in risky_types(debezium):

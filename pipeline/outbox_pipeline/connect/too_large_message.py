@@ -1,7 +1,8 @@
-"""Detect a connector that failed on a logical message or row that is too large for Kafka or for memory.
+"""Detect that a connector has failed because a row or logical message is too large.
 
-Such a connector fails again at every restart, although its slot and offset are valid. The failure is
-recognized from the task's stack trace.
+The data either exceeds Kafka's record size limit or does not fit in memory. The connector then
+fails again at every restart, although its slot and offset are valid. This module recognizes the
+failure from the stack trace of the connector's task.
 """
 
 from __future__ import annotations
@@ -27,7 +28,10 @@ PEEK_BYTES = 256 * 1024 * 1024  # of WAL; the server keeps a whole message in me
 
 
 def is_sign(trace_line: str) -> bool:
-    """Return whether a task failed because a message or row was too large. Pure."""
+    """Return whether a line of a Connect task's stack trace reports an oversized message or row.
+
+    Performs no I/O.
+    """
     return any(sign in trace_line for sign in SIGNS)
 
 
@@ -39,9 +43,9 @@ def look(
 ) -> Finding | None:
     """Return a finding if the connector failed on an oversized logical message or row, otherwise None.
 
-    The finding names the prefix and size of the message if a search of the slot's WAL finds it. The search
-    does not advance the slot. It runs only if the slot keeps at most PEEK_BYTES of WAL, and for at most
-    time_limits.PEEK_LARGEST seconds.
+    To name the message's prefix and size in the finding, this function peeks at the slot without
+    advancing it. Peeking is limited to time_limits.PEEK_LARGEST seconds. It is skipped if the slot
+    retains more than PEEK_BYTES of WAL.
     """
     if status is None or not status.failed or not is_sign(status.trace_line):
         return None

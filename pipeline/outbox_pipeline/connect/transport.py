@@ -54,7 +54,10 @@ class HttpAnswer:
 
 
 class ReadOnlyConnect(Refused):
-    """Connect's REST API rejected a write, and the connector is managed by a Kubernetes operator."""
+    """Raised when Kafka Connect rejects a change to a connector that a Kubernetes operator manages.
+
+    Make the change through the connector's KafkaConnector resource instead of the REST API.
+    """
 
 
 class _Bearer(AuthBase):
@@ -69,7 +72,7 @@ class _Bearer(AuthBase):
 
 
 class Transport:
-    """A session with one Connect cluster. Not thread-safe."""
+    """An HTTP session with the REST API of one Kafka Connect cluster. Not thread-safe."""
 
     def __init__(
         self,

@@ -43,7 +43,7 @@ class ComparedIds:
 
     @property
     def published(self) -> set[bytes]:
-        """The ids of rows that are in a topic."""
+        """The ids of the outbox rows for which a record was found in Kafka."""
         return self.rows.intersection(self.records)
 
     @property
@@ -109,9 +109,10 @@ def spooled_rows(
 
 
 class SpooledTopics:
-    """A context manager that collects the event ids in a pipeline's topics into temporary files.
+    """A context manager that reads a pipeline's Kafka topics and saves the event ids to temporary files.
 
-    Call `read_on` to fill the `ids` spool. The constructor takes the same arguments as `Topics`.
+    Call `read_on` to read the topics. The ids are then available through the attribute `ids`. The
+    constructor takes the same arguments as the class `Topics`.
     """
 
     def __init__(

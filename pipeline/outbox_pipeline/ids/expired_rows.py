@@ -1,6 +1,7 @@
-"""Refuse to publish rows whose records Kafka may have removed by retention or compaction.
+"""Refuse to publish outbox rows that may have been delivered and have since expired from Kafka.
 
-Such a row looks like one that was never delivered. Publishing it would repeat an old event after newer ones.
+Once retention or compaction has removed a row's record, the row looks as if it was never delivered.
+Publishing the row again would make consumers receive an old event after newer ones.
 """
 
 from __future__ import annotations
@@ -27,16 +28,16 @@ def refuse(
     *,
     sleep: Callable[[float], None] = time.sleep,
 ) -> None:
-    """Raise Refused if rows that are missing from the topics may have been delivered after all.
+    """Raise Refused if outbox rows that are missing from Kafka may already have been delivered.
 
-    Kafka may have removed their records by retention or compaction. Publishing such rows again would repeat
-    old events. Either of two signs is enough to refuse:
+    A delivered row looks missing once retention or compaction has removed its record. Publishing the
+    row again would repeat an old event. This function suspects such a removal in two cases:
 
-    - A missing row is older than a row that is in a topic.
+    - A missing row is older than a row that was found in Kafka.
     - All rows are missing, and retention has deleted records from the topics.
 
-    `rows` holds the ids in the outbox table, and `records` the ids in the topics. The caller must have read
-    `rows` first.
+    `rows` holds the event ids in the outbox table, and `records` holds the event ids in the topics. The
+    caller must have read the table before the topics.
     """
     published = _ranges(conn, shape, (part.published for part in compare(rows, records.ids)), None)
     newest = max((last for _, _, last in published), default=None)

@@ -2,12 +2,15 @@
 
 A gap goes through three states:
 
-1. Ongoing: its cause, such as a missing slot, still exists.
+1. Ongoing: the cause, such as a missing replication slot, still exists.
 2. Ended: the cause has been repaired, but rows may be missing from Kafka.
-3. Closed: an audit has confirmed that no row is missing. Until then, the gap is called open.
+3. Closed: an audit has confirmed that no row is missing.
 
-`apply` creates the table. Any command that detects a gap records it there, so gaps survive restarts and are
-visible to all `watch` processes. Recording needs only SELECT, INSERT and UPDATE on the table.
+An "open" gap is one that is ongoing or ended.
+
+`outboxctl apply` creates the table, and every command that detects a gap records the gap in it.
+Gaps therefore survive restarts and are visible to all `outboxctl watch` processes. Recording a gap
+needs only SELECT, INSERT and UPDATE on the table.
 """
 
 from __future__ import annotations
@@ -48,17 +51,20 @@ class AuditedMoment:
 
 
 def relation(table: TableName) -> dict[str, str]:
-    """Return the schema and name of an outbox's gap table, as parameters for the `gap_find` query."""
+    """Return the query parameters that identify the table `<table>_gap`: its schema and its name."""
     return {"schema": table.schema, "gap": f"{table.name}_gap"}
 
 
 def name_of(table: TableName) -> sql.Identifier:
-    """Return the quoted name of an outbox's gap table."""
+    """Return the quoted name of `<table>_gap`, the table that records periods of possible event loss."""
     return sql.Identifier(table.schema, f"{table.name}_gap")
 
 
 def create(conn: Connection, definition: Definition) -> bool:
-    """Create the gap table if it is missing, and return whether it was created. Raises psycopg errors."""
+    """Create the table that records gaps (periods of possible event loss), unless it exists.
+
+    Returns whether the table was created. Database errors propagate as psycopg errors.
+    """
     if exists(conn, definition):
         return False
     # If two sessions create the table at once, the second can fail despite IF NOT EXISTS.
@@ -70,7 +76,10 @@ def create(conn: Connection, definition: Definition) -> bool:
 
 
 def exists(conn: Connection, definition: Definition) -> bool:
-    """Return whether the gap table exists, using a single query."""
+    """Return whether the table `<outbox>_gap` exists. Runs one query.
+
+    The table records the periods in which events may have been lost.
+    """
     return conn.execute(statements.get("gap_find"), relation(definition.outbox.table)).fetchone() is not None
 
 
@@ -85,9 +94,13 @@ def usable(conn: Connection, definition: Definition) -> bool:
 
 
 def open_gaps(conn: Connection, definition: Definition) -> tuple[Gap, ...]:
-    """Return the gaps that have not been closed, oldest first within each shard.
+    """Return the open gaps, oldest first within each shard.
 
-    The result is empty if the gap table is missing or untrusted, or if the role is not allowed to read it.
+    A gap is a period in which events may have been lost. It stays open until an audit finds all of
+    those events.
+
+    The result is empty if the table of gaps is missing, is controlled by an untrusted role, or is not
+    readable by the current role.
     """
     try:
         shards = definition.shards if usable(conn, definition) else ()
@@ -100,7 +113,7 @@ def open_gaps(conn: Connection, definition: Definition) -> tuple[Gap, ...]:
 def diverged_offsets(conn: Connection, definition: Definition) -> frozenset[int]:
     """Return the connector offsets known to point into WAL that a restore or failover discarded.
 
-    Such offsets are recorded in the table `<outbox>_gap`. Entries that have been closed are ignored.
+    The offsets are read from the open gaps (periods of possible event loss) in `<outbox>_gap`.
     """
     return frozenset(gap.position for gap in open_gaps(conn, definition) if gap.position is not None)
 
@@ -124,7 +137,7 @@ def begin(conn: Connection, definition: Definition, gap: Gap, seen_at: float) ->
 
 
 def end(conn: Connection, definition: Definition, gap: Gap) -> None:
-    """Record the end time and row count of an ongoing gap."""
+    """Record the end time and row count of an ongoing gap (a period of possible event loss)."""
     _run(conn, definition, "gap_end", code=gap.code, ended_at=gap.ended_at, events=gap.events)
 
 
@@ -149,10 +162,11 @@ def add(conn: Connection, definition: Definition, gap: Gap, *, closed_by: str | 
 
 
 def add_late_publication(conn: Connection, definition: Definition) -> None:
-    """Record a gap if the publication was created or changed after the slot's current position.
+    """Record a gap (a period of possible event loss) if the publication is newer than the slot's LSN.
 
-    The slot then still has to decode WAL from before that change. PostgreSQL 18 and later can silently skip
-    the rows in that WAL. Earlier versions report an error instead, so no gap is recorded on them.
+    If a publication was created or changed recently, the slot may still have older WAL to decode.
+    PostgreSQL 18 and later can silently skip the rows in that WAL. Earlier versions report an error
+    instead, so this function does nothing on those versions.
     """
     if postgres.server_major(conn) < 18 or not usable(conn, definition):
         return
@@ -164,14 +178,15 @@ def add_late_publication(conn: Connection, definition: Definition) -> None:
 
 
 def settle(conn: Connection, definition: Definition, gap: Gap) -> None:
-    """Store the final row count of a gap during which no rows seemed to have been written.
+    """Store the final count of the outbox rows that were written during a gap.
 
-    PostgreSQL's statistics report inserts late, so the caller counts again and passes the new count in
-    `gap.events`. The first case that applies decides:
+    A gap is a period in which events may have been lost. A first count of zero is unreliable, because
+    PostgreSQL's statistics report inserts late. The caller therefore counts again and passes the new
+    count in `gap.events`.
 
-    1. The count is positive: it is stored, and the gap stays open.
-    2. The count is zero, and all transactions from the time of the gap have ended: the gap is closed.
-    3. Otherwise the count is stored as unknown, and the gap stays open.
+    - If the count is positive, it is stored and the gap stays open.
+    - If the count is zero and all transactions from that period have ended, the gap is closed.
+    - Otherwise the count is stored as unknown, and the gap stays open.
     """
     _run(conn, definition, "gap_settle", id=gap.id, events=gap.events)
 
@@ -179,7 +194,7 @@ def settle(conn: Connection, definition: Definition, gap: Gap) -> None:
 def moment(conn: Connection) -> AuditedMoment:
     """Return the server's current time and the range of transaction ids that may still be open.
 
-    An audit calls this when it starts, to know which transactions have ended and are fully visible to it.
+    `outboxctl audit` calls this at the start, to learn which transactions have already ended.
     """
     row = conn.execute(statements.get("gap_read_moment")).fetchone()
     assert row is not None  # a SELECT without FROM
@@ -187,9 +202,10 @@ def moment(conn: Connection) -> AuditedMoment:
 
 
 def end_all(conn: Connection, definition: Definition) -> None:
-    """Mark all ongoing gaps as ended at the current time.
+    """Set the end time of every ongoing gap to now.
 
-    Call this once their causes have been repaired. Does nothing if there is no gap table.
+    A gap is a recorded period in which events may have been lost. Call this after the causes of the
+    gaps have been repaired. Does nothing if the table of gaps does not exist.
     """
     if usable(conn, definition):
         for shard in definition.shards:
@@ -197,9 +213,10 @@ def end_all(conn: Connection, definition: Definition) -> None:
 
 
 def move(conn: Connection, old: Definition, successor: Definition) -> None:
-    """Hand over the open gaps of the shard `old` to the shard `successor`, before `old` is removed.
+    """Reassign the open gaps of the shard `old` to the shard `successor`, before `old` is removed.
 
-    A gap that is still ongoing gets the current time as its end. Every gap still needs an audit to close it.
+    A gap is a recorded period in which events may have been lost. If the period has no end time yet,
+    it ends now. The reassigned gaps stay open until an audit closes them.
     """
     if open_gaps(conn, old):
         end_all(conn, old)
@@ -236,16 +253,18 @@ def close(
     *,
     since: datetime | None = None,
 ) -> int:
-    """Close the gaps that a successful audit has checked, and return how many were closed.
+    """Close the gaps that a successful audit has covered, and return how many were closed.
 
-    `upto` is the start of the audit. `since` is the audit's --since option, if given. `by` is stored as the
-    reason for closing. A gap is closed if all of the following are true:
+    A gap is a period in which outbox rows may not have reached Kafka. An audit searches Kafka for the
+    rows. `upto` is the moment at which the audit started. `by` is stored as the reason for closing.
+
+    A gap is closed if all of the following are true:
 
     - The gap ended before the audit started.
-    - All transactions from the time of the gap had ended by then too, so the audit saw their rows.
-    - The gap cannot have skipped events older than `since`, which the audit did not check.
+    - Every transaction that was open during the gap also ended before the audit started.
+    - If the audit checked only events from `since` on, the gap cannot have affected older events.
 
-    Does nothing if there is no gap table. Raises psycopg errors.
+    Does nothing if the table that stores the gaps does not exist. Raises psycopg errors.
     """
     if not usable(conn, definition):
         return 0
@@ -254,9 +273,10 @@ def close(
 
 
 def close_all(conn: Connection, definition: Definition, by: str) -> None:
-    """Close all gaps without an audit, so that they are no longer reported. `by` is stored as the reason.
+    """Close all gaps without checking for lost events, so that the gaps are no longer reported.
 
-    Call this only when all rows missing from the topics are about to be published.
+    A gap is a period in which outbox rows may not have reached Kafka. Call this only if you are about
+    to publish every row that is missing from Kafka. `by` is stored as the reason for closing.
     """
     end_all(conn, definition)
     close(conn, definition, replace(moment(conn), oldest=_NO_LATER), by)
@@ -268,7 +288,10 @@ def forget(conn: Connection, definition: Definition) -> None:
 
 
 def session(definition: Definition, application_name: str) -> Connection:
-    """Open an administrator connection for recording gaps. See `postgres.as_admin`."""
+    """Open an autocommit connection as the administrator, to record gaps (possible event loss).
+
+    Raises Refused if the outbox's tables carry code of an untrusted role. See `postgres.as_admin`.
+    """
     return postgres.as_admin(definition, application_name)
 
 

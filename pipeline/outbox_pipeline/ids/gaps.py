@@ -20,7 +20,10 @@ EVENTS_MISSING = "events_missing"
 
 
 class GapCode(StrEnum):
-    """The possible causes of a gap. The values are stored in the database and must never change."""
+    """The possible causes of a gap, which is a period in which events may have been lost.
+
+    The values are stored in the database and must never change.
+    """
 
     PUBLICATION_MISSING = "publication_missing"
     TABLE_NOT_PUBLISHED = "table_not_published"
@@ -63,30 +66,32 @@ class Gap:
 
     @property
     def severity(self) -> Severity:
-        """The severity with which this gap is reported: WARNING or CRITICAL.
+        """The severity of this gap (a period in which events may have been lost).
 
-        A gap caused by a recreated publication or a newly created slot is a WARNING, because it is not known
-        whether any row was written during it. Every other gap is CRITICAL.
+        The severity is normally CRITICAL. It is only WARNING if the cause is a recreated publication or a
+        newly created slot. In those two cases, it is unknown whether any rows were written in the period.
         """
         return Severity.WARNING if self.code in _UNPROVEN else Severity.CRITICAL
 
     @property
     def empty(self) -> bool:
-        """Whether no row was written in the gap."""
+        """True if no events were written to the outbox during this period, so none can have been lost."""
         return self.events == 0
 
     def rows_until(self, inserted: int | None) -> int | None:
-        """Count the outbox rows inserted since the gap began, including those of rolled-back transactions.
+        """Count the outbox rows inserted since this gap (a period of possible event loss) began.
 
-        `inserted` is the current total of inserts into the outbox, from PostgreSQL's statistics. The result
-        is its increase since the gap began, or None if either total is unknown or the total has decreased.
+        `inserted` is the current value of PostgreSQL's insert counter for the outbox. The counter
+        includes rows that were rolled back.
+
+        Returns None if the counter has decreased, or if its current or initial value is unknown.
         """
         if self.inserted_before is None or inserted is None or inserted < self.inserted_before:
             return None
         return inserted - self.inserted_before
 
     def may_affect_events_before(self, since: datetime) -> bool:
-        """Return whether events older than `since` may have been skipped in this gap."""
+        """Return whether events older than `since` may have been lost during this gap in delivery."""
         began_later = self.began_after is not None and self.began_after >= since.timestamp()
         return not (began_later and self.code in _CLOSED_WITH_SINCE)
 
@@ -130,7 +135,10 @@ def read_gap(raw: Mapping[str, Any]) -> Gap:
 
 
 def described(gaps: Sequence[Gap]) -> str:
-    """Return a one-line summary that describes the most severe gap and counts the remaining gaps."""
+    """Summarize gaps (periods in which events may have been lost) in one line.
+
+    The line describes the most severe gap and says how many others there are.
+    """
     first = max(gaps, key=lambda gap: (gap.severity is Severity.CRITICAL, gap.events or 0))
     if len(gaps) == 1:
         return str(first)

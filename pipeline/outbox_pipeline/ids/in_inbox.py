@@ -1,7 +1,7 @@
-"""Find which delivered events a consumer has applied, in constant memory.
+"""Find out which of the events in Kafka a consumer has processed. Uses constant memory.
 
-An event's id in the consumer's inbox can differ from its id in the outbox. Both ids are therefore written to
-temporary files as a pair.
+An event can have one id in the outbox and a different id in the consumer's inbox. The two ids are
+therefore stored as a pair, in temporary files.
 """
 
 from __future__ import annotations
@@ -29,7 +29,11 @@ class ExpectedEvents:
     pairs: Spool  # an id in the inbox, followed by the id in the outbox
 
     def add(self, records: Sequence[tuple[Message, bytes]]) -> None:
-        """Add (record, outbox id) pairs to the expected events, skipping records the consumer ignores."""
+        """Add events that the audit should find in the consumer's inbox.
+
+        `records` holds (Kafka record, outbox id) pairs. A record is left out if the consumer does not
+        subscribe to it.
+        """
         pairs = [stored + one for message, one in records for stored in self.inbox_ids(message, one)]
         self.pairs.add(pairs)
         self.ids.add(pair[ID_BYTES:] for pair in pairs)
@@ -51,6 +55,9 @@ class ExpectedEvents:
 
 @contextmanager
 def expected_events(inbox_ids: InboxIds) -> Iterator[ExpectedEvents]:
-    """Yield an empty ExpectedEvents backed by temporary files that are deleted when the block exits."""
+    """Yield an empty collection for the events that a consumer's inbox is expected to contain.
+
+    The collection is stored in temporary files, which are deleted when the `with` block exits.
+    """
     with temporary_spool() as ids, temporary_spool() as pairs:
         yield ExpectedEvents(inbox_ids, ids, pairs)

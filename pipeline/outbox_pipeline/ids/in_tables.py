@@ -55,7 +55,10 @@ def read_of_types(
     types: Sequence[str],
     into: Spool,
 ) -> None:
-    """Read ids like `read`, filtered by event type. An empty `types` selects all events."""
+    """Add the event ids of the rows in `tables` to the on-disk collection `into`.
+
+    Works like `read`, but selects only the event types in `types`. An empty `types` selects all.
+    """
     _read(
         conn, shape.statement, "ids_read_rows_of_types", tables, {"since": since, "types": list(types)}, into
     )

@@ -176,7 +176,10 @@ class Topics:
                 self._ended.add((part.topic, part.partition))
 
     def trimmed(self) -> bool:
-        """Return whether retention has removed records of any partition. Raises Unreachable."""
+        """Return whether Kafka has deleted old records from any partition of these topics.
+
+        Raises Unreachable if Kafka cannot be queried.
+        """
         self._assign()
         try:
             for at in self._next:
@@ -190,11 +193,12 @@ class Topics:
         return False
 
     def more(self, seconds: float, awaited: Container[bytes] = ()) -> list[bytes]:
-        """Wait up to `seconds` for the next batch of records, and return all their event ids.
+        """Wait up to `seconds` for the next batch of Kafka records, and return their event ids.
 
-        An audit calls this while it waits for events that have not reached Kafka yet. `awaited` holds their
-        ids. If the audit also checks an inbox, each awaited event that arrives is added to the events that
-        the inbox must contain (the constructor's `expected`).
+        An audit calls this method while it waits for late events, and passes their ids as `awaited`.
+
+        The audit may also check a consumer's inbox. In that case, the constructor's `expected` argument
+        collects the events that the inbox must contain. Each awaited event is added to it on arrival.
         """
         return self._noted_ids(self._take(seconds), awaited)
 
@@ -211,9 +215,9 @@ class Topics:
         return [one for _, one in records]
 
     def _ids(self, messages: list[Message]) -> list[bytes]:
-        """Return the event ids of `messages`.
+        """Return the event ids in the Kafka records `messages`, skipping records that have no id.
 
-        Skips records without an id, and events that occurred before the constructor's `since`.
+        If this object was created with a `since` time, events that occurred earlier are also skipped.
         """
         found: list[bytes] = []
         since, take, contract = self._since, found.append, self._contract
@@ -242,11 +246,13 @@ class Topics:
         return found
 
     def _unusual(self, message: Message, headers: Headers | None) -> list[bytes]:
-        """Return `[event id]` for a record with non-standard headers, or `[]` if the record is to be skipped.
+        """Extract the event id from a Kafka record whose headers do not have the usual layout.
 
-        A record is skipped if it has no id, or if its event occurred before the constructor's `since`.
-        `message` may also be Kafka's notice of an error or of a partition's end. Such a notice is handled by
-        `_check`, and the result is `[]`.
+        Returns a list that contains the id, or an empty list in these cases:
+
+        - The record has no event id.
+        - The event is older than the `since` time that was passed to the constructor.
+        - `message` is an error or an end-of-partition notice. It is passed to `_check`, which may raise.
         """
         if message.error() is not None:
             self._check(message)

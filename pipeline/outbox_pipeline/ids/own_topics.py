@@ -35,13 +35,13 @@ class OwnTopics:
         self.others: set[str] = set()  # left out by the last call of `among`
 
     def among(self, topics: set[str], *, again: bool = False) -> set[str]:
-        """Return those of `topics` that are the topic of one of this pipeline's aggregate types.
+        """Return the subset of `topics` that belongs to this pipeline.
 
-        When a topic is seen for the first time, the outbox tables may be queried for their aggregate types.
-        The answer is cached. Pass `again=True` to recheck the topics that were excluded, because new rows may
-        have added aggregate types.
+        A topic belongs to the pipeline if it is named after an aggregate type found in the outbox tables.
+        If the pipeline names its topics in another way, all `topics` are returned.
 
-        If the pipeline does not name its topics after aggregate types, nothing is filtered out.
+        The aggregate types are cached. Pass `again=True` to recheck topics that an earlier call rejected,
+        because new rows may have introduced new types.
         """
         if not self._follows_template:
             return topics
@@ -54,10 +54,12 @@ class OwnTopics:
 
 
 def for_proof(conn: Connection, definition: Definition, shape: OutboxShape) -> OwnTopics | None:
-    """Return a filter for the topics to search when verifying that rows were delivered.
+    """Return a filter that limits a search for delivered events to this pipeline's own topics.
 
-    Returns None (no filter) if the ids are UUIDs, which are unique across outboxes. An id such as 17 could
-    also belong to another outbox, so it proves delivery only in this pipeline's own topics.
+    An id such as 17 can occur in several outboxes. Finding it in another pipeline's topic would not
+    prove that this pipeline's event was delivered.
+
+    Returns None if the ids are UUIDs. They are unique across outboxes, so no filter is needed.
     """
     if shape.id_kind is IdKind.UUID:
         return None

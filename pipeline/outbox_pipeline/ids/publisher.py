@@ -1,9 +1,11 @@
-"""Track whether the connector or the relay publishes an outbox, so that they never both publish it.
+"""Track which publisher is in charge of an outbox: the Debezium connector or the relay.
 
-While the connector's slot exists, the connector is the publisher. It leaves the rows that it has published in
-the outbox. If the slot is dropped, a relay could mistake them for new rows and publish them again. To prevent
-that, the last publisher is stored in the table `<outbox>_road`, and `admit_relay` checks it before a relay
-starts.
+The two must never publish the same outbox. The connector is in charge as long as its replication
+slot exists.
+
+The connector does not delete the rows that it publishes. If its slot is dropped, a relay could
+mistake those rows for new ones and publish them again. To prevent this, the most recent publisher
+is stored in the table `<outbox>_road`. `admit_relay` checks that table before a relay starts.
 """
 
 from __future__ import annotations
@@ -38,21 +40,31 @@ class Publisher(StrEnum):
 
 
 def slot_seen(slot: str) -> str:
-    """Return the reason to store when the connector is recorded as the publisher because its slot exists.
+    """Return a note saying that the connector's replication slot was found.
 
-    `outboxctl watch` recognizes this case by the exact text, so do not reword it.
+    The database records whether the connector or the relay publishes an outbox, and why. A command that
+    finds the slot records the connector as the publisher, with this note as the reason.
+    `outboxctl watch` looks for the exact text, so do not reword it.
     """
     return f"slot {slot} was seen"
 
 
 def read_stored(conn: Connection, definition: Definition) -> Publisher | None:
-    """Return the recorded publisher, or None if there is none. Runs two queries and takes no lock."""
+    """Return who published the outbox last: the Debezium connector or the relay.
+
+    Returns None if no publisher is stored in the database. Runs at most two queries and takes no lock.
+    """
     row = _run(conn, definition, "publisher_read") if _table_exists(conn, definition) else None
     return Publisher(str(row[0])) if row else None
 
 
 def read_current(conn: Connection, definition: Definition) -> Publisher | None:
-    """Return CDC if the connector's slot exists (even if invalidated), otherwise the recorded publisher."""
+    """Return which publisher is in charge of the outbox: the Debezium connector or the relay.
+
+    If the connector's replication slot exists, the result is `Publisher.CDC`, even if the slot is
+    invalidated. Without a slot, the result is the last publisher that was stored in the database, or
+    None if none was stored.
+    """
     if slots.find_any(conn, definition):
         return Publisher.CDC
     return read_stored(conn, definition)
@@ -64,9 +76,10 @@ def _table_exists(conn: Connection, definition: Definition) -> bool:
 
 
 def create_table(conn: Connection, definition: Definition) -> None:
-    """Create the empty table that records the outbox's publisher, unless it already exists.
+    """Create the table that records whether the connector or the relay publishes the outbox.
 
-    No privilege on the schema is needed if the table exists.
+    The new table is empty. If the table already exists, the function does nothing and needs no
+    privilege on the schema.
     """
     if _table_exists(conn, definition):
         return
@@ -87,7 +100,10 @@ def write(conn: Connection, definition: Definition, new: Publisher, why: str) ->
 
 
 def store_connector(conn: Connection, definition: Definition, why: str) -> None:
-    """Change the recorded publisher to the connector if it is currently the relay."""
+    """Record in the database that the connector now publishes the outbox instead of the relay.
+
+    Does nothing unless the database currently names the relay as the publisher.
+    """
     if read_stored(conn, definition) is Publisher.RELAY:
         write(conn, definition, Publisher.CDC, why)
 
@@ -98,21 +114,22 @@ def drop_stored(conn: Connection, definition: Definition) -> None:
 
 
 def admit_relay(conn: Connection, definition: Definition, *, restored: bool = False) -> None:
-    """Record the relay as the publisher, or raise Refused if it might publish delivered rows again.
+    """Record in the database that the relay now publishes the outbox, if that is safe.
 
-    The first rule that applies decides:
+    Raises Refused if the relay might publish rows that were already delivered. The first matching rule
+    decides:
 
-    1. The connector's slot exists: refuse.
+    1. The Debezium connector's slot exists: refuse.
     2. The relay was the last publisher, and `restored` is False: accept.
     3. The outbox is empty: accept.
     4. The connector was the last publisher: refuse.
     5. A row of the outbox is already in a Kafka topic: refuse.
     6. Otherwise: accept.
 
-    With RabbitMQ there are no topics to search. Rule 5 then refuses if a connector was once set up for the
-    outbox and no publisher is recorded.
+    RabbitMQ has no topics to search, so rule 5 is different there. It refuses if the last publisher is
+    unknown and a connector was once set up for the outbox.
 
-    Pass `restored=True` after a database restore, which can bring back rows that the relay has published.
+    Pass `restored=True` after a database restore, because a restore can bring back published rows.
     Raises Unreachable if Kafka cannot be read.
     """
     refuse_relay_while_connected(conn, definition)
@@ -199,8 +216,8 @@ def check_still_relay(conn: Connection, definition: Definition) -> None:
 def refuse_connector_while_relayed(conn: Connection, definition: Definition) -> None:
     """Raise Refused if a relay publishes the outbox. Call this before starting a connector.
 
-    If the connector's slot exists, the connector is the publisher, whatever was recorded before. The call
-    then corrects the recorded publisher and succeeds.
+    If the connector's replication slot exists, the connector is the publisher and nothing is raised.
+    If the database still names the relay as the publisher in that case, the entry is corrected.
     """
     if found := slots.find_any(conn, definition):
         store_connector(conn, definition, slot_seen(found[0]))
@@ -215,7 +232,7 @@ def refuse_connector_while_relayed(conn: Connection, definition: Definition) -> 
 
 
 def published(conn: Connection, definition: Definition) -> int:
-    """Count the rows of the outbox whose ids are in a topic, in constant memory (see `comparison`)."""
+    """Count the outbox rows that have reached Kafka, by comparing ids. Uses constant memory."""
     outbox = definition.outbox.table
     table = sql.Identifier(outbox.schema, outbox.name)
     shape = outbox_shape.read(conn, definition.outbox)

@@ -35,7 +35,7 @@ class RelayNames:
 
     @property
     def publisher(self) -> str:
-        """The one-row table that stores the last publisher of the outbox."""
+        """The name of the one-row table that records who publishes the outbox: relay or connector."""
         return f"{self.outbox}_road"
 
     @property
@@ -70,12 +70,15 @@ class RelayNames:
 
     @property
     def lock(self) -> str:
-        """The text from which the advisory locks of workers and shards are derived."""
+        """The string from which the relay derives the keys of its PostgreSQL advisory locks."""
         return f"outbox-relay {self.schema}.{self.outbox}"
 
     @property
     def group(self) -> str:
-        """The group.id of clients that read the progress topic; they commit no offsets."""
+        """The Kafka group.id that the relay uses to read its progress topic.
+
+        The progress topic stores each shard's last committed batch number. This group commits no offsets.
+        """
         return f"{self.pipeline}.relay"
 
     @property
@@ -97,7 +100,7 @@ class RelayNames:
 
 
 def relay_names(definition: Definition) -> RelayNames:
-    """Return the names of the objects of a pipeline's relay."""
+    """Return the names of the tables and other objects that the pipeline's relay uses."""
     table = definition.outbox.table
     return RelayNames(table.schema, table.name, definition.pipeline)
 

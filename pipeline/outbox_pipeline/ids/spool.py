@@ -69,10 +69,11 @@ class Spool:
         buffer.clear()
 
     def buckets(self, width: int = ID_BYTES) -> Iterator[list[bytes]]:
-        """Read the collection back, yielding the entries of one bucket (file) at a time, in insertion order.
+        """Yield the stored entries as one list per bucket. A bucket is one file on disk.
 
-        `width` is the size of an entry in bytes. Pass it if each id was stored together with other data. More
-        entries can be added after reading.
+        Each list is in insertion order. You can still add entries after reading.
+
+        `width` is the size of one entry in bytes. The default fits an entry that contains only an id.
         """
         for number, file in enumerate(self._files):
             data = (file.read_bytes() if file.exists() else b"") + self._buffers[number]
@@ -81,6 +82,6 @@ class Spool:
 
 @contextmanager
 def temporary_spool() -> Iterator[Spool]:
-    """Create a spool whose temporary files are deleted at the end of the block."""
+    """Create a Spool, an on-disk collection of ids, and delete its files after the `with` block."""
     with tempfile.TemporaryDirectory(prefix="outbox-ids-") as folder, Spool(Path(folder) / "spool") as spool:
         yield spool

@@ -60,14 +60,16 @@ def audit(
 ) -> AuditReport:
     """Compare the event ids in the outbox, the topics and the optional inbox, and return a report.
 
-    A row is missing if its record has not arrived after `settle_seconds`. A record is unexpected if it has no
-    row, unless the relay deletes published rows. If no row is missing, the gaps that this audit covers are
-    closed, with `by` as the reason.
+    An outbox row is reported as missing if its Kafka record has not arrived after `settle_seconds`.
+    A record without a row is reported as unexpected, unless the relay deletes published rows.
 
-    `since` limits the audit to events from that time on. If rows seem to be missing, the topics are still
-    read in full, because wrong clocks can make a record look older than it is.
+    If no row is missing, the audit closes the gaps (recorded periods of possible event loss) that it
+    covers. `by` is stored as the reason for closing them.
 
-    Temporary files take 16 bytes for each id read. Raises Unreachable.
+    `since` limits the audit to events from that time on. If rows then seem to be missing, the topics
+    are read again from the beginning, because a wrong clock can make a record look older than it is.
+
+    Uses 16 bytes of temporary disk space per id. Raises Unreachable.
     """
     names, shape = relay_names(definition), outbox_shape.read(conn, definition.outbox)
     shape.require("outboxctl audit", "id")
@@ -123,11 +125,13 @@ def close_gaps(
     *,
     since: datetime | None = None,
 ) -> None:
-    """Close the gaps that an audit has covered. Call this only if the audit found no event missing.
+    """Close the gaps that an audit has covered. Call this only if it found no event missing.
 
-    `began` is the start of the audit, and only gaps that ended before it are closed. If the audit checked
-    only the events from `since` on, gaps that may affect older events stay open. `by` is stored as the reason
-    for closing. Does nothing if the current role cannot write to the gap table.
+    A gap is a recorded period in which events may have been lost. Only gaps that ended before `began`,
+    the start of the audit, are closed. `by` is stored as the reason for closing them.
+
+    Pass `since` if the audit ignored events older than that time. Gaps that may affect those events
+    then stay open. Does nothing if the current role cannot write to the table of gaps.
     """
     with suppress(psycopg.errors.InsufficientPrivilege):
         gap_table.close(conn, definition, began, by, since=since)

@@ -1,4 +1,7 @@
-"""The counts of an audit: ids that were written, delivered and applied. Pure."""
+"""The result of an audit: how many events were written, delivered, and handled by a consumer.
+
+Performs no I/O.
+"""
 
 from __future__ import annotations
 
@@ -72,10 +75,11 @@ class AuditReport:
         }
 
     def add(self, part: ComparedIds, *, rows_kept: bool) -> None:
-        """Add one portion of the comparison between row ids and record ids to the report's totals.
+        """Add the counts for one batch of ids to the report's totals.
 
-        Set `rows_kept` if rows stay in the database after they are published. Only then is a Kafka record
-        without a row counted as unexpected.
+        `part` holds the ids of outbox rows and the ids of Kafka records. Pass `rows_kept=True` if rows stay
+        in the database after they are published. In that case only, a record without a matching row counts
+        as unexpected.
         """
         records = set(part.records)
         self.written += len(part.rows)
@@ -101,7 +105,11 @@ class AuditReport:
             self.unapplied_ids += sorted(unapplied)[: MAX_REMEMBERED - len(self.unapplied_ids)]
 
     def written_meanwhile(self, count: int) -> None:
-        """Reclassify `count` unexpected records as events that were written during the audit."""
+        """Move `count` records from the `unexpected` counter to the `meanwhile` counter.
+
+        These Kafka records seemed to have no outbox row only because their rows were written while the
+        audit was running.
+        """
         self.unexpected -= count
         self.meanwhile += count
         self.written += count

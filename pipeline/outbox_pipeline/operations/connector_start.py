@@ -1,4 +1,7 @@
-"""Start the connector after a recovery or a switch, and check with a canary that it delivers."""
+"""Start the connector after a recovery or after a switch from the relay to the connector.
+
+Delivery is then verified with a canary, a test message sent from PostgreSQL to Kafka.
+"""
 
 from __future__ import annotations
 
@@ -30,12 +33,13 @@ def start(
     outdated: Callable[[SourceOffset | None], bool],
     say: Say,
 ) -> None:
-    """Start the pipeline's connectors and wait for a canary to confirm delivery.
+    """Start the pipeline's connectors, and wait until a test message reaches Kafka.
 
-    1. Each stopped or paused connector is resumed. It continues from its stored offset, or from its slot's
-       position if `outdated(stored offset)` returns True.
-    2. If any connector was missing or in another state, `provision.apply` is run to create or repair it.
-    3. `wait_for_canary` is called. Its errors, and those of `provision.apply`, propagate.
+    A stopped or paused connector resumes from its stored offset. If `outdated` returns True for that
+    offset, the connector resumes from the position of its replication slot instead.
+
+    If any connector is missing or is neither stopped nor paused, `provision.apply` is run to create or
+    repair it. Errors from provisioning and from the delivery test propagate.
     """
     resumed = [_resume(conn, client, shard, outdated) for shard in definition.shards]
     if not all(resumed):
@@ -75,7 +79,7 @@ def _start_at_slot(conn: psycopg.Connection[TupleRow], client: ConnectClient, de
 def refuse_operator(definition: Definition) -> None:
     """Raise Refused if a Kubernetes operator manages the connector.
 
-    The operator would start the connector again while the command is running.
+    Call this before stopping the connector temporarily. An operator would restart it too early.
     """
     if definition.connect.managed_by is ManagedBy.OPERATOR:
         raise Refused(
@@ -88,9 +92,10 @@ def refuse_operator(definition: Definition) -> None:
 def wait_for_canary(
     conn: psycopg.Connection[TupleRow], client: ConnectClient, definition: Definition, say: Say
 ) -> None:
-    """Write a canary and wait until the connector has delivered it to Kafka.
+    """Send a test message (a canary) through the connector, and wait until it arrives in Kafka.
 
-    Times out after time_limits.CANARY_AFTER_START. See `canary.send_and_wait` for the errors raised.
+    Waits up to `time_limits.CANARY_AFTER_START` seconds per shard. See `canary.send_and_wait` for the
+    errors raised. If the connector is not set up for canaries, this only checks that it is running.
     """
     if not takes_canaries(definition):
         delivery_check.check_delivery(conn, client, definition)

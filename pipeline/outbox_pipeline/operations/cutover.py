@@ -24,12 +24,13 @@ LOCK_MILLISECONDS = "10000"
 def establish(
     conn: psycopg.Connection[TupleRow], definition: Definition, note: Callable[[int], None] = lambda _: None
 ) -> int:
-    """Make the connector skip all existing outbox rows, and return the `position` of the last such row.
+    """Make the connector skip all existing outbox rows, and return the last row's `position`.
 
-    The function blocks writers and advances the slots to the end of the WAL, so that the slots deliver only
-    later rows. Writers stay blocked until all open outbox transactions have finished, plus a few tens of
-    milliseconds. `note` receives the return value while they are still blocked, and can store it in the same
-    transaction.
+    The function blocks writes to the outbox and advances the slots to the end of the WAL. Writes stay
+    blocked until all open outbox transactions have finished, plus a few tens of milliseconds.
+
+    The callback `note` is called with the last row's position before writes are unblocked. It can
+    store the position in the same transaction.
 
     Raises Failed if an outbox transaction is still open after 10 s, Refused if a slot is in use, and
     Unreachable if PostgreSQL does not respond.

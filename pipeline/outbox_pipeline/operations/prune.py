@@ -93,18 +93,23 @@ def prune(
     dry_run: bool = False,
     say: Say = lambda _: None,
 ) -> PruneResult:
-    """Remove delivered rows that are older than `outbox.keep`.
+    """Remove delivered rows that are older than the retention period `outbox.keep`.
 
-    If a connector is the publisher, an outbox row is removed only if the slot has moved past it and its id is
-    in a topic. Verifying this reads the topics and waits up to CONFIRM_SECONDS for the slot. If the relay is
-    the publisher, the outbox is left alone. The relay's history table holds only published rows, so it is
-    pruned without verification.
+    If a Debezium connector publishes the outbox, each row's delivery is verified first: the
+    replication slot must have moved past the row, and the row's id must be found in Kafka. The check
+    waits up to CONFIRM_SECONDS for the slot to advance.
 
-    `now` must come from `read_clock`, and `conn` must be in autocommit mode. Interrupted and concurrent runs
-    are safe.
+    If the relay publishes the outbox, only the relay's history table is pruned. The history table
+    needs no check, because all its rows have been published.
 
-    Raises Refused if an old snapshot would prevent vacuuming, if the slot is missing or does not advance, or
-    if none of the old rows is found in the topics. Raises Unreachable if a server does not respond.
+    `now` must come from `read_clock`, and `conn` must be in autocommit mode. Interrupted and concurrent
+    runs are safe.
+
+    Raises Unreachable if a server does not respond. Raises Refused in these cases:
+
+    - An old snapshot would prevent vacuuming.
+    - The slot is missing or does not advance.
+    - None of the old rows is found in Kafka.
     """
     shape = outbox_shape.read(conn, definition.outbox)
     shape.require("outboxctl prune", "id", "occurred_at")
@@ -199,10 +204,12 @@ def _check_slots(run: _Run) -> None:
 
 
 def _ask_to_confirm(run: _Run, shard: Definition) -> int:
-    """Return the current end of the WAL, and send a tick so that even an idle slot moves past that position.
+    """Return the current end position of the WAL, and prompt the slot to advance past it.
 
-    The tick is left out if it could harm the connector. A dry run sends nothing and returns 0. Raises Refused
-    if the slot is missing or lost.
+    An idle slot advances only if there is something to read, so this writes a logical message. The
+    message is not written if it could harm the connector. A dry run writes nothing and returns 0.
+
+    Raises Refused if the slot is missing or lost.
     """
     name = shard.postgres.slot
     slot = slots.read(run.conn, name)

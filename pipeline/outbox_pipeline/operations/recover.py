@@ -147,7 +147,10 @@ def plan(conn: Connection, client: ConnectClient, definition: Definition) -> Rec
 
 
 def diagnose(conn: Connection, client: ConnectClient, definition: Definition) -> RecoveryPlan:
-    """Plan the repair of one slot and its connector. Raises Refused if a recovery cannot repair them."""
+    """Examine one replication slot and its connector, and return a plan to repair them.
+
+    Raises Refused if they have a problem that `outboxctl recover` cannot fix.
+    """
     name = definition.connect.connector
     config = client.config(name)
     known = config or offsets.config_of(definition)
@@ -210,9 +213,10 @@ def _is_corrected(definition: Definition, config: Mapping[str, str] | None) -> b
 
 
 def _preflight(conn: Connection, client: ConnectClient, definition: Definition, *, broken: bool) -> None:
-    """Raise Refused, before anything is changed, if a later step could not be completed.
+    """Check the prerequisites of a recovery before anything is changed.
 
-    Checks the objects of the pipeline, privileges, topics and disk space.
+    The checks cover the pipeline's objects, database privileges, Kafka topics and disk space. Raises
+    Refused if a prerequisite is not met.
     """
     outbox = definition.outbox.table
     table = sql.Identifier(outbox.schema, outbox.name)
@@ -245,10 +249,10 @@ def _preflight(conn: Connection, client: ConnectClient, definition: Definition, 
 
 
 def check_no_switch(conn: Connection, definition: Definition) -> None:
-    """Raise Refused if a switch from the relay to the connector is unfinished.
+    """Raise Refused if an `outboxctl switch` from the relay to the connector is unfinished.
 
-    Such a switch may still have outbox rows to publish, and does so when it is run again. If another command
-    published those rows first, they would be duplicated.
+    When the switch is run again, it publishes the rows that remain in the outbox. If another command
+    published those rows first, they would be sent twice.
     """
     names = relay_names(definition)
     if not relay_objects.read(conn, names).settings:
@@ -295,13 +299,16 @@ def recover(
     settle_seconds: float = SETTLE_SECONDS,
     say: Say,
 ) -> RecoveryResult:
-    """Repair the pipeline and publish the missing events. Safe to call again after an interruption.
+    """Repair the pipeline and publish the outbox events that are missing from Kafka.
 
-    Events of the same aggregate are published in order. Uses about 100 bytes of memory per missing event.
+    It is safe to call this function again after an interruption. Events of the same aggregate are
+    published in order. Each missing event takes about 100 bytes of memory.
 
-    A delivered event looks missing once Kafka's retention has deleted its record. To exclude such events,
-    pass `since` (skips earlier events) or `delivered_until` (skips rows up to that outbox position). One of
-    them is required if no outbox row has a record left. Raises Failed, Refused or Unreachable.
+    A delivered event also looks missing once Kafka's retention has deleted it. Two arguments exclude
+    such events: `since` skips events before that time, and `delivered_until` skips rows up to that
+    outbox position. If Kafka contains none of the outbox's events, one of these arguments is required.
+
+    Raises Failed, Refused or Unreachable.
     """
     with pipeline_lock.hold(conn, definition.pipeline, say=say):
         found = plan(conn, client, definition)
@@ -341,10 +348,11 @@ def recover(
 def _close_trimmed(
     conn: Connection, definition: Definition, since: datetime | None, after: int | None, report: AuditReport
 ) -> None:
-    """Close the gaps if the events reported as missing have merely expired from Kafka.
+    """Close the gaps if all events that the audit reported as missing have merely expired from Kafka.
 
-    The audit cannot tell a lost event from one whose record was deleted by retention. `undelivered_ids`
-    leaves out the latter, so the gaps are closed if it finds nothing.
+    A gap is a period in which events may have been lost. An audit reports an event as missing even if
+    the event was delivered and Kafka's retention deleted it later. This function therefore checks again
+    with `undelivered_ids`, which ignores expired events.
     """
     began = gap_table.moment(conn)
     if not any(undelivered_ids(conn, shard, since, None, after) for shard in definition.shards):
@@ -353,10 +361,13 @@ def _close_trimmed(
 
 
 def _stop(conn: Connection, client: ConnectClient, definition: Definition, say: Say) -> None:
-    """Stop the connector, and leave a marker by which a later run can detect an interrupted recovery.
+    """Stop the connector, and record that a recovery is in progress.
 
-    The marker is an impossible stored offset, UNFINISHED_OFFSET. If the connector does not exist, the marker
-    is an entry in the gap table.
+    If the recovery is interrupted, the next run can then detect the interruption.
+
+    Normally this function sets the connector's offset to UNFINISHED_OFFSET, which is never a real WAL
+    position. If the connector does not exist, it instead tries to add a row to the gap table, which
+    lists the periods in which events may have been lost.
     """
     name = definition.connect.connector
     if client.config(name) is None:
@@ -420,17 +431,19 @@ def undelivered_ids(
     until: int | None,
     after: int | None = None,
 ) -> list[bytes]:
-    """Return the ids of the outbox rows that are missing from the topics.
+    """Return the ids of the outbox rows that are missing from the Kafka topics.
 
-    Only the rows of `definition`'s shard are checked. `since` skips earlier events. `after` (exclusive) and
-    `until` (inclusive) limit the range of outbox positions. Raises Unreachable if a server does not respond.
+    If the pipeline is sharded, only the shard in `definition` is checked. `since` excludes earlier
+    events. `after` (exclusive) and `until` (inclusive) limit the rows by their position in the outbox.
+    Raises Unreachable if a server does not respond.
 
-    A delivered row also looks missing once Kafka's retention has deleted its record. Pass `since` or `after`
-    to exclude such rows. Without either, the function guards against them itself:
+    A row that was delivered looks missing once Kafka's retention has deleted its record. Pass `since`
+    or `after` to exclude those old rows. If neither is given, these safeguards apply:
 
-    1. For an adopted table, it raises Refused if a missing row is older than a row that is in a topic.
-    2. If retention has deleted records, it finds the oldest row that is still in a topic, and assumes that
-       all older rows were delivered. If no row is in a topic, it raises Refused.
+    - For an adopted table with non-standard columns, Refused is raised if a missing row is older than
+      a row found in Kafka.
+    - If retention has deleted records, rows older than the oldest row found in Kafka count as
+      delivered. If no row is found in Kafka at all, Refused is raised.
     """
     outbox = definition.outbox.table
     table = sql.Identifier(outbox.schema, outbox.name)

@@ -1,7 +1,10 @@
-"""Republish retained events with their original ids, so that consumers with an inbox can skip duplicates.
+"""Publish past events to Kafka again.
 
-Events are read from the relay's history table and, if a connector is the publisher, from the outbox. If the
-relay is the publisher, the outbox contains only unpublished rows and is not read.
+The events keep their original ids, so consumers with an inbox can skip duplicates.
+
+The relay stores the rows it has published in a history table, and events are read from there. If a
+Debezium connector publishes the outbox, published rows stay in the outbox table, so that table is
+read as well.
 """
 
 from __future__ import annotations
@@ -114,10 +117,10 @@ def replay(
 
 
 def _refuse_other_record_format(conn: Connection, definition: Definition) -> None:
-    """Raise Refused if replayed records would differ in format from those that the connector writes.
+    """Raise Refused if a replay would write records in a different format than the connector does.
 
-    This checks the connector configuration that the definition describes. If the connector is the current
-    publisher, it also checks the live configuration in Kafka Connect.
+    The connector configuration in `definition` is always checked. If the outbox is currently published
+    by the connector, the live configuration in Kafka Connect is checked as well.
     """
     if publisher.read_current(conn, definition) is not Publisher.CDC:
         wire_guard.refuse_other_form(definition, None)

@@ -119,7 +119,10 @@ def _connectors(shards: tuple[Definition, ...]) -> str:
 
 
 def locked(conn: Connection, definition: Definition, say: Say) -> AbstractContextManager[None]:
-    """Hold the pipeline's lock during calls to `plan` and `reshard`. Raises Refused if it is taken."""
+    """Return a context manager that holds the pipeline's lock. Call `plan` and `reshard` inside it.
+
+    If another session holds the lock, entering waits for up to LOCK_SECONDS and then raises Refused.
+    """
     return pipeline_lock.hold(conn, definition.pipeline, say=say, timeout_seconds=LOCK_SECONDS, error=Refused)
 
 
@@ -157,7 +160,10 @@ def plan(conn: Connection, client: ConnectClient, definition: Definition, count:
 
 
 def _check_old(conn: Connection, client: ConnectClient, live: Definition) -> None:
-    """Raise Refused unless the current shards are healthy and can be removed."""
+    """Check that the existing shards are healthy and that resharding can remove them.
+
+    Raises Refused if either check fails.
+    """
     for shard in live.shards:
         found, name = recover.diagnose(conn, client, shard), shard.postgres.publication
         if found.broken or found.gaps:
@@ -178,7 +184,11 @@ def _check_old(conn: Connection, client: ConnectClient, live: Definition) -> Non
 
 
 def _check_new(conn: Connection, client: ConnectClient, live: Definition, wanted: Definition) -> None:
-    """Raise Refused unless the new shards can be created while the old slots still exist."""
+    """Check that the shards in `wanted` can be created, and raise Refused if they cannot.
+
+    Each shard needs its own replication slot, publication and connector. The old slots are dropped only
+    later, so the server must have room for the old and the new slots at the same time.
+    """
     missing = sum(slots.read(conn, shard.postgres.slot) is None for shard in wanted.shards)
     more = max(0, wanted.postgres.shards - live.postgres.shards)
     room = server.plan(server.read(conn), new_slots=missing, new_senders=more)
@@ -262,10 +272,13 @@ def cut_over(conn: Connection, live: Definition, wanted: Definition) -> float:
 
 
 def _store_no_gap(conn: Connection, shard: Definition) -> None:
-    """Record that creating the shard's publication lost no events, to prevent a false alarm.
+    """Record that no events were lost when the shard's publication was created.
 
-    If a publication with this name existed before, `outboxctl watch` may conclude that it was dropped and
-    recreated, and report possible event loss. A closed gap with zero events in the gap table prevents that.
+    This prevents a false alarm. If an earlier publication had the same name, `outboxctl watch` could
+    take the new one for a dropped and recreated publication, and report possible event loss.
+
+    The entry goes into the gap table, which lists periods of possible event loss. It is stored as
+    already closed, with zero events.
     """
     with suppress(psycopg.errors.InsufficientPrivilege), conn.transaction():
         if gap_table.usable(conn, shard):
@@ -304,10 +317,12 @@ def _drain(
 
 
 def _await_offset(client: ConnectClient, name: str, position: int) -> None:
-    """Wait until the connector's stored offset reaches `position`, the WAL position of a canary.
+    """Wait until the connector's stored offset reaches `position`, the WAL position of a test message.
 
-    This proves that Kafka has all earlier records. The canary's arrival alone is not enough, because earlier
-    records may still be in flight to other partitions.
+    Reaching that offset proves that Kafka has all earlier records. Seeing the test message in Kafka
+    would not prove it, because earlier records may still be on their way to other partitions.
+
+    Raises Failed after OFFSET_SECONDS.
     """
     deadline = time.monotonic() + OFFSET_SECONDS
     while (stored := client.offsets(name)) is None or (stored.resume_at or 0) < position:

@@ -1,4 +1,9 @@
-"""Check that an adopted connector's events can be rebuilt from the outbox before its slot is discarded."""
+"""Check whether a connector's Kafka records can be rebuilt from the outbox table alone.
+
+A recovery skips the replication slot's unread changes and publishes them from the table instead.
+That can lose events if the connector was not created by `outboxctl apply`. For example, the
+connector may also capture other tables.
+"""
 
 from __future__ import annotations
 

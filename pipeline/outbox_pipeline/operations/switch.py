@@ -1,19 +1,22 @@
-"""Switch a live outbox between the connector and the relay without losing or duplicating events.
+"""Change the publisher of a live outbox without losing or duplicating events.
 
-To the relay:
+The publisher is either the Debezium connector or the relay, this project's own publisher.
+
+To switch to the relay:
 
 1. Stop the connector.
-2. Move the rows that are already in a topic to the relay's history table. The rest is left for the relay.
-3. Drop the slot.
+2. Move the rows that are already in Kafka from the outbox to the relay's history table. The relay
+   will publish the remaining rows.
+3. Drop the replication slot.
 
-To the connector:
+To switch to the connector:
 
-1. Lock out the relay's workers and create a slot.
-2. Block writers briefly, and advance the slot past all existing rows. This is the cutover.
-3. Publish those rows with the relay.
+1. Lock out the relay's workers and create a replication slot.
+2. Block writers briefly, and advance the slot past all existing rows. This moment is the cutover.
+3. Use the relay to publish the rows written before the cutover.
 4. Start the connector, which publishes the rows written after the cutover.
 
-An interrupted switch can be resumed by running it again. Completed steps are detected from the live state.
+To resume an interrupted switch, run it again. It inspects the servers to see which steps are done.
 """
 
 from __future__ import annotations
@@ -94,13 +97,16 @@ def to_relay(
 ) -> SwitchResult:
     """Switch the outbox from the connector to the relay. The relay must be started separately.
 
-    Rows whose ids are in a topic are moved to the history table, so that the relay does not publish them
-    again. Most are moved before the connector is stopped, to keep the pause in delivery short. The switch
-    also works after a dropped slot or a database restore.
+    The relay must not repeat what the connector has published. Rows whose ids are found in Kafka are
+    therefore moved from the outbox to the history table. Most rows are moved while the connector is
+    still running, so that delivery pauses only briefly. The switch works even if the slot was dropped
+    or the database was restored.
 
-    A published row cannot be recognized once its record has expired from Kafka. If that may have happened,
-    Refused is raised unless `delivered_until` is given. All rows up to that outbox position then count as
-    published. Raises Failed if the relay is not set up or the connector does not stop.
+    Raises Refused if published events may have expired from Kafka, because their rows would look
+    unpublished. To proceed in that case, pass an outbox position as `delivered_until`. All rows up to
+    that position are then treated as published.
+
+    Raises Failed if the relay is not set up or if the connector does not stop.
     """
     relayed = check_to_relay(conn, client, definition)
     with pipeline_lock.hold(conn, definition.pipeline, say=say), _spooled(relayed) as records:
@@ -126,10 +132,14 @@ def to_relay(
 
 
 def check_to_relay(conn: Connection, client: ConnectClient, definition: Definition) -> _RelayedOutbox:
-    """Check the prerequisites for a switch to the relay, and return the relay's setup. Changes nothing.
+    """Check that the relay can take over from the connector, and return the relay's setup.
 
-    Raises Failed if the relay is not set up, and Unreachable if a server does not respond. Raises Refused if
-    the relay cannot reproduce the connector's records, or if privileges, topics or disk space are missing.
+    Changes nothing. Raises:
+
+    - Failed if the relay has not been set up;
+    - Refused if the relay cannot produce the same records as the connector;
+    - Refused if a required privilege or topic is missing, or there is too little disk space;
+    - Unreachable if a server does not respond.
     """
     relayed = _relayed_outbox(conn, definition)
     _check_history(relayed)
@@ -222,11 +232,14 @@ def _spooled(relayed: _RelayedOutbox) -> SpooledTopics:
 
 
 def _archive_expired(relayed: _RelayedOutbox, records: SpooledTopics, until: int | None) -> int:
-    """Move the rows that the user has declared delivered to the history table, and return their count.
+    """Move outbox rows up to position `until` to the history table, and return their count.
 
-    These are the rows up to outbox position `until`. The declaration is needed for rows whose records have
-    expired from Kafka, because the relay would publish them again. If `until` is None, nothing is moved, and
-    Refused is raised if such rows may exist.
+    Once a record has expired from Kafka, nothing shows that its row was delivered, so the relay would
+    publish the row again. The user prevents this by declaring that all rows up to `until` were
+    delivered.
+
+    If `until` is None, nothing is moved. In that case, raises Refused if the outbox may contain rows
+    whose records have expired.
     """
     conn, shape, table = relayed.conn, relayed.rows.shape, relayed.names.qualified(relayed.names.outbox)
     if until is not None:
@@ -242,9 +255,10 @@ def _archive_expired(relayed: _RelayedOutbox, records: SpooledTopics, until: int
 
 
 def _archive_published(relayed: _RelayedOutbox, records: SpooledTopics) -> int:
-    """Move the rows found in the topics to the history table in batches, and return the row count.
+    """Move outbox rows that are already in Kafka to the history table, and return their number.
 
-    Later calls with the same `records` read only new Kafka records.
+    The rows are moved in batches. `records` remembers what it has read from Kafka, so a later call with
+    the same object reads only new records.
     """
     records.read_on()
     with spooled_rows(
@@ -261,13 +275,15 @@ def _archive(relayed: _RelayedOutbox, ids: list[bytes]) -> int:
 
 
 def to_cdc(conn: Connection, client: ConnectClient, definition: Definition, *, say: Say) -> SwitchResult:
-    """Switch the outbox from the relay to the connector, and verify delivery with a canary.
+    """Switch publishing from the relay to the Debezium connector, and verify that delivery works.
 
-    Terminates the database sessions of the relay's workers. The relay then refuses to run for as long as the
-    connector's slot exists. Writers are blocked for a few tens of milliseconds during the cutover.
+    Terminates the database sessions of the relay's workers. The relay then refuses to run for as long
+    as the connector's slot exists. Writes to the outbox are blocked for a few tens of milliseconds.
 
-    Raises Refused if rows are waiting behind a dead letter. Also raises Refused if the slot is missing and
-    the outbox may still contain rows that the connector published earlier.
+    Raises Refused in these cases, among others:
+
+    - The relay is holding rows back because it could not publish an earlier row (a dead letter).
+    - The slot is missing, and the outbox may still contain rows that the connector published earlier.
     """
     relayed = check_to_cdc(conn, client, definition)
     with pipeline_lock.hold(conn, definition.pipeline, say=say), _workers_kept_out(relayed):
@@ -306,10 +322,11 @@ def _lost_slots(conn: Connection, definition: Definition) -> list[str]:
 def _keep_connector(
     conn: Connection, client: ConnectClient, definition: Definition, say: Say
 ) -> SwitchResult:
-    """Handle a switch to the connector when the connector is already the publisher.
+    """Handle `outboxctl switch --to cdc` for an outbox that the connector already publishes.
 
-    Resumes the connector if it is stopped, and verifies delivery. Raises Refused if it is stopped and has no
-    stored offset, which means that an earlier switch to the relay was interrupted.
+    Resumes the connector if it is stopped, then verifies delivery. Raises Refused if the connector is
+    stopped and has no stored offset. That state means that an earlier `switch --to relay` was
+    interrupted.
     """
     names = (shard.connect.connector for shard in definition.shards)
     stopped = [name for name in names if (status := client.status(name)) and status.state == "STOPPED"]
@@ -347,9 +364,9 @@ def _workers_kept_out(relayed: _RelayedOutbox) -> Iterator[None]:
 
 
 def _set_cutover(relayed: _RelayedOutbox) -> int:
-    """Fix the outbox position at which the connector takes over from the relay, and return it.
+    """Choose and return the outbox position at which the connector takes over from the relay.
 
-    One transaction stores that position and records the connector as the new publisher.
+    In a single transaction, this stores the position and marks the connector as the outbox's publisher.
     """
 
     def note(until: int) -> None:

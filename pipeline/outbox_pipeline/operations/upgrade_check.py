@@ -1,4 +1,7 @@
-"""Read a live pipeline before or after a major upgrade of PostgreSQL, and apply `upgrade_rules` to it."""
+"""Check a pipeline before or after a major upgrade of PostgreSQL, and report the remaining steps.
+
+This module reads the pipeline's state from the servers. The module `upgrade_rules` evaluates it.
+"""
 
 from __future__ import annotations
 

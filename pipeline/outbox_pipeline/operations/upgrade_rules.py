@@ -1,14 +1,16 @@
-"""Decide what remains to be done before and after a major upgrade of PostgreSQL. Pure.
+"""Decide which steps remain before and after a major upgrade of PostgreSQL. Performs no I/O.
 
-The rules rest on three facts (the manual's page on pg_upgrade; tests/upgrades/test_postgres.py):
+The rules are based on three facts:
 
 - When upgrading from PostgreSQL 16 or older, pg_upgrade drops logical slots without a warning.
-- When upgrading from 17 or newer, pg_upgrade requires fully consumed slots and recreates them at the end of
-  the new WAL. The connector's stored offset would then lie before its slot, so the offset must be removed
-  before the upgrade.
-- PostgreSQL 17 changed the signature of `pg_logical_emit_message`. If anyone has changed the privileges on
-  this function, an upgrade from 16 or older to 17 or newer fails halfway, while restoring those privileges.
-  `pg_upgrade --check` does not detect this.
+- When upgrading from 17 or newer, pg_upgrade requires fully consumed slots and recreates them at
+  the end of the new WAL. The connector's stored offset would then be behind the slot's position,
+  so the offset must be removed before the upgrade.
+- PostgreSQL 17 changed the signature of `pg_logical_emit_message`. If anyone has changed the
+  privileges on this function, an upgrade from 16 or older to 17 or newer fails when it restores
+  those privileges. `pg_upgrade --check` does not detect this.
+
+Sources: the PostgreSQL manual's page on pg_upgrade, and tests/upgrades/test_postgres.py.
 """
 
 from __future__ import annotations
@@ -106,7 +108,10 @@ def _changed_rights(server: UpgradeServer) -> Iterator[Finding]:
 
 
 def connector_before(connector: UpgradeConnector, server: UpgradeServer) -> Finding | None:
-    """Return a finding with the connector's next pre-upgrade step, or None if the connector is ready."""
+    """Check whether a connector is ready for a PostgreSQL upgrade.
+
+    Returns None if it is ready. Otherwise, returns a finding that tells the user what to do next.
+    """
     if broken := broken_slot(connector.state):
         return broken
     kept, mode = server.major >= KEEPS_SLOTS, connector.state.snapshot_mode

@@ -84,9 +84,10 @@ def halted(planned: ObjectPlan) -> bool:
 
 
 def is_left_to_operator(definition: Definition, kind: str = KIND) -> bool:
-    """Return whether a Kubernetes operator, rather than `apply`, manages objects of this kind.
+    """Return whether objects of type `kind` are managed by a Kubernetes operator.
 
-    This can be true only for connectors.
+    `outboxctl apply` leaves those objects to the operator. The result is always False for objects
+    other than connectors.
     """
     return kind == KIND and definition.connect.managed_by is ManagedBy.OPERATOR
 
@@ -124,10 +125,11 @@ def compare_registered(client: ConnectClient, definition: Definition, postgres_m
 
 
 def _block_if_foreign(planned: ObjectPlan, keys: Sequence[str]) -> ObjectPlan:
-    """Protect a working connector that was not created from this definition from being repurposed. Pure.
+    """Mark the plan as blocked if it would change what a working connector reads or writes.
 
-    `keys` names the properties whose planned change would alter what the connector reads or writes. If there
-    are any, the plan is returned as blocked, so that `apply` refuses it. Otherwise it is returned unchanged.
+    `keys` names the properties that would cause such a change. If `keys` is empty, the plan is returned
+    unchanged. `outboxctl apply` refuses a blocked plan, which protects connectors that were not created
+    from this definition. Performs no I/O.
     """
     if not keys:
         return planned

@@ -1,7 +1,11 @@
-"""Check that a pipeline delivers: its task stays RUNNING, its slot is in use, and a canary arrives.
+"""Check that a pipeline really delivers events.
 
-RUNNING alone proves nothing. With a lost slot, a role without privileges or a publication without the table,
-a task is shown as RUNNING for half an hour or forever (measured on Debezium 3.7.0.Final).
+The connector's task must stay RUNNING, the replication slot must be in use, and a test message
+(canary) must reach Kafka.
+
+The RUNNING state alone proves nothing. A task can show it for half an hour, or forever, although the
+slot is lost, the role lacks privileges, or the table is missing from the publication (measured on
+Debezium 3.7.0.Final).
 """
 
 from __future__ import annotations
@@ -30,7 +34,11 @@ POLL_SECONDS = 0.5
 
 @dataclass(frozen=True, slots=True)
 class DeliveryCheck:
-    """The timings of a successful delivery check: the wait for a stable task, and the canary's latency."""
+    """The timings of a successful delivery check.
+
+    `steady_seconds` is how long the check waited for the connector's task to run stably.
+    `canary_seconds` is how long a test message took from PostgreSQL to Kafka, or None if none was sent.
+    """
 
     steady_seconds: float
     canary_seconds: float | None  # None: an adopted connector that captures no canary

@@ -54,7 +54,7 @@ class Removal:
         return self.action == "remove"
 
     def document(self) -> dict[str, Any]:
-        """Return the removal as a JSON document."""
+        """Return this object's fields as a dictionary for JSON output."""
         return {"kind": self.kind, "name": self.name, "action": self.action, "why": self.why}
 
 
@@ -189,9 +189,9 @@ def _steps(
 
 
 def _all_shards(conn: psycopg.Connection[TupleRow], definition: Definition) -> list[Definition]:
-    """Return the shards in the definition plus any others found on the server.
+    """Return the shards to remove: those in the definition, plus any others found in PostgreSQL.
 
-    The others are included so that no orphaned slot is left retaining WAL.
+    Each shard has its own replication slot. A slot that was left behind would keep retaining WAL.
     """
     live = shard_layout.read(conn, definition).shards
     others = (one.definition(definition) for one in live if one.shard.count != definition.postgres.shards)

@@ -58,7 +58,15 @@ class Report:
 
     @property
     def exit_code(self) -> ExitCode:
-        """Return 5 for a critical finding, 6 if an object could not be read, 4 for a warning, otherwise 0."""
+        """The exit code of `outboxctl doctor`.
+
+        The first case that applies decides:
+
+        - 5: there is a critical finding.
+        - 6: one of the pipeline's objects, such as a table or topic, could not be read.
+        - 4: there is a warning.
+        - 0: none of the above.
+        """
         if self.unseen and self.severity is not Severity.CRITICAL:
             return ExitCode.UNREACHABLE
         return self.severity.exit_code
@@ -83,13 +91,14 @@ class Report:
 
 
 def examine(conn: psycopg.Connection[TupleRow], client: ConnectClient, definition: Definition) -> Report:
-    """Run all `doctor` checks and return the report.
+    """Run all checks of `outboxctl doctor` and return the report.
 
-    The checks leave the pipeline's objects unchanged and take no locks that block writers. A newly detected
-    delivery gap is recorded in the gap table.
+    The checks leave the pipeline's objects unchanged and take no locks that block writers. If they
+    discover a period in which events may have been lost, they record that period in the database.
 
-    Raises Unreachable only for PostgreSQL. If Kafka or Connect does not answer, its objects are reported as
-    `unseen`. The two are queried concurrently, so their time-outs do not add up.
+    Raises Unreachable if PostgreSQL does not answer. If Kafka or Kafka Connect does not answer, no
+    error is raised. Instead, the report's `unseen` field lists the objects that could not be checked.
+    Kafka and Connect are queried concurrently, so their time-outs do not add up.
     """
     plan = provision.compare(conn, client, definition)
     found = [finding for planned in plan.objects for finding in _plan_findings(planned)]
@@ -142,11 +151,11 @@ def _plan_findings(planned: ObjectPlan) -> Iterator[Finding]:
 
 
 def _with_position_next_step(found: list[Finding]) -> list[Finding]:
-    """Return the findings with more precise advice for a missing or unusable slot.
+    """Return the findings, with improved advice for a missing or unusable slot.
 
-    `found` can report the same slot problem twice. One finding comes from `outboxctl plan`, which looks only
-    at the slot. The other has a code `slot_*` and also considers the stored offset, so its advice is better.
-    Its `next_step` is copied into the first finding.
+    Two checks can report the same slot problem. The check from `outboxctl plan` looks only at the
+    slot. The position check also looks at the connector's stored offset, so it gives better advice.
+    If both report the problem, both findings get the `next_step` of the position check.
     """
     codes = tuple(code for code in PositionCode if code.startswith("slot_"))
     step = next((finding.next_step for finding in found if finding.code in codes), None)
@@ -204,9 +213,10 @@ def _transaction_findings(conn: psycopg.Connection[TupleRow]) -> Iterator[Findin
 def _heartbeat_findings(
     conn: psycopg.Connection[TupleRow], client: ConnectClient | None, definition: Definition
 ) -> Iterator[Finding]:
-    """Yield a warning if heartbeat ticks are configured but no process is sending them.
+    """Yield a warning if ticks are configured but no process is sending them.
 
-    `client` is None if Kafka Connect is already known to be unreachable.
+    Ticks are the messages that advance an idle slot. `client` is None if Kafka Connect is already known
+    to be unreachable.
     """
     if definition.watch.ticker is None or slots.has_ticker(conn):
         return

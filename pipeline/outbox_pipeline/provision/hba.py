@@ -1,7 +1,8 @@
-"""Determine which lines of pg_hba.conf allow a role to log in. Pure.
+"""Determine which lines of pg_hba.conf allow a role to log in. Performs no I/O.
 
-The server uses the first matching line (PostgreSQL docs, "The pg_hba.conf File"). The client's address is not
-known here, so every line for the role counts, unless an earlier line matches all of the same connections.
+PostgreSQL uses the first line that matches a connection (PostgreSQL docs, "The pg_hba.conf File").
+This module does not know the client's address, so it considers every line that matches the role.
+It ignores a line only if an earlier line already matches all of that line's connections.
 """
 
 from __future__ import annotations

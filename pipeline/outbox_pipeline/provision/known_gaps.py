@@ -57,10 +57,11 @@ def foresee(conn: Connection, definition: Definition) -> tuple[Gap, ...]:
 def remember(
     conn: Connection, definition: Definition, foreseen: Iterable[Gap], say: Callable[[str], None]
 ) -> None:
-    """Record the gaps that `foresee` predicted in the table `<outbox>_gap`, as periods that end now.
+    """Insert the `foreseen` gaps into the table `<outbox>_gap`, creating the table if necessary.
 
-    The table is created if necessary. A gap is not added if the table already has an ongoing gap with the
-    same cause. Missing privileges cause a warning through `say`, not an error.
+    A gap is a period in which outbox rows may have been skipped. Each gap is recorded as ending now.
+    It is left out if the table already has an ongoing gap with the same cause. If privileges are
+    missing, a warning is passed to `say` and no error is raised.
     """
     try:
         if gap_table.create(conn, definition):
@@ -80,9 +81,10 @@ def remember(
 
 
 def warnings(conn: Connection, definition: Definition) -> tuple[str, ...]:
-    """Return a warning about unresolved periods in which events may have been skipped, or ().
+    """Return one warning if the pipeline has unresolved gaps, or an empty tuple if it has none.
 
-    The warning includes the command that recovers the events.
+    A gap is a recorded period in which events may have been lost. The warning includes the command that
+    recovers the events.
     """
     gaps = _open(conn, definition)
     return (f"{described(gaps)}; then: {RECOVER}",) if gaps else ()
@@ -100,11 +102,12 @@ def warned(conn: Connection, definition: Definition, planned: ObjectPlan) -> Obj
 
 
 def findings(conn: Connection, definition: Definition) -> tuple[Finding, ...]:
-    """Return the findings for `doctor` about open gaps: periods in which events may have been skipped.
+    """Report unresolved gaps (periods in which events may have been skipped) for `outboxctl doctor`.
 
-    The function first looks for one kind of unrecorded gap: a publication that is newer than WAL that the
-    slot has yet to read. The connector may skip the rows in that WAL. Such a gap is written to the table
-    `<outbox>_gap`. In a read-only session, it is returned as an additional warning instead.
+    The function also checks for one kind of new gap. If the publication was created or changed while
+    the slot still had older WAL to read, the connector may skip the rows in that WAL. The function
+    records this gap in the table `<outbox>_gap`. If the session is read-only, it returns an extra
+    warning instead.
     """
     try:
         gap_table.add_late_publication(conn, definition)

@@ -1,12 +1,13 @@
-"""Limit the right to write logical messages to the roles that need it.
+"""Allow only the roles that need logical messages to write them.
 
-By default, PostgreSQL lets every role execute `pg_logical_emit_message`, and the connector receives every
-such message. So any role can stop the connector in two ways (measured on Debezium 3.7.0.Final):
+By default, PostgreSQL lets every role call `pg_logical_emit_message`, and the connector receives
+every message written that way. Any role can therefore stop the connector, in two ways (measured on
+Debezium 3.7.0.Final):
 
-- A message of 200 MB uses up the memory of the Connect worker.
-- If the outbox has a bytea payload, a message of 1.6 MB with the same prefix as a tick is too large for
-  Kafka. The task then fails with RecordTooLargeException at every restart. (With other payload types, the
-  message's content is not sent to Kafka.)
+- A 200 MB message exhausts the memory of the Connect worker.
+- A 1.6 MB message with the pipeline's heartbeat prefix is too large for Kafka. The connector's task
+  then fails with RecordTooLargeException at every restart. This happens only if the outbox's
+  payload column is bytea. With other column types, the message's content is not sent to Kafka.
 """
 
 from __future__ import annotations
@@ -33,9 +34,10 @@ AFFECTED = "other tools in this database that call the function will then need t
 
 @dataclass(frozen=True, slots=True)
 class LiveMessageRights:
-    """The current EXECUTE privileges on `pg_logical_emit_message`.
+    """Describes who may currently execute the PostgreSQL function `pg_logical_emit_message`.
 
-    `ours` is True if the current role is allowed to change these privileges.
+    `public` is True if PUBLIC has the EXECUTE privilege. `ours` is True if the connected role may
+    grant and revoke that privilege.
     """
 
     public: bool
@@ -45,10 +47,11 @@ class LiveMessageRights:
 
 
 def needed_roles(definition: Definition, admin: str) -> tuple[str, ...]:
-    """List the roles that write logical messages.
+    """List the PostgreSQL roles that need the right to write logical messages to the WAL.
 
-    These are the administrator, the roles that send ticks, and the connector's role if it sends its own
-    heartbeat.
+    - The administrator, `admin`.
+    - The roles that send periodic messages to keep an idle replication slot advancing.
+    - The connector's role, if the connector sends its own heartbeat messages.
     """
     tickers = definition.watch.roles or definition.outbox.writers
     own = () if definition.watch.ticker is not None else (definition.postgres.connector.user,)
@@ -65,11 +68,13 @@ def read(conn: psycopg.Connection[TupleRow], definition: Definition) -> LiveMess
 
 
 def plan(live: LiveMessageRights, definition: Definition, rights: Rights) -> ObjectPlan:
-    """Plan the grants and revocations of EXECUTE on `pg_logical_emit_message`. Pure.
+    """Plan the grants and revocations of EXECUTE on `pg_logical_emit_message`. Performs no I/O.
 
-    The privilege is not revoked from PUBLIC if that would cut off a role that is currently sending ticks. If
-    the current role cannot change the function's grants, as on Amazon RDS, the plan contains only a warning
-    and `apply` continues.
+    PUBLIC keeps the privilege if revoking it would cut off a role that is currently sending ticks (the
+    messages that advance an idle slot).
+
+    On some servers, such as Amazon RDS, the current role cannot change the function's grants. The plan
+    then contains only a warning, and `apply` continues.
     """
     public = live.public and definition.postgres.restrict_messages
     unnamed = sorted(set(live.ticking) - set(needed_roles(definition, rights.role)))

@@ -143,9 +143,12 @@ def plan(
     *,
     add_partitions: bool = False,
 ) -> Plan:
-    """Compare every object with the definition and return the plan, with additional warnings.
+    """Compare the pipeline's objects (tables, slots, topics and so on) with `definition`.
 
-    The warnings report open gaps (periods in which events may have been skipped) and a missing heartbeat.
+    The returned plan lists the differences. It also contains a warning in each of these cases:
+
+    - Events may have been lost in some period, and no audit has ruled out the loss yet.
+    - No process is sending the heartbeat messages that advance an idle slot.
     """
     compared = compare(conn, client, definition, add_partitions=add_partitions)
     found = Plan(tuple(known_gaps.warned(conn, definition, one) for one in compared.objects))
@@ -164,11 +167,11 @@ def compare(
 ) -> Plan:
     """Compare every object of the pipeline with the definition, and return the plan. Changes nothing.
 
-    PostgreSQL, Kafka and Connect are queried concurrently, so that their time-outs do not add up. If Kafka or
-    Connect does not answer, its objects are marked as blocked and `unseen` in the plan.
+    PostgreSQL, Kafka and Connect are queried concurrently, so that their time-outs do not add up. If
+    Kafka or Connect does not answer, the plan marks that service's objects as blocked and `unseen`.
 
-    If the server has a different shard layout than the definition, the plan reports nothing but that
-    mismatch, because no other change would be safe.
+    If the shards that exist in PostgreSQL differ from those in the definition, no change is safe. The
+    plan then reports only this mismatch.
     """
     if other := sharding.other_layout(conn, definition):
         return Plan((other,))
@@ -219,11 +222,15 @@ def apply(
     say: Say,
     add_partitions: bool = False,
 ) -> Plan:
-    """Create the pipeline's missing objects and make all safe changes, under the pipeline's lock.
+    """Create the pipeline's missing objects, and update existing objects where that is safe.
 
-    Returns the plan as it was before the changes. Nothing is changed if a relay is publishing the outbox or
-    if `check` fails. Objects are then handled one at a time. If one fails, the error is raised and earlier
-    changes are kept, so running `apply` again continues with that object.
+    Holds the pipeline's lock throughout. Returns the plan as it was before the changes.
+
+    If a relay is publishing the outbox or the preliminary checks fail (see `check`), an error is raised
+    before anything is changed.
+
+    Objects are handled one at a time. If a step fails, its error is raised and earlier changes are
+    kept. Run `apply` again to continue from that step.
     """
     with pipeline_lock.hold(conn, definition.pipeline, say=say):
         publisher.refuse_connector_while_relayed(conn, definition)

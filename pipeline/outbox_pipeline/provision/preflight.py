@@ -198,7 +198,10 @@ def _creates_topics(admin: Administrator) -> bool:
 def room_for_ids(
     conn: Connection, definition: Definition, *, folder: str = "", free_bytes: int | None = None
 ) -> None:
-    """Raise Refused if there is too little temporary disk space for the ids of all rows and Kafka records."""
+    """Raise Refused if there is too little disk space to compare the outbox with its Kafka topics.
+
+    The comparison writes the id of every outbox row and every Kafka record to temporary files.
+    """
     place = Path(folder or tempfile.gettempdir())
     admin = administrator(definition.kafka)
     table = definition.outbox.table

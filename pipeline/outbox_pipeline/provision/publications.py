@@ -55,7 +55,7 @@ class LivePublication:
 
 
 def read(conn: psycopg.Connection[TupleRow], name: str) -> LivePublication | None:
-    """Read a publication; None if it does not exist. One query on catalogs."""
+    """Read a publication from the system catalogs in one query; return None if it does not exist."""
     with conn.cursor(row_factory=class_row(LivePublication)) as cursor:
         return cursor.execute(
             statements.get("read_publication", server_major(conn)), {"name": name}
@@ -71,12 +71,13 @@ def plan(
     slot: LiveSlot | None,
     now: datetime,
 ) -> ObjectPlan:
-    """Compare a publication with the definition and return the plan for it. Pure.
+    """Plan the changes that make the PostgreSQL publication match the definition. Performs no I/O.
 
-    Set `owns_table` if the current role owns the outbox table or is about to create it.
+    `live` is None if the publication does not exist. Pass `owns_table=True` if the current role owns
+    the outbox table or is about to create the table.
 
-    If the publication needs repair and `slot` already exists, the plan includes a warning: rows written
-    before the repair will not be delivered.
+    If the publication needs repair and the replication slot already exists, the plan warns that rows
+    written before the repair will not be delivered.
     """
     name = definition.postgres.publication
     if live is None:
@@ -159,7 +160,10 @@ def _plan_missing(definition: Definition, rights: Rights, owns_table: bool) -> O
 def _missed_rows_warnings(
     planned: ObjectPlan, definition: Definition, major: int, slot: LiveSlot | None, now: datetime
 ) -> Iterator[str]:
-    """Yield a warning that an existing slot will miss rows written before the publication was repaired."""
+    """Yield a warning about rows that were written while the publication was missing or incomplete.
+
+    An existing replication slot will not deliver those rows, even after the publication is repaired.
+    """
     database = definition.postgres.connector.database
     if slot is None or slot.lost or (slot.plugin, slot.database) != (PLUGIN, database):
         return  # the slot does not decode this publication; its own plan says what is wrong with it

@@ -183,7 +183,11 @@ def plan_connector_grants(live: LiveGrants | None, definition: Definition, right
 def plan_writer_grants(
     writer: str, live: LiveGrants | None, definition: Definition, rights: Rights
 ) -> ObjectPlan:
-    """Compare a writer's grants with the definition. Pure."""
+    """Plan the grants that the role `writer` needs to insert into the outbox. Performs no I/O.
+
+    `live` holds the role's current grants. It is None if the role does not exist, in which case the
+    plan is marked as blocked.
+    """
     if live is None:
         return blocked(
             GRANTS,

@@ -1,7 +1,8 @@
 """Check the PostgreSQL server settings that logical decoding depends on.
 
-Settings are never changed, because most of them require a restart. `plan` checks the mandatory settings.
-`findings` gives `outboxctl doctor` the settings that could cause trouble later.
+This module never changes a setting, because most changes require a server restart. The function
+`plan` checks the mandatory settings. The function `findings`, used by `outboxctl doctor`, reports
+settings that could cause trouble later.
 """
 
 from __future__ import annotations
@@ -49,7 +50,7 @@ class LiveServer:
 
 
 def read(conn: psycopg.Connection[TupleRow]) -> LiveServer:
-    """Read the settings. One query."""
+    """Read the PostgreSQL settings that logical decoding depends on, in a single query."""
     with conn.cursor(row_factory=class_row(LiveServer)) as cursor:
         found = cursor.execute(statements.get("read_server")).fetchone()
     assert found is not None
@@ -57,9 +58,10 @@ def read(conn: psycopg.Connection[TupleRow]) -> LiveServer:
 
 
 def plan(live: LiveServer, *, new_slots: int, new_senders: int) -> ObjectPlan:
-    """Check that the server supports logical decoding and has room for the new slots and WAL senders.
+    """Check that the server supports logical decoding and has room for new slots and WAL senders.
 
-    Returns a blocked plan that lists the unsuitable settings, if there are any. Pure.
+    If any server settings are unsuitable, the returned plan is marked as blocked and lists them.
+    Performs no I/O.
     """
     name = f"PostgreSQL {live.major}"
     wrong = list(_wrong_settings(live, new_slots, new_senders))
@@ -133,7 +135,10 @@ def _wrong_settings(live: LiveServer, new_slots: int, new_senders: int) -> Itera
 
 
 def findings(live: LiveServer) -> Iterator[Finding]:
-    """Find settings that work now but can stop the pipeline or the server later. Pure."""
+    """Report PostgreSQL settings that work now but could stop the pipeline or the server later.
+
+    Performs no I/O.
+    """
     if live.number("max_slot_wal_keep_size") == -1:
         yield _warning(
             "wal-unbounded",

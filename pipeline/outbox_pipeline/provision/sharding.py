@@ -13,7 +13,10 @@ from outbox_pipeline.servers.shard_layout import KIND
 
 
 def other_layout(conn: psycopg.Connection[TupleRow], definition: Definition) -> ObjectPlan | None:
-    """Return a blocked plan if the shards on the server do not match the definition, otherwise None."""
+    """Check that the shards in PostgreSQL match the definition, and return None if they do.
+
+    If they differ, return a plan that has the state BLOCKED and explains the difference.
+    """
     found = shard_layout.judge(shard_layout.read(conn, definition), definition.postgres.shards)
     if found is None:
         return None
@@ -22,10 +25,14 @@ def other_layout(conn: psycopg.Connection[TupleRow], definition: Definition) -> 
 
 
 def plan(conn: psycopg.Connection[TupleRow], definition: Definition) -> ObjectPlan:
-    """Check that the outbox can be split into shards, and return a blocked plan with the reason if not.
+    """Check whether the outbox can be split into shards.
 
-    The server must support row filters in publications. The aggregate id column, whose hash selects the
-    shard, must be text or varchar and NOT NULL.
+    Sharding has two requirements:
+
+    - The PostgreSQL server supports row filters in publications.
+    - The aggregate id column is NOT NULL and has type text or varchar. Its hash selects a row's shard.
+
+    If a requirement is not met, the returned plan has the state BLOCKED and gives the reason.
     """
     name, major, table = definition.pipeline, server_major(conn), definition.outbox.table
     if major < shard_filter.OLDEST_POSTGRES:

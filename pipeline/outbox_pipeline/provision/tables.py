@@ -1,7 +1,14 @@
-"""Generate the outbox table's DDL, compare the live table with it, and plan safe changes.
+"""Generate the outbox table's DDL, compare it with the existing table, and plan safe changes.
 
-A change is safe if it does not affect writers: adding a nullable column, the trigger, storage parameters or a
-partition. Any other difference marks the table as blocked, and the plan shows the statement to run by hand.
+A change is safe if it does not affect applications that write to the table. The safe changes are:
+
+- adding a nullable column;
+- adding the outbox's row trigger;
+- setting storage parameters;
+- adding a partition.
+
+If any other change is needed, the plan marks the table as blocked and shows the SQL statement to
+run by hand.
 """
 
 from __future__ import annotations
@@ -92,13 +99,14 @@ def plan(
     *,
     require_spare: bool = False,
 ) -> ObjectPlan:
-    """Compare the outbox table with the definition and return the plan for it. Pure.
+    """Compare the outbox table with the definition and plan the changes it needs. Performs no I/O.
 
-    `taken` lists the days whose partition cannot be created, because their rows are in the default partition.
+    `taken` lists the days that already have rows in the default partition. Daily partitions can no
+    longer be created for those days.
 
-    Partitions should exist for the next DAYS_AHEAD days. The last of them is a spare, and is always missing
-    from midnight until the next maintenance run. If that is the only difference, the table counts as up to
-    date, unless `require_spare` is set.
+    Daily partitions are created DAYS_AHEAD days in advance. Every midnight, one more partition becomes
+    due, and it is missing until maintenance next runs. If only that partition is missing, the table
+    counts as up to date, unless `require_spare` is set.
     """
     if outbox.columns is not None:
         return _plan_adopted(live, outbox, rights)
@@ -338,7 +346,11 @@ def _safe_changes(
 
 
 def _requested(live: LiveTable, outbox: Outbox) -> Iterator[tuple[FieldChange, sql.Composed]]:
-    """Yield the changes that `outbox.add_position` and `outbox.add_constraints` ask for."""
+    """Yield (change, SQL statement) for each optional addition that the outbox table still lacks.
+
+    The setting `outbox.add_position` requests a `position` column. The setting `outbox.add_constraints`
+    requests CHECK constraints.
+    """
     table = identifier(outbox.table)
     if outbox.add_position and all(column["name"] != "position" for column in live.columns):
         yield (
@@ -418,12 +430,12 @@ def _primary_key(outbox: Outbox) -> list[str]:
 
 
 def expected_checks(outbox: Outbox) -> dict[str, str]:
-    """Return the CHECK constraints as the DDL defines them: name -> text."""
+    """Return the CHECK constraints that the outbox table should have, as SQL text by constraint name."""
     return {name: " ".join(text.split()) for name, text in _CHECK.findall(_create(outbox).as_string(None))}
 
 
 def expected_options() -> dict[str, str]:
-    """Return the storage parameters as the DDL defines them: name -> value."""
+    """Return the autovacuum storage parameters that the outbox table should have, keyed by name."""
     return dict(_OPTION.findall(statements.get("set_outbox_autovacuum")))
 
 

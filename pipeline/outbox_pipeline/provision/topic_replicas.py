@@ -77,7 +77,11 @@ def _described(definition: Definition, names: Sequence[str]) -> tuple[TopicState
 
 
 def findings(cluster: ClusterTopics) -> Iterator[Finding]:
-    """Yield warnings for topics that have one replica, or that need all replicas to accept writes. Pure."""
+    """Yield warnings about topics that cannot tolerate the failure of one broker.
+
+    A topic is reported if it has only one replica, or if writes succeed only while all its replicas
+    are in sync. Performs no I/O.
+    """
     for code, states, content, setting in (
         ("topic-one-replica", cluster.of_pipeline, "events", "replication_factor in the definition"),
         (

@@ -1,11 +1,15 @@
 """Check that the relay can safely publish an outbox.
 
-The checks run at startup and whenever a worker opens a database session. The outbox must be set up for the
-relay, must not be published by a connector, and must not contain rows that are already in Kafka.
+The checks run at startup and whenever a worker opens a database session. They require that:
 
-Such rows can reappear after a database restore or a failover that lost commits. To detect this, the relay
-numbers its batches and stores each number first in PostgreSQL, then in Kafka. A higher number in Kafka means
-that the database has gone back in time, or that the relay's tables were recreated.
+- The outbox is set up for the relay.
+- No Debezium connector publishes the outbox.
+- The outbox contains no rows that were already published to Kafka.
+
+Published rows can reappear after a database restore, or after a failover that lost commits. To
+detect this, the relay numbers its batches. It stores each number first in PostgreSQL, then in
+Kafka. If Kafka's number is higher than PostgreSQL's, either the database has lost commits or the
+relay's tables were recreated.
 """
 
 from __future__ import annotations
@@ -46,11 +50,16 @@ _SET_UP: Final = "run outboxctl relay --init"
 
 
 def check_start(conn: Connection, definition: Definition, settings: RelaySettings) -> int:
-    """Check that the relay can start without losing or duplicating events, and return the shard count.
+    """Check that the relay can start without losing or duplicating events.
 
-    Raises Failed if a required object is missing, and Unreachable if a server does not respond. Raises
-    Refused if a connector or another pipeline's relay reads the same outbox, or if the outbox still contains
-    rows that a connector has published.
+    Returns the number of shards.
+
+    Raises Failed if something that the relay needs, such as a table, is missing. Raises Unreachable
+    if a server does not respond. Raises Refused in these cases:
+
+    - A Debezium connector reads the same outbox.
+    - The relay of another pipeline reads the same outbox.
+    - The outbox may contain rows that are already in Kafka and would be published again.
     """
     wire_guard.refuse_other_form(definition, None)
     names = relay_names(definition)
@@ -87,12 +96,12 @@ def open_session(
 ) -> RelaySession | None:
     """Open a database session and register it as a relay worker.
 
-    While `outboxctl switch` has the workers locked out, this function waits. It returns None if `stop` is set
-    during the wait.
+    Waits while `outboxctl switch` has the workers locked out, and returns None if `stop` is set during
+    the wait.
 
-    Raises Refused if the outbox has been switched to the connector. Also raises Refused if rows would be
-    published twice, as after a failover that lost the latest commits. Can also raise Unreachable or
-    psycopg.Error.
+    Raises Refused if the connector now publishes the outbox. Also raises Refused if the relay would
+    publish rows a second time, which can happen when a database failover has lost the latest commits.
+    Other failures raise Unreachable or psycopg.Error.
     """
     published = (
         last_published(definition, names, shards, timeout_seconds=SESSION_TIMEOUT_SECONDS)
@@ -136,13 +145,16 @@ def _refuse_other_destination(conn: Connection, definition: Definition, names: R
 
 
 def admit(conn: Connection, definition: Definition, names: RelayNames, published: Mapping[int, int]) -> None:
-    """Raise Refused if the outbox may contain rows that are already in Kafka and would be published again.
+    """Check that the relay can start without publishing rows that are already in Kafka.
 
-    `published` maps each shard to its last batch number in Kafka. If PostgreSQL has a lower number, the
-    database may have been restored from a backup, so the topics are searched for the outbox's rows. If none
-    is found, Kafka's numbers are copied to PostgreSQL, so that the next start need not search again.
+    The relay numbers its batches, and stores the numbers in both PostgreSQL and Kafka. `published`
+    maps each shard to its last number in Kafka.
 
-    Raises Unreachable if a server does not respond.
+    A lower number in PostgreSQL suggests that the database was restored from a backup. In that case,
+    the topics are searched for the outbox rows. If no row is found, PostgreSQL's numbers are updated to
+    match Kafka's, so that the next start can skip the search.
+
+    Raises Refused if rows could be published twice, and Unreachable if a server does not respond.
     """
     found = shards_ahead(conn, names, published)
     publisher.admit_relay(conn, definition, restored=bool(found))
@@ -152,10 +164,13 @@ def admit(conn: Connection, definition: Definition, names: RelayNames, published
 
 
 def shards_ahead(conn: Connection, names: RelayNames, published: Mapping[int, int]) -> dict[int, int]:
-    """Return {shard: batch number} for shards whose last batch number is higher in Kafka than in PostgreSQL.
+    """Find the shards whose last batch number is higher in Kafka than in PostgreSQL.
 
-    `published` holds Kafka's numbers, from `last_published`. This function reads PostgreSQL's. In the
-    opposite order, a batch published between the two reads would cause a false alarm.
+    `published` maps each shard to its last batch number in Kafka. The result contains the entries of
+    `published` that are ahead of PostgreSQL.
+
+    The caller reads Kafka first, and this function reads PostgreSQL afterwards. The order matters: if
+    PostgreSQL were read first, a batch published between the two reads would make Kafka appear ahead.
     """
     query = sql.SQL(statements.get("relay_read_batches")).format(batch=names.qualified(names.batch))
     noted = {int(shard): int(n) for shard, n in conn.execute(query)}

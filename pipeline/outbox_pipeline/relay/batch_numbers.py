@@ -16,11 +16,13 @@ from dataclasses import dataclass
 
 @dataclass(frozen=True, slots=True)
 class Progress:
-    """Where a shard stands in its sequence of numbered batches.
+    """How far the relay has got in publishing one shard's numbered batches.
 
-    `last` is the highest number used so far. `published` is a batch that is in Kafka, but whose rows may
-    still have to be deleted from the outbox. `unsent` is a batch that is recorded in PostgreSQL and still has
-    to be sent.
+    - `last`: the highest batch number used so far.
+    - `published`: the number of a batch that is in Kafka, but whose rows may still be in the outbox.
+    - `unsent`: the number of a batch that is stored in PostgreSQL but still has to be sent.
+
+    `published` and `unsent` are None if there is no such batch.
     """
 
     last: int = 0  # the number of the last batch; the next batch gets a greater number
@@ -31,9 +33,11 @@ class Progress:
 def resume(noted: int | None, committed: int | None) -> Progress:
     """Return the state from which a worker continues after taking over a shard.
 
-    `noted` is the shard's last batch number in PostgreSQL, and `committed` is the last one in Kafka. Each is
-    None if there is no number. The batch `noted` is sent again unless Kafka's number shows that it arrived.
-    If Kafka has lost its number, this can duplicate events, which is better than losing them.
+    A shard's batches are numbered, and both PostgreSQL and Kafka store the latest number. `noted` is
+    the number in PostgreSQL, and `committed` is the number in Kafka. Either is None if none is stored.
+
+    If `committed` is lower than `noted` or is None, the batch with the number `noted` must be sent
+    again. This can duplicate events if Kafka has lost the stored number, but it never loses them.
     """
     if noted is None:
         return Progress(last=committed or 0)

@@ -7,7 +7,7 @@ from dataclasses import asdict, dataclass, fields
 
 @dataclass(slots=True)
 class RelayCounters:
-    """Counts since a worker started."""
+    """Counters of a relay worker's activity since the worker started."""
 
     published: int = 0  # events whose transaction committed
     batches: int = 0

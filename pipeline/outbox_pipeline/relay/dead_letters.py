@@ -63,9 +63,9 @@ def requeue(conn: Connection, definition: Definition, ids: Sequence[str]) -> int
 
 
 def discard(conn: Connection, definition: Definition, ids: Sequence[str]) -> int:
-    """Delete dead letters permanently, and return how many were deleted.
+    """Permanently delete the given dead letters in one statement, and return how many were deleted.
 
-    This unblocks later events of the same aggregates. Runs as one statement.
+    A dead letter blocks the later events of its aggregate. Deleting it lets the relay publish them.
     """
     return _change(conn, definition, "relay_discard_dead_letters", ids)
 

@@ -1,8 +1,9 @@
-"""Publish the batches of a shard to a RabbitMQ exchange: at least once, in order per aggregate.
+"""Publish outbox rows to a RabbitMQ exchange, at least once and in order for each aggregate.
 
-RabbitMQ may reject one message and accept the next, for example when a full queue has room again. That could
-reorder an aggregate's events. So each event is sent only after RabbitMQ has confirmed the previous event of
-the same aggregate. Events of different aggregates are sent together.
+RabbitMQ may reject one message and accept the next, for example when a full queue has room again.
+A later event could then overtake an earlier one. To prevent this, an event is sent only after
+RabbitMQ has confirmed the previous event of the same aggregate. Events of different aggregates are
+sent together.
 """
 
 from __future__ import annotations
@@ -101,11 +102,12 @@ class ExchangeProducer:
         return None
 
     def send(self, rows: Sequence[Row], n: int) -> None:
-        """Publish batch `n` and wait until RabbitMQ has confirmed every row and routed it to a queue.
+        """Publish `rows` and wait until RabbitMQ has confirmed every row and routed it to a queue.
 
-        A retry of the same batch skips rows that were already delivered. Raises BrokenRows if rows are
-        unroutable or cannot be sent, Unconfirmed if confirmations are missing, and Abandoned if the worker
-        has stopped waiting.
+        `n` is the batch number. A retry with the same number skips the rows that were already delivered.
+
+        Raises BrokenRows if some rows cannot be routed or sent. Raises Unconfirmed if confirmations are
+        missing. Raises Abandoned if the relay worker is no longer waiting for this call to finish.
         """
         if n != self._batch:
             self._batch, self._delivered = n, set()

@@ -28,7 +28,7 @@ WAKE_TRIGGER: Final = "wake_relay"
 
 
 def identifiers(names: RelayNames, rows: RowFormat, shards: int) -> Mapping[str, sql.Composable]:
-    """Map every placeholder of the `relay_*` statements to its identifier or expression."""
+    """Return the SQL to substitute for each placeholder in the relay's SQL templates."""
     binary = rows.definition.outbox.payload is Payload.BYTEA
     places = rows.places()
     size = sql.SQL("octet_length({})").format(places["payload_on_the_wire"])

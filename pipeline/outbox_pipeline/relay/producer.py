@@ -83,18 +83,25 @@ class ShardProducer:
         return since is not None and now - since > STUCK_SECONDS
 
     def take_over(self) -> int | None:
-        """Fence the previous owner of the shard, and read the number of its last committed batch.
+        """Fence the shard's previous Kafka producer, and return the last committed batch number.
 
-        An open transaction of the previous owner is completed or aborted before this returns. Blocks while
-        the broker is unavailable. Raises Fenced, Abandoned and Unreachable (missing rights).
+        Returns None if Kafka holds no batch number for the shard. If the previous producer left a
+        transaction open, Kafka completes or aborts it first. Blocks while the broker is unavailable.
+
+        Raises Fenced if another producer takes over, Abandoned if the worker cancels the wait, and
+        Unreachable if Kafka denies access.
         """
         self._call(self._producer.init_transactions)
         return read_number(self._progress, self._topic, self._shard, self.abandoned)
 
     def send(self, records: Sequence[Record], n: int) -> None:
-        """Publish the records in order, together with batch number `n`, in one Kafka transaction.
+        """Publish the records in order, together with their batch number `n`, in one Kafka transaction.
 
-        Blocks while the broker is unavailable. Raises RefusedBatch, Fenced and Abandoned.
+        Blocks while the broker is unavailable. Raises:
+
+        - RefusedBatch if the broker rejects the batch.
+        - Fenced if this producer can no longer be used, for example because another took over its shard.
+        - Abandoned if the worker loses its database session or is shutting down.
         """
         try:
             self._producer.begin_transaction()
@@ -106,7 +113,7 @@ class ShardProducer:
         self._call(self._producer.commit_transaction)
 
     def _produce_number(self, n: int) -> None:
-        """Add the number of the batch to the transaction."""
+        """Write the batch's sequence number `n` to Kafka, as a record in the current Kafka transaction."""
         number = Record(self._topic, str(self._shard).encode(), str(n).encode(), ())
         try:
             self._produce(None, number, self._shard)
@@ -188,9 +195,10 @@ class PlainProducer:
         return False
 
     def take_over(self) -> int | None:
-        """Return None to indicate that the last published batch is unknown.
+        """Return None, meaning that the number of the shard's last published batch is unknown.
 
-        This producer does not store batch numbers, so the shard's new owner sends the last batch again.
+        This producer does not store batch numbers. A worker that takes over a shard therefore sends the
+        last batch again.
         """
         return None
 

@@ -59,11 +59,13 @@ def check_rights(reason: KafkaError, topic: str, *, about_topic: bool) -> None:
 
 
 def read_number(config: Mapping[str, Any], topic: str, shard: int, abandoned: Event) -> int | None:
-    """Read a shard's last committed batch number from the progress topic, or None if there is none.
+    """Read the number of a shard's last committed batch from the progress topic, `topic`.
 
-    The caller must fence earlier producers first, so that no transaction is open on the partition. Blocks
-    while the broker is unavailable. Raises Unreachable if ACLs or the partition are missing. Can also raise
-    Abandoned or DefinitionError.
+    Returns None if the topic holds no number for the shard. The caller must first fence the shard's
+    earlier producers, so that the shard's partition has no open Kafka transaction.
+
+    Blocks while the broker is unavailable, and raises Abandoned once `abandoned` is set. Raises
+    Unreachable if access is denied or the partition does not exist. Can also raise DefinitionError.
     """
     found_at = time.monotonic()
     consumer = new_client(Consumer, config)

@@ -1,4 +1,4 @@
-"""Decide what to do with a batch that the broker refused. Pure."""
+"""Decide what to do after the broker has rejected a batch of outbox rows. Performs no I/O."""
 
 from __future__ import annotations
 
@@ -17,9 +17,10 @@ from outbox_pipeline.relay.shard_publisher import ShardPublisher
 
 @dataclass(frozen=True, slots=True)
 class RefusalDecision:
-    """The action to take after the broker has rejected a batch.
+    """What the relay does next after the broker has rejected a batch.
 
-    `rows` is the replacement batch, or None to retry the batch unchanged.
+    `rows` holds the rows to send in place of the rejected batch. If `rows` is None, the same batch is
+    sent again.
     """
 
     search: Search
@@ -48,7 +49,7 @@ def decide(
     on_poison: OnPoison,
     now: float,
 ) -> RefusalDecision:
-    """Decide whether to retry a refused batch, split it, or take the offending rows out of it.
+    """Decide what to do with a batch that the broker refused: retry, split, or remove the bad rows.
 
     Raises Failed if a row can never be published and `on_poison` is STOP.
     """

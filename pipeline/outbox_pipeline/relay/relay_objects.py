@@ -194,8 +194,8 @@ def check_adopted(conn: psycopg.Connection[TupleRow], definition: Definition, sh
 def _plan_own_topic(live: TopicState | None, spec: TopicSpec) -> ObjectPlan:
     """Plan the changes to the progress topic, in which the relay stores its batch numbers.
 
-    Unlike the plan for an event topic, this plan is never blocked. Changes such as adding partitions would be
-    risky for events, but do not affect the stored numbers.
+    For an event topic, `apply` refuses risky changes such as adding partitions. Those changes do not
+    affect the batch numbers, so this plan always allows them.
     """
     planned = event_topics.plan(live, spec, add_partitions=True)
     if planned.state is State.BLOCKED:

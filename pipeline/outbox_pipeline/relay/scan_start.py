@@ -38,9 +38,10 @@ class Horizon:
 
 @dataclass(slots=True)
 class ScanStarts:
-    """The outbox position at which a session starts scanning each of its shards.
+    """Remembers, for each shard, where a relay worker starts scanning the outbox for new rows.
 
-    A shard's scan start is valid only while the session holds the shard's lock.
+    Each starting point is a value of the outbox's `position` column. It is valid only while the worker
+    holds the shard's lock.
     """
 
     _lowest: dict[int, int] = field(default_factory=dict)
@@ -52,9 +53,10 @@ class ScanStarts:
         return self._lowest.get(shard, 0)
 
     def forget(self, shard: int | None = None) -> None:
-        """Reset the scan start of one shard, or of all if `shard` is None.
+        """Make the next outbox scan for `shard` start from the beginning. None means all shards.
 
-        Call this when acquiring a shard, because the scan start may be stale if another worker has owned it.
+        Call this when acquiring a shard. Another worker may have owned the shard in the meantime, so the
+        remembered start position may be out of date.
         """
         if shard is None:
             self._lowest.clear()
@@ -63,13 +65,13 @@ class ScanStarts:
             self._lowest.pop(shard, None)
 
     def settled(self, seen: Horizon, now: float) -> int | None:
-        """Return the outbox position up to which no new row can appear, or None if it is not known yet.
+        """Return an outbox position at or below which no new row can appear, or None if not yet known.
 
-        Call this repeatedly. `seen` gives the current value of the outbox's `position` sequence, and the
-        transactions that are writing to the outbox now.
+        Call this method repeatedly. `seen` holds the current value of the outbox's `position` sequence,
+        and the transactions that are currently writing to the outbox.
 
-        For example, the first call sees the value 500 and the writers A and B. Calls return None until both A
-        and B have ended. The next call returns 500, and the wait starts over with that call's `seen`.
+        The method remembers one `seen` and returns None until all of its transactions have ended. It then
+        returns the remembered sequence value, and remembers the current `seen` instead.
         """
         if now >= self._since + FORGET_SECONDS:
             self.forget()
@@ -81,10 +83,11 @@ class ScanStarts:
         return candidate.position if candidate is not None else None
 
     def raise_to(self, lowest: Mapping[int, int]) -> None:
-        """Set the outbox position at which future scans of each shard start.
+        """Set, for each shard in `lowest`, the outbox position at which future scans start.
 
-        `lowest` maps each shard to the position of its first remaining row, capped just above the limit that
-        `settled` returned. Query these positions after calling `settled`, not before. Otherwise a row could
-        still be committed at a lower position, and scans would miss it.
+        First call `settled`, which returns a position up to which no new row can appear. Only then query
+        the position of each shard's first remaining row. Pass that position, but at most the result of
+        `settled` plus one. If you query first, a row could still be committed at a lower position, and
+        scans would miss that row.
         """
         self._lowest.update(lowest)

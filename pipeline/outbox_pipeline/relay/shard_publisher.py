@@ -24,7 +24,7 @@ LONGEST_RETRY_SECONDS = 10.0
 
 
 class Phase(StrEnum):
-    """The state of an owned shard."""
+    """What a relay worker is currently doing with one of its shards."""
 
     TAKING = "taking"  # a thread is fencing the previous owner
     READY = "ready"  # nothing is in flight

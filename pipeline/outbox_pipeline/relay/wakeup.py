@@ -43,7 +43,7 @@ class Waiter:
 
     @property
     def readable(self) -> int:
-        """The descriptor that `wake` makes readable."""
+        """The file descriptor of a pipe that becomes readable when `wake` is called."""
         return self._read
 
     def watch(self, descriptor: int | None) -> None:

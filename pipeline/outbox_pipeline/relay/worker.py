@@ -1,8 +1,10 @@
-"""The relay worker, which acquires shards and publishes their rows until it is stopped.
+"""The relay worker, which acquires shards of the outbox and publishes their rows until stopped.
 
-The main thread owns the PostgreSQL session and makes all decisions. Blocking broker calls run in separate
-threads, one per shard, so a slow broker never leaves the session idle. If the session does stay idle, the
-whole process must be frozen. PostgreSQL then ends the session, which frees the shards for other workers.
+The main thread owns the PostgreSQL session and makes all decisions. Blocking calls to the broker
+run in separate threads, one per shard, so the session stays active even when the broker is slow.
+
+A session that stays idle therefore indicates a frozen process. PostgreSQL ends the idle session,
+and other workers can then take over the shards.
 """
 
 from __future__ import annotations
@@ -230,9 +232,12 @@ class RelayWorker:
                 self._take_over(shard)
 
     def _take_over(self, shard: int) -> None:
-        """Create a producer for a shard and start fencing the previous owner in the background.
+        """Start taking over a shard from the worker that published it before.
 
-        The session must already hold the shard's lock.
+        This creates a producer for the shard. With Kafka transactions, a background thread then fences the
+        previous worker's producer, so that the old producer can no longer publish.
+
+        This worker's database session must already hold the lock on the shard.
         """
         producer = ExchangeProducer(self._exchange, shard) if self._exchange else self._kafka_producer(shard)
         self._mine[shard] = ShardPublisher(shard, producer, self._in_thread(producer.take_over))
@@ -322,10 +327,12 @@ class RelayWorker:
         owned.rows, owned.attempts, owned.phase = [], 0, Phase.READY
 
     def _replace_producer(self, session: RelaySession, owned: ShardPublisher, error: Fenced) -> None:
-        """Replace a shard's unusable producer, or give up the shard if this session has lost its lock.
+        """Replace a shard's unusable Kafka producer, provided that this worker still owns the shard.
 
-        The lock is checked because a new producer fences all earlier ones, including that of a new owner. The
-        shard keeps its retry delay, and any search for a row that Kafka rejects continues where it was.
+        If `session` has lost the shard's lock, the worker gives up the shard instead. Another worker may
+        own the shard by now, and creating a producer here would make Kafka fence that worker's producer.
+
+        The shard's retry state is carried over to the new producer.
         """
         self.counters.fenced += 1
         self._say(f"shard {owned.shard}: {error.problem}")
@@ -412,7 +419,11 @@ class RelayWorker:
                 self._read(session, owned)
 
     def _raise_scan_starts(self, session: RelaySession) -> None:
-        """Periodically advance the position at which shard scans start, to skip dead index entries."""
+        """Advance the position from which this worker scans the outbox for each of its shards.
+
+        Later scans then skip the index entries of deleted rows. Does nothing unless RAISE_SECONDS have
+        passed and RAISE_ROWS rows have been published since the last advance.
+        """
         if self.counters.published >= self._raise_at and self._clock() >= self._next_raise:
             session.raise_scan_starts(self._mine, self._clock())
             self._raise_at = self.counters.published + RAISE_ROWS
@@ -453,9 +464,9 @@ class RelayWorker:
             self._send(session, owned)
 
     def _empty(self, session: RelaySession) -> bool:
-        """Return True if no publishable rows remain in any shard, including those of other workers.
+        """Return whether the outbox has no rows left to publish, for this worker or any other.
 
-        Raises Failed if the only remaining rows belong to unwritable topics.
+        Raises Failed if rows remain, but all of them are for topics that the relay cannot write to.
         """
         if any(
             c.phase is not Phase.READY or c.may_have_rows or c.progress.published for c in self._mine.values()

@@ -1,8 +1,11 @@
-"""A worker's session with PostgreSQL: locks, batches and notifications, all on one connection.
+"""A relay worker's PostgreSQL session: one connection for locks, batches and notifications.
 
-A worker owns a shard by holding an advisory lock in this session, and loses the shard if the session ends.
-Any successful query therefore proves that the worker has owned its shards until now. The worker relies on
-this after creating a shard's Kafka producer, because only the owner may fence earlier producers.
+The outbox's rows are divided into shards. A worker owns a shard by holding an advisory lock in
+this session. If the session ends, the worker loses all its shards. A successful query therefore
+proves that the worker still owns them.
+
+The worker needs this proof after it creates a Kafka producer for a shard. A new producer locks out
+(fences) the shard's earlier producers, and only the shard's owner may lock them out.
 """
 
 from __future__ import annotations
@@ -103,9 +106,9 @@ class RelaySession:
     # -- ownership -----------------------------------------------------------------------------------
 
     def try_enter(self) -> bool:
-        """Try to register this session as a worker, and return whether it succeeded.
+        """Try to register this database session as a relay worker. Return True on success.
 
-        Registration fails while a switch between the relay and the connector is in progress.
+        Registration fails while `outboxctl switch` is changing the outbox's publisher.
         """
         row = self.conn.execute(
             statements.get("relay_try_worker_lock"), {"lock": self._names.lock}
@@ -178,7 +181,7 @@ class RelaySession:
         return int(row[0]) if row else None
 
     def noted_rows(self, shard: int) -> list[Row]:
-        """Read the rows of a shard's last batch."""
+        """Read the outbox rows of the last batch recorded for `shard`, so that they can be sent again."""
         with self.conn.cursor(row_factory=args_row(Row), binary=True) as cursor:
             return cursor.execute(self._statement("relay_read_batch_rows"), {"shard": shard}).fetchall()
 
@@ -194,13 +197,15 @@ class RelaySession:
     ) -> list[Row]:
         """Remove the previous batch from the outbox, and return the rows of the shard's next batch.
 
-        `published` is the number of the previous batch, and `mode` decides whether its rows are deleted or
-        archived. The next batch has at most `limit` rows and skips the aggregate types in `unwritable`. Its
-        row ids are stored under batch number `n`. If there are no rows, returns [] and stores no batch.
+        `published` is the number of the previous batch. `mode` decides whether its rows are deleted or
+        archived.
 
-        All of this is one SQL statement. Do not split it up and use psycopg's pipeline mode: that mode can
-        end with a Flush message, which stops PostgreSQL's timer for idle_session_timeout. A frozen worker
-        would then never lose its session, and would keep its shards forever (test_frozen_owner.py).
+        The next batch has at most `limit` rows and excludes the aggregate types in `unwritable`. Its row
+        ids are stored under batch number `n`. If no rows are waiting, nothing is stored.
+
+        Keep this a single SQL statement. Sending several statements in psycopg's pipeline mode can disable
+        PostgreSQL's idle_session_timeout, because a final Flush message stops the timer. A frozen worker
+        would then keep its session and its shards forever (see test_frozen_owner.py).
         """
         choice = {
             "shard": shard,
@@ -217,15 +222,19 @@ class RelaySession:
             return cursor.execute(self._statement(name), choice).fetchall()
 
     def clear(self, shard: int, published: int, mode: Mode) -> None:
-        """Remove the rows of the shard's batch number `published` from the outbox.
+        """Remove the rows of a published batch from the outbox.
 
-        `mode` decides whether the rows are deleted or moved to the history table.
+        `published` is the number of the batch within `shard`. `mode` decides whether the rows are deleted
+        or moved to the history table.
         """
         name: LiteralString = "relay_delete_batch" if mode is Mode.DELETE else "relay_archive_batch"
         self.conn.execute(self._statement(name), {"shard": shard, "n": published})
 
     def note(self, shard: int, n: int, rows: Sequence[Row]) -> None:
-        """Record the ids of `rows` as the contents of batch `n`. The rows must not be in a topic yet."""
+        """Store the ids of `rows` in the database as the contents of the shard's batch number `n`.
+
+        Call this before any of the rows has been published.
+        """
         values = {"shard": shard, "n": n, "ids": [row.id for row in rows]}
         self.conn.execute(self._statement("relay_write_batch_ids"), values)
 
@@ -244,7 +253,10 @@ def _workers_seen(workers: int, held: Sequence[int], mine: Sequence[int], slot: 
 
 
 def read_settings(conn: Connection, names: RelayNames) -> tuple[str, int] | None:
-    """Read the relay's pipeline and number of shards; None if the outbox is not set up for a relay."""
+    """Read the relay's settings from the database, and return (pipeline name, number of shards).
+
+    Returns None if the outbox is not set up for a relay.
+    """
     placeholders = {"settings": names.qualified(names.settings)}
     query = sql.SQL(statements.get("relay_read_settings")).format(**placeholders)
     try:

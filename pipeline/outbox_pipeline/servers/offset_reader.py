@@ -54,14 +54,14 @@ Answer = TypeVar("Answer")
 
 
 class OffsetReader:
-    """A client that looks up partition offsets and a consumer group's committed offsets.
+    """A Kafka client that looks up partition offsets and a consumer group's committed offsets.
 
-    It never joins the group, fetches records or commits. It is not thread-safe. There is no need to close it,
-    because its connections close when the last reference is dropped.
+    It never joins the group, fetches records or commits offsets. It is not thread-safe. Its connections
+    close when it is garbage-collected.
 
-    Each request times out after time_limits.KAFKA_OFFSETS, and is retried for up to KAFKA_NEW_LEADER while a
-    partition has no leader. Methods raise Unreachable if the broker does not answer or rejects the client,
-    and KafkaException for any other error.
+    Each request times out after `time_limits.KAFKA_OFFSETS` seconds. If a partition has no leader, the
+    request is retried for up to `time_limits.KAFKA_NEW_LEADER` seconds. Methods raise Unreachable if the
+    broker does not answer or rejects the client. They raise KafkaException for any other error.
     """
 
     def __init__(
@@ -163,7 +163,10 @@ class OffsetReader:
             raise
 
     def _collect_reasons(self) -> None:
-        """Let the client run its error callback. No partition is assigned, so poll() returns only errors."""
+        """Poll the Kafka client so that its error callback adds any pending errors to `_reasons`.
+
+        This consumes no records, because the client has no assigned partitions.
+        """
         while self._consumer.poll(0) is not None:
             pass
 

@@ -70,10 +70,13 @@ class IdKind(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class OutboxShape:
-    """The mapping from the standard column names to the columns of one outbox table.
+    """The column layout of an outbox table, which may differ from this project's standard layout.
 
-    For example, `columns["event_type"]` may be "type". A column that the table lacks has no entry. `live`
-    describes all columns of a custom table under their actual names, and is empty for a standard outbox.
+    `columns` maps each standard column name to the name used in this table, for example "event_type"
+    to "type". Columns that the table lacks are left out.
+
+    `live` describes every column of the table, keyed by the column's actual name. It is empty if the
+    table has the standard layout.
     """
 
     table: TableName
@@ -82,7 +85,7 @@ class OutboxShape:
 
     @property
     def is_ours(self) -> bool:
-        """Whether every column has the contract's name and type."""
+        """Whether this is a standard outbox table, not a custom one described by `outbox.columns`."""
         return not self.live
 
     @property
@@ -125,12 +128,11 @@ class OutboxShape:
     def rows(self, texts: Sequence[str] = (), table: sql.Identifier | None = None) -> sql.Composable:
         """Return the SQL for a FROM clause that presents the outbox under the standard column names.
 
-        The SQL is either the table's name or a subquery that renames the columns. The subquery can still use
-        the table's indexes. Pass `table` to read another table that has the outbox's columns.
+        The SQL is either the table's name or a subquery that renames the columns. The subquery can
+        still use the table's indexes. Pass `table` to read another table with the same columns.
 
-        `texts` names further columns to fetch, by their actual names, and always leads to a subquery. The
-        subquery returns their values as a JSON array in its `headers` column, in place of the event's
-        headers.
+        To fetch extra columns, pass their names in `texts`. The SQL is then always a subquery. Its
+        `headers` column holds the extra values as a JSON array, instead of the event's headers.
         """
         table = table or sql.Identifier(self.table.schema, self.table.name)
         if self.is_ours and not texts:
@@ -216,14 +218,13 @@ def _base_type(live: Mapping[str, TableColumn], name: str | None) -> str:
 
 
 def read(conn: Connection, outbox: Outbox) -> OutboxShape:
-    """Find out which column of the outbox table plays the role of each standard column.
+    """Map the standard outbox column names to the actual columns of the outbox table.
 
-    The names come from `outbox.columns`. Where that gives no name, the column with the standard name is used,
-    if the table has one. If the table has no `position` column to order its rows by, a numeric id column is
-    used for that too.
+    A standard outbox needs no query. For a custom table, `outbox.columns` gives the actual names, and
+    one catalog query checks them. A column that is not configured there is looked up under its standard
+    name. If the table has no `position` column but has a numeric id, rows are ordered by the id.
 
-    A standard outbox needs no query. For a custom table, one catalog query runs, and Refused is raised if the
-    table or a configured column does not exist.
+    Raises Refused if the custom table or a configured column does not exist.
     """
     return read_table(conn, outbox.table, outbox.columns)
 
@@ -242,7 +243,11 @@ def read_planned(conn: Connection, outbox: Outbox) -> OutboxShape:
 
 
 def read_table(conn: Connection, table: TableName, columns: OutboxColumns | None) -> OutboxShape:
-    """Return the column mapping of a table, like `read`. If `columns` is None, assume a standard outbox."""
+    """Return the mapping from the standard outbox column names to the actual columns of `table`.
+
+    `columns` holds the column names that are configured for a custom table. If `columns` is None, the
+    table is assumed to have the standard columns, and the database is not queried.
+    """
     if columns is None:
         return OutboxShape(table)
     return adopted(table, columns, read_columns(conn, table))
@@ -337,15 +342,16 @@ def find(
     ids: Sequence[bytes],
     since: datetime | None,
 ) -> list[object]:
-    """Return those of the given event ids that exist in `table`.
+    """Look up event ids in `table`, and return the ids that were found.
 
-    Each id is passed as 16 bytes (see `packed_value`). What is returned for it depends on the id column:
+    Pass each id in its 16-byte form (see `packed_value`). Events that occurred before `since` are
+    ignored.
 
-    - uuid: a UUID.
-    - an integer type: an int.
-    - text: the same 16 bytes that were passed, which are a hash of the text.
+    The type of the returned ids depends on the type of the id column:
 
-    Events that occurred before `since` are ignored.
+    - A uuid column gives UUID objects.
+    - An integer column gives ints.
+    - A text column gives the 16-byte hashes that were passed in, not the original text.
     """
     if shape.id_kind is IdKind.TEXT:
         return list(texts(conn, shape, ids, table=table, since=since))
@@ -362,11 +368,13 @@ def texts(
     table: sql.Identifier | None = None,
     since: datetime | None = None,
 ) -> dict[bytes, str]:
-    """Recover the text of event ids from their 16-byte hashes, by scanning the outbox.
+    """Scan the outbox to find the original text ids for the 16-byte hashes in `ids`.
 
-    Returns `{hash: text}` for each hash in `ids` that matches a row. Events that occurred before `since` are
-    ignored. `pages` limits the scan to the ctids from `pages["from_row"]` up to, but excluding,
-    `pages["to_row"]`. Pass `table` to scan that table instead of the outbox.
+    Returns `{hash: text id}` for each hash that matches a row. Events that occurred before `since` are
+    ignored.
+
+    `pages` limits the scan to a range of ctids: `from_row` is inclusive and `to_row` is exclusive. If
+    `table` is given, it is scanned instead of the outbox.
     """
     query = shape.statement("ids_find_packed", **({"table": table} if table else {}))
     asked = {"ids": list(ids), "since": since, **pages}

@@ -171,7 +171,10 @@ def judge(state: SlotAndOffset) -> tuple[Finding, ...]:
 
 
 def never_started(state: SlotAndOffset) -> bool:
-    """Return whether there is no slot and no sign of an earlier one, so that `apply` may create it."""
+    """Return whether the replication slot does not exist and appears never to have existed.
+
+    In that case, `outboxctl apply` may create the slot.
+    """
     return state.slot is None and state.offset is None and not state.slot_existed
 
 
@@ -346,14 +349,15 @@ def _behind(stored: int, slot: SlotState) -> Iterator[Finding]:
 def _delivers(slot: SlotState) -> bool:
     """Return whether the connector is using the slot and has stored an offset since it connected.
 
-    A stored offset below the slot's confirmed_flush_lsn normally suggests lost events. If this function
-    returns True, it is harmless, because a long transaction has the same effect:
+    A stored offset below the slot's confirmed_flush_lsn normally suggests lost events. If this
+    function returns True, such an offset is harmless, because a long transaction also produces one:
 
     1. The transaction writes a row at WAL position 100.
-    2. A heartbeat moves confirmed_flush_lsn to 200.
-    3. The transaction commits at 300. The connector delivers the row and stores its position, 100.
+    2. A tick moves confirmed_flush_lsn to 200.
+    3. The transaction commits at 300. The connector delivers the row and stores offset 100.
 
-    A crash now loses nothing: the commit is after 200, so the server sends the whole transaction again.
+    A crash at this point loses nothing. The commit lies after 200, so PostgreSQL sends the whole
+    transaction again.
     """
     return slot.holder is not None and slot.holder.kind is HolderKind.CONNECTOR and slot.holder.stores_offsets
 

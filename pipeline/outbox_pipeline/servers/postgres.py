@@ -66,17 +66,18 @@ def connect(
 def as_admin(
     definition: Definition, application_name: str, *, only_look: bool = False
 ) -> psycopg.Connection[TupleRow]:
-    """Open an autocommit session in the outbox's database, using the postgres.admin connection string.
+    """Open an autocommit session in the outbox's database, using the `postgres.admin` setting.
 
-    The session has no idle time-out, because it may hold a lock while the command reads Kafka topics.
+    The session has no idle time-out, because a caller may hold a lock for as long as it reads Kafka.
 
-    Two measures keep other roles from running code with the administrator's privileges:
+    Two safeguards keep other roles from running code with the administrator's privileges:
 
-    - Names of functions, operators and types resolve only to PostgreSQL's built-ins.
-    - Refused is raised if the outbox or a table that belongs to it would run an untrusted role's code, for
-      example in a trigger.
+    1. Names of functions, operators and types resolve only to PostgreSQL's built-ins.
+    2. The outbox and its auxiliary tables are checked for code of untrusted roles, such as a trigger.
+       If any is found, this function raises Refused.
 
-    `only_look=True` skips the second measure. Use it if you only read catalogs, or call `trust` yourself.
+    Pass `only_look=True` to skip that check if you only read catalogs, or if you run the check yourself
+    with the `trust` module.
     """
     conn = connect(
         definition.postgres.admin,
@@ -90,7 +91,11 @@ def as_admin(
 
 
 def administer(conn: psycopg.Connection[TupleRow]) -> None:
-    """Restrict a session's name lookup to built-in functions and operators, and disable its idle time-out."""
+    """Prepare a database session for administrative work.
+
+    Sets `search_path` so that only built-in functions and operators are found, and turns off
+    `idle_session_timeout`.
+    """
     _set(conn, "set_admin_session")
 
 

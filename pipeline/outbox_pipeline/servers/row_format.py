@@ -35,9 +35,9 @@ class RowFormat:
     def places(self, table: sql.Identifier | None = None) -> dict[str, sql.Composable]:
         """Return the SQL to substitute for each `{placeholder}` in a query that reads event rows.
 
-        - `{id}`, `{aggregate_id}` and so on: the outbox's columns, as in `OutboxShape.places`.
-        - `{rows}`: what to select from. It reads `table` if given, and otherwise the outbox.
-        - `{payload_on_the_wire}`: the payload, as bytes for a bytea column and otherwise as text.
+        - `{id}`, `{aggregate_id}` and so on: the columns of the outbox (see `OutboxShape.places`).
+        - `{rows}`: the source for the FROM clause. The rows come from `table`, by default the outbox.
+        - `{payload_on_the_wire}`: the payload as bytes if its column has type bytea, otherwise as text.
         """
         binary = self.definition.outbox.payload is Payload.BYTEA
         return self.shape.places() | {

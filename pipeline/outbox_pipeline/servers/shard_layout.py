@@ -37,7 +37,7 @@ class ShardPhase(StrEnum):
 
     @property
     def comment(self) -> str:
-        """The text that records this phase in PostgreSQL, as a comment on the shard's publication."""
+        """The comment that is set on a shard's PostgreSQL publication to record this resharding phase."""
         return f"outboxctl reshard: {self}"
 
 
@@ -64,25 +64,26 @@ class ShardLayout:
         return [one for one in self.shards if one.phase in phases]
 
     def counts(self, *phases: ShardPhase) -> list[int]:
-        """Return the distinct shard counts among the shards in these phases, in ascending order.
+        """Return the distinct values of N among shards named `<i>of<N>`, in ascending order.
 
-        A shard's count is the second number in its name. For example, `1of2`, `2of2` and `1of4` give [2, 4].
+        Only shards that are in one of `phases` are considered. For example, the shards `1of2`, `2of2` and
+        `1of4` give [2, 4].
         """
         return sorted({one.shard.count for one in self.having(*phases)})
 
     def serves(self, count: int) -> bool:
-        """Return whether the pipeline currently runs with `count` shards, and with no shard of another split.
+        """Return whether every shard in use belongs to a layout of `count` shards.
 
-        For example, `1of2` and `2of2` give True for a `count` of 2. During a reshard from 2 to 4, this stays
-        so while the four new shards are only prepared. Once they are active, every `count` gives False until
-        the two old shards have been removed. If there are no shards, or only prepared ones, the result is
-        True.
+        For example, the shards `1of2` and `2of2` belong to a layout of 2. While a reshard from 2 to 4 is
+        in progress, shards of both layouts can be in use. The result is then False for every `count`.
+
+        A shard is in use from its activation until its removal. If no shard is in use, the result is True.
         """
         return self.counts(ShardPhase.ACTIVE, ShardPhase.DRAINING, ShardPhase.DRAINED) in ([], [count])
 
 
 def read(conn: psycopg.Connection[Any], definition: Definition) -> ShardLayout:
-    """Read the shards of a pipeline. One query on catalogs."""
+    """Read how a pipeline is currently split into shards, with one query on the system catalogs."""
     base = definition.whole.postgres
     names = {"base_slot": base.slot, "base_publication": base.publication}
     row = conn.execute(statements.get("read_shard_layout"), names).fetchone()
@@ -103,7 +104,10 @@ def parse(document: Mapping[str, Any], base_slot: str, base_publication: str) ->
 
 
 def judge(layout: ShardLayout, count: int) -> Finding | None:
-    """Return a finding if a reshard is unfinished or the live shard count is not `count`, else None. Pure."""
+    """Check that the live pipeline has `count` shards and that no resharding is unfinished. Pure.
+
+    Returns a finding that describes the problem, or None if there is no problem.
+    """
     active = layout.counts(ShardPhase.ACTIVE)
     live = active[0] if active else count
     if len(active) > 1:

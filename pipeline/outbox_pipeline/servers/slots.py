@@ -104,11 +104,13 @@ def find_any(conn: psycopg.Connection[TupleRow], definition: Definition) -> tupl
 
 
 def state_of(live: LiveSlot, holder: HolderKind, *, task_runs: bool = True) -> SlotState:
-    """Convert a LiveSlot to the SlotState that `positions.judge` evaluates.
+    """Convert a LiveSlot to a SlotState, the input of `positions.judge`.
 
     `holder` says who is using the slot: the connector, another client, or an unidentified process.
-    `task_runs` says whether the connector's task is known to be running. `judge` accepts an unidentified
-    Debezium process as the connector if `task_runs` is true, and otherwise warns about it.
+
+    `task_runs` says whether the connector's task is known to be running. This matters when an
+    unidentified Debezium process is using the slot. If the task is running, that process is assumed to
+    be the connector. Otherwise `positions.judge` reports a warning.
     """
     process = Process(live.active_pid, live.active_user, live.active_application)
     return SlotState(
@@ -125,14 +127,14 @@ def state_of(live: LiveSlot, holder: HolderKind, *, task_runs: bool = True) -> S
 
 
 def undecodable(conn: psycopg.Connection[TupleRow], live: LiveSlot | None, definition: Definition) -> str:
-    """Detect a slot that cannot be read because it is older than its publication.
+    """Check whether a replication slot is unreadable because it is older than its publication.
 
-    PostgreSQL 17 and earlier can never decode WAL that was written before the publication existed. This
-    function peeks at the slot's first published transaction, without consuming it, and returns PostgreSQL's
-    error message if that problem occurs.
+    PostgreSQL 17 and earlier cannot decode WAL that was written before the publication existed. To test
+    for this problem, the function peeks at the slot's first transaction without consuming it.
 
-    Returns "" if the slot can be read. Also returns "" if the test is not possible, for example because the
-    slot is in use or the peek takes longer than time_limits.PEEK_FIRST.
+    Returns PostgreSQL's error message if the slot has the problem, and "" if the slot is readable. Also
+    returns "" if the test cannot be completed, for example because the slot is in use or the peek takes
+    longer than time_limits.PEEK_FIRST.
     """
     if live is None or live.active or live.lost or live.plugin != PLUGIN:
         return ""
@@ -198,7 +200,7 @@ def open_writers(conn: psycopg.Connection[TupleRow]) -> tuple[OpenWriter, ...]:
 
 
 def has_ticker(conn: psycopg.Connection[TupleRow]) -> bool:
-    """Return whether `outboxctl watch` has a session in this database for sending heartbeat ticks."""
+    """Return whether `outboxctl watch` has a session in this database for sending ticks."""
     row = conn.execute(statements.get("read_sessions_named"), {"name": TICKER_APPLICATION}).fetchone()
     return row is not None and row[0] > 0
 
@@ -318,10 +320,11 @@ def _plan_missing(definition: Definition, rights: Rights) -> ObjectPlan:
 
 
 def _state_under(live: LiveSlot, definition: Definition) -> SlotAndOffset:
-    """Describe a slot for `positions.judge` without asking Kafka Connect.
+    """Convert a replication slot's state into the input for `positions.judge`.
 
-    The stored offset and the end of the WAL are left unset. A process that holds the slot counts as the
-    connector if it uses the definition's connector role.
+    Kafka Connect is not queried. The connector's offset and the current WAL position are left as None.
+    If the process using the slot is logged in with the connector's database role, it is assumed to be
+    the connector.
     """
     ours = live.active_user == definition.postgres.connector.user
     return SlotAndOffset(

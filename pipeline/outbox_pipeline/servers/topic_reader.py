@@ -167,7 +167,10 @@ def _readable(value: bytes) -> str:
 
 
 def topic_pattern(template: str) -> re.Pattern[str]:
-    """Compile a topic name template into a regular expression that matches any aggregate type."""
+    """Return a regular expression that matches the topic names which `template` can produce.
+
+    The placeholder `{aggregate_type}` becomes a capture group with the same name.
+    """
     before, placeholder, after = template.partition("{aggregate_type}")
     if not placeholder:
         return re.compile(re.escape(template))

@@ -200,7 +200,10 @@ def _shows(
 
 
 def _has(entry: ConfigEntry | None, value: str | None) -> bool:
-    """Return whether a property has `value`. None stands for the broker's default."""
+    """Return whether the topic setting `entry` equals `value`.
+
+    If `value` is None, return whether the topic uses the broker's default for that setting.
+    """
     if entry is None:
         return value is None
     return not _is_override(entry) if value is None else bool(entry.value == value)

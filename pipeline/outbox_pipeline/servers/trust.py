@@ -52,17 +52,18 @@ class Untrusted:
 
     @property
     def remedy(self) -> str:
-        """The advice to review the object's code, and then to drop the object or give it a trusted owner."""
+        """The text that tells the user what to do about this untrusted table or function."""
         return "review its code, then drop it or transfer it to the owner of the database or schema"
 
 
 def find_untrusted(
     conn: psycopg.Connection[Any], tables: Sequence[str], functions: Sequence[str] = ()
 ) -> list[Untrusted]:
-    """Check the given tables and functions, and return the untrusted ones.
+    """Find the tables and functions that belong to an untrusted role or would run its code.
 
-    Names must be quoted as in SQL. Names that do not exist are ignored. The check is a single catalog query
-    that takes no lock and runs no other role's code.
+    Only the names in `tables` and `functions` are checked. They must be quoted as in SQL, and are
+    ignored if they do not exist. The check is a single catalog query. It takes no lock and does not
+    run code owned by other roles.
     """
     wanted = {"tables": list(tables), "functions": list(functions)}
     with psycopg.Cursor(conn, row_factory=class_row(Untrusted)) as cursor:
@@ -72,11 +73,11 @@ def find_untrusted(
 def find_untrusted_of_outbox(
     conn: psycopg.Connection[Any], table: TableName, owner: str = ""
 ) -> list[Untrusted]:
-    """Check the outbox table and the objects that belong to it, and return the untrusted ones.
+    """Return the outbox's database objects that could run code written by an untrusted role.
 
-    An object is untrusted if using it could run an untrusted role's code, for example in a trigger. The check
-    covers the outbox, tables such as `<outbox>_gap` (see SUFFIXES), and the function that wakes the relay.
-    `owner` is one more role to trust: pass the definition's `outbox.owner`.
+    A table can run such code through a trigger, for example. The check covers the outbox table, its
+    auxiliary tables (see SUFFIXES), and the function that wakes the relay. Objects of the role `owner`
+    are trusted: pass the `outbox.owner` setting from the definition file.
     """
     names = (table.name, *(f"{table.name}_{suffix}" for suffix in SUFFIXES))
     wake = sql.Identifier(table.schema, f"{table.name}_wake_relay").as_string(None)
@@ -87,6 +88,6 @@ def find_untrusted_of_outbox(
 
 
 def refuse_first(found: Sequence[Untrusted]) -> None:
-    """Raise Refused for the first untrusted object in `found`, or do nothing if it is empty."""
+    """Raise Refused if `found` lists any untrusted database objects. The error names the first one."""
     if found:
         raise Refused(found[0].why, where=found[0].object, remedy=found[0].remedy)

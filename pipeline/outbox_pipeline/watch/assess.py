@@ -137,7 +137,10 @@ class Assessment:
 
 
 def verdict_of(facts: Facts) -> Verdict:
-    """Apply every rule and choose the verdict among the findings."""
+    """Run the monitoring rules and return the most severe finding as the pipeline's verdict.
+
+    If findings are equally severe, the earlier rule wins. The verdict also lists the other problems.
+    """
     by_relay = relay.relayed(facts)
     rules = RELAY_RULES if by_relay else SHARD_RULES if live_shards.others_are_live(facts) else RULES
     findings = [finding for rule in rules if (finding := rule(facts)) is not None]
@@ -198,8 +201,9 @@ def _in_order(facts: Facts) -> Finding:
 def _proven(facts: Facts, flow: str, evidence: dict[str, object]) -> Finding:
     """Return the finding for a pipeline without faults: `healthy` or `unproven`.
 
-    The finding is `unproven` if the watch monitors Kafka but has not verified that recent events arrived
-    there. `flow` is appended to the message. It describes the current traffic, as in `12 rows/s in`.
+    The finding is `unproven` if Kafka is monitored but recent events have not been verified to arrive
+    there. `flow` describes the current traffic, for example "12 rows/s in". It is appended to the
+    finding's message.
     """
     proof = facts.sample.proof
     if facts.sample.kafka is None:  # Kafka is not watched

@@ -107,12 +107,12 @@ class Facts:
 
     @property
     def connect(self) -> ConnectSample | None:
-        """The sample of Connect; None if it did not answer."""
+        """The state that Kafka Connect reported in this sample, or None if Kafka Connect did not answer."""
         return self.sample.connect if isinstance(self.sample.connect, ConnectSample) else None
 
     @property
     def kafka(self) -> KafkaSample | None:
-        """The sample of Kafka; None if it did not answer."""
+        """The data read from Kafka in the current sample, or None if Kafka did not answer."""
         return self.sample.kafka if isinstance(self.sample.kafka, KafkaSample) else None
 
     @property
@@ -122,7 +122,7 @@ class Facts:
 
     @property
     def past(self) -> tuple[Point, ...]:
-        """The measurements from earlier samples, oldest first."""
+        """The history of the pipeline's measurements, oldest first, without the current one."""
         return self.points[:-1]
 
     @property
@@ -163,7 +163,7 @@ class Facts:
 
 
 def facts_of(history: History, sample: Sample, thresholds: Thresholds) -> Facts:
-    """Derive the facts from a sample, which must already have been added to `history` with `remember`."""
+    """Compute rates, WAL retention and forecasts. Add `sample` to `history` with `remember` first."""
     *past, present = history.points
     assert present.at == sample.at, "add the sample to the history before calling facts_of"
     points, notes = comparable(past, present)
@@ -223,7 +223,10 @@ def facts_of(history: History, sample: Sample, thresholds: Thresholds) -> Facts:
 
 
 def _without_shards(postgres: PostgresSample, names: WatchedNames) -> PostgresSample:
-    """Return the sample without the slots of this pipeline's shards, which are assessed separately."""
+    """Return the sample without the replication slots of this pipeline's shards.
+
+    A sharded pipeline has one slot per shard, and each shard is assessed separately.
+    """
     if names.shard is None:
         return postgres
     base = names.slot.rpartition("_")[0]
@@ -258,11 +261,12 @@ def unconfirmed_bytes(postgres: PostgresSample | None, slot: Slot | None) -> int
 
 
 def _undelivered(postgres: PostgresSample | None, slot: Slot | None, present: Point) -> int | None:
-    """Return the bytes of WAL that the connector has not delivered yet.
+    """Return the number of WAL bytes that the connector has not delivered yet.
 
-    They are counted from the slot's confirmed position or from Connect's stored offset, whichever is further
-    ahead. The stored offset can be ahead because Debezium confirms a position to the slot only when the next
-    record arrives (seen on 3.7.0.Final without a ticker).
+    The count starts at the slot's confirmed position or at Kafka Connect's stored offset, whichever
+    is further ahead. The stored offset can be ahead because Debezium confirms a position to the slot
+    only when the next record arrives. This was observed on Debezium 3.7.0.Final, with no periodic
+    messages being sent to advance the slot.
     """
     unconfirmed = unconfirmed_bytes(postgres, slot)
     if unconfirmed is None or present.offset is None or present.wal is None:
@@ -273,11 +277,12 @@ def _undelivered(postgres: PostgresSample | None, slot: Slot | None, present: Po
 def _flush_lag(points: Sequence[Point], still_from: Point | None, sender: Sender | None) -> float | None:
     """Return how long the slot has been stalled, according to `flush_lag` in pg_stat_replication.
 
-    Returns None if the slot's confirmed position has advanced within `points`, because `flush_lag` may then
-    be far too high. PostgreSQL interpolates the lag from its last measurement, which may predate a long idle
-    period (LagTrackerRead in walsender.c).
+    `points` are recent samples of the slot. `still_from` is the first sample that shows the slot at
+    its current position.
 
-    `still_from` is the first sample that shows the slot at its current position.
+    Returns None if the samples show that the slot has advanced. After an advance, `flush_lag` may be
+    far too high: PostgreSQL interpolates it from a measurement that may have been taken before a long
+    idle period (LagTrackerRead in walsender.c).
     """
     if sender is None or still_from is None:
         return None
@@ -288,12 +293,12 @@ def _flush_lag(points: Sequence[Point], still_from: Point | None, sender: Sender
 def _counted_from(points: Sequence[Point], still_from: Point | None, lag: float | None) -> Point | None:
     """Choose the baseline sample for counting the rows inserted since the slot stopped advancing.
 
-    PostgreSQL's statistics count an insert up to a second late. With too early a baseline, rows that were
-    already delivered would look like new ones. The baseline is therefore the first sample taken at least
-    STATISTICS_SECONDS after the slot stopped.
+    The baseline must be taken at least STATISTICS_SECONDS after the slot stopped, because
+    PostgreSQL's statistics count inserts up to a second late. With an earlier baseline, delivered
+    rows could be counted as new.
 
-    `still_from` is the first sample that shows the slot at its current position. The slot may have stopped
-    earlier than that, as shown by `lag`, the `flush_lag` from pg_stat_replication.
+    `still_from` is the first sample that shows the slot at its current position. `lag` is `flush_lag`
+    from pg_stat_replication, which can reveal that the slot stopped before that sample.
     """
     if still_from is None:
         return None
@@ -304,7 +309,11 @@ def _counted_from(points: Sequence[Point], still_from: Point | None, lag: float 
 
 
 def _pending(points: Sequence[Point], still_from: Point | None) -> float:
-    """Return a lower bound, in seconds, on the age of the oldest unconfirmed row."""
+    """Return a lower bound, in seconds, on the age of the oldest row that is still unconfirmed.
+
+    `points` holds the recent samples. The slot has not advanced since the sample `still_from`. The age
+    is counted from the first later sample that shows new outbox rows, and is 0 if no sample does.
+    """
     present = points[-1]
     if still_from is None or still_from.inserted is None or present.inserted is None:
         return 0.0
@@ -314,7 +323,10 @@ def _pending(points: Sequence[Point], still_from: Point | None) -> float:
 
 
 def _ticking(points: Sequence[Point]) -> float:
-    """Return how many seconds a ticker has been continuously connected, according to the samples."""
+    """Return for how many seconds the samples in `points` have continuously shown a ticker.
+
+    A ticker is a database session that sends periodic messages to advance an idle replication slot.
+    """
     since = points[-1].at
     for point in reversed(points):
         if point.tickers == 0:
@@ -332,10 +344,10 @@ def _offset_still(points: Sequence[Point], still_from: Point | None) -> float | 
 
 
 def standing_since(points: Sequence[Point], value: Callable[[Point], int | float | None]) -> Point | None:
-    """Return the earliest sample since which a measurement has had its current value.
+    """Return the sample in which a measurement last changed, or first appeared if it never changed.
 
-    `value` extracts the measurement from a sample's `Point`. Samples without it are skipped. Returns None if
-    the newest sample does not have it.
+    `points` holds the samples, oldest first. `value` extracts the measurement from one sample. Samples
+    that lack the measurement are skipped. Returns None if the newest sample lacks it.
     """
     present = value(points[-1])
     if present is None:
@@ -396,9 +408,11 @@ def _eta(
 
 
 def _gone(points: Sequence[Point], slot: Slot | None, eta: float | None, left: SecondsLeft | None) -> bool:
-    """Return whether an active slot will catch up well before it is invalidated or the disk fills up.
+    """Return whether a lagging replication slot will catch up in time.
 
-    `eta` is the estimated seconds until it catches up. `left` is the forecast of the time available.
+    The slot must be active. It must also catch up well before PostgreSQL invalidates it or the disk
+    fills up. `left` forecasts how soon either failure would happen. `eta` is the estimated number of
+    seconds that the slot needs to catch up.
     """
     if slot is None or not slot.active:
         return False

@@ -107,10 +107,11 @@ def _had_slot(facts: Facts) -> bool:
 
 
 def _judged(facts: Facts, gap: Gap) -> bool:
-    """Return whether the sample has enough information to tell if `gap` has ended.
+    """Return whether `facts` has enough information to tell if `gap` has ended.
 
-    The slot must exist and must not be invalidated. If the gap was caused by a wrong stored offset, Connect
-    must have answered as well.
+    A gap is a period in which events may have been lost. Its end can be detected only if the
+    replication slot exists and is not invalidated. If a wrong connector offset caused the gap, `facts`
+    must also include an answer from Kafka Connect.
     """
     slot = facts.slot
     if gap.code in (GapCode.HISTORY_DIVERGED, GapCode.OFFSET_BEHIND):
@@ -131,21 +132,22 @@ def _begun(facts: Facts, code: GapCode, cause: str) -> Gap:
 
 
 def _last_seen(facts: Facts) -> Point | None:
-    """Return the most recent earlier point at which PostgreSQL responded, or None."""
+    """Return the latest past sample that has data from PostgreSQL, or None if there is none."""
     return next((point for point in reversed(facts.sample_past) if point.wal is not None), None)
 
 
 def _server_time(facts: Facts, point: Point) -> float:
-    """Convert the time of a point to the database server's clock."""
+    """Return when the sample `point` was taken, according to the database server's clock."""
     assert facts.postgres is not None  # checked by `changes`
     return point.at + facts.postgres.server.clock - facts.sample.at
 
 
 def _between(facts: Facts, postgres: PostgresSample, under_way: dict[str, Gap]) -> list[Gap]:
-    """List the gaps that both began and ended between two samples, such as when a topic was recreated.
+    """List the gaps that began and ended between two consecutive samples of the servers.
 
-    `under_way` holds the known gaps that have not ended yet. It prevents a dropped publication from being
-    recorded twice.
+    A gap is a period in which events may have been lost, for example because a topic was recreated.
+    `under_way` holds the gaps that are already known and have not ended. They are passed so that the
+    gap caused by a dropped publication is not reported twice.
     """
     found = (
         _remade(facts, postgres, under_way),
@@ -157,7 +159,10 @@ def _between(facts: Facts, postgres: PostgresSample, under_way: dict[str, Gap]) 
 
 
 def _remade(facts: Facts, postgres: PostgresSample, under_way: dict[str, Gap]) -> Gap | None:
-    """Return a gap if the publication was dropped and recreated between the last two samples."""
+    """Detect whether the publication was dropped and recreated between the last two samples.
+
+    Returns a Gap (a period in which events may have been lost) if it was, and None otherwise.
+    """
     last, live = _last_seen(facts), postgres.publication
     if last is None or live is None or live.oid is None or facts.slot is None:
         return None
@@ -198,7 +203,10 @@ def _slot_moved(facts: Facts) -> Gap | None:
 
 
 def _offset_moved(facts: Facts) -> Gap | None:
-    """Return a gap if a stopped connector's offset was moved past the slot's confirmed position."""
+    """Detect that a stopped connector's offset was moved past the slot's confirmed position.
+
+    Returns the period in which outbox rows may have been skipped as a result, or None.
+    """
     connect, slot, now = facts.connect, facts.slot, facts.present
     if not _stopped(connect) or slot is None or slot.confirmed_lsn is None or now.offset is None:
         return None
@@ -217,9 +225,10 @@ def _offset_moved(facts: Facts) -> Gap | None:
 
 
 def _topic_remade(facts: Facts, postgres: PostgresSample) -> Gap | None:
-    """Return a gap if the end offsets decreased, which means that a topic was deleted and recreated.
+    """Return a Gap (a period of possible event loss) if a topic was deleted and recreated.
 
-    Retention never lowers an end offset. A topic that is still missing is reported by a separate finding.
+    This is detected by a drop in the topics' end offsets, which retention never causes. If a deleted
+    topic has not been recreated, a different check reports it.
     """
     now = facts.present
     earlier = (point for point in reversed(facts.past) if point.produced is not None)
@@ -236,9 +245,10 @@ def _topic_remade(facts: Facts, postgres: PostgresSample) -> Gap | None:
 
 
 def _not_arrived(facts: Facts, postgres: PostgresSample) -> list[Gap]:
-    """Return a gap if the watch looked up some outbox rows in Kafka and found that they are missing.
+    """Report a gap (a period of possible event loss) if a spot check found rows missing from Kafka.
 
-    The watch looks up only a few rows, so others may be missing too. Only an audit can close this gap.
+    A spot check covers only a few outbox rows, so more rows may be missing. The gap therefore stays
+    open until an audit has found all of its events.
     """
     proof = facts.sample.proof
     if proof is None or proof.missing_until is None:
@@ -252,7 +262,11 @@ def _stopped(connect: ConnectSample | None) -> bool:
 
 
 def _still_points(past: Sequence[Point]) -> list[Point]:
-    """Return the latest consecutive samples in which the slot was unused and the stored offset unchanged."""
+    """Return the samples at the end of `past` during which the connector was at a standstill.
+
+    A standstill means that no process was using the slot and that the connector's stored offset did
+    not change.
+    """
     known = [point for point in past if point.offset is not None and point.confirmed is not None]
     if not known or known[-1].pid is not None:
         return []

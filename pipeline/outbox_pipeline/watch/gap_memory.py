@@ -24,23 +24,26 @@ APPLICATION_NAME = "outboxctl gaps"
 
 
 class GapStore(Protocol):
-    """The interface for persisting delivery gaps."""
+    """The interface for storing gaps: periods in which events may have been lost."""
 
     def write(self, found: GapChanges, seen_at: float, *, look_back: bool) -> tuple[Gap, ...]: ...
 
 
 class StoredGaps:
-    """Writes gaps to the gap table, using a new short-lived connection for each write."""
+    """Stores gaps (periods in which events may have been lost) in a PostgreSQL table.
+
+    Each write uses a new, short-lived connection.
+    """
 
     def __init__(self, definition: Definition) -> None:
         self._definition = definition
 
     def write(self, found: GapChanges, seen_at: float, *, look_back: bool) -> tuple[Gap, ...]:
-        """Write the changes in `found` to the gap table, and return the gaps that are open afterwards.
+        """Save the changes in `found` to the database, and return the gaps that are still open.
 
-        `look_back` also checks for a gap from before the watch started. That gap arises if the publication
-        was created or changed while the slot still had older WAL to read. PostgreSQL 18 can silently skip the
-        rows in that WAL.
+        If `look_back` is set, also check whether the publication was created or changed while the slot
+        still had older WAL to read. PostgreSQL 18 can silently skip the rows in that WAL, so this
+        counts as a gap, even if it happened before the watch started.
 
         Raises OutboxError or psycopg.Error.
         """
@@ -63,7 +66,10 @@ class StoredGaps:
 
 
 class GapMemory:
-    """Tracks the delivery gaps that a watch detects. If `store` is None, they are kept only in memory."""
+    """Tracks the gaps (periods of possible event loss) that are detected in a pipeline's samples.
+
+    Gaps are saved to the database through `store`. If `store` is None, they are kept only in memory.
+    """
 
     def __init__(self, store: GapStore | None, *, clock: Callable[[], float] = time.monotonic) -> None:
         self._store, self._clock = store, clock
@@ -73,10 +79,10 @@ class GapMemory:
         self._look_back = True
 
     def noted(self, facts: Facts) -> Facts:
-        """Record the gaps detected in a sample, and return `facts` with all known gaps attached.
+        """Store newly detected gaps in the database, and return `facts` with all known gaps attached.
 
-        Database errors are not raised. Gaps that cannot be stored are kept in memory, and the sample's
-        `gap_note` gives the reason.
+        A gap is a period in which events may have been lost. If a gap cannot be stored, no error is raised.
+        The gap is kept in memory instead, and `gap_note` in the returned sample says why.
         """
         table = facts.postgres.gap_table if facts.postgres else None
         if facts.postgres is None:
@@ -95,7 +101,10 @@ class GapMemory:
         return _with(facts, (*stored, *self._kept), note)
 
     def _why_not(self, facts: Facts, table: GapTable | None) -> str:
-        """Return the reason why gaps cannot be stored, or an empty string if none is known."""
+        """Explain why gaps (periods of possible event loss) cannot be saved in the database.
+
+        Returns an empty string if there is no known obstacle.
+        """
         if self._observing(facts):
             return "nothing is written while a pipeline is only observed" if self._kept else ""
         if table is None or facts.postgres is None or facts.postgres.outbox is None:
@@ -115,9 +124,10 @@ class GapMemory:
         return not self._observing(facts) and not standby and table is not None and table.writable
 
     def _write(self, store: GapStore, found: GapChanges, seen_at: float) -> tuple[Gap, ...] | None:
-        """Write `found` to the gap table, along with any gaps that are still only in memory.
+        """Save the changes in `found` to the database, along with any gaps that are only in memory.
 
-        Returns the open gaps, or None if the write failed.
+        A gap is a period in which events may have been lost. Returns the gaps that are still open, or None
+        if the write failed.
         """
         kept = GapChanges(
             begun=tuple(gap for gap in self._kept if gap.ended_at is None),
@@ -137,7 +147,10 @@ class GapMemory:
 
 
 def _kept(known: Sequence[Gap], found: GapChanges) -> tuple[Gap, ...]:
-    """Return the in-memory gaps (`known`) with the changes in `found` applied."""
+    """Apply the changes in `found` to the in-memory gaps `known`, and return the updated gaps.
+
+    A gap is a period in which events may have been lost.
+    """
     ended = {gap.code: gap for gap in found.ended}
     settled = {(gap.code, gap.ended_at): gap for gap in found.settled}
     after = [

@@ -1,7 +1,8 @@
 """The main loop of `outboxctl watch`.
 
-Until stopped, it samples the pipeline, serves the status over HTTP, sends ticks and notifications, and
-maintains the outbox.
+The loop samples the pipeline's state, serves the status over HTTP, sends notifications and
+maintains the outbox table. It also sends ticks: logical messages that advance the replication slot
+while no events are written.
 """
 
 from __future__ import annotations
@@ -69,7 +70,11 @@ class WatchOptions:
 
 
 class _WatchedShard:
-    """Monitors one shard: samples its slot and connector, sends ticks, and restarts failed tasks."""
+    """The monitor for one shard of a pipeline.
+
+    It samples the shard's replication slot and connector, and restarts failed connector tasks. It also
+    sends ticks, which are logical messages that advance the slot while no events are written.
+    """
 
     def __init__(
         self,
@@ -145,10 +150,10 @@ class _WatchedShard:
         )
 
     def _ticker_session(self) -> psycopg.Connection[TupleRow]:
-        """Open the ticker's database connection.
+        """Open a database connection for the ticker, which sends messages to advance an idle slot.
 
-        Converts Refused (for example, "this is a connection pooler") to Unreachable, because the ticker
-        retries only after the latter.
+        The ticker retries only after an Unreachable error. A Refused error is therefore re-raised as
+        Unreachable. Refused occurs, for example, if the connection goes through a pooler.
         """
         try:
             return postgres.as_admin(self._definition, TICKER_NAME)
@@ -206,7 +211,10 @@ class RunningWatch:
         self._stopped.set()
 
     def counts(self) -> WatchCounts:
-        """Return the counters for samples, ticks, restarts and maintenance runs."""
+        """Return the counts of samples, ticks, connector task restarts and maintenance runs.
+
+        A tick is a logical message that advances an idle replication slot.
+        """
         return replace(
             self.state.counts,
             pipeline=self._definition.pipeline,
@@ -221,10 +229,13 @@ class RunningWatch:
         )
 
     def run(self, show: Callable[[Assessment], None], turn: Turn = nullcontext) -> None:
-        """Take samples until stopped, and pass each assessment to `show`.
+        """Check the pipeline's health repeatedly until stopped, and pass each result to `show`.
 
-        Each sample is taken inside the context manager `turn()`, which lets the caller limit concurrency.
-        Raises Failed if the port is in use, and Refused if postgres.admin points to a connection pooler.
+        Each check runs inside `with turn():`. The caller can use `turn` to limit how many pipelines are
+        checked at the same time.
+
+        Raises Failed if the HTTP port for the status page is in use. Raises Refused if the setting
+        `postgres.admin` points to a connection pooler.
         """
         with ExitStack() as stack:
             for shard in self._shards:
@@ -245,9 +256,9 @@ class RunningWatch:
         self._save()
 
     def _guarded(self, name: str, work: Callable[..., object], *arguments: object) -> Callable[[], None]:
-        """Wrap a thread's target function so that any exception is logged and stops the watch.
+        """Wrap a thread's target function so that an exception is logged and stops this watch.
 
-        Otherwise the watch would appear healthy after one of its threads had died.
+        Otherwise the watch would still appear healthy after one of its threads had died.
         """
 
         def run() -> None:
@@ -293,7 +304,11 @@ class RunningWatch:
 
     @contextmanager
     def _ticking(self, shard: _WatchedShard) -> Iterator[None]:
-        """Run the ticker and the latency probe in background threads for the duration of the block."""
+        """Run two background threads for the duration of the block, if the ticker is enabled.
+
+        The ticker thread periodically writes a logical message to the WAL, so that an idle slot keeps
+        advancing. The latency thread measures how long these messages take to reach Kafka.
+        """
         interval = self._definition.watch.ticker
         if not shard.ticks_itself() or interval is None:
             yield
@@ -357,9 +372,10 @@ class RunningWatch:
         )
 
     def _not_ours(self) -> str:
-        """Return the reason to skip outbox maintenance, or an empty string if it should run.
+        """Return the reason to skip outbox maintenance, or "" if maintenance should run.
 
-        Maintenance runs only if `outboxctl apply` created the connector or the relay is the publisher.
+        Maintenance runs only on pipelines that outboxctl manages. This means that either the connector was
+        created by `outboxctl apply`, or the events are published by the built-in relay.
         """
         if self._definition.rabbitmq is not None:
             return ""

@@ -29,7 +29,10 @@ class VerdictChange:
 
 @dataclass(frozen=True, slots=True)
 class WatchCounts:
-    """Activity counters of the watch process: samples, ticks, restarts and maintenance runs."""
+    """Activity counters of a running `outboxctl watch` process.
+
+    `ticks` counts the messages written to the WAL to keep an idle replication slot advancing.
+    """
 
     pipeline: str = ""
     samples: int = 0
@@ -96,7 +99,7 @@ class AssessmentLog:
 
     @property
     def counts(self) -> WatchCounts:
-        """The activity counters of the watch."""
+        """The counts of what `outboxctl watch` has done, such as samples taken and restarts."""
         with self._lock:
             return self._counts
 
@@ -107,7 +110,10 @@ class AssessmentLog:
 
 
 class WatchState(AssessmentLog):
-    """Assesses the samples of one slot, and keeps their `history`."""
+    """Samples one replication slot repeatedly and assesses its health.
+
+    Data from earlier samples is kept in `history`.
+    """
 
     def __init__(
         self,

@@ -33,15 +33,17 @@ def look(
     slowdown: float = 1.0,
     clock: Callable[[], float] = time.monotonic,
 ) -> Assessment:
-    """Assess a pipeline once, from two samples taken `interval_seconds` apart.
+    """Assess a pipeline's health once, from two samples taken `interval_seconds` apart.
 
-    Sampling may take LOOK_SECONDS in total. On a busy machine, `slowdown` multiplies that limit. A server
-    that has not answered in time is reported as unreachable.
+    Both samples together may take LOOK_SECONDS multiplied by `slowdown`, a factor that allows for a
+    busy machine. A server that does not answer in time is reported as unreachable.
 
-    `history_file` holds the samples of earlier commands, and the new samples are saved to it if possible. If
-    the file has a recent sample, one new sample is enough, unless a server has stopped responding since then.
+    `history_file` stores samples between runs. A recent sample from that file can serve as the first
+    of the two, unless a server has stopped responding in the meantime. New samples are saved to the
+    file if possible.
 
-    `note_gaps` is called before the verdict is chosen. It adds the known delivery gaps to the facts.
+    `note_gaps` is called before the verdict is chosen. It adds the known gaps (periods in which events
+    may have been lost) to the facts.
     """
     past = history.load(history_file) if history_file else History()
     began = clock()
@@ -63,9 +65,10 @@ def look(
 
 
 def seconds_left(waited: float) -> float:
-    """Return the time limit for the second sample, given that the first took `waited` seconds.
+    """Return the time limit, in seconds, for taking a second sample of the pipeline's state.
 
-    Returns 0 if too little time is left for a second sample.
+    A one-shot check takes up to two samples, which share a time budget. `waited` is how many seconds
+    the first sample took. Returns 0 if too little time is left for a second sample.
     """
     left = min(FIRST_SECONDS, LOOK_SECONDS - waited)
     return left if left >= LEAST_SECONDS + 1e-9 else 0.0

@@ -13,9 +13,9 @@ SHORTEST_SECONDS = 0.5  # never sample more often than this
 def next_pause(interval_seconds: float, reserve: Sequence[SecondsLeft]) -> float:
     """Return the number of seconds to wait before the next sample.
 
-    This is normally `interval_seconds`. If the slot could soon be lost or the disk could soon be full, the
-    pause shrinks, down to SHORTEST_SECONDS. `reserve` forecasts how soon that would happen if the connector
-    stopped now, which it might do right after a sample.
+    The pause is normally `interval_seconds`. `reserve` forecasts how soon the replication slot would be
+    lost, or the disk would be full, if the connector stopped now. When little time is left, the pause is
+    shortened, but not below SHORTEST_SECONDS.
     """
     soonest = min((end.earliest for end in reserve if end.earliest is not None), default=None)
     if soonest is None:

@@ -1,8 +1,8 @@
-"""Determine from a sample whether the connector or the relay publishes the outbox. Performs no I/O.
+"""Determine from a monitoring sample whether the connector or the relay publishes the outbox.
 
-A table in the database names the current publisher. If the watch may not read that table, it guesses from the
-slot and the relay's workers. A guess is good enough only for monitoring, so commands that make changes use
-`ids.publisher` instead.
+A table in the database names the current publisher. If that table is not readable, this module
+guesses from the replication slot and the running relay workers. A guess is good enough only for
+monitoring, so commands that make changes use `ids.publisher` instead. Performs no I/O.
 """
 
 from __future__ import annotations
@@ -13,13 +13,13 @@ from outbox_pipeline.watch.sources.sample import PostgresSample
 
 
 def by_relay(postgres: PostgresSample, slot: str) -> bool:
-    """Return whether the relay, rather than the connector, publishes the outbox.
+    """Return whether the relay, rather than the Debezium connector, publishes the outbox.
 
     The first matching rule applies:
 
-    1. If the connector's slot exists, even an invalidated one, the result is False.
-    2. If the publisher recorded in the database can be read, that entry decides.
-    3. Otherwise the result is True if relay workers are running.
+    1. If the connector's replication slot exists, return False, even if the slot is invalidated.
+    2. The database stores which of the two is the publisher. If that setting is readable, follow it.
+    3. Return True if any relay worker is running.
     """
     relay = postgres.relay
     if relay is None or any(found.name == slot for found in postgres.slots):
@@ -28,27 +28,29 @@ def by_relay(postgres: PostgresSample, slot: str) -> bool:
 
 
 def relay_is_stored(relay: RelaySample) -> bool:
-    """Return whether the database records the relay as the publisher."""
+    """Return whether the database says that the relay, not the connector, publishes the outbox."""
     return relay.stored is not None and relay.stored.publisher == Publisher.RELAY
 
 
 def slot_dropped_by_switch(relay: RelaySample) -> bool:
-    """Return whether an unfinished switch to the relay has reached the step that drops the slot.
+    """Return whether `outboxctl switch` has reached the step that drops the replication slot.
 
-    At that stage the database still records the connector as the publisher.
+    This step is part of a switch from the connector to the relay. Returns False once the switch has
+    finished and the database names the relay as the outbox's publisher.
     """
     stored = relay.stored
     return stored is not None and stored.publisher == Publisher.CDC and stored.why == SWITCH_TO_RELAY
 
 
 def slot_appeared(relay: RelaySample, slot: str) -> bool:
-    """Return whether the connector's slot was created unexpectedly, while the relay was the publisher.
+    """Return whether the connector's slot was created unexpectedly, while the relay was publishing.
 
-    Call this only if the slot exists. The answer comes from the publisher that is recorded in the database:
+    Call this only if the slot exists. The result is True in two cases:
 
-    - The relay is recorded: True.
-    - The connector is recorded, but only because an `outboxctl` command came across this slot: True.
-    - The connector is recorded for another reason, such as a deliberate `outboxctl switch`: False.
+    - The database names the relay as the publisher.
+    - It names the connector, but only because an `outboxctl` command noticed this slot.
+
+    After a deliberate `outboxctl switch` to the connector, the result is False.
     """
     stored = relay.stored
     return relay_is_stored(relay) or (stored is not None and stored.why == slot_seen(slot))

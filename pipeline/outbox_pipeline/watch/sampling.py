@@ -252,10 +252,11 @@ class Sampler:
 
     @property
     def login_seconds(self) -> float:
-        """The extra seconds that the first sample needs if Kafka authentication uses oauth_cb.
+        """The extra seconds that the first sample needs for logging in to Kafka with OAuth (`oauth_cb`).
 
-        This is one second per Kafka client, because each waits that long for its first token (confluent-kafka
-        2.16). The sampler has one client per consumer group, one for metadata, and one to look up events.
+        Each Kafka client waits one second for its first token (confluent-kafka 2.16). The sampler has one
+        client per consumer group, one for metadata, and one for looking up events. Without OAuth, the
+        value is 0.
         """
         definition = self._definition
         if definition is None or "oauth_cb" not in definition.kafka.client:
@@ -355,9 +356,10 @@ def _seen(
     *,
     may_refuse: bool = False,
 ) -> Kind | Unseen | None:
-    """Wait for a source's result and return it, or return `Unseen` on an error or time-out.
+    """Wait until `deadline` for the answer to a request to a server, and return the answer.
 
-    If `may_refuse` is true, a Refused error is raised instead of being converted.
+    Returns None if no request was made. Returns an `Unseen` that describes the problem if the request
+    failed or timed out. A Refused error is re-raised instead if `may_refuse` is true.
     """
     if asked is None:
         return None

@@ -35,10 +35,12 @@ def fingerprint(definition: Definition) -> str:
 
 
 def fetch(url: str, clock: Callable[[], float] = time.time) -> dict[str, PipelineStatus]:
-    """Return the statuses that the watch at `url` has computed in the last 30 seconds, by fingerprint.
+    """Fetch the pipeline statuses from the `outboxctl watch` process at `url`.
 
-    Raises Unreachable if the request fails or another service answers. The error never contains the URL,
-    which may include a password.
+    The result is keyed by each pipeline's `fingerprint`. Statuses older than 30 seconds are omitted.
+
+    Raises Unreachable if the request fails or the response is not in the expected format. The error
+    never contains the URL, which may include a password.
     """
     try:
         with TimedSession() as session:

@@ -13,11 +13,11 @@ SLOW_SECONDS: Final = 1.0  # after this, a pipeline is assumed to be blocked and
 
 
 class Turns:
-    """A context manager that lets at most AT_ONCE threads take a sample at the same time.
+    """A context manager that limits how many threads can sample pipelines concurrently.
 
-    A thread stops counting towards the limit after SLOW_SECONDS, so a hanging thread cannot block the others.
-    SLOW_SECONDS is multiplied by `slowdown`, which says how busy the machine is. For example, `slowdown` is 4
-    for a process that gets a quarter of a core.
+    The limit is AT_ONCE. A thread stops counting towards the limit after `SLOW_SECONDS * slowdown`
+    seconds, so a hanging thread cannot block the others. `slowdown` compensates for a busy machine. For
+    example, it is 4 if the process gets only a quarter of a CPU core.
     """
 
     def __init__(self, slowdown: float = 1.0) -> None:
@@ -40,13 +40,21 @@ class Turns:
             self._freed.notify()
 
     def sleep(self, seconds: float) -> None:
-        """Sleep for `seconds` without counting towards the concurrency limit, then wait to be readmitted."""
+        """Sleep for `seconds`, and let another thread take this thread's turn in the meantime.
+
+        Only a limited number of threads may have a turn at once. After sleeping, this thread waits for a
+        new turn.
+        """
         with self.released():
             time.sleep(seconds)
 
     @contextmanager
     def released(self) -> Iterator[None]:
-        """Exempt this thread from the concurrency limit during a `with` block, then wait to be readmitted."""
+        """Give up this thread's turn for the duration of a `with` block, so another thread can run.
+
+        Only a limited number of threads have a turn at once. At the end of the block, this thread waits
+        for a new turn.
+        """
         self.__exit__()
         try:
             yield

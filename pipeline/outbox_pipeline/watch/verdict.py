@@ -1,4 +1,4 @@
-"""The result of an assessment: a key, a severity, a cause and a next step."""
+"""The verdict of a pipeline health check: the main problem, its severity, its cause and what to do."""
 
 from __future__ import annotations
 
@@ -122,7 +122,10 @@ class Unseen:
 
 @dataclass(frozen=True, slots=True)
 class Verdict:
-    """The main finding, the other findings that it explains, and the sources that could not be sampled."""
+    """The overall diagnosis of a pipeline, based on its most important finding.
+
+    `findings` holds the remaining findings. `unseen` lists the servers that could not be sampled.
+    """
 
     key: VerdictKey
     severity: Severity

@@ -22,10 +22,13 @@ from outbox_pipeline.operations.adopt.survey import ANY_TOPIC, ExistingConnector
 
 @dataclass(frozen=True, slots=True)
 class ServerAccess:
-    """The settings for connecting to Kafka Connect and Kafka.
+    """The connection settings for Kafka Connect and Kafka, in two forms.
 
-    `connect` and `kafka` are ready for use. `keys` is the version for the definition file, in which each
-    secret is replaced by a reference to an environment variable. `secrets` is {variable name: secret}.
+    `connect` and `kafka` contain the real secrets and are used to open connections.
+
+    `keys` holds the same settings for writing to the definition file. In `keys`, each secret is
+    replaced by a reference to an environment variable. `secrets` maps the name of each variable to its
+    secret.
     """
 
     connect: Connect

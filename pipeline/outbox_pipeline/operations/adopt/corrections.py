@@ -1,7 +1,7 @@
-"""Decide which properties of an existing connector `apply` should change. Pure.
+"""Decide which properties need correcting when an existing connector is adopted. No I/O.
 
-Corrections concern the safety of delivery, such as a setting that can lose events. They never change the
-format of event records.
+A correction makes delivery safer, for example by changing a setting that can lose events. It never
+changes the format of event records. `outboxctl apply` makes the actual changes.
 """
 
 from __future__ import annotations
@@ -56,7 +56,10 @@ def findings(survey: Survey, config: Mapping[str, str]) -> list[Finding]:
 
 
 def needed(survey: Survey, definition: Definition) -> list[Correction]:
-    """List the corrections that the connector needs. `definition` describes the uncorrected connector."""
+    """List the configuration changes that an existing connector needs to deliver events safely.
+
+    `definition` describes the connector as it is now, before any of these changes.
+    """
     found = [
         Correction(one.code, one.cause + _NOW_STOPS * (one.code in _SKIP_ROWS), _SAFE_VALUES[one.code])
         for one in findings(survey, survey.connector.config)
@@ -71,10 +74,11 @@ def needed(survey: Survey, definition: Definition) -> list[Correction]:
 
 
 def _harmful(survey: Survey, definition: Definition) -> Iterator[str]:
-    """Yield the codes of configuration problems whose fix could break this connector or its consumers.
+    """Yield the codes of the configuration problems that are unsafe to fix on this connector.
 
-    For example, transaction metadata is normally turned off. It must stay on if the connector has already
-    written to the transaction topic, because somebody may read that topic.
+    A fix is unsafe if it could break the connector or its consumers. For example, one fix turns off
+    transaction metadata. That fix is unsafe if the connector has already written to the transaction
+    topic, because a consumer may depend on the topic.
     """
     if len(survey.captured) > 1 and not survey.connector.option("predicate"):
         yield "errors-tolerance"  # its router fails on the rows of the other tables
@@ -91,12 +95,18 @@ def corrected(config: Mapping[str, str], corrections: list[Correction]) -> dict[
 
 
 def has_own_heartbeat(survey: Survey) -> bool:
-    """Return whether the connector advances its slot by itself while the outbox is idle."""
+    """Return whether the connector has heartbeats enabled and `heartbeat.action.query` set.
+
+    With both settings, the connector keeps its slot advancing even when no events are written.
+    """
     return survey.connector.view.heartbeats and "heartbeat.action.query" in survey.connector.config
 
 
 def why_no_messages(survey: Survey, definition: Definition) -> str:
-    """Return the reason not to enable ticks and canaries for this connector, or "" if there is none."""
+    """Return why this connector should not capture the pipeline's logical messages, or "" if it can.
+
+    The pipeline uses logical messages to advance an idle slot (ticks) and to test delivery (canaries).
+    """
     view, record = survey.connector.view, definition.record
     if survey.debezium is None or survey.debezium < profile.OLDEST:
         return f"Debezium is older than {profile.OLDEST}"

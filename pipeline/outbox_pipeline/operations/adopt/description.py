@@ -1,4 +1,7 @@
-"""Build a definition file from the survey of an existing pipeline. Pure."""
+"""Build a definition file from what `outboxctl adopt` has found out about an existing pipeline.
+
+Performs no I/O.
+"""
 
 from __future__ import annotations
 
@@ -63,9 +66,12 @@ class Description:
 
 
 def describe(survey: Survey, choices: AdoptionChoices, environ: Mapping[str, str]) -> Description:
-    """Generate a definition that reproduces the connector's configuration, with corrections applied.
+    """Generate the definition file for an existing connector.
 
-    The text contains no secrets. Raises DefinitionError if an existing name is not valid in a definition.
+    The definition reproduces the connector's configuration. If `choices.correct` is set, unsafe
+    settings are corrected. The generated YAML contains no secrets.
+
+    Raises DefinitionError if the existing setup uses a name that a definition file does not allow.
     """
 
     def load(text: str) -> Definition:
@@ -228,13 +234,15 @@ def _topics(survey: Survey) -> Tree:
 
 
 def _remaining_properties(survey: Survey, draft: Definition, needed: list[Correction]) -> Tree:
-    """Return the `connect.config` and `connect.keep` sections of the new definition file.
+    """Build the `connect.config` and `connect.keep` sections of the new definition file.
 
-    With these two sections, the definition `draft` matches the existing connector:
+    `draft` is the definition so far. It may not reproduce all properties of the existing connector.
+    The two sections cover the differences:
 
-    - `config` sets the properties that `draft` would get wrong or omit, and the corrections in `needed`.
-    - `keep` lists the properties that `apply` must not touch. A property is kept if it is unset in the
-      connector, or if its value is a `${...}` reference or a plain-text secret.
+    - `config` holds the properties that are wrong or missing in `draft`. It also holds the corrections
+      in `needed`.
+    - `keep` lists the properties that `outboxctl apply` must not change: plain-text secrets, `${...}`
+      references, and properties that the existing connector leaves unset.
     """
     rendered = profile.render_for_oldest(draft)
     stored = corrections.corrected(survey.connector.stored, needed)

@@ -127,12 +127,12 @@ def _same(survey: Survey, definition: Definition, positions: offsets.Positions, 
 
 
 def _limits(conn: Connection, survey: Survey, definition: Definition) -> tuple[int, tuple[str, ...]]:
-    """Find the outboxctl commands that cannot work for the adopted connector.
+    """Find the outboxctl commands that would not work with the existing connector being adopted.
 
-    For example, `replay` must build the same Kafka record from an outbox row as the connector does. To test
-    this, sample records of the connector are rebuilt from their rows and compared.
+    Some commands, such as `replay`, must turn an outbox row into exactly the same Kafka record as the
+    connector does. This function tests that on a sample of the connector's records.
 
-    Returns (number of sample records that matched, one message per limitation).
+    Returns (number of records reproduced exactly, one message per limitation).
     """
     equal, reasons = 0, [str(one) for one in deviations(profile.render_for_oldest(definition), definition)]
     # Reading a table can run code written by the table's owner, who may not be trusted yet.

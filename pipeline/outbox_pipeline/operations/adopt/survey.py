@@ -39,8 +39,9 @@ _RESOLVED: Final = (*_REQUIRED[1:], "slot.name", "publication.name", "table.incl
 class ExistingConnector:
     """The configuration of an existing connector.
 
-    `stored` is the configuration as Kafka Connect stores it. `config` adds Debezium's defaults, and has the
-    values that the user supplied for `${...}` references.
+    `stored` is the configuration exactly as Kafka Connect holds it. `config` is the effective
+    configuration: Debezium's defaults are filled in, and `${...}` references are replaced with values
+    supplied by the user.
     """
 
     name: str
@@ -54,16 +55,19 @@ class ExistingConnector:
 
     @property
     def topic(self) -> str:
-        """The template for the connector's topic names, in the syntax of the definition's `kafka.topic`.
+        """The template for the connector's topic names, such as `outbox.event.{aggregate_type}`.
 
-        It is derived from the settings of Debezium's Event Router. If they alone do not determine the topic
-        names, the value is ANY_TOPIC.
+        The template is derived from the settings of Debezium's Event Router. If those settings are not
+        enough to determine the topic names, the value is ANY_TOPIC.
         """
         return topic_template(self.view, self.view.routers[0]) or ANY_TOPIC
 
     @property
     def columns(self) -> dict[str, str]:
-        """A mapping from the contract's column names to the table columns that the Event Router reads."""
+        """The table columns that the connector's Event Router reads, keyed by the contract's names.
+
+        For example, with Debezium's defaults, "aggregate_id" maps to "aggregateid".
+        """
         return {name: self.option(option) or default for name, (option, default) in COLUMN_OPTIONS.items()}
 
     def option(self, name: str) -> str:
@@ -187,9 +191,10 @@ def _outbox_among(
 
 
 def with_topics(survey: Survey, kafka: Kafka) -> Survey:
-    """Return the survey with the connector's event topics and a sample of their newest records added.
+    """Look up the connector's event topics in Kafka, and sample their newest records.
 
-    Raises Unreachable if Kafka does not respond.
+    Returns a survey that extends `survey` with the results. Raises Unreachable if Kafka does not
+    respond.
     """
     template, prefix = survey.connector.topic, survey.connector.config["topic.prefix"]
     with Reader(kafka) as reader:

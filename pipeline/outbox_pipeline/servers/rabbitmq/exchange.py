@@ -59,10 +59,12 @@ class ExchangeClient:
         return ""
 
     def is_blocked(self) -> bool:
-        """Return whether an alarm blocks publishers. Raises ExchangeMissing and AccessDenied.
+        """Return whether RabbitMQ is blocking publishers because of a memory or disk alarm.
 
-        RabbitMQ checks alarms and permissions only when a client publishes. So this publishes in a
-        transaction that is rolled back: no queue receives the message.
+        RabbitMQ checks alarms and permissions only when a client publishes. This method therefore publishes
+        a test message in a transaction and then rolls back. No queue receives the message.
+
+        Raises ExchangeMissing if the exchange does not exist, and AccessDenied if a permission is missing.
         """
         with self._channel() as channel:
             try:
@@ -94,7 +96,11 @@ class ExchangeClient:
 
     @contextmanager
     def _channel(self) -> Iterator[Channel]:
-        """Yield a new channel, because RabbitMQ caches permissions per channel."""
+        """Open a new AMQP channel for the duration of a `with` block.
+
+        Channels are not reused: RabbitMQ caches permissions per channel, so an old channel could miss a
+        change of permissions.
+        """
         try:
             channel = self._open_channel()
             channel.add_on_close_callback(self._on_answer)
@@ -177,9 +183,10 @@ def declare(broker: RabbitMQ) -> None:
 
 
 def require_writable(broker: RabbitMQ) -> None:
-    """Raise Unreachable unless the user is allowed to publish to the exchange.
+    """Raise Unreachable unless the configured RabbitMQ user may publish to the exchange.
 
-    A broker alarm is not an error, because it is temporary.
+    RabbitMQ blocks publishers during a memory or disk alarm. Because an alarm is temporary, it does not
+    make this check fail.
     """
     with closing(ExchangeClient(broker)) as client:
         client.is_blocked()

@@ -1,1 +1,4 @@
-"""Background actions of the long-running watch: sending ticks, restarting tasks and running jobs."""
+"""Background actions of `outboxctl watch`.
+
+They send ticks, restart failed connector tasks, and run periodic maintenance.
+"""

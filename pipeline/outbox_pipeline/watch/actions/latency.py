@@ -1,4 +1,4 @@
-"""Measure commit-to-Kafka latency by timing ticks as they pass through the slot and the connector."""
+"""Measure commit-to-Kafka latency by timing ticks, the messages that keep an idle slot advancing."""
 
 from __future__ import annotations
 
@@ -22,7 +22,10 @@ PAUSE_SECONDS = 5.0  # before Kafka is tried again
 
 
 class LatencyProbe:
-    """Measures how long ticks take to reach Kafka. `sent` and `run` may be called from different threads."""
+    """Measures how long ticks take to travel from PostgreSQL to Kafka.
+
+    The methods `sent` and `run` may be called from different threads.
+    """
 
     def __init__(self, topic: str, clock: Callable[[], float] = time.monotonic) -> None:
         self.topic = topic
@@ -32,14 +35,20 @@ class LatencyProbe:
         self._latest: tuple[float, float] | None = None  # (latency in seconds, when it arrived)
 
     def sent(self, position: str) -> None:
-        """Record that a tick was written to the WAL at position `X/Y`."""
+        """Start timing a tick that was just written to the WAL.
+
+        `position` is the tick's LSN in `X/Y` notation.
+        """
         with self._lock:
             self._in_flight[lsn.parse(position)] = self._clock()
             while len(self._in_flight) > MAX_IN_FLIGHT:
                 del self._in_flight[next(iter(self._in_flight))]
 
     def arrived(self, value: bytes | None) -> None:
-        """Record the latency if the Kafka record `value` matches a tick that is in flight."""
+        """Update the measured latency if a Kafka record is a tick that this probe is waiting for.
+
+        `value` is the record's value. Other records are ignored.
+        """
         now = self._clock()
         with self._lock:
             found = next((position for position in self._in_flight if is_message_at(position, value)), None)
@@ -48,16 +57,18 @@ class LatencyProbe:
                 self._in_flight = {place: at for place, at in self._in_flight.items() if place > found}
 
     def forget(self) -> None:
-        """Discard the in-flight ticks and the last measured latency."""
+        """Discard the last measured latency, and abandon the measurements that are still in progress."""
         with self._lock:
             self._in_flight, self._latest = {}, None
 
     def seconds(self, within: float) -> float | None:
-        """Return the commit-to-Kafka latency in seconds, or None if it is unknown.
+        """Return the latency from commit to Kafka in seconds, or None if it is unknown.
 
-        Normally this is how long the last tick took to arrive. That value would hide a stall. So if a tick
-        has been under way for more than `within` seconds, or none has arrived for that long, the age of the
-        oldest undelivered tick is used.
+        Normally the result is the time that the latest delivered tick took to reach Kafka.
+
+        During a stall, the result is the age of the oldest undelivered tick instead. A stall is assumed if
+        a tick has been in flight for more than `within` seconds, or if no tick has arrived in the last
+        `within` seconds.
         """
         now = self._clock()
         with self._lock:
@@ -73,10 +84,11 @@ class LatencyProbe:
 
 
 class _TickReader:
-    """Reads ticks from Kafka for all `LatencyProbe` objects of one cluster, using a single Kafka consumer.
+    """Lets all `LatencyProbe` objects of a Kafka cluster share one consumer.
 
-    Each probe calls `serve` in its own thread. One of these threads does the reading, and the others wait to
-    take over when it stops.
+    The consumer reads ticks: periodic messages that travel from PostgreSQL to Kafka. Each probe calls
+    `serve` in its own thread, but only one thread reads at a time. When that thread stops, another
+    takes over.
     """
 
     def __init__(self) -> None:

@@ -108,7 +108,10 @@ class FailedTaskRestarts:
         self.refused = 0
 
     def consider(self, facts: Facts) -> None:
-        """Update the state from a new sample, and start an attempt if one is due."""
+        """Check the latest sample for a failed connector task, and restart the task if a restart is due.
+
+        The restart runs in a background thread.
+        """
         if facts.connect is None or (self._attempt is not None and self._attempt.is_alive()):
             return
         trace = failed_task(facts)

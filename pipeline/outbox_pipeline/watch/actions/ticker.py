@@ -1,9 +1,11 @@
-"""Keep an idle slot moving: the ticker sends one logical message each interval, from outside the connector.
+"""Keep an idle replication slot advancing by writing a small WAL message at regular intervals.
 
-A slot's `confirmed_flush_lsn` advances only when the connector delivers something. While only other tables of
-the database change, nothing is delivered, so the server keeps all WAL since the last event. A tick gives the
-connector something to deliver. It comes from outside because Debezium's own `heartbeat.interval.ms` can store
-an offset of type BEGIN, and a restart from such an offset loses rows (Debezium dbz#76; still so in 3.7.1).
+A slot's `confirmed_flush_lsn` advances only when the connector delivers something. If the outbox is
+idle while other tables change, PostgreSQL therefore retains more and more WAL. The message, called
+a tick, gives the connector something to deliver.
+
+Debezium's own heartbeats (`heartbeat.interval.ms`) are not a safe alternative. They can store an
+offset of type BEGIN, and restarting from that offset loses rows (Debezium dbz#76, unfixed in 3.7.1).
 """
 
 from __future__ import annotations
@@ -25,7 +27,10 @@ LONGEST_PAUSE_SECONDS = 30.0
 
 @dataclass(slots=True)
 class Ticks:
-    """Counts of the ticks that a ticker has sent."""
+    """The number of ticks that were sent, and the number of attempts that failed.
+
+    A tick is a logical message that advances the replication slot while no events are written.
+    """
 
     sent: int = 0
     failed: int = 0
@@ -42,12 +47,19 @@ def pause_after(failures: int, interval_seconds: float) -> float:
 
 
 def next_due(due: float, now: float, interval_seconds: float) -> float:
-    """Return when the next tick is due. Missed ticks are skipped, not sent in a burst."""
+    """Return when to send the next tick, a periodic message that advances an idle replication slot.
+
+    Missed ticks are skipped, not sent in a burst.
+    """
     return due + interval_seconds if due + interval_seconds > now else now + interval_seconds
 
 
 def tick(conn: psycopg.Connection[Any], prefix: str) -> str:
-    """Send one tick and return its position as `X/Y`. On an autocommit connection it is written at once."""
+    """Write one tick to the WAL and return its LSN in `X/Y` notation.
+
+    The tick is a non-transactional logical message with the given prefix. On an autocommit
+    connection, it is written at once.
+    """
     return lsn.text(logical_messages.emit(conn, prefix))
 
 
@@ -114,7 +126,11 @@ def run(
 
 
 def _report_withheld(before: str, now: str, report: Callable[[str], None]) -> None:
-    """Log a message when the reason for skipping ticks changes, or when ticks resume."""
+    """Report that ticks are paused, or that they have resumed.
+
+    `now` is the current reason for pausing, and is empty if ticks have resumed. `before` is the
+    previous reason. An unchanged reason is not reported again.
+    """
     if now and now != before:
         report(f"no tick is sent: {now}")
     elif not now:

@@ -1,1 +1,4 @@
-"""Forecast when a slot is invalidated, the disk fills up or a backlog is cleared. Performs no I/O."""
+"""Forecast when a slot will be invalidated, the disk will be full or a backlog will be cleared.
+
+This package performs no I/O.
+"""

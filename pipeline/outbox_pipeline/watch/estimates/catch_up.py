@@ -36,17 +36,15 @@ def by_rows(
     *,
     fresh: bool,
 ) -> float | None:
-    """Estimate the seconds until the connector has caught up, from row and record counts.
+    """Estimate how many seconds the connector needs to catch up, based on row counts.
 
-    For example, if 1,000 outbox rows are not in Kafka yet and `produced_rate` is 100 records per second, the
-    result is 10. Rolled-back inserts count as waiting rows, so the estimate may be too high.
+    The estimate is the number of outbox rows not yet in Kafka, divided by `produced_rate` (records per
+    second). It may be too high, because rolled-back inserts are counted as rows. If all rows are
+    already in Kafka, the result is 0 if the slot advanced recently (`fresh`), and None otherwise.
 
-    There are two special cases:
-
-    1. The backlog is not just outbox rows: `unconfirmed` bytes of WAL are more than `rows` inserts can
-       explain. Both are counted from the slot's confirmed position. The result is None.
-    2. All rows are already in Kafka. The result is 0 if the slot advanced recently (`fresh`), and None if
-       not.
+    `unconfirmed` is the number of WAL bytes written since the slot's confirmed position. `rows` is the
+    number of outbox inserts since that position. If the inserts cannot account for that much WAL, the
+    backlog consists of other writes too, and the result is None.
     """
     if not unconfirmed or not rows or unconfirmed > rows * ROW_BYTES:
         return None
@@ -73,9 +71,10 @@ def catch_up_seconds(positions: float | None, rows: float | None) -> float | Non
 def gone_in_time(eta: float | None, earliest: float | None, at_present_rate: float | None) -> bool:
     """Return whether the backlog will be cleared well before the slot is lost or the disk fills up.
 
-    `eta` is the time needed to clear the backlog. The time available is the longer of two forecasts,
-    `earliest` and `at_present_rate`. "Well before" means within a tenth of the time available. All times are
-    in seconds. A forecast of None means unlimited time. If `eta` is None, the result is False.
+    `eta` is the number of seconds needed to clear the backlog. If `eta` is None, the result is False.
+
+    `earliest` and `at_present_rate` are two forecasts of the seconds left, where None means unlimited.
+    The result is True if `eta` is at most a tenth of the longer forecast.
     """
     if eta is None:
         return False

@@ -50,15 +50,15 @@ def end_after(
 def earliest_end_after(
     seconds: float, server: ServerSample, wal: WalPattern, duration: float | None, points: Sequence[Point]
 ) -> float:
-    """Return the earliest that a checkpoint may end, skipping those that certainly end within `seconds`.
+    """Estimate how soon a PostgreSQL checkpoint could end, in seconds from now.
 
-    The result is in seconds from now. Suppose that one checkpoint will end in 20-40 s and the next in
-    90-130 s:
+    Checkpoints that are certain to end within the next `seconds` seconds are ignored. For example,
+    suppose that one checkpoint will end in 20-40 s and the next in 90-130 s:
 
-    - With `seconds=30`, the first one may still be running after 30 s, so the result is 20.
-    - With `seconds=50`, the first one is certainly over and is skipped, so the result is 90.
+    - With `seconds=30`, the first checkpoint counts, because it may end after 30 s. The result is 20.
+    - With `seconds=50`, the first checkpoint is ignored. The result is 90.
 
-    `duration` is how long a checkpoint normally takes. If it is None, the result is 0.
+    `duration` is how long a checkpoint normally takes. If `duration` is None, the result is 0.
     """
     if duration is None:
         return 0.0

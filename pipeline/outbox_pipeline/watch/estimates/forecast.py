@@ -51,9 +51,10 @@ HORIZON_DAYS = 400  # nothing that is further away is reported
 
 @dataclass(frozen=True, slots=True)
 class Rates:
-    """The observed WAL write rates.
+    """Measurements of how fast the server writes WAL.
 
-    Covers the last day in five-minute steps, the last half hour in ten-second steps, and the current rate.
+    `buckets` covers the last day in five-minute intervals. `lately` covers the last half hour in
+    ten-second intervals. `recent` is the current rate, in bytes per second.
     """
 
     buckets: tuple[Bucket, ...]  # oldest first, excluding buckets with too little data
@@ -70,12 +71,16 @@ class Rates:
 
     @property
     def whole_day(self) -> bool:
-        """Whether the history covers enough of a day (90%) to be used as a daily pattern."""
+        """Whether the measurements cover at least 90% of a day, which is enough to show a daily pattern."""
         return self.seconds >= 0.9 * DAY_SECONDS
 
 
 def rates_of(buckets: Sequence[Bucket], points: Sequence[Point]) -> Rates:
-    """Compute the WAL write rates from the history, taking the current rate from the newest points."""
+    """Compute how fast PostgreSQL writes WAL, both now and in the past.
+
+    The current rate comes from `points`, the measurements of recent samples. Past rates come from
+    `buckets`, which hold the amount of WAL written in each five-minute interval.
+    """
     known = [p for p in points if p.wal is not None]
     recent = None
     if len(known) > 1:
@@ -90,7 +95,10 @@ def rates_of(buckets: Sequence[Bucket], points: Sequence[Point]) -> Rates:
 
 
 def _lately(known: Sequence[Point]) -> tuple[float, ...]:
-    """Return the WAL bytes per ten-second interval of the last half hour, interpolated between samples."""
+    """Return how many bytes of WAL were written in each 10-second interval of the last half hour.
+
+    The values are interpolated from the samples in `known`.
+    """
     if not known or known[-1].at - known[0].at < LATELY_SECONDS:
         return ()
     end = known[-1].at
@@ -140,10 +148,10 @@ def _day(rates: Rates) -> list[float]:
 
 
 def _pattern(rates: Rates, now: float, headroom: float) -> tuple[WalPattern, bool]:
-    """Choose the model of future WAL writes: recent bursts, yesterday's load, or a constant rate.
+    """Choose a model to predict WAL writes: recent bursts, yesterday's load, or a constant rate.
 
-    `headroom` is how many bytes of WAL the forecast must cover. Returns (pattern, followed), where `followed`
-    says whether the server's current writes follow that pattern.
+    `headroom` is the number of WAL bytes that the forecast must cover. Returns the model, and a flag
+    that is True if the server's current writes match the model.
     """
     bursts = _bursts(rates)
     if not rates.whole_day:
@@ -173,9 +181,9 @@ def expected_seconds(rates: Rates, now: float, headroom: float) -> float | None:
 
 
 def earliest_seconds(rates: Rates, now: float, headroom: float) -> float | None:
-    """Return a pessimistic estimate of the seconds until `headroom` bytes have been written.
+    """Estimate in how many seconds, at the earliest, `headroom` more bytes of WAL will be written.
 
-    None if that cannot be estimated or is more than HORIZON_DAYS away.
+    Returns None if no estimate is possible, or if the estimate exceeds HORIZON_DAYS.
     """
     if headroom <= 0:
         return 0.0
@@ -193,10 +201,11 @@ def earliest_seconds(rates: Rates, now: float, headroom: float) -> float | None:
 
 
 def _worst(profile: Sequence[float], headroom: float) -> float:
-    """Return the fewest consecutive intervals in which `headroom` bytes of WAL were written.
+    """Return the shortest time, in intervals, that writing `headroom` bytes of WAL could take.
 
-    `profile` lists the bytes written in each interval, and is assumed to repeat. For example, with the
-    profile [1, 5, 5, 1], writing 10 bytes takes at least 2 intervals. The result can be fractional.
+    `profile` lists the bytes written in each interval, and is assumed to repeat. Writing may start at
+    any interval. For example, with the profile [1, 5, 5, 1], writing 10 bytes takes at least 2
+    intervals. The result can be fractional.
     """
     day = sum(profile)
     if day <= 0:
@@ -222,7 +231,10 @@ def _worst(profile: Sequence[float], headroom: float) -> float:
 def forecasts(
     buckets: Sequence[Bucket], points: Sequence[Point], sample: Sample, slot: Slot
 ) -> tuple[SecondsLeft, ...]:
-    """Forecast the time until slot invalidation and until a full disk, assuming consumption stops now."""
+    """Estimate the time left until the slot is invalidated, and until the disk is full.
+
+    The estimates assume that the slot does not advance from now on.
+    """
     if not isinstance(sample.postgres, PostgresSample) or slot.lost or slot.wal_status is None:
         return ()
     server = sample.postgres.server

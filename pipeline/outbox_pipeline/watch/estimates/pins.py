@@ -1,10 +1,12 @@
 """Detect whether a slot is accumulating WAL, and which open transaction is responsible.
 
-A slot keeps all WAL from its `restart_lsn` on. That position advances in steps, so short pauses are normal.
-About every 15 seconds, PostgreSQL writes a list of the running transactions to the WAL (bgwriter.c,
-LOG_SNAPSHOT_INTERVAL_MS). `restart_lsn` can advance only when the connector confirms such a list.
+A slot retains all WAL from its `restart_lsn` on. About every 15 seconds, PostgreSQL writes a list
+of the running transactions to the WAL (bgwriter.c, LOG_SNAPSHOT_INTERVAL_MS). `restart_lsn` can
+advance only after the connector has confirmed reading such a list. It is therefore normal for
+`restart_lsn` to stand still for a short time.
 
-The closer the slot is to invalidation, or the disk to being full, the sooner a pause is reported.
+A longer standstill is reported. It is reported sooner if the slot is close to being invalidated or
+the disk is nearly full.
 """
 
 from __future__ import annotations
@@ -67,11 +69,12 @@ def restart_age(points: Sequence[Point], slot: Slot, retained: int, wal_rate: fl
 def young_limit(left: SecondsLeft | None, thresholds: Thresholds) -> float:
     """Return how many seconds a transaction must have been open before it is blamed for retaining WAL.
 
-    Normally this is `thresholds.pinned`. If the forecast `left` says that the slot will soon be lost or the
-    disk will soon be full, the result is capped by two more values:
+    Normally this is `thresholds.pinned`. `left` estimates the time until the slot is invalidated or the
+    disk is full. If that time is short, the result is the smallest of:
 
-    - a third of the time left, so that the operator still has time to react;
-    - SNAPSHOT_SECONDS, the age by which an open transaction has begun to hold back restart_lsn.
+    - `thresholds.pinned`;
+    - a third of the time left, so that the operator can still react;
+    - SNAPSHOT_SECONDS, because a transaction of that age already holds back the slot's restart_lsn.
     """
     if left is None or left.earliest is None or left.earliest >= thresholds.warn_left:
         return thresholds.pinned
@@ -87,12 +90,13 @@ def pin_of(
     ends: Sequence[SecondsLeft],
     thresholds: Thresholds,
 ) -> Pin | None:
-    """Find the open transaction that keeps a slot's restart_lsn from advancing.
+    """Find the open transaction that prevents a slot's restart_lsn from advancing.
 
-    Returns None if there is none, or if it is too young to be reported (see `young_limit`).
+    Returns None if there is no such transaction, or if it started too recently to be reported.
+    `young_limit` computes the minimum age.
 
-    `ends` forecasts when the slot will be lost or the disk will be full. `retained` is the WAL that the slot
-    keeps, in bytes, and `wal_rate` is in bytes per second.
+    `ends` holds estimates of the time left until the slot is invalidated or the disk is full.
+    `retained` is the size of the slot's retained WAL, in bytes. `wal_rate` is in bytes per second.
     """
     writer = oldest_writer(postgres)
     if writer is None or slot.lost:
@@ -114,11 +118,14 @@ def usual_step(points: Sequence[Point]) -> float | None:
 
 
 def standing_limit(points: Sequence[Point], standing: float, left: SecondsLeft | None) -> float:
-    """Return how many seconds an active slot's restart_lsn may stand still before the watch reports it.
+    """Return how many seconds an active slot's restart_lsn may stand still before it is reported.
 
-    Normally the limit is somewhat longer than the usual pause between two advances. It is shorter if time is
-    running out. For example, suppose that restart_lsn has stood still for 10 s (`standing`), and the slot
-    will be lost in another 30 s (`left`). The limit is then at most 20 s, which is half of the total.
+    restart_lsn advances in steps. Normally the limit is somewhat longer than the usual time between
+    two steps.
+
+    The limit is lower if the slot will soon be lost: it never exceeds half of `standing` + `left`.
+    `standing` is how long restart_lsn has already stood still. `left` is the estimated time until the
+    slot is lost.
     """
     step, earliest = usual_step(points), left.earliest if left else None
     least = FIRST_STEP_SECONDS if step is None else STANDS_SECONDS
@@ -130,9 +137,10 @@ def standing_limit(points: Sequence[Point], standing: float, left: SecondsLeft |
 
 
 def standing_seconds(points: Sequence[Point], slot: Slot, retained: int, wal_rate: float | None) -> float:
-    """Return the seconds since restart_lsn last advanced.
+    """Return the number of seconds since the slot's restart_lsn last advanced.
 
-    If no advance was observed, returns a lower bound on the age of the WAL at restart_lsn.
+    If `points` show no advance, the exact time is unknown. The result is then a lower bound on the age
+    of the oldest WAL that the slot retains.
     """
     present = points[-1]
     moved = [point for point in points if point.restart not in (None, present.restart)]
@@ -150,14 +158,15 @@ def left_of(
     standing: float,
     thresholds: Thresholds,
 ) -> SecondsLeft | None:
-    """Return the time left until the slot is lost or the disk is full, if the slot is accumulating WAL.
+    """Return the time left until the slot is lost or the disk is full.
 
-    The result is the most urgent of the forecasts in `ends`, or None if no WAL is accumulating. A slot
-    accumulates WAL in any of these cases:
+    `ends` holds the forecasts for these failures, and the most urgent one is returned. The result is
+    None unless the slot is accumulating WAL, which means that at least one of the following is true:
 
-    - It is inactive.
-    - An open transaction (`pin`) holds it back.
-    - It keeps a lot of WAL (`retained` bytes) and has not advanced for unusually long (`standing` seconds).
+    - The slot is inactive.
+    - An open transaction (`pin`) prevents the slot from releasing WAL.
+    - The slot retains a lot of WAL and has been stalled for an unusually long time. `retained` is the
+      amount in bytes, and `standing` is the time in seconds.
     """
     end = nearest(ends)
     if slot is None or end is None:

@@ -80,7 +80,7 @@ class Chart:
 
     @property
     def peak(self) -> float:
-        """The highest value that the chart must show, either on one of its lines or as its limit."""
+        """The highest value to draw: the maximum of all data series and of the limit line, if any."""
         return max([self.limit.bytes if self.limit else 0, *(series.peak for series in self.series)])
 
 
@@ -101,9 +101,10 @@ def charts_of(answer: Assessment, period: TrendPeriod = HOURS) -> list[Chart]:
 
 
 def forecast_of(facts: Facts) -> ChartForecast | None:
-    """Forecast when the slot will be lost or the disk will be full; None if that is unknown or far off.
+    """Forecast when the slot will be lost or the disk will be full, whichever comes first.
 
-    If WAL is not piling up, the forecast assumes that the connector stops now.
+    If WAL is not piling up at present, the forecast shows what would happen if the connector stopped
+    now. Returns None if the time is unknown or more than FAR_SECONDS away.
     """
     piling_up = None if facts.will_be_gone else facts.left
     known = [left for left in ([piling_up] if piling_up else facts.reserve) if left.expected is not None]

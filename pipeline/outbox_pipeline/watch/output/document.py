@@ -62,10 +62,11 @@ def _shard(number: int, verdict: Verdict) -> dict[str, Any]:
 
 
 def _arrival(facts: Facts) -> dict[str, Any] | None:
-    """Build the `arrival` section, which shows whether events are reaching Kafka.
+    """Build the document's `arrival` section, which shows whether events are reaching Kafka.
 
-    The section contains the results of looking up event ids in Kafka, and the counts of inserted rows and
-    arrived records. Timestamps are epoch seconds. Returns None if the sample has no lookup results.
+    The section shows the results of searching Kafka for event ids. It also shows how many outbox rows
+    were inserted and how many Kafka records arrived. Timestamps are in epoch seconds. Returns None if
+    `facts` holds no search results.
     """
     proof, counted = facts.sample.proof, balance(facts)
     if proof is None:
@@ -90,9 +91,13 @@ def _webhooks(facts: Facts) -> list[dict[str, Any]] | None:
 
 
 def _tick(facts: Facts) -> dict[str, Any]:
-    """Build the `tick` section, which shows whether the ticker is configured and may send ticks.
+    """Build the `tick` section of the JSON output.
 
-    `allowed` is None if unknown. If it is False, `why_not` gives the reason.
+    A tick is a logical message that advances an idle replication slot. The section has three fields:
+
+    - `wanted`: whether ticks are configured.
+    - `allowed`: whether ticks may be sent, or None if unknown.
+    - `why_not`: the reason, if `allowed` is False.
     """
     reason = facts.sample.no_tick
     return {
@@ -280,10 +285,11 @@ def _server(facts: Facts) -> dict[str, Any] | None:
 def slot_row(
     postgres: PostgresSample, slot: Slot, ours: bool, ends: Mapping[str, Any] | None
 ) -> dict[str, Any]:
-    """Describe a replication slot as a JSON object, including its retained WAL and xmin ages.
+    """Describe a replication slot as a JSON object, including its retained WAL and its xmin ages.
 
-    `ours` is True if the slot belongs to this pipeline. `ends` is the JSON forecast of the time until the
-    slot is invalidated or the disk is full. It becomes the field `seconds_left`.
+    `ours` is True if the slot belongs to this pipeline. `ends` is a forecast of how long it will take
+    until the slot is invalidated or the disk is full. The forecast is copied to the `seconds_left`
+    field.
     """
     holder = next((s for s in postgres.senders if s.pid == slot.active_pid), None)
     return {

@@ -1,4 +1,7 @@
-"""Pure functions that render the index page, which links to each pipeline, most severe first."""
+"""Render the HTML index page, which links to the status page of each pipeline.
+
+The pipelines with the most severe problems are listed first. This module performs no I/O.
+"""
 
 from __future__ import annotations
 

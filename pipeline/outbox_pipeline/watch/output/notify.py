@@ -1,4 +1,4 @@
-"""Decide when to send a notification about a change of verdict, and send it."""
+"""Decide whether a change in the pipeline's health needs a notification, and send the notification."""
 
 from __future__ import annotations
 
@@ -79,10 +79,11 @@ def decide(
 
 
 def _cannot_wait(verdict: Verdict, quiet_seconds: float) -> bool:
-    """Return whether events may be lost so soon that the notification must be sent now.
+    """Return whether a notification must be sent now because events may soon be lost.
 
-    `quiet_seconds` is the time since the previous notification. It may be at most a tenth of the time left
-    until events are lost. With 100 s left, for example, the result is True once `quiet_seconds` reaches 10.
+    `quiet_seconds` is the time since the previous notification. The result is True once that time
+    reaches a tenth of the estimated time until events are lost. For example, if the loss is 100 s
+    away, a notification is due after 10 s of silence.
     """
     left = verdict.seconds_left.earliest if verdict.seconds_left else None
     return left is not None and quiet_seconds >= left * NOTICE_SHARE

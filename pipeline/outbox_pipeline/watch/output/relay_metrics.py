@@ -1,6 +1,7 @@
-"""Prometheus metrics for the relay.
+"""Prometheus metrics for the relay, which publishes the outbox without Kafka Connect.
 
-Once the relay is set up, its metrics are exported even while the connector is the publisher.
+The metrics are exported whenever the relay is set up, even if the Debezium connector is currently
+publishing the outbox instead.
 """
 
 from __future__ import annotations

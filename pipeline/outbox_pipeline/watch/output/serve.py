@@ -57,7 +57,11 @@ class StatusPages:
 
 
 def health_reply(good: bool, word: str) -> Reply:
-    """Build a health probe response: 200 with the body `word` if `good`, otherwise 503."""
+    """Build the HTTP response to a health probe.
+
+    If `good` is True, the status is 200 and the body is "<word>". Otherwise the status is 503 and the
+    body is "not <word>".
+    """
     status = HTTPStatus.OK if good else HTTPStatus.SERVICE_UNAVAILABLE
     return Reply(status, PLAIN, f"{word}\n".encode() if good else f"not {word}\n".encode())
 

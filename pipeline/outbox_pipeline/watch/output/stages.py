@@ -32,7 +32,10 @@ HARD_SPACE = "\xa0"  # non-breaking space
 
 @dataclass(frozen=True, slots=True)
 class Stage:
-    """One stage of the pipeline: its kind, name, state and numbers."""
+    """One component in the status display of a pipeline, such as the table, the slot or a topic.
+
+    `numbers` holds the component's measurements, formatted as text.
+    """
 
     depth: int
     kind: str
@@ -43,7 +46,7 @@ class Stage:
 
 
 def stages_of(facts: Facts) -> list[Stage]:
-    """List the stages in the order in which an event passes them."""
+    """List the pipeline's stages for display, in order from the outbox table to the consumer groups."""
     return [_table(facts), *_publishers(facts), *_topics(facts), *_groups(facts)]
 
 
@@ -84,14 +87,17 @@ def judged(answer: Assessment) -> list[Stage]:
 
 
 def omitted(facts: Facts) -> str:
-    """Return "and N more topics" if there are more than TOPICS_SHOWN, otherwise an empty string."""
+    """Return the text "and N more topics" for the topics that are not displayed.
+
+    Only TOPICS_SHOWN topics are displayed. Returns an empty string if no topic is left out.
+    """
     topics = {topic for topic, _ in facts.kafka.ends} if facts.kafka else facts.names.topics
     more = len(topics) - TOPICS_SHOWN
     return f"and {count(more, 'more topic')}" if more > 0 else ""
 
 
 def lines(facts: Facts, width: int | None = None) -> list[str]:
-    """Draw all stages as text."""
+    """Render the pipeline's stages (table, slot, connector and so on) as a text tree."""
     drawn = [line for block in blocks(tree(facts), width) for line in block]
     return [*drawn, more] if (more := omitted(facts)) else drawn
 
@@ -161,9 +167,11 @@ def _table(facts: Facts) -> Stage:
 
 
 def _publishers(facts: Facts) -> list[Stage]:
-    """Return the stages that publish the outbox: either the relay, or the slot and the connector.
+    """Return the pipeline stages to display for the outbox's publisher.
 
-    While the connector publishes, the relay is also included if it still has workers or dead letters.
+    If the relay is the publisher, the stages are the relay and its RabbitMQ exchange, if any.
+    If the connector is the publisher, the stages are the slot and the connector. A relay that still has
+    workers or dead letters is shown before those two.
     """
     relay = facts.postgres.relay if facts.postgres else None
     if relayed(facts):
@@ -187,7 +195,10 @@ def _relay(facts: Facts, relay: RelaySample | None) -> Stage:
 
 
 def _exchange(facts: Facts) -> Iterator[Stage]:
-    """Yield RabbitMQ's exchange and its longest queues; nothing if events go to Kafka."""
+    """Yield the pipeline stages for the RabbitMQ exchange and for its longest queues.
+
+    Yields nothing if the pipeline publishes to Kafka.
+    """
     broker, name = facts.rabbitmq, facts.names.exchange
     if broker is None:
         yield from [_absent(2, "exchange", name, None)] if name else []
@@ -202,9 +213,9 @@ def _exchange(facts: Facts) -> Iterator[Stage]:
 
 
 def _absent(depth: int, kind: str, name: str, sample: object) -> Stage:
-    """Return a placeholder stage for an object that was not found.
+    """Return the status tree's entry for an object, such as a slot, that was not found.
 
-    Its state is "not seen" if the server could not be sampled, and "missing" otherwise.
+    The entry's state is "missing", or "not seen" if the object's server could not be queried.
     """
     if isinstance(sample, Unseen) or sample is None:
         return Stage(depth, kind, name, "not seen", "", None)
@@ -298,7 +309,7 @@ def _reads(group: GroupFacts, topic: str) -> bool:
 
 
 def _reader(facts: Facts, group: GroupFacts, topic: str) -> Stage:
-    """Return the stage for a consumer group, counting only its lag on `topic`."""
+    """Describe a consumer group as a stage of the pipeline. Only its lag on `topic` is counted."""
     kafka = facts.kafka
     assert kafka is not None
     behind = 0

@@ -1,1 +1,1 @@
-"""Keep the measurements of earlier samples."""
+"""Keep the measurements from earlier samples of a pipeline's state."""

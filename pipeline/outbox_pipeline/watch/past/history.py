@@ -1,11 +1,11 @@
-"""Keep a bounded history of earlier samples, in memory or in a small file.
+"""Keep a bounded history of a pipeline's monitoring samples, in memory or in a small file.
 
 The history has three parts:
 
-- `points` holds the measurements of single samples. They show, for example, how long the slot has stood
-  still.
-- `buckets` holds the WAL written in each five-minute interval of the last day, for forecasts.
-- `trend` holds the data for the charts.
+- `points` has one entry per retained sample. Comparing the entries shows, for example, how long ago
+  the slot last advanced.
+- `buckets` has the amount of WAL written in each five-minute interval of the last day, for forecasts.
+- `trend` has the data for the charts.
 """
 
 from __future__ import annotations
@@ -39,7 +39,11 @@ _EMPTY: tuple[object, ...] = (None, (), {})
 
 @dataclass(frozen=True, slots=True)
 class Bucket:
-    """The WAL written during the observed part of a five-minute interval."""
+    """The amount of WAL written in one five-minute interval.
+
+    Measurements may cover only part of the interval. `seconds` is the time covered, and `bytes` is the
+    WAL written in that time.
+    """
 
     number: int  # epoch seconds // BUCKET_SECONDS
     seconds: float
@@ -48,9 +52,9 @@ class Bucket:
 
 @dataclass(frozen=True, slots=True)
 class History:
-    """The measurements of earlier samples, oldest first.
+    """Measurements from earlier samples of the pipeline's state, oldest first.
 
-    Add a sample with `remember` before computing its facts.
+    Add each new sample with `remember` before deriving rates and ages from that sample.
     """
 
     points: tuple[Point, ...] = ()
@@ -68,7 +72,11 @@ def remember(history: History, sample: Sample) -> History:
 
 
 def _thinned(points: Sequence[Point]) -> tuple[Point, ...]:
-    """Downsample the history, keeping all recent points but only one older point per ten seconds."""
+    """Downsample the history of measurements.
+
+    Recent measurements are all kept. Older ones are reduced to one per ten seconds, and dropped after
+    KEPT_SECONDS.
+    """
     now = points[-1].at
     kept: list[Point] = []
     for point in points:
@@ -166,7 +174,10 @@ def _restarted(before: Point, after: Point) -> bool:
 
 
 def file_of(environ: Mapping[str, str], pipeline: str, source: str) -> Path:
-    """Return the file in which one-shot commands keep the history for a definition file."""
+    """Return the path of the file that keeps a pipeline's monitoring history between runs.
+
+    `source` is the path of the pipeline's definition file. Each definition file has its own history.
+    """
     home = Path(environ.get("HOME", "") or "/")
     state = Path(environ.get("XDG_STATE_HOME", "") or home / ".local" / "state")
     digest = hashlib.sha256(os.path.abspath(source).encode()).hexdigest()[:12]

@@ -13,7 +13,10 @@ WAITING_KEPT = 32  # per group, the partitions with the most records to read
 
 @dataclass(frozen=True, slots=True)
 class GroupPoint:
-    """A group's committed offsets and lag, summed over the partitions it reads."""
+    """One sample of a Kafka consumer group's progress.
+
+    `committed` (the committed offsets) and `lag` are sums over all partitions that the group reads.
+    """
 
     committed: int
     lag: int
@@ -77,7 +80,7 @@ def lags(kafka: KafkaSample) -> dict[str, GroupPoint]:
 
 
 def point_of(sample: Sample) -> Point:
-    """Extract the measurements that are kept in the history from a sample."""
+    """Reduce a sample to a Point, which holds only the measurements that are kept as history."""
     point = Point(at=sample.at, unseen=tuple(unseen.source for unseen in sample.unseen))
     if isinstance(sample.postgres, PostgresSample):
         point = _with_postgres(point, sample.postgres, sample.names.slot)

@@ -1,4 +1,7 @@
-"""Keep six hours of measurements for the charts. They do not affect any verdict. Performs no I/O."""
+"""Keep the last six hours of measurements for the charts on the status page.
+
+The data is only displayed and does not affect any verdict. This module performs no I/O.
+"""
 
 from __future__ import annotations
 
@@ -23,10 +26,11 @@ HOURS = TrendPeriod(6 * 3600, 120)
 
 @dataclass(frozen=True, slots=True)
 class TrendPoint:
-    """One point of the charts, which summarizes the interval that ends at time `at`.
+    """A data point for the trend charts. It summarizes one interval, which ends at time `at`.
 
-    `retained` and `lags` are the peaks within the interval. `inserted` and `produced` are the counter values
-    at its end. A value is None if it was not observed.
+    `retained` (WAL bytes) and `lags` (per consumer group) are the highest values in the interval.
+    `inserted` (outbox rows) and `produced` (Kafka records) are running totals at the end of the
+    interval. None means that the value was not measured.
     """
 
     at: float

@@ -24,14 +24,17 @@ QUIET_SECONDS = 5.0
 
 
 def carried(points: Sequence[Point]) -> Point:
-    """Return the newest of `points`, with these fields on the progress of delivery filled in.
+    """Return the newest measurement in `points`, extended with how far delivery has progressed.
+
+    The following fields are filled in:
 
     - `delivered_at`: everything written before this time is in Kafka.
-    - `delivered_inserted` and `delivered_produced`: the counts of outbox rows and Kafka records at that time.
+    - `delivered_inserted`: the count of outbox rows at `delivered_at`.
+    - `delivered_produced`: the count of Kafka records at `delivered_at`.
     - `waiting_from`: the oldest undelivered row was written after this time.
 
-    The fields stay None until the connector has reached the WAL position of the oldest point. `points` must
-    be ordered oldest first, and must not span a failover or a restore.
+    The fields stay None until the connector has reached the WAL position of the oldest measurement.
+    `points` must be ordered oldest first, and must not span a failover or a restore.
     """
     *past, present = points
     if present.wal is None:
@@ -54,7 +57,10 @@ def carried(points: Sequence[Point]) -> Point:
 
 
 def _offset(point: Point) -> int:
-    """Return the stored offset; 0 if there is none or it lies beyond the end of the WAL."""
+    """Return the connector's stored offset, a WAL position, as measured in the sample `point`.
+
+    Returns 0 if the offset is unknown or lies beyond the end of the WAL, or if that end is unknown.
+    """
     if point.offset is None or point.wal is None or point.offset > point.wal:
         return 0
     return point.offset
@@ -73,7 +79,10 @@ def _with_state_of(present: Point, before: Point, waiting_from: float | None = N
 
 
 def _first_growth(points: Sequence[Point]) -> float | None:
-    """Return the time of the last point before the insert counter first grew, or None if it never did."""
+    """Return the time of the sample just before the first increase in the outbox's insert counter.
+
+    `points` are the samples, oldest first. Returns None if the counter never increases.
+    """
     counted = [point for point in points if point.inserted is not None]
     return next((a.at for a, b in pairwise(counted) if (b.inserted or 0) > (a.inserted or 0)), None)
 
@@ -93,13 +102,13 @@ def oldest_seconds(points: Sequence[Point]) -> float | None:
 
 
 def _all_arrived(points: Sequence[Point]) -> bool:
-    """Return whether the row and record counts show that every inserted row has reached Kafka.
+    """Return whether every inserted outbox row has reached Kafka, judging by counts.
 
-    Kafka's record count must have caught up with the outbox's insert count, and both must have stopped
-    changing.
+    The number of Kafka records must have caught up with the number of inserted rows, and both numbers
+    must have stopped changing.
 
-    The slot's position cannot answer this question. Even after the last event is delivered, the slot stays
-    behind the end of the WAL until the next tick.
+    The replication slot cannot answer this question: its position can lag behind the end of the WAL
+    even after the last event has been delivered.
     """
     present = points[-1]
     inserted, produced = present.inserted, present.produced

@@ -48,13 +48,14 @@ class _Read:
 
 
 class ArrivalReader:
-    """Searches Kafka for the records of selected outbox rows, which are called probes.
+    """A reader that checks whether selected outbox rows ("probes") have arrived in Kafka.
 
-    It reads only the relevant partitions, and only during a search. It never joins a group or commits
-    offsets. A search stops at the limits SECONDS, RECORDS and BYTES, and the next one resumes from there. Not
-    thread-safe.
+    A search reads only the partitions that could contain those rows. The constants SECONDS, RECORDS and
+    BYTES limit each search. If a search reaches a limit, the next search continues from the same place.
+    The reader never joins a consumer group or commits offsets. It is not thread-safe.
 
-    Measured cost: 10 to 50 ms per search (eight probes, 1,000 events/s, a search every 2 s, two busy cores).
+    A search took 10 to 50 ms in a test with eight probes, 1,000 events/s, one search every 2 s and two
+    busy cores.
     """
 
     def __init__(
@@ -86,11 +87,17 @@ class ArrivalReader:
         return _result(probes, parts, reads, found, untraceable, self._plain_keys)
 
     def reconnect(self) -> None:
-        """Discard the pooled consumers, so that the next search of any pipeline creates a new one."""
+        """Discard the pooled Kafka consumers, so that the next search opens a new connection.
+
+        This also affects the readers of other pipelines that share the pool.
+        """
         self._consumers.clear()
 
     def close(self) -> None:
-        """Leave the consumer pool. Its consumers are closed once no other pipeline uses it."""
+        """Release this reader's reference to the shared pool of Kafka consumers.
+
+        The consumers are closed when the last reader has released the pool.
+        """
         self._consumers = ClientPool()
 
     def _connect(self) -> Consumer:
@@ -152,9 +159,9 @@ class ArrivalReader:
 
 
 def _messages(consumer: Consumer) -> list[Message]:
-    """Return the messages fetched so far, or wait briefly for the first.
+    """Return the messages that the consumer has already fetched. If there are none, wait briefly.
 
-    consume() alone would wait for a full batch.
+    The wait uses `poll()`, because `consume()` would keep waiting until it had a full batch.
     """
     message = consumer.poll(WAIT_SECONDS)
     return [] if message is None else [message, *consumer.consume(BATCH - 1, 0)]
@@ -163,9 +170,9 @@ def _messages(consumer: Consumer) -> list[Message]:
 def _take(
     consumer: Consumer, message: Message, reads: Mapping[Partition, _Read], names: HeaderNames
 ) -> tuple[str, bytes] | None:
-    """Advance the read position of a message's partition, and return its (topic, event id).
+    """Return the (topic, event id) of a Kafka message, or None if the message is not an event.
 
-    Returns None if the message is not an event.
+    Also advances the read position that `reads` holds for the message's partition.
     """
     topic, offset = message.topic() or "", message.offset() or 0
     read = reads.get((topic, message.partition() or 0))
@@ -191,14 +198,16 @@ def _take(
 def _partitions(
     probes: Sequence[Probe], ends: Offsets, fresh: Mapping[str, int], plain_keys: bool
 ) -> dict[bytes, tuple[int, ...]]:
-    """Map the id of each outbox row in `probes` to the partitions in which to search for its record.
+    """Return the Kafka partitions to search for each outbox row in `probes`, keyed by row id.
 
-    Normally that is the one partition to which the row's key hashes. It is all partitions in two cases:
+    Normally, only one partition is searched: the one to which the row's key hashes. All partitions of
+    the topic are searched in two cases:
 
-    - Keys are not plain text (`plain_keys` is false), so the hash cannot be computed.
-    - An earlier search did not find the record. `fresh` has the up-to-date partition counts for this case.
+    - `plain_keys` is false. The keys are then not plain text, so their hash cannot be computed.
+    - An earlier search did not find the row's record. The number of partitions is then taken from
+      `fresh`, which has an up-to-date count for each topic.
 
-    For a topic that does not exist, there are no partitions to search.
+    If a row's topic does not exist, the row maps to an empty tuple.
     """
     counts: dict[str, int] = {}
     for topic, _ in ends:
@@ -212,11 +221,13 @@ def _partitions(
 
 
 def _removed(probe: Probe, parts: Sequence[int], ends: Offsets, starts: Offsets) -> bool:
-    """Return whether Kafka may have deleted the record of the outbox row `probe` before it was found.
+    """Return whether Kafka may have deleted an outbox row's record before the search could find it.
 
-    The sign is that the offset at which the search would resume no longer exists in one of the partitions
-    `parts`. Retention or a topic deletion can cause that. Returns False for a row that has already been
-    declared missing.
+    `probe` describes the row, and `parts` lists the partitions that may hold the record. In each
+    partition, the search resumes at a saved offset. The result is True if one of these offsets no
+    longer exists, because of retention or because the topic was deleted.
+
+    The result is always False if the row has already been declared missing.
     """
     return not probe.concluded and any(_begins_behind(probe, number, ends, starts) for number in parts)
 
@@ -227,9 +238,10 @@ def _begins_behind(probe: Probe, number: int, ends: Offsets, starts: Offsets) ->
 
 
 def _start(probe: Probe, number: int, ends: Offsets, starts: Offsets) -> int:
-    """Return the offset at which to resume searching partition `number` for a probe.
+    """Return the offset in partition `number` at which to resume searching for a Kafka record.
 
-    If the saved offset is out of range, as in a recreated topic, returns the partition's first offset.
+    `probe` identifies the record and holds the offset that the search has reached. If that offset is
+    out of range, for example because the topic was recreated, returns the partition's first offset.
     """
     behind = _begins_behind(probe, number, ends, starts)
     return starts.get((probe.topic, number), 0) if behind else probe.start(number)
@@ -240,9 +252,9 @@ def _reads(
 ) -> dict[Partition, _Read]:
     """Plan which partitions to read, and from which offsets, to find the outbox rows in `probes`.
 
-    `parts` maps each row's id to the partitions that may hold its record. A partition is normally skipped if
-    it has no records beyond those already searched. Otherwise it is read once for all of its rows, from the
-    lowest offset that any of them needs.
+    `parts` maps each row's id to the partitions that may hold the row's Kafka record. Several rows can
+    share a partition. The partition is then read only once, from the lowest offset that those rows
+    need. A partition that has already been searched to its end is normally skipped.
     """
     found: dict[Partition, _Read] = {}
     needed: set[Partition] = set()

@@ -42,9 +42,10 @@ Offsets = Mapping[Partition, int]
 
 @dataclass(frozen=True, slots=True)
 class Probe:
-    """An outbox row whose record is being searched for in Kafka.
+    """The state of a search in Kafka for the record of one outbox row.
 
-    `starts` maps each partition to the offset where the search began, and `read_to` to the offset reached.
+    `starts` holds the offset at which the search began in each partition. `read_to` holds the offset
+    that the search has reached in each partition.
     """
 
     id: bytes
@@ -68,7 +69,7 @@ class Probe:
         return self.absent_since is not None
 
     def start(self, partition: int) -> int:
-        """Return the offset at which the search of `partition` starts or resumes."""
+        """Return the offset in `partition` from which to search for this outbox row's Kafka record."""
         return self.read_to.get(partition, self.starts.get(partition, 0))
 
 
@@ -158,9 +159,10 @@ def deleted_topics(state: ProofState, ends: Offsets) -> set[str]:
 
 
 def _of_these_topics(state: ProofState, ends: Offsets) -> ProofState:
-    """Forget the offsets of topics that were deleted, even if they have been recreated.
+    """Return `state` without the offsets that it has saved for topics that were since deleted.
 
-    A recreated topic starts again at offset 0, so searching from the old offsets would skip records.
+    A topic counts as deleted even if it has been recreated. A recreated topic starts again at offset
+    0, so a search from the saved offsets would skip records.
     """
     deleted = deleted_topics(state, ends)
     if not deleted:
@@ -184,14 +186,13 @@ def _fresh(
     topic_of: Callable[[str], str],
     exact: bool,
 ) -> list[Probe]:
-    """Choose a few outbox rows that became visible since the previous sample, to search for in Kafka.
+    """Pick a few newly visible outbox rows, and return a `Probe` for finding each one in Kafka.
 
-    The search for a row starts at the end offsets that its topic had before the row was visible. In the first
-    samples, no such offsets are known. The newest rows are then chosen, and the search covers the last TAIL
-    records of a partition. These rows are never declared missing, because their records may be older than
-    that.
+    A probe normally searches from the end offsets that the topic had before the row became visible.
+    Just after startup, these offsets are unknown, so the probe searches only the last TAIL records of
+    a partition. That search can overlook an older record, so it never reports a row as missing.
 
-    With `exact=False`, none of the chosen rows is ever declared missing.
+    With `exact=False`, no probe ever reports its row as missing.
     """
     room = min(PROBES, PENDING - len(state.pending))
     waited = state.probed_at is None or at - state.probed_at >= PROBE_SECONDS
@@ -226,7 +227,7 @@ def _fresh(
 
 
 def diverse(events: Sequence[RecentEvent], room: int) -> list[RecentEvent]:
-    """Choose up to `room` events: first one of each aggregate type, then the others."""
+    """Choose up to `room` events, covering as many different aggregate types as possible."""
     chosen: list[RecentEvent] = []
     rest: list[RecentEvent] = []
     types: set[str] = set()
@@ -237,9 +238,10 @@ def diverse(events: Sequence[RecentEvent], room: int) -> list[RecentEvent]:
 
 
 def wanted(state: ProofState) -> tuple[Probe, ...]:
-    """Return the outbox rows to search for in Kafka: those still awaited and those declared missing.
+    """Return the outbox rows that the delivery spot check should search for in Kafka.
 
-    Missing rows are included because they may have been republished.
+    The result includes pending rows and rows already reported as missing. A missing row is searched
+    for again because it may have been republished.
     """
     return (*state.pending, *state.missing)
 
@@ -285,24 +287,25 @@ def conclude(state: ProofState, searched: Searched, confirmed: int | None, at: f
 
 
 def _oldest_and_newest(missing: Sequence[Probe]) -> tuple[Probe, ...]:
-    """Shorten the list of rows missing from Kafka to KEPT_MISSING, keeping the oldest and the newest.
+    """Return at most KEPT_MISSING of the rows that are missing from Kafka: the oldest and the newest.
 
-    The watch keeps searching for these rows to see when `outboxctl recover` has republished them. That
-    command starts with the oldest rows. If only those were kept, the recovery would look complete too early.
+    The watch keeps searching Kafka for these rows, to detect when `outboxctl recover` has republished
+    them. That command starts with the oldest rows, so tracking only those would report success too
+    early.
     """
     half = KEPT_MISSING // 2
     return (*missing[:half], *missing[half:][-half:])
 
 
 def earlier_places(before: ProofState, after: ProofState) -> list[Probe]:
-    """Prepare a second search, in older Kafka records, for outbox rows that were just declared missing.
+    """Prepare a second search of Kafka for outbox rows that the first search did not find.
 
-    The first search assumes that a record reaches Kafka after its row becomes visible. That is not so while a
-    commit waits for a synchronous standby: the connector already receives the transaction, but other sessions
-    cannot see it yet (measured on PostgreSQL 18).
+    Returns the rows that `after` lists as missing but `before` does not. The new search for each row
+    starts up to TAIL offsets earlier than the first search did.
 
-    Returns the rows that are missing in `after` but not in `before`, with their search moved back by up to
-    TAIL offsets.
+    The first search can start too late, because a row can reach Kafka before it is visible in
+    PostgreSQL. This happens while a commit waits for a synchronous standby: the connector has already
+    received the transaction, but other sessions cannot see it yet (measured on PostgreSQL 18).
     """
     known = {probe.id for probe in before.missing}
     return [

@@ -1,4 +1,4 @@
-"""Run the delivery check on each sample: select new outbox rows and search Kafka for their records."""
+"""Verify delivery by picking a few new outbox rows and searching Kafka for their records."""
 
 from __future__ import annotations
 
@@ -81,9 +81,11 @@ class Prover:
     ) -> ProofState:
         """Search Kafka for the outbox rows that have not been found yet, and return the updated state.
 
-        `settled` is the WAL position up to which Kafka has acknowledged every record. Only a row committed
-        before that position can be declared missing. Before a row is declared missing, older records are
-        searched too, because a record can reach Kafka before its row becomes visible.
+        `settled` is the WAL position up to which Kafka has acknowledged every record. A row can be declared
+        missing only if it was committed before that position.
+
+        A record can reach Kafka before its row becomes visible in PostgreSQL, so the first search may start
+        at too late an offset. Earlier offsets are therefore searched before a row is declared missing.
         """
         search = partial(self._reader.search, ends=kafka.ends, starts=kafka.starts, names=self._names(sample))
         searched = search(proof.wanted(state))
@@ -118,10 +120,10 @@ class Prover:
 def _settled(sample: Sample, slot: Slot | None) -> int | None:
     """Return the WAL position up to which Kafka has acknowledged every record, or None if unknown.
 
-    This is the lower of Connect's stored offset and the slot's confirmed position. The slot alone is not
-    enough, because Debezium confirms an acknowledged record even while an earlier one is still in flight.
-    Connect, in contrast, stores an offset only after all earlier records are acknowledged (see the source of
-    Connect 4.3 and Debezium 3.7).
+    The result is the lower of two positions: Kafka Connect's stored offset and the slot's confirmed
+    position. The slot's position alone is not enough, because Debezium can advance the slot past a
+    record that is still in flight. Connect stores an offset only after Kafka has acknowledged all
+    earlier records (see the source code of Connect 4.3 and Debezium 3.7).
     """
     if slot is None or slot.confirmed_lsn is None or not isinstance(sample.connect, ConnectSample):
         return None

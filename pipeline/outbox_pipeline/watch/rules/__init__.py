@@ -18,9 +18,10 @@ Rule: TypeAlias = Callable[[Facts], Finding | None]
 
 
 def urgency(facts: Facts, base: Severity, standing: float = 0.0) -> Severity:
-    """Return the severity `base`, escalated if events may soon be lost or delivery has stalled too long.
+    """Return the severity for a finding whose normal severity is `base`.
 
-    `standing` is the length of the stall in seconds.
+    The severity is raised if events may soon be lost, or if delivery has been stalled for too long.
+    `standing` is the number of seconds for which delivery has been stalled.
     """
     if base is Severity.WARNING and standing >= facts.thresholds.stalled_critical:
         return Severity.CRITICAL
@@ -28,7 +29,11 @@ def urgency(facts: Facts, base: Severity, standing: float = 0.0) -> Severity:
 
 
 def severity_by_time(left: SecondsLeft | None, base: Severity, limits: Thresholds) -> Severity:
-    """Return the severity `base`, escalated if the slot will soon be invalidated or the disk will be full."""
+    """Return the severity `base`, or a higher severity if little time is left.
+
+    `left` is the forecast time until the replication slot is invalidated or the disk is full. `limits`
+    holds the thresholds for WARNING and CRITICAL.
+    """
     if left is None or left.earliest is None:
         return base
     # A few seconds of history say little about the next hour: checkpoints and vacuum write in bursts.

@@ -93,13 +93,13 @@ def configuration_drift(facts: Facts) -> Finding | None:
 
 
 def restore(facts: Facts, *, lost: bool) -> str:
-    """Return the commands that restore the connector's configuration, for the user to run.
+    """Return the commands that the user should run to restore the connector's configuration.
 
-    Normally this is `outboxctl apply`. But `apply` refuses to change a connector that looks like someone
-    else's, for example because it reads another database. The command is then `outboxctl connectors register
-    --force`.
+    The usual command is `outboxctl apply`. However, `apply` refuses to change a connector that seems
+    to belong to someone else, such as one that reads another database. In that case, the command is
+    `outboxctl connectors register --force`.
 
-    If events were lost (`lost`), `outboxctl recover` is added to republish them.
+    If `lost` is true, `outboxctl recover` is added to republish the lost events.
     """
     name = facts.names.connector
     guarded = facts.sample.drift_guarded
@@ -141,7 +141,7 @@ def balance(facts: Facts, *, until: float | None = None) -> Balance | None:
 
 
 def closed(facts: Facts, proof: ArrivalProof) -> bool:
-    """Return whether recently written events are verified to have reached Kafka."""
+    """Return whether there is evidence that the recently written events have reached Kafka."""
     at = facts.sample.at
     if proof.pending_since is not None and at - proof.pending_since > OVERDUE_SECONDS:
         return False
@@ -155,10 +155,12 @@ def closed(facts: Facts, proof: ArrivalProof) -> bool:
 
 
 def _written_since(points: tuple[Point, ...], proven_at: float, at: float) -> bool:
-    """Return whether rows that should be in Kafka by now were inserted since delivery was last verified.
+    """Return whether a row was inserted into the outbox after `proven_at` and is now overdue.
 
-    `proven_at` is when a row was last found in Kafka, and `at` is the current time. A row should be in Kafka
-    once it is OVERDUE_SECONDS old.
+    A row is overdue once it is more than OVERDUE_SECONDS old: it should have reached Kafka by then.
+
+    `points` are past samples of the outbox's insert counter. `proven_at` is the last time a row was
+    found in Kafka. `at` is the current time.
     """
     known = [p for p in points if p.at >= proven_at + STATISTICS_SECONDS and p.inserted is not None]
     return any(p.inserted != known[0].inserted for p in known if at - p.at > OVERDUE_SECONDS)

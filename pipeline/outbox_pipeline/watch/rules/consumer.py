@@ -57,9 +57,9 @@ def slot_taken(facts: Facts) -> Finding | None:
 
 
 def unknown_holder(facts: Facts) -> str:
-    """Return a note for the user if it is unclear whose Debezium connector is reading the slot.
+    """Return a note for the user if the slot is read by an unidentified Debezium connector.
 
-    Returns an empty string if there is nothing to note.
+    That connector may or may not be this pipeline's own. Returns "" if there is nothing to note.
     """
     sender = facts.sender
     found = (
@@ -143,7 +143,7 @@ def _meaning(found: task_failures.ExplainedFailure) -> str:
 
 
 def connector_stopped(facts: Facts) -> Finding | None:
-    """Report that a user has stopped the connector: its slot is not in use and keeps WAL."""
+    """Report that a user has stopped the connector, which leaves its slot idle and retaining WAL."""
     return _on_purpose(facts, "STOPPED", VerdictKey.CONNECTOR_STOPPED, "is stopped")
 
 
@@ -192,14 +192,16 @@ def consumer_frozen(facts: Facts) -> Finding | None:
 def silent_seconds(facts: Facts, postgres: PostgresSample) -> float:
     """Return the seconds since the connector last sent a status update to PostgreSQL.
 
-    `reply_time` in pg_stat_replication gives the time of that update, but by the connector's clock
-    (PostgreSQL docs). The result must therefore allow for clock skew:
+    The time of an update comes from `reply_time` in pg_stat_replication. That timestamp is set by the
+    connector's clock (PostgreSQL docs), so an update's apparent age includes any clock skew.
 
-    - If the samples show several updates, the smallest apparent age among them is taken as the skew. This
-      overestimates the skew by at most the interval between updates, which is 10 s in pgjdbc.
-    - If they show only one update, no skew is assumed, unless the update seems much older than
-      wal_sender_timeout. PostgreSQL would have closed such a connection, so the clock must be wrong. The
-      result is then how long the samples have shown that update.
+    If several updates have been observed, their smallest apparent age is subtracted as the skew. This
+    overestimates the skew by at most one update interval (10 s in pgjdbc).
+
+    If only one update has been observed, the clocks are assumed to agree. The exception is an apparent
+    age far above wal_sender_timeout. PostgreSQL would have closed a connection that was silent for so
+    long, so the connector's clock must be wrong. In that case, returns the seconds since the update
+    was first observed.
     """
     present = facts.present
     if present.reply_at is None or present.reply_age is None:
@@ -358,10 +360,11 @@ def sink_not_acking(facts: Facts) -> Finding | None:
 
 
 def _rows_waiting(facts: Facts) -> int | None:
-    """Count the outbox rows inserted since the slot last advanced.
+    """Estimate how many outbox rows are waiting for delivery through the replication slot.
 
-    PostgreSQL counts inserts for the whole table, not per shard. So for a shard's slot, the result is 0 if
-    none of the newest outbox rows is waiting to be delivered by that shard.
+    The estimate is the number of rows inserted since the slot last advanced. In a sharded pipeline,
+    that number includes the rows of other shards. The result is therefore 0 if a check of the newest
+    rows shows that this shard has nothing to deliver.
     """
     proof, recent = facts.sample.proof, facts.postgres.recent if facts.postgres else None
     if facts.names.shard is None or proof is None or recent is None or facts.kafka is None:
@@ -409,7 +412,10 @@ def _why_not_taken(facts: Facts) -> str:
 
 
 def unacknowledged_seconds(facts: Facts) -> float:
-    """Return how many seconds the connector has had events or ticks to deliver without confirming any."""
+    """Return for how many seconds the connector has confirmed nothing although data was waiting.
+
+    Both outbox events and ticks (periodic heartbeat messages in the WAL) count as data.
+    """
     ticked = min(facts.confirmed_still, facts.ticking_seconds)
     waited = max(ticked, facts.pending_seconds)
     lag = facts.flush_lag if facts.inserted_since else None
@@ -424,12 +430,15 @@ def silent(facts: Facts) -> bool:
 
 
 def ticking(facts: Facts) -> bool:
-    """Return whether a ticker is connected, in which case the slot should advance even without events."""
+    """Return whether a ticker is connected to PostgreSQL.
+
+    Its ticks should advance the replication slot even while no events are written.
+    """
     return bool(facts.postgres and facts.postgres.tickers)
 
 
 def heartbeat_missing(facts: Facts) -> Finding | None:
-    """Report that WAL is accumulating because the outbox is idle and no ticks advance the slot."""
+    """Report that WAL is piling up because the outbox is idle and no tick advances the slot."""
     slot = facts.slot
     if slot is None or not slot.active or facts.unconfirmed is None or silent(facts):
         return None

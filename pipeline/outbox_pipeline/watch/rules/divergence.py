@@ -1,9 +1,11 @@
-"""Detect a stored offset that predates a restore or failover of PostgreSQL. Performs no I/O.
+"""Detect a connector offset that was stored before PostgreSQL was restored or failed over.
 
-After a restore, or a failover that lost the end of the WAL, the server reuses WAL positions for different
-data. At first the stored offset is beyond the end of the WAL, which the rule `offset_ahead_of_slot` reports.
-Once the new WAL has grown past the offset, the offset looks valid again. This module recognizes it from what
-the watch saw earlier.
+A restore or failover can discard the end of the WAL. The server then reuses those WAL positions for
+different data. At first, the connector's offset is beyond the end of the WAL, and the rule
+`offset_ahead_of_slot` reports the problem. But once the new WAL has grown past the offset, the
+offset looks valid again. This module detects that case by looking at earlier monitoring samples.
+
+Performs no I/O.
 """
 
 from __future__ import annotations
@@ -21,9 +23,9 @@ SAMPLE_SECONDS = 5.0
 
 
 def diverged(facts: Facts) -> bool:
-    """Return whether Connect's stored offset dates from before a restore or failover of PostgreSQL.
+    """Return whether the connector's offset points into WAL that a restore or failover discarded.
 
-    The evidence comes from earlier samples and from the gap table.
+    The evidence comes from earlier samples and from the open gaps.
     """
     offset = facts.present.offset
     if offset is None:
@@ -44,7 +46,8 @@ def diverged(facts: Facts) -> bool:
 def remembered(facts: Facts) -> tuple[Gap, ...]:
     """Return the open gaps: the periods whose outbox rows may still be missing from Kafka.
 
-    If this process does not track gaps itself, the sampled contents of the gap table are used.
+    If this process tracks gaps, its own list is returned. Otherwise the gaps come from the latest
+    sample of the table `<outbox>_gap`.
     """
     if facts.sample.gaps is not None:
         return facts.sample.gaps

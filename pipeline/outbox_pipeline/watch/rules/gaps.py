@@ -1,4 +1,4 @@
-"""Report gaps left by past failures: the pipeline works again, but rows may be missing in Kafka."""
+"""Report gaps: periods whose outbox rows may be missing from Kafka because of an earlier failure."""
 
 from __future__ import annotations
 
@@ -14,7 +14,10 @@ from outbox_pipeline.watch.verdict import VerdictKey
 
 
 def events_missing(facts: Facts) -> Finding | None:
-    """Report periods whose rows may be missing from Kafka and that no audit has cleared yet."""
+    """Report the periods in which outbox events may have been lost on their way to Kafka.
+
+    A period is reported until an audit finds all of its events in Kafka.
+    """
     gaps = [gap for gap in (_counted(facts, gap) for gap in remembered(facts)) if not gap.empty]
     if not gaps:
         return None
@@ -29,19 +32,21 @@ def events_missing(facts: Facts) -> Finding | None:
 
 
 def _counted(facts: Facts, gap: Gap) -> Gap:
-    """Return the gap with `events` set to the number of rows written since it began.
+    """Return `gap` with its `events` field set to the number of outbox rows written during the gap.
 
-    A gap is a period whose rows may not have reached Kafka. One that has already ended is returned unchanged.
+    A gap is a period in which events may have been lost. If the gap has already ended, or the number
+    is unknown, `gap` is returned unchanged.
     """
     rows = gap.rows_until(facts.present.inserted)
     return gap if gap.ended_at is not None or rows is None else replace(gap, events=rows)
 
 
 def _step(facts: Facts, gaps: list[Gap]) -> str:
-    """Return the commands that republish the events which did not reach Kafka during the `gaps`.
+    """Return a shell command line that republishes the events that never reached Kafka.
 
-    If rows are still being skipped, the first command fixes the cause. Otherwise more events would go missing
-    after `outboxctl recover` has run.
+    `gaps` are the periods in which events may have been lost. If the publication is still missing or
+    still omits the outbox table, new events are being lost too. The command line then repairs the
+    publication before it runs `outboxctl recover`.
     """
     causes = {gap.code for gap in gaps if gap.ended_at is None}
     if GapCode.PUBLICATION_MISSING in causes:

@@ -1,4 +1,8 @@
-"""Rules that report an unfinished reshard, or live shards that differ from the definition."""
+"""Rules that detect problems with the number of shards.
+
+Either `outboxctl reshard` has not finished, or the pipeline runs with a different number of shards
+than its definition file specifies.
+"""
 
 from __future__ import annotations
 
@@ -12,10 +16,10 @@ from outbox_pipeline.watch.verdict import VerdictKey
 
 
 def others_are_live(facts: Facts) -> bool:
-    """Return whether the shards in use belong to a different shard count than the definition specifies.
+    """Return whether the pipeline runs with a different shard count than its definition specifies.
 
-    For example, the definition says 4 shards, but the pipeline still runs with 2. The definition then names
-    slots that are not in use, so findings about those slots would be misleading.
+    For example, the definition says 4 shards, but the pipeline still runs with 2. The definition then
+    names slots that are not in use, so findings about those slots would be misleading.
     """
     return facts.postgres is not None and not facts.postgres.layout.serves(facts.names.shard_count)
 

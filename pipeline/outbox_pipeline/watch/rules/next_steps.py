@@ -14,10 +14,11 @@ _SLOT: Final = "SELECT * FROM pg_replication_slots WHERE slot_name = $1"
 
 
 def look_at(holder: Holder) -> str:
-    """Return a command that shows who owns an open transaction, with advice on how to terminate it.
+    """Return a command that shows who owns an open transaction, with advice on ending the transaction.
 
-    The command is read-only, and the decision is left to the operator. A rollback loses the session's work,
-    and a prepared transaction may belong to a distributed transaction that has committed elsewhere.
+    The command is read-only, because the operator must decide whether a rollback is safe. A rollback
+    loses the session's work. For a prepared transaction, it may also undo one part of a distributed
+    transaction whose other parts have committed.
     """
     if holder.kind == "prepared":
         return (

@@ -1,4 +1,8 @@
-"""Rules about WAL retained by open transactions or other slots, and about imminent slot or disk limits."""
+"""Health rules about WAL that piles up.
+
+The rules report open transactions and other replication slots that make PostgreSQL keep WAL. They
+also warn when the pipeline's slot will soon be invalidated or the disk will soon be full.
+"""
 
 from __future__ import annotations
 
@@ -44,11 +48,13 @@ EXPLAINED = frozenset(
 
 
 def pinned_by_transaction(facts: Facts) -> Finding | None:
-    """Report an open transaction that holds back restart_lsn, so that WAL piles up although events flow.
+    """Report an open transaction that keeps the slot's `restart_lsn` from advancing.
 
-    Any transaction on the server that has written data can cause this, including a prepared transaction
-    (measured on PostgreSQL 13 to 18). Restarting the connector does not help. `pins.young_limit` determines
-    how old the transaction must be before it is reported.
+    WAL then piles up even though events are being delivered, and restarting the connector does not
+    help. The cause can be any transaction on the server that has written data, including a prepared
+    transaction (measured on PostgreSQL 13 to 18).
+
+    A transaction is reported only after it has reached a minimum age (see `pins.young_limit`).
     """
     slot, pin = facts.slot, facts.pin
     if slot is None or pin is None or facts.retained is None or facts.unconfirmed is None:
@@ -78,9 +84,9 @@ def pinned_by_transaction(facts: Facts) -> Finding | None:
 
 
 def _many(facts: Facts) -> int:
-    """Return how many bytes of WAL a transaction must hold back before it is reported.
+    """Return the threshold, in bytes of retained WAL, for reporting an open transaction.
 
-    If the slot will soon be lost or the disk will soon be full, the caller ignores this threshold.
+    The threshold is `thresholds.pinned_bytes`, but at most a tenth of max_slot_wal_keep_size.
     """
     cap = facts.postgres.server.settings.slot_cap_bytes if facts.postgres else None
     limit = facts.thresholds.pinned_bytes
@@ -129,9 +135,10 @@ def time_running_out(facts: Facts) -> Finding | None:
 
 
 def without_explained(findings: list[Finding]) -> list[Finding]:
-    """Drop the general `time_running_out` finding if another finding already says why WAL piles up.
+    """Return the findings, leaving out `time_running_out` if it is redundant.
 
-    It is kept if it is more severe than all such findings.
+    `time_running_out` is a general warning that WAL is piling up. It is redundant if another finding
+    names the cause and is at least as severe.
     """
     others = [found for found in findings if found.code in EXPLAINED]
     worst = max((rank(found.severity) for found in others), default=-1)
@@ -143,7 +150,10 @@ def without_explained(findings: list[Finding]) -> list[Finding]:
 
 
 def _seen(facts: Facts, slot: Slot, left: SecondsLeft) -> Iterator[tuple[str, str]]:
-    """Yield a (description, next step) pair for each cause of WAL retention, most important first."""
+    """Yield the likely reasons why WAL is piling up, most important first.
+
+    Each item is a pair: a description of the reason, and the next step for the operator.
+    """
     postgres = facts.postgres
     if postgres is None:
         return

@@ -26,7 +26,10 @@ def quoted(text: str) -> str:
 
 
 def identifier(name: str) -> str:
-    """Quote an SQL identifier unless it is a plain lowercase name and not a reserved word."""
+    """Quote an SQL identifier if necessary.
+
+    Plain lowercase names are returned unchanged, except for reserved words.
+    """
     plain = (
         name.isascii() and name.replace("_", "a").isalnum() and name == name.lower() and not name[0].isdigit()
     )
@@ -40,6 +43,9 @@ def table(name: str) -> str:
 
 
 def add_table(names: WatchedNames) -> str:
-    """Return the statement that adds the outbox to the publication; for a shard, with its row filter."""
+    """Return the SQL statement that adds the outbox table to the publication.
+
+    If the pipeline is sharded, the statement includes the shard's row filter.
+    """
     row_filter = shard_filter.where(names.shard, names.key_column).as_string(None)
     return f"ALTER PUBLICATION {identifier(names.publication)} ADD TABLE {table(names.table)}{row_filter}"

@@ -26,9 +26,9 @@ STEPS_OF_A_SWITCH = frozenset(
 
 
 def relayed(facts: Facts) -> bool:
-    """Return whether the relay publishes the outbox.
+    """Return whether the relay, rather than the Debezium connector, publishes the outbox.
 
-    If PostgreSQL is unreachable, the last successful sample is used.
+    If PostgreSQL is unreachable, the answer comes from the last successful sample.
     """
     if facts.names.exchange:
         return True
@@ -128,10 +128,10 @@ def relay_not_running(facts: Facts) -> Finding | None:
 
 
 def _confirmed(facts: Facts) -> bool:
-    """Return whether the relay's workers have been gone for long enough to be reported.
+    """Return whether to report now that the relay has no workers.
 
-    Returns False if they were still publishing in the previous sample, at most SECOND_LOOK_SECONDS ago. They
-    may then just be restarting.
+    Workers that have only just disappeared may be restarting. The result is therefore False if the
+    previous sample still showed workers publishing and that sample is at most SECOND_LOOK_SECONDS old.
     """
     before = facts.sample_past[-1] if facts.sample_past else None
     if before is None or facts.sample.at - before.at > SECOND_LOOK_SECONDS:
@@ -140,9 +140,10 @@ def _confirmed(facts: Facts) -> bool:
 
 
 def severity_by_wait(facts: Facts, relay: RelaySample) -> Severity:
-    """Return the severity of a relay fault: CRITICAL if rows have waited too long, otherwise WARNING.
+    """Rate a relay fault by how long outbox rows have been waiting to be published.
 
-    The limit is `thresholds.stalled_critical`. Rows that wait behind a dead letter do not count.
+    Returns CRITICAL once the wait reaches `thresholds.stalled_critical`, and WARNING before that.
+    Rows are ignored if they are blocked by a dead letter (an earlier row that could not be published).
     """
     waited = relay.oldest_free_seconds or 0.0
     return Severity.CRITICAL if waited >= facts.thresholds.stalled_critical else Severity.WARNING
@@ -239,7 +240,10 @@ def relay_dead_letters(facts: Facts) -> Finding | None:
 
 
 def kafka_unreachable(facts: Facts) -> Finding | None:
-    """Report that Kafka cannot be reached while the relay publishes."""
+    """Return a finding if the monitoring process cannot reach Kafka, otherwise None.
+
+    This rule is for pipelines that use the relay instead of a Debezium connector.
+    """
     unseen, relay = facts.unreachable("kafka"), seen(facts)
     if unseen is None:
         return None
@@ -260,13 +264,20 @@ def kafka_unreachable(facts: Facts) -> Finding | None:
 
 
 def longest_wait(relay: RelaySample) -> str:
-    """Format the oldest event's waiting time as a suffix for a finding's cause; empty if none waits."""
+    """Return text to append to a message: `; the oldest event has waited <duration>`.
+
+    Returns an empty string if no event has been waiting for at least one second.
+    """
     waits = relay.oldest_seconds
     return f"; the oldest event has waited {duration(waits)}" if waits is not None and waits >= 1 else ""
 
 
 def in_order(facts: Facts) -> Finding:
-    """Return the fallback finding for a relay without faults: healthy, or idle if nothing was written."""
+    """Return the finding to report when no rule has found a problem with the relay.
+
+    The finding is IDLE if all events are published and no new ones are being written. Otherwise it is
+    HEALTHY.
+    """
     relay = seen(facts)
     if relay is None:
         return Finding(

@@ -33,7 +33,7 @@ def postgres_unreachable(facts: Facts) -> Finding | None:
 
 
 def kafka_unreachable(facts: Facts) -> Finding | None:
-    """Report that Kafka cannot be reached, so that delivery cannot be checked."""
+    """Return a finding if the monitoring process cannot reach Kafka, otherwise None."""
     unseen = facts.unreachable("kafka")
     if unseen is None:
         return None
@@ -56,7 +56,10 @@ def kafka_unreachable(facts: Facts) -> Finding | None:
 
 
 def still_delivers(facts: Facts) -> bool:
-    """Return whether the slot has advanced since this process lost contact with Kafka."""
+    """Return whether the connector is still delivering, although this process cannot reach Kafka.
+
+    The answer is True if the replication slot has advanced since this process lost contact with Kafka.
+    """
     return facts.confirmed_still + ACKNOWLEDGED_SECONDS < facts.unseen_seconds("kafka")
 
 
@@ -87,9 +90,9 @@ def wal_unbounded(facts: Facts) -> Finding | None:
 
 
 def _kept_most(facts: Facts) -> str:
-    """Return a message suffix that names the slot with the most retained WAL, if it is not this pipeline's.
+    """Return a phrase, to be appended to a message, naming the slot that retains the most WAL.
 
-    Otherwise returns an empty string.
+    Returns an empty string if that slot is the pipeline's own.
     """
     if facts.other is None or facts.postgres is None:
         return ""
@@ -218,7 +221,7 @@ def catalog_xmin_old(facts: Facts) -> Finding | None:
 
 
 def slots_nearly_full(facts: Facts) -> Finding | None:
-    """Report that nearly all of max_replication_slots are in use, so that new slots may fail."""
+    """Report that the number of replication slots is at or near the limit, `max_replication_slots`."""
     postgres = facts.postgres
     if postgres is None:
         return None

@@ -1,4 +1,4 @@
-"""Rules about the slot, the publication and table that it reads, and the offset that Connect has stored."""
+"""Rules that detect problems with the slot, publication, outbox table and connector offset."""
 
 from __future__ import annotations
 
@@ -76,7 +76,11 @@ def slot_foreign(facts: Facts) -> Finding | None:
 
 
 def rescue_window(facts: Facts) -> Finding | None:
-    """Report that the slot exceeds its WAL limit but can be saved until the next checkpoint ends."""
+    """Report that the slot has exceeded its WAL limit but is not lost yet.
+
+    PostgreSQL will invalidate the slot at the end of the next checkpoint. Until then, raising
+    `max_slot_wal_keep_size` can save the slot.
+    """
     slot, postgres = facts.slot, facts.postgres
     if slot is None or postgres is None or slot.lost or slot.wal_status != "unreserved":
         return None
@@ -104,9 +108,10 @@ def rescue_window(facts: Facts) -> Finding | None:
 
 
 def _limit(settings: ServerSettings) -> tuple[str, int]:
-    """Return the name and size in bytes of the setting that limits how much WAL a slot can retain.
+    """Return `(setting name, bytes)` for the limit on the WAL that a slot can retain.
 
-    This is the larger of wal_keep_size and max_slot_wal_keep_size (see slotfuncs.c).
+    The limit is wal_keep_size or max_slot_wal_keep_size, whichever is larger (see slotfuncs.c in
+    PostgreSQL).
     """
     cap, keep = settings.slot_cap_bytes or 0, settings.wal_keep_bytes
     return ("wal_keep_size", keep) if keep > cap else ("max_slot_wal_keep_size", cap)
@@ -126,9 +131,10 @@ def _due(seconds: float) -> str:
 
 
 def publication_missing(facts: Facts) -> Finding | None:
-    """Report that the publication does not exist.
+    """Report that the connector's PostgreSQL publication does not exist.
 
-    PostgreSQL 18 then continues without an error, but leaves out the rows.
+    Without the publication, PostgreSQL 18 silently skips new outbox rows. On older versions, the
+    connector cannot read the slot and retries forever.
     """
     postgres, names = facts.postgres, facts.names
     if postgres is None or postgres.publication is not None or postgres.server.in_recovery:
@@ -161,7 +167,10 @@ def table_missing(facts: Facts) -> Finding | None:
 
 
 def table_not_published(facts: Facts) -> Finding | None:
-    """Report that the publication leaves out inserts into the outbox, which are lost without an error."""
+    """Return a finding if the PostgreSQL publication omits some or all inserts into the outbox.
+
+    The omitted rows never reach Kafka, and no error is raised.
+    """
     postgres, names = facts.postgres, facts.names
     if postgres is None or postgres.publication is None or postgres.outbox is None:
         return None
@@ -213,7 +222,10 @@ def offset_ahead_of_slot(facts: Facts) -> Finding | None:
 
 
 def history_diverged(facts: Facts) -> Finding | None:
-    """Report a stored offset that predates a restore or failover and now points into unrelated WAL."""
+    """Report that the connector's stored offset is no longer valid after a restore or failover.
+
+    The server's WAL history has diverged, so the offset now points into unrelated WAL.
+    """
     found = position(facts, PositionCode.HISTORY_DIVERGED)
     if found is None or facts.connect is None or facts.postgres is None:
         return None
@@ -264,7 +276,10 @@ def offset_behind_slot(facts: Facts) -> Finding | None:
 
 
 def offset_unreadable(facts: Facts) -> Finding | None:
-    """Report that Connect's offset holds no position, so that the task fails when it starts."""
+    """Return a finding if the offset stored in Kafka Connect contains no WAL position.
+
+    The connector's task cannot start from an offset without a position.
+    """
     found = position(facts, PositionCode.OFFSET_UNREADABLE)
     if found is None:
         return None

@@ -26,7 +26,10 @@ from outbox_pipeline.watch.sources.sample import ConnectSample, PostgresSample, 
 
 
 def position(facts: Facts, code: PositionCode) -> Finding | None:
-    """Run the slot and offset checks, and return the finding with `code`, or None if there is none."""
+    """Check the replication slot and the connector's stored offset for one kind of problem.
+
+    `code` names the problem to look for. Returns the finding, or None if that problem was not found.
+    """
     if facts.postgres is None or facts.is_copy:
         return None
     if facts.postgres.server.in_recovery and code not in (PositionCode.SLOT_LOST, PositionCode.SLOT_TAKEN):
@@ -35,9 +38,10 @@ def position(facts: Facts, code: PositionCode) -> Finding | None:
 
 
 def state_of(facts: Facts, postgres: PostgresSample) -> SlotAndOffset:
-    """Collect the state of the slot and the stored offset, in the form that `positions.judge` checks.
+    """Build the input for `positions.judge`, which compares the slot with the connector's offset.
 
-    The two were read at slightly different moments, so the positions are adjusted to avoid false alarms.
+    The slot and the offset are sampled at slightly different times. The WAL positions are adjusted so
+    that this delay does not cause false alarms.
     """
     config = facts.connect.config if facts.connect else None
     return SlotAndOffset(
@@ -60,15 +64,19 @@ def seen_before(facts: Facts) -> bool:
 def confirmed_before(facts: Facts) -> int | None:
     """Return the slot's confirmed position in the previous sample, or None if unknown.
 
-    Use this for comparisons with Connect's stored offset. The current sample may have read the slot after the
-    offset, which would make the slot seem to be ahead.
+    Use this value when comparing the slot with Kafka Connect's stored offset. Within one sample, the
+    slot may be read later than the offset, and would then wrongly appear to be ahead.
     """
     before = [point.confirmed for point in facts.past if point.confirmed is not None]
     return before[-1] if before else None
 
 
 def holder(facts: Facts) -> HolderKind:
-    """Determine whether the slot is held by this pipeline's connector, based on the database user."""
+    """Determine who is using the replication slot: this pipeline's connector or another client.
+
+    The decision is based mainly on the session's database user and application name. Returns UNKNOWN
+    if the evidence is inconclusive.
+    """
     sender, connect = facts.sender, facts.connect
     if sender is None:
         return HolderKind.UNKNOWN
@@ -91,7 +99,7 @@ def offset_moved(facts: Facts, pid: int) -> bool:
 
 
 def process_of(sender: Sender) -> Process:
-    """Return the process that holds the slot."""
+    """Convert `sender`, the PostgreSQL process that is using a replication slot, to a Process."""
     return Process(sender.pid, sender.user, sender.application, sender.client)
 
 
@@ -129,13 +137,13 @@ def _offset(connect: ConnectSample | None) -> StoredOffset | None:
 
 
 def _log_end(facts: Facts, postgres: PostgresSample) -> int:
-    """Return the highest WAL position that a valid stored offset could have.
+    """Return the highest WAL position that is plausible for the connector's stored offset.
 
-    Normally this is the end of the WAL plus a margin, because Connect may have stored a newer offset just
+    This is the end of the WAL plus a margin, because Kafka Connect may have stored a newer offset just
     after PostgreSQL was sampled.
 
-    There is no margin if the previous sample's offset is already beyond the current end of the WAL. That
-    offset was read before PostgreSQL was sampled, so timing cannot explain it.
+    The margin is left out if the previous sample's offset is also beyond the end of the WAL. That
+    offset was read before PostgreSQL was sampled, so timing cannot explain the difference.
     """
     end = postgres.server.wal_position
     stored = [point.offset for point in facts.sample_past if point.offset is not None]

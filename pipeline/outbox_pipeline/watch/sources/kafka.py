@@ -104,7 +104,11 @@ class KafkaSource:
         return tuple(spec.name for spec in self._kafka.aggregates.values())
 
     def _topics(self, clients: _Clients) -> Mapping[str, Sequence[int]]:
-        """List the cluster's topics, reusing another pipeline's recent list if it has all expected topics."""
+        """Return the partition numbers of each topic in the Kafka cluster.
+
+        Pipelines share the result to save requests. If another pipeline fetched the topics recently, its
+        result is reused, provided that it includes every topic that this pipeline expects.
+        """
         at, topics = clients.listing.latest
         expected = filter(None, (*self._named(), self._message_topic))
         recent = at > max(self._listed_at, self._clock() - SHARED_SECONDS)

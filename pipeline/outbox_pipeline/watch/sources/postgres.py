@@ -215,11 +215,13 @@ class PostgresSource:
         return replace(sample, recent=recent_events.read(events, asked_at, self._shape.id_kind))
 
     def _with_shards(self, sample: PostgresSample, layout: Any, row_filter: str | None) -> PostgresSample:
-        """Add to a sample which shards exist on the server, and whether this shard's row filter is wrong.
+        """Return a copy of `sample` with information about shards added.
 
-        `layout` and `row_filter` are query results. `row_filter` is the WHERE clause of the shard's
-        publication. It is None if a lock on the outbox blocked the query, and the previous answer is then
-        kept.
+        `layout` is a query result that says which shards exist on the server.
+
+        `row_filter` is the WHERE clause of the watched shard's publication. The copy records whether this
+        clause is wrong for the shard. `row_filter` is None if a lock on the outbox table prevented reading
+        the clause. The result of the previous check is then reused.
         """
         if layout is not None:
             sample = replace(sample, layout=shard_layout.parse(layout, **self._base_names))
@@ -242,13 +244,14 @@ class PostgresSource:
         )
 
     def _gaps(self, conn: psycopg.Connection[Any], found: Any, gaps: Any) -> GapTable:
-        """Return the state of the gap table, which records periods whose rows may not have reached Kafka.
+        """Return the state of the gap table, which lists periods in which events may have been lost.
 
-        `found` is the table's catalog entry, or None if the table does not exist. `gaps` holds its rows.
+        `found` is the table's catalog entry, or None if the table does not exist. `gaps` holds the
+        table's rows.
 
-        When the table is first seen, it is checked for safety, and its rows are read only from the next
-        sample on. The check is needed because reading a view, or a table with a row-security policy, would
-        run its owner's code with the watch's privileges.
+        The first call that finds the table returns no rows. It only checks that the table is safe to read.
+        Reading a view, or a table with a row-security policy, could run someone else's code with the
+        privileges of this connection.
         """
         name = gap_table.name_of(self._table).as_string(None)
         if found is None:

@@ -42,7 +42,10 @@ class Visibility:
         return xid < self.next and xid not in self.running
 
     def whole(self, xid: int) -> int:
-        """Extend a row's 32-bit xmin to a 64-bit transaction id. The row must predate the snapshot."""
+        """Convert a row's 32-bit xmin to a full 64-bit transaction id.
+
+        The row must have been written before this PostgreSQL snapshot was taken.
+        """
         return self.next - (self.next - xid) % _WRAP
 
 
@@ -58,10 +61,10 @@ class RecentEvent:
 
 @dataclass(frozen=True, slots=True)
 class RecentEvents:
-    """The newest outbox rows, with a WAL position (`log_end`) that follows all their commits.
+    """The newest outbox rows, and a WAL position by which all of them had been committed.
 
-    `log_end` is the server's WAL insert position, which is always past the COMMIT record of a visible row.
-    This holds even with synchronous_commit=off, where the record may not have been written to disk yet.
+    That position, `log_end`, is the server's WAL insert position. It is always past the COMMIT record
+    of every visible row, even with synchronous_commit=off.
     """
 
     asked_at: float  # monotonic, before the statement was sent
@@ -72,7 +75,7 @@ class RecentEvents:
 
     @property
     def ordered(self) -> bool:
-        """Whether the ids sort by creation time, which is true of numeric ids and UUIDv7."""
+        """Whether the ids of these events sort by creation time, as numeric ids and UUIDv7 do."""
         if self.id_kind is IdKind.UUID:
             return bool(self.events) and all(one.id[6] >> 4 == 7 for one in self.events)
         return bool(self.events) and self.id_kind is IdKind.NUMBER
@@ -81,8 +84,8 @@ class RecentEvents:
 def read(document: Mapping[str, Any], asked_at: float, id_kind: IdKind = IdKind.UUID) -> RecentEvents | None:
     """Parse the JSON result of the query for recent events.
 
-    The query returns ids of every kind in UUID format. Returns None if an id does not parse as a UUID, or if
-    the server is a standby.
+    The query formats every event id as a UUID, even if the outbox uses numbers or text as ids.
+    Returns None if an id cannot be parsed, or if the PostgreSQL server is a standby.
     """
     if document["log_end"] is None:
         return None

@@ -1,4 +1,7 @@
-"""Sample the relay of an outbox, in the same round trip as PostgreSQL's sample."""
+"""Read the relay's state from PostgreSQL for `outboxctl watch`.
+
+The queries are sent in the same round trip as the other monitoring queries.
+"""
 
 from __future__ import annotations
 
@@ -16,11 +19,11 @@ from outbox_pipeline.watch.sources.relay_sample import DEAD_LETTERS_COUNTED, Rel
 
 
 class RelaySource:
-    """Queries the relay's state in PostgreSQL and parses the results.
+    """Reads the relay's state from PostgreSQL, once in each monitoring round.
 
-    The relay's tables may not exist, and a query on a missing table would fail. So each sample checks which
-    tables exist, and reads only those that the previous sample found. A new table is thus read one sample
-    late.
+    The relay's tables may not exist, and a query on a missing table would fail. Each round therefore
+    checks which tables exist, and the next round queries only those tables. As a result, a newly
+    created table is first read one round after it is found.
     """
 
     def __init__(self, names: RelayNames) -> None:
@@ -47,19 +50,24 @@ class RelaySource:
         self._known = ()
 
     def send_objects(self, conn: psycopg.Connection[Any]) -> None:
-        """Send the catalog query for the relay's tables and locks. It succeeds even if none exist."""
+        """Send the query that looks up the relay's tables and advisory locks in the system catalogs.
+
+        The query succeeds even if the relay has not been set up.
+        """
         self._objects = psycopg.Cursor(conn)
         self._objects.execute(sql.get("watch_relay_objects"), self._parameters, prepare=True)
 
     def send_contents(
         self, conn: psycopg.Connection[Any], shape: OutboxShape, *, trusted: bool, readable: bool
     ) -> None:
-        """Send the queries that read the relay's tables and the oldest waiting outbox row.
+        """Send the queries that read the relay's tables and the oldest unpublished outbox row.
 
-        `readable` says whether this role may read the outbox. If not, the outbox query is left out.
+        If `readable` is False, the current database role may not read the outbox, so the outbox query is
+        left out.
 
-        `trusted` says whether the tables are safe to read. If not, nothing is sent. Reading a view, or a
-        table with a row-security policy, would run its owner's code with this role's privileges.
+        If `trusted` is False, the tables are unsafe to read, so nothing is sent. For example, a table may
+        have a row-security policy or may really be a view. Reading it would then run its owner's code with
+        the current role's privileges.
         """
         self._sent = self._known if trusted else ()
         if not readable:
@@ -89,11 +97,14 @@ class RelaySource:
         return oldest, {"shards": self._shards}
 
     def read(self, *, trusted: bool, readable: bool) -> tuple[RelaySample | None, bool]:
-        """Parse the query results. Return the relay's state, and whether to take another sample right away.
+        """Build a sample of the relay's state from the results of the queries sent earlier.
 
-        Another sample is needed if the set of tables to read has changed, for example because the relay was
-        just set up. `trusted` is False if the tables belong to a role whose code must not run in this
-        session. `readable` says whether the watch has the SELECT privilege on the outbox.
+        Returns (sample, again). `again` is True if the caller should take another sample immediately,
+        because the set of tables to query has changed. That happens, for example, just after the relay is
+        set up.
+
+        Pass `trusted=False` if an untrusted role owns the relay's tables, because querying them could run
+        that role's code. `readable` says whether this session has the SELECT privilege on the outbox.
         """
         objects = first(self._objects)
         if objects is None:

@@ -1,4 +1,8 @@
-"""Data classes for the sampled state of the relay: recorded publisher, workers, shards and backlog."""
+"""Data classes for a sample of the relay's state in PostgreSQL.
+
+A sample covers the relay's workers, shards and backlog. It also says whether the relay or the
+Debezium connector last published the outbox.
+"""
 
 from __future__ import annotations
 
@@ -9,7 +13,7 @@ DEAD_LETTERS_COUNTED = 10_000  # count no more than this: the table may have gro
 
 @dataclass(frozen=True, slots=True)
 class StoredPublisher:
-    """The outbox's most recent publisher, as recorded in the database by `ids.publisher`."""
+    """A database entry that says who published the outbox last: the Debezium connector or the relay."""
 
     publisher: str  # cdc or relay
     why: str

@@ -42,7 +42,7 @@ class WatchedNames:
 
     @property
     def shard_count(self) -> int:
-        """The value of postgres.shards."""
+        """The number of shards in the pipeline's definition, or 1 if the pipeline is not sharded."""
         return self.shard.count if self.shard else 1
 
 
@@ -129,7 +129,10 @@ class Slot:
 
 @dataclass(frozen=True, slots=True)
 class Sender:
-    """A process that holds a slot: usually a WAL sender, sometimes a session that calls the SQL functions."""
+    """A PostgreSQL process that is using a replication slot.
+
+    This is usually a WAL sender. It can also be an ordinary session that reads the slot through SQL.
+    """
 
     pid: int
     backend_type: str | None
@@ -203,7 +206,10 @@ class Publication:
 
 @dataclass(frozen=True, slots=True)
 class GapTable:
-    """The state of the table that records delivery gaps. `there` is False if the table does not exist."""
+    """The state of the table that records gaps, which are periods in which events may have been lost.
+
+    The field `there` says whether the table exists.
+    """
 
     name: str
     there: bool

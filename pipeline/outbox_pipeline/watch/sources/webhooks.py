@@ -1,4 +1,7 @@
-"""Sample the webhook endpoints of an inbox, which need not be in the outbox's database."""
+"""Read the current state of the webhook endpoints from a consumer's inbox tables.
+
+The inbox and the outbox may be in different databases.
+"""
 
 from __future__ import annotations
 
@@ -15,7 +18,10 @@ from outbox_pipeline.watch.sources.sample import EndpointSample, WebhooksSample
 
 
 class WebhooksSource:
-    """Samples webhook endpoints over one database connection, reconnecting after an error."""
+    """Reads the status of the webhook endpoints from PostgreSQL.
+
+    It keeps one connection open, and reconnects after an error.
+    """
 
     def __init__(self, definition: Definition) -> None:
         self._watched = watched = definition.watch.webhooks
