@@ -3,12 +3,10 @@
 from __future__ import annotations
 
 import shutil
-import socket
 import subprocess
 import threading
 import time
 from collections.abc import Callable, Iterator
-from contextlib import closing
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
@@ -27,6 +25,7 @@ from outbox_pipeline.watch.sampling import Sampler
 from outbox_pipeline.watch.sources.postgres import PostgresSource
 from outbox_pipeline.watch.sources.sample import WatchedNames
 from outbox_pipeline.watch.verdict import Verdict, VerdictKey
+from support.free_port import free_port
 from support.waiting import PATIENCE_SECONDS, until
 
 pytestmark = [pytest.mark.matrix, pytest.mark.slow]
@@ -70,12 +69,6 @@ class Standby:
             sampler.close()
 
 
-def _free_port() -> int:
-    with closing(socket.socket()) as taken:
-        taken.bind(("127.0.0.1", 0))
-        return int(taken.getsockname()[1])
-
-
 @pytest.fixture(params=[major for major in MAJORS if major >= 17])
 def standby(request: pytest.FixtureRequest, small_server: Callable[[int], Stack]) -> Iterator[Standby]:
     primary = small_server(request.param)
@@ -92,7 +85,7 @@ def standby(request: pytest.FixtureRequest, small_server: Callable[[int], Stack]
     shutil.rmtree(copy, ignore_errors=True)
     shutil.copytree(data, copy, ignore=shutil.ignore_patterns("postmaster.pid"))
     run(primary.name, "start", "postgres")
-    port = _free_port()
+    port = free_port()
     link = make_conninfo(primary.conninfo("shop")).replace("'", "''")
     with (copy / "postgresql.auto.conf").open("a") as file:
         file.write(

@@ -1,21 +1,19 @@
-"""Find ports that nobody listens on."""
+"""Find ports for servers that a test starts later."""
 
 from __future__ import annotations
 
-import socket
-from contextlib import closing
+import secrets
+
+from local_stack.ports import is_free
+
+# Below the ports of stacks, and below those that the kernel hands out. A port from the kernel's range can be
+# taken by any outgoing connection before the server listens on it.
+FIRST, LAST = 10_000, 15_000
 
 
 def free_port(count: int = 1) -> int:
-    """Find a port after which `count - 1` others are free too."""
+    """Return the first of `count` consecutive ports that are free."""
     while True:
-        with closing(socket.socket()) as first:
-            first.bind(("127.0.0.1", 0))
-            port = int(first.getsockname()[1])
-            try:
-                for further in range(1, count):
-                    with closing(socket.socket()) as other:
-                        other.bind(("127.0.0.1", port + further))
-            except OSError:
-                continue
-            return port
+        first = FIRST + secrets.randbelow(LAST - FIRST - count)
+        if all(is_free(first + more) for more in range(count)):
+            return first

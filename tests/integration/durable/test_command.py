@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import os
-import random
 import signal
 import subprocess
 import sys
@@ -20,7 +19,6 @@ import pytest
 from uuid_utils.compat import uuid7
 
 from fixtures.consumer import Bench
-from local_stack.ports import is_free
 from outbox_consumers import DurableInbox, Event, Job, Reject
 from outbox_consumers.durable import steps
 from outbox_consumers.failures.dead_letter import (
@@ -34,6 +32,7 @@ from outbox_consumers.inbox.claims import cursor_of
 from outbox_consumers.processes.counters import ConsumerCounters
 from outbox_pipeline.cli import main
 from support.durable_workers import JobDatabase, finish, new_inbox, running_workers
+from support.free_port import free_port
 from support.secret_files import from_file
 from support.waiting import PATIENCE_SECONDS, until
 
@@ -68,14 +67,6 @@ def jobs_db(bench: Bench, tmp_path: Path) -> JobDatabase:
     return JobDatabase(bench.dsn, tmp_path, job_ids=bench.sent)
 
 
-def three_free_ports() -> int:
-    """Return a port that is free, as are the two after it."""
-    while True:
-        first = random.randrange(20_000, 31_990)
-        if all(is_free(first + more) for more in range(3)):
-            return first
-
-
 def get(port: int, path: str) -> tuple[int, str]:
     """Send a GET request; status 0 while nothing listens on the port."""
     try:
@@ -108,7 +99,7 @@ def start(bench: Bench, folder: Path, *arguments: str) -> subprocess.Popen[str]:
 def test_consume_runs_receiver_and_workers_that_serve_their_health(
     bench: Bench, jobs_db: JobDatabase
 ) -> None:
-    port = three_free_ports()
+    port = free_port(3)
     parent = start(bench, jobs_db.folder, "--workers", "2", "--listen", f"127.0.0.1:{port}")
     try:
         bench.send_many(200)

@@ -21,6 +21,7 @@ from pathlib import Path
 import pytest
 
 from fixtures.stack import Database
+from support.free_port import free_port
 from support.waiting import PATIENCE_SECONDS, until
 
 PROGRAM = Path(sys.executable).with_name("outboxctl")
@@ -175,12 +176,6 @@ def test_html_instead_of_connect_is_said(real: Bench, database: Database, proxy:
     assert unseen["refused"] is True
 
 
-def _port() -> int:
-    with closing(socket.socket()) as free:
-        free.bind(("127.0.0.1", 0))
-        return int(free.getsockname()[1])
-
-
 def _get(url: str) -> str:
     deadline = time.monotonic() + PATIENCE_SECONDS
     while True:
@@ -194,7 +189,7 @@ def _get(url: str) -> str:
 
 
 def test_watch_serves_and_ends_on_sigterm(real: Bench) -> None:
-    port = _port()
+    port = free_port()
     process = subprocess.Popen(
         real.command("watch", "--serve", f"127.0.0.1:{port}", "--interval", "1"),
         stdout=subprocess.PIPE,
@@ -222,7 +217,7 @@ def test_a_tidying_that_fails_is_a_line_and_a_metric_and_the_watch_goes_on(
 ) -> None:
     with database.connect() as conn:
         conn.execute("ALTER TABLE outbox RENAME COLUMN occurred_at TO happened_at")
-    port = _port()
+    port = free_port()
     process = subprocess.Popen(
         real.command(
             "watch", "--serve", f"127.0.0.1:{port}", "--interval", "1", "--tidy-every", "1s", "--no-observe"
