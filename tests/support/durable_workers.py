@@ -32,6 +32,7 @@ from outbox_consumers.durable.worker import JobWorker
 from outbox_consumers.handlers.session import ConsumerSession
 from outbox_consumers.inbox import schema
 from outbox_consumers.loop.group_member import GroupMember
+from support.kept_sessions import query
 from support.waiting import PATIENCE_SECONDS, until
 
 QUICK: Final = RetryStrategy(wait=0.05, exponential_wait=0)
@@ -77,8 +78,7 @@ class JobDatabase:
             assert new_inbox(self.dsn).put_many(conn, jobs) == count
 
     def query(self, statement: str, *values: object) -> list[tuple[Any, ...]]:
-        with psycopg.connect(self.dsn, autocommit=True) as conn:
-            return conn.execute(statement.encode(), values or None).fetchall()
+        return query(self.dsn, statement, *values)
 
     def run(self, statement: str) -> None:
         with psycopg.connect(self.dsn, autocommit=True) as conn:
