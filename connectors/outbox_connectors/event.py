@@ -95,13 +95,13 @@ def _payload(value: Json | JsonText | bytes, kind: Payload | None) -> str | byte
         return None
     if isinstance(value, (bytes, bytearray, memoryview)):
         if kind is Payload.JSONB:
-            raise InvalidField("payload is bytes, the outbox holds jsonb", remedy="pass a JSON value")
+            raise InvalidField("payload is bytes, but the outbox holds jsonb", remedy="pass a JSON value")
         raw = bytes(value)
         _check_size("payload", len(raw), record.MAX_PAYLOAD_BYTES)
         return raw
     if kind is Payload.BYTEA:
         raise InvalidField(
-            f"payload is {type(value).__name__}, the outbox holds bytea", remedy="pass bytes or None"
+            f"payload is {type(value).__name__}, but the outbox holds bytea", remedy="pass bytes or None"
         )
     return json_text("payload", value, record.MAX_PAYLOAD_BYTES)
 
@@ -158,7 +158,7 @@ def _check_size(name: str, size: int, limit: int) -> None:
     if size > limit:
         raise TooLarge(
             f"{name} has {size:,} bytes, the limit is {limit:,}",
-            remedy="store the bulk elsewhere and send a reference" if name == "payload" else "",
+            remedy="store the large data elsewhere and send a reference" if name == "payload" else "",
         )
 
 

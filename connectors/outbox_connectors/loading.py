@@ -44,7 +44,7 @@ def load(path: Path, environ: Mapping[str, str]) -> Definition:
         remedy = "run outboxctl init PIPELINE, or name another file with -f FILE or $OUTBOX_FILE"
         raise DefinitionError("no such file", where=where, remedy=remedy) from None
     except IsADirectoryError:
-        raise DefinitionError("is a directory", where=where, remedy="name the file in it") from None
+        raise DefinitionError("is a directory", where=where, remedy="specify a file in it") from None
     except (OSError, ValueError) as error:
         reason = error.strerror if isinstance(error, OSError) else None
         raise DefinitionError(f"cannot be read: {reason or 'not a path'}", where=where) from None

@@ -311,7 +311,7 @@ def known_losses(definition: Definition, *, debezium: Version) -> tuple[Finding,
     """
     if definition.watch.ticker is not None or "heartbeat.interval.ms" not in render_for_oldest(definition):
         return ()
-    remedy = "set watch.ticker (10s) and run `outboxctl watch`: that setup has no known loss"
+    remedy = "set watch.ticker (10s) and run `outboxctl watch`: that setup is not known to lose events"
     if debezium < FIXES_COMMIT_OFFSETS:
         cause = (
             f"Debezium {debezium} sends its own heartbeat: a crash between a commit and the next heartbeat "

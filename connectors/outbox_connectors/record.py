@@ -47,7 +47,7 @@ class Column:
 
 
 COLUMNS: Final = (
-    Column("id", "uuid", False, Place.HEADER, "UUIDv7 set by the writer; the key of deduplication"),
+    Column("id", "uuid", False, Place.HEADER, "UUIDv7 set by the writer; the deduplication key"),
     Column("aggregate_type", "text", False, Place.TOPIC, "names the topic"),
     Column("aggregate_id", "text", False, Place.KEY, "order is kept per aggregate"),
     Column("event_type", "text", False, Place.HEADER, "chooses the handler"),

@@ -22,7 +22,7 @@ def load(reference: str) -> Application:
     """
     module_name, colon, attribute = reference.partition(":")
     if not colon or not module_name or not attribute:
-        raise UsageError(f"{reference!r} is not module:attribute", remedy="write for example billing:app")
+        raise UsageError(f"{reference!r} is not module:attribute", remedy="for example, write billing:app")
     module = _module(module_name)
     found = _attribute(module, attribute)
     if not isinstance(found, Application):

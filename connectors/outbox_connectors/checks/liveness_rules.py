@@ -60,7 +60,7 @@ def _query(view: View) -> Iterator[Finding]:
     message = _EMITS.search(query)
     if message is None:
         cause = (
-            f"{_QUERY} writes a table; that advances the slot only if the table is published and the "
+            f"{_QUERY} writes to a table; that advances the slot only if the table is published and the "
             "connector's role may write to it"
         )
         yield Finding("heartbeat-query", W, cause, f"use {_MESSAGE}", MEASURED)

@@ -93,7 +93,7 @@ def _finding(key: str, release: str, new: str, *, present: bool) -> Finding:
     severity = Severity.CRITICAL if required else Severity.WARNING
     cause = f"{key} is ignored since Debezium {release}"
     if required:
-        cause += ", and Connect refuses a configuration without its new name"
+        cause += ", and Connect refuses a configuration that lacks its replacement"
     remedy = "remove it"
     if new:
         remedy = f"remove it: its replacement {new} is already set" if present else f"it is now {new}"

@@ -166,7 +166,7 @@ def _placements(view: View) -> Iterator[Finding]:
                 yield from _other_place(entry, place)
             elif name == "id":
                 cause = f"placement {entry} adds a second header named id"
-                yield Finding("placement", C, cause, "remove it, the router adds one", MEASURED)
+                yield Finding("placement", C, cause, "remove it; the router adds one", MEASURED)
             placed.append(f"{column}:{place}:{name}")
         missing = [entry for entry in PLACEMENT.split(",") if entry not in placed]
         if missing:
@@ -195,7 +195,7 @@ def _enums(view: View) -> Iterator[Finding]:
         for key, words in _ENUMS.items():
             value = _option(view, alias, key)
             if value and value.lower() not in words:
-                cause = f"transforms.{alias}.{key}={value} fails the task at its start"
+                cause = f"transforms.{alias}.{key}={value} makes the task fail at startup"
                 yield Finding("router-value", C, cause, nearest(value, words), MEASURED)
         behavior = _option(view, alias, "table.op.invalid.behavior") or "warn"
         if behavior.lower() in ("warn", "error"):
@@ -234,9 +234,8 @@ def _shapes(view: View) -> Iterator[Finding]:
     for alias in view.routers:
         if _option(view, alias, "table.expand.json.payload").lower() == "true":
             cause = "table.expand.json.payload drops null members and empty arrays, and fails on mixed arrays"
-            yield Finding(
-                "expand-json", C, cause, "remove it: the text of a jsonb is sent unchanged", MEASURED
-            )
+            remedy = "remove it: the jsonb text is then sent unchanged"
+            yield Finding("expand-json", C, cause, remedy, MEASURED)
         column = _option(view, alias, "table.field.event.timestamp")
         live = view.table.column(column) if view.table and column else None
         if (column == "occurred_at" and view.table is None) or (

@@ -265,7 +265,7 @@ def _limits(view: View) -> Iterator[Finding]:
         yield Finding("queue-size", C, cause, f"raise {queue}", MEASURED, assumes=(queue, batch))
     key = "guardrail.collections.max"
     if view.number(key, 0) <= 0:
-        cause = f"{key} is off: a wrong include list publishes more than the outbox"
+        cause = f"{key} is off: a wrong include list would publish more than the outbox"
         yield Finding("guardrail", W, cause, f"set {key}=1", MEASURED, assumes=(key,))
     if view.number("status.update.interval.ms", 10_000) >= 60_000:
         cause = "status.update.interval.ms is not below PostgreSQL's wal_sender_timeout (60 s by default)"
@@ -303,7 +303,7 @@ def _topic_creation(view: View) -> Iterator[Finding]:
         cause = "topic.creation.default.* is absent: one row of a new aggregate type can stop the connector"
         yield Finding("topic-creation", C, cause, f"set {keys[0]} and {keys[1]}", MEASURED)
     elif absent:
-        cause = f"{absent[0]} is absent, which fails the connector"
+        cause = f"{absent[0]} is absent, which makes the connector fail"
         yield Finding("topic-creation", C, cause, f"set {absent[0]}", MEASURED)
 
 

@@ -29,7 +29,7 @@ def failed_connection(code: str, message: str, where: str, *, setting: str) -> U
     if code == "_SSL" or "SSL" in cause:
         remedy = f"check security.protocol and ssl.ca.location in {setting}"
     else:
-        remedy = f"check bootstrap.servers in {setting} and that the broker runs"
+        remedy = f"check bootstrap.servers in {setting} and that the broker is running"
     return Unreachable(f"Kafka does not answer: {cause}", where=where, remedy=remedy)
 
 

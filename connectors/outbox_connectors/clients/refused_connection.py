@@ -14,7 +14,7 @@ _REMEDIES: Final = (
     ("valid client certificate", "give sslcert and sslkey in {dsn}, or PGSSLCERT and PGSSLKEY"),
     ("alert unknown ca", "use a client certificate (sslcert) signed by an authority that the server trusts"),
     ("does not match host name", "connect by a name that is in the server's certificate ({dsn}, PGHOST)"),
-    ("no encryption", "the server wants TLS: add sslmode=require (or verify-full with sslrootcert)"),
+    ("no encryption", "the server requires TLS: add sslmode=require (or verify-full with sslrootcert)"),
     ("server does not support SSL", "the server has no TLS: use sslmode=disable or give it a certificate"),
     (
         "certificate verify failed",
@@ -33,7 +33,7 @@ _REMEDIES: Final = (
     ("shutting down", "wait until the server is back"),
     ("cannot be resolved", "check the host ({dsn}, PGHOST)"),
     ("could not translate host name", "check the host ({dsn}, PGHOST)"),
-    ("refused", "check host and port ({dsn}, PGHOST, PGPORT) and that the server runs"),
+    ("refused", "check host and port ({dsn}, PGHOST, PGPORT) and that the server is up"),
     ("timeout", "check host, port and firewall ({dsn}, PGHOST, PGPORT)"),
 )
 _REJECTIONS: Final = (

@@ -220,7 +220,7 @@ def _expected_options(definition: Definition) -> Iterator[tuple[str, str, str, s
     record = definition.record
     for name, (option, default) in COLUMN_OPTIONS.items():
         yield option, default, definition.outbox.column(name), _OTHER_COLUMN[name]
-    yield "table.field.event.timestamp", "", record.timestamp, "records have another timestamp"
+    yield "table.field.event.timestamp", "", record.timestamp, "records have a different timestamp"
     yield "table.field.event.schema.version", "", "", "the value has a schema of its own"
     yield "tracing.span.context.field", "", "", "tracing adds headers"
     yield "tracing.with.context.field.only", "true", "true", "tracing adds headers"
@@ -231,7 +231,7 @@ def _expected_options(definition: Definition) -> Iterator[tuple[str, str, str, s
             "route.tombstone.on.empty.payload",
             "false",
             tombstone,
-            "empty payloads are not handled as record.tombstone_on_empty says",
+            "the handling of empty payloads does not match record.tombstone_on_empty",
         )
     if record.expand_json:
         yield "table.json.payload.null.behavior", "ignore", "ignore", "null members are kept"
@@ -242,8 +242,8 @@ def _expected_options(definition: Definition) -> Iterator[tuple[str, str, str, s
 def _placed(view: View, alias: str, definition: Definition) -> _Found:
     key = f"transforms.{alias}.table.fields.additional.placement"
     for place, wanted, changes in (
-        ("header", headers_of(definition), "the headers differ, or have another order"),
-        ("envelope", definition.record.envelope, "the value has another envelope"),
+        ("header", headers_of(definition), "the headers or their order differ"),
+        ("envelope", definition.record.envelope, "the value has a different envelope"),
         ("partition", (), "a column chooses the partition"),
     ):
         if placed_in(view, alias, place) != wanted:
@@ -253,7 +253,7 @@ def _placed(view: View, alias: str, definition: Definition) -> _Found:
 def _routed(view: View, alias: str, definition: Definition) -> _Found:
     template = topic_template(view, alias)
     if template is None:
-        yield f"transforms.{alias}.route.topic.regex", "topics are named by another rule"
+        yield f"transforms.{alias}.route.topic.regex", "topic names follow a different rule"
     elif template != definition.kafka.topic:
         yield (
             f"transforms.{alias}.route.topic.replacement",
@@ -267,7 +267,7 @@ _VALUES: Final = {
         "the table's topic has a different name before routing",
     ),
     "topic.delimiter": ((".",), "the table's topic has a different name before routing"),
-    "time.precision.mode": (("adaptive", "adaptive_time_microseconds"), "times may have another format"),
+    "time.precision.mode": (("adaptive", "adaptive_time_microseconds"), "times may have a different format"),
 }
 
 

@@ -267,7 +267,7 @@ class Section:
         for name, node in self._members(key).members.items():
             if not isinstance(node, Scalar) or node.kind is Kind.NOTHING:
                 problem = f"must be a single value, not {_kind_of(node)}"
-                raise self.key_fault(key, name, problem, "write '' for an empty one")
+                raise self.key_fault(key, name, problem, "write '' for an empty value")
             found[name] = str(_flag(node.text)).lower() if node.kind is Kind.FLAG else node.text
         return found
 

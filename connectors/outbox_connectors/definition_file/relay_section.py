@@ -77,4 +77,4 @@ def _check_management(section: Section, found: RabbitMQ) -> None:
     if url and ("@" in url or value_types.is_base_url(url)):
         raise section.fault("management_url", "is not usable", "write http://host:15672, without a login")
     if url and not found.user:
-        raise section.fault("management_url", "needs a login", "give a user in url and a password")
+        raise section.fault("management_url", "needs a login", "put a user name in url, and set a password")

@@ -222,7 +222,7 @@ def _kafka(section: Section, adopted: bool) -> Kafka:
         # Kafka refuses a topic whose name equals another one's when dots are read as underscores.
         twin = metrics.setdefault(topic.replace(".", "_"), name)
         if twin != name and not one_topic:
-            problem = f"and {twin} give topics that Kafka cannot tell apart"
+            problem = f"and {twin} map to topic names that Kafka cannot tell apart"
             raise section.key_fault("aggregates", name, problem, "use either '.' or '_' in both")
         aggregates[name] = _topic(part, topic, defaults)
     only = section.flag("only_aggregates")

@@ -24,7 +24,7 @@ def obstacle(definition: Definition) -> tuple[str, str] | None:
         return None
     config, last = definition.connect.config, definition.shards[-1].postgres
     if definition.connect.adopted:
-        return "an adopted connector has one slot", "keep one shard"
+        return "an adopted connector has only one slot", "keep one shard"
     if definition.record.context_headers:
         return "record.context_headers would differ between shards", "set it to false, or keep one shard"
     if config.get("snapshot.mode", "no_data") != "no_data":

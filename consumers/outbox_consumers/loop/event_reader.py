@@ -287,7 +287,7 @@ class EventReader:
             self.seen.falling.add(place)
             log.warning(
                 "%s has the id %d after %d: either two transactions committed out of id order, or the ids "
-                "started again (RESTART IDENTITY, a restore). If the ids started again, new events are "
+                "were reset (RESTART IDENTITY, a restore). If the ids were reset, new events are "
                 "mistaken for duplicates until id_scope gives the topic a new scope",
                 _place(event.message), number, highest, extra=about(event),
             )  # fmt: skip

@@ -288,7 +288,7 @@ class GroupMember:
         self._paused_by_stall = stalled
         if stalled:
             self._counters.stalls += 1
-            log.warning("Kafka accepts no offset commits; fetching no records until it does")
+            log.warning("Kafka is not accepting offset commits; fetching is paused until it does")
             client.pause(client.assignment())
         else:
             names = [p for p in client.assignment() if (p.topic, p.partition) not in self._paused]

@@ -205,7 +205,7 @@ class Loop:
     def _commit_batch(self, batch: RecordBatch, late: Late) -> Failure | None:
         try:
             if self._crashes.suspects and self._crashes.not_handled(self._session.connection(), batch.events):
-                raise CrashedTooOften("a process crashed; each event is tried alone")
+                raise CrashedTooOften("a process crashed; retrying the events one at a time")
             cut = self._transaction.apply_batch(batch.events, late)
         except Exception as error:
             return self._classified(error)

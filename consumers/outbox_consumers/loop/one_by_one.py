@@ -153,7 +153,7 @@ class OneByOne:
             case Destination.STOP:
                 raise Stopped(
                     f"{event!r} failed {history.attempts} times: {_describe(failure.error, event)}",
-                    remedy="repair the cause and start again: the consumer continues with this event",
+                    remedy="fix the cause and start again: the consumer continues with this event",
                 ) from failure.error
         return True
 

@@ -134,7 +134,7 @@ class MonitoredConsumer:
             yield latency
         lag = GaugeMetricFamily(
             "outbox_consumer_lag",
-            "Records that are not fetched yet",
+            "Records that have not been fetched yet",
             labels=["consumer", "topic", "partition"],
         )
         for (topic, partition), behind in dict(self.state.lag).items():

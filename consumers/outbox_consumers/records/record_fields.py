@@ -182,7 +182,7 @@ def _as_text(found: object, location: FieldLocation) -> bytes | None:
     if found is None or isinstance(found, bytes):
         return found
     if isinstance(found, bool) or not isinstance(found, str | int | float | Decimal | UUID | datetime):
-        raise UnreadablePayload(f"{location} is a {type(found).__name__}, neither a text nor a number")
+        raise UnreadablePayload(f"{location} is a {type(found).__name__}, not a string or a number")
     try:
         return str(found).encode("utf-8", "surrogatepass")
     except ValueError:

@@ -23,7 +23,7 @@ log = logging.getLogger("outbox_consumers")
 _BACKLOG: Final = {
     "waiting": "Deliveries that are neither delivered nor dead",
     "oldest_waiting_seconds": "Age of the oldest waiting delivery",
-    "dead": "Deliveries that were given up",
+    "dead": "Deliveries that were abandoned",
     "active": "1 unless the endpoint is paused, suspended or gone",
 }
 

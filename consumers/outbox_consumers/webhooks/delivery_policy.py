@@ -56,7 +56,7 @@ class DeliveryPolicy:
     def __post_init__(self) -> None:
         for name in _LIMITS:
             if not 0 < getattr(self, name) < math.inf:
-                raise UsageError(f"{name}={getattr(self, name)}: must be more than 0 and finite")
+                raise UsageError(f"{name}={getattr(self, name)}: must be finite and greater than 0")
         try:
             for network in self.allow_networks:
                 ip_network(network)

@@ -86,7 +86,7 @@ class Endpoints:
         values = {"name": name, "url": url, "events": sorted(set(events)), "secret": secret}
         if not self._execute("webhook_add_endpoint", **values, replace=replace).rowcount:
             raise UsageError(
-                f"endpoint {name} exists with other settings",
+                f"endpoint {name} exists with different settings",
                 remedy="use --replace to change its URL and events, "
                 "or outboxctl webhooks rotate to change its secret",
             )

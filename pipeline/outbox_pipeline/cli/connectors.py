@@ -168,7 +168,7 @@ def validate(
         _show_errors(plan.errors)
         _show_findings(plan, everything=everything)
         if not plan.errors:
-            output.line(f"{plan.name}: Connect finds nothing wrong with {len(config)} properties")
+            output.line(f"{plan.name}: Connect found no errors in the {len(config)} properties")
     return ExitCode.FAILED if plan.errors else checks.worst(list(plan.findings)).exit_code
 
 

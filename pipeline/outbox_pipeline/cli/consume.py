@@ -30,7 +30,7 @@ from outbox_pipeline.cli import Invocation, output, pass_invocation
     type=click.Choice(["debug", "info", "warning", "error"]),
     default="info",
     show_default=True,
-    help="Minimum level of the log on stderr.",
+    help="Minimum level of messages logged to stderr.",
 )
 @click.option(
     "--log-format",

@@ -70,7 +70,7 @@ def init(
 ) -> None:
     """Create the inbox table in the consumer's database. Running the command again changes nothing."""
     if consumers and not roles:
-        raise UsageError("--consumer restricts a role, but none is named", remedy="add --grant ROLE")
+        raise UsageError("--consumer restricts a role, but no role is given", remedy="add --grant ROLE")
     with_jobs = with_jobs or webhooks
     todo = schema.steps(table, roles) + (durable.steps(table, roles) if with_jobs else ())
     if webhooks:

@@ -277,5 +277,5 @@ def _moment(written: str) -> datetime:
         return datetime.fromisoformat(written)
     except ValueError:
         raise UsageError(
-            f"--occurred-at {written!r} is not a time", remedy="write it as 2026-11-29T12:00:00Z"
+            f"--occurred-at {written!r} is not a valid time", remedy="write it as 2026-11-29T12:00:00Z"
         ) from None

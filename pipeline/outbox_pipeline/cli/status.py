@@ -78,7 +78,7 @@ def status(
     if invocation.several:
         return _status_of_several(invocation, interval, no_history, from_watch)
     if from_watch is not None:
-        raise UsageError("--from-watch works on several pipelines", remedy="name a folder with -f")
+        raise UsageError("--from-watch works only with several pipelines", remedy="name a folder with -f")
     answer = _look(invocation.definition(), interval, no_history)
     if nagios:
         return _nagios(answer)

@@ -209,7 +209,7 @@ def remove(invocation: Invocation, name: str, yes: bool, dsn: str, table: str, d
 
 @webhooks.command()
 @_name
-@click.option("--id", "event_id", type=click.UUID, help="Only the attempts of this event.")
+@click.option("--id", "event_id", type=click.UUID, help="Only the attempts to deliver this event.")
 @click.option("--failed", is_flag=True, help="Only the attempts that failed.")
 @click.option(
     "--max",

@@ -43,7 +43,7 @@ def restart_failed(
             positions = offsets.read(conn, config, lambda: client.offsets(name), diverged=diverged(conn))
     except Unreachable as error:
         raise Refused(
-            f"restart of connector {name} refused, slot and offset cannot be compared: {error}"
+            f"restart of connector {name} refused: slot and offset cannot be compared: {error}"
         ) from error
     offsets.refuse_unsafe_start("restart", positions)
     if not dry_run:

@@ -133,8 +133,8 @@ def _require_startable(positions: Positions, wanted: int) -> None:
         )
     if positions.restart is not None and wanted < positions.restart:
         raise Refused(
-            f"{lsn.text(wanted)} is older than the WAL that the slot keeps: the task would fail at its start",
-            remedy=f"choose a position from {lsn.text(positions.restart)} on",
+            f"{lsn.text(wanted)} is older than the WAL that the slot keeps: the task would fail on startup",
+            remedy=f"choose a position at or after {lsn.text(positions.restart)}",
         )
     if wanted > positions.log_end:
         raise Refused(
@@ -158,5 +158,5 @@ def _have(positions: Positions) -> str | None:
 
 def _effect_text(effect: ResumeEffect | None) -> str:
     if effect is None:
-        return "an unknown number of rows is skipped"
+        return "an unknown number of rows are skipped"
     return f"{effect.skipped:,} rows are skipped, {effect.repeated:,} are sent again"

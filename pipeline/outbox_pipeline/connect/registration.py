@@ -58,7 +58,7 @@ def require_debezium(client: ConnectClient) -> Version:
         raise Failed(
             "Debezium's PostgreSQL connector is not installed",
             where=client.where,
-            remedy="put it into a separate folder below the worker's plugin.path and restart the worker",
+            remedy="put it in a separate folder under the worker's plugin.path and restart the worker",
         )
     return version
 
@@ -231,7 +231,7 @@ def watch_start(
 def explain(status: ConnectorStatus) -> str:
     """Return a one-line explanation of why the connector is not working, or "" if it and its tasks run."""
     if status.failed:
-        return status.trace_line or "failed without a trace; see the worker's log"
+        return status.trace_line or "failed with no stack trace; see the worker's log"
     if status.state == "STOPPED":
         return "no task runs; the slot is not in use and keeps WAL"
     if status.state == "PAUSED":

@@ -161,7 +161,7 @@ class Transport:
             ) from error
         except requests.exceptions.RequestException as error:
             problem = f"does not answer: {_reason(error)}"
-            raise self._unreachable(problem, "check connect.url and that the worker runs") from error
+            raise self._unreachable(problem, "check connect.url and that the worker is running") from error
         return self._read(method, path, response, content)
 
     def _read(self, method: str, path: str, response: requests.Response, content: bytes | None) -> HttpAnswer:
@@ -176,7 +176,7 @@ class Transport:
             problem = f"denies access ({response.status_code})"
             raise rejection(problem, where=self.where, remedy="check connect.auth")
         if 300 <= response.status_code < 400:
-            raise self._unreachable("redirects elsewhere", "put the final address into connect.url")
+            raise self._unreachable("redirects elsewhere", "set connect.url to the final address")
         if content is None:
             raise self._foreign(method, path, response, "a body that is too large to read")
         if not content:
@@ -188,7 +188,7 @@ class Transport:
             raise self._foreign(method, path, response, f"{kind}, not with JSON") from error
         if not isinstance(body, dict | list):
             raise self._foreign(
-                method, path, response, "JSON that is neither object nor list, which Connect never sends"
+                method, path, response, "JSON that is not an object or a list, which Connect never sends"
             )
         return HttpAnswer(response.status_code, body)
 

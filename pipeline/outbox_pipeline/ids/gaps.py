@@ -98,7 +98,7 @@ class Gap:
     def __str__(self) -> str:
         rows = "rows" if self.events is None else f"up to {self.events:,} rows"
         which = "written in that time" if self.code in IN_THE_INTERVAL else "written before then"
-        return f"{self.cause} ({self._interval()}): {rows} {which} may be in no topic"
+        return f"{self.cause} ({self._interval()}): {rows} {which} may not be in any topic"
 
     def _interval(self) -> str:
         began = None if self.began_after is None else _time(self.began_after)

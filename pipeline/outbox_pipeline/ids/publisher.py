@@ -167,7 +167,7 @@ def _prove_unpublished(
     # Another relay may have been admitted and have published rows since this one started.
     began = not restored and read_stored(conn, definition) is Publisher.RELAY
     if count and not began:
-        why = "; a restore or failover set the database back" if restored else ""
+        why = "; a restore or failover rewound the database" if restored else ""
         problem = f"{count:,} rows are in the topics already{why}. The relay would publish them again"
         raise Refused(problem, where=table, remedy=TO_RELAY)
 

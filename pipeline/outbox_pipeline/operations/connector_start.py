@@ -99,7 +99,8 @@ def wait_for_canary(
     """
     if not takes_canaries(definition):
         delivery_check.check_delivery(conn, client, definition)
-        say(f"connector {definition.connect.connector} runs; it is not set up for canaries, so none was sent")
+        name = definition.connect.connector
+        say(f"connector {name} is running; it is not set up for canaries, so none was sent")
         return
     for shard in definition.shards:
         diverged = gap_table.diverged_offsets(conn, shard)

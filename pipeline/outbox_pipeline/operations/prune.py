@@ -302,7 +302,7 @@ def _drop(run: _Run, name: str, size: int) -> None:
         unproven = missing_in_topics(run.definition, run.shape, ids, oldest, run.own)
         if unproven:
             run.done.unproven += len(unproven)
-            run.say(f"{name} is kept: {len(unproven):,} of its rows are in no topic")
+            run.say(f"{name} is kept: {len(unproven):,} of its rows are not in any topic")
             return
     if not run.dry_run:
         try:

@@ -66,7 +66,7 @@ GAP_SETTLE_SECONDS = 10.0
 QUERY_CHUNK = 50_000
 UNFINISHED_OFFSET = 1  # marks an unfinished recovery: an LSN that no slot can start from
 _UNFINISHED = Gap(GapCode.RECOVERY_UNFINISHED, "a recovery was unfinished", None, None)
-_AUDIT_STEP = "compare the ids of outbox and topics: no event may be missing"
+_AUDIT_STEP = "compare the ids in the outbox and the topics to verify that no event is missing"
 
 
 @dataclass(frozen=True, slots=True)
@@ -386,7 +386,7 @@ def _create_slot(conn: Connection, definition: Definition, say: Say) -> None:
     slot = slots.read(conn, definition.postgres.slot)
     if slot is not None and slot.lost:
         slots.drop(conn, definition.postgres.slot)
-        say(f"slot {definition.postgres.slot}: dropped, it was lost")
+        say(f"slot {definition.postgres.slot}: dropped because it was lost")
     provision.apply_postgres(conn, definition, say=say)
 
 
@@ -416,7 +416,7 @@ def publish_undelivered(
     `undelivered_ids` for what happens if Kafka's retention has deleted records.
     """
     ids = undelivered_ids(conn, definition, since, until, after)
-    say(definition.about(f"{len(ids):,} rows are in no topic"))
+    say(definition.about(f"{len(ids):,} rows are not in any topic"))
     if not ids:
         return 0
     reason = f"recover: {cause}"
@@ -468,10 +468,10 @@ def undelivered_ids(
             first = _first_delivered(conn, shape, compare(all_rows, records.ids))
         if first is None:
             raise Refused(
-                f"{len(missing):,} rows are in no topic, but the topics have been trimmed, "
+                f"{len(missing):,} rows are not in any topic, but the topics have been trimmed, "
                 "so some of these events may have been delivered before",
                 where=f"table {outbox}",
-                remedy="give --since with the time from which events may be missing",
+                remedy="pass --since with the earliest time at which events may be missing",
             )
         return _after_position(conn, shape, missing, first)
 

@@ -199,7 +199,7 @@ def _check_new(conn: Connection, client: ConnectClient, live: Definition, wanted
     preflight.slot_rights(conn, wanted)
     for name in (shard.connect.connector for shard in wanted.shards):
         if client.config(name) is not None:
-            problem = "exists already, and could deliver new events before older ones"
+            problem = "already exists and could deliver new events before older ones"
             raise Refused(
                 problem, where=f"connector {name}", remedy="find out who registered it, and delete it"
             )
@@ -328,7 +328,7 @@ def _await_offset(client: ConnectClient, name: str, position: int) -> None:
     while (stored := client.offsets(name)) is None or (stored.resume_at or 0) < position:
         if time.monotonic() > deadline:
             raise Failed(
-                "has stopped before Kafka acknowledged all its records",
+                "stopped before Kafka acknowledged all its records",
                 where=f"connector {name}",
                 remedy="check the brokers, then run this command again",
             )

@@ -398,7 +398,7 @@ def _refuse_waiting_rows(counted: tuple[object, ...] | None) -> None:
     if counted is not None and counted[0]:
         raise Refused(
             f"{counted[0]} rows wait behind dead letters, and the connector would never publish them",
-            remedy="requeue or discard: outboxctl dead-letters outbox, then switch again",
+            remedy="requeue or discard the dead letters (outboxctl dead-letters outbox), then switch again",
         )
 
 

@@ -174,7 +174,7 @@ def connector_after(connector: UpgradeConnector) -> Finding | None:
         return None
     step = "outboxctl status  # names the cause" if connector.failed else connector.command("resume")
     return Finding(
-        "connector-not-running", Severity.CRITICAL, f"connector {connector.name} does not run", step
+        "connector-not-running", Severity.CRITICAL, f"connector {connector.name} is not running", step
     )
 
 

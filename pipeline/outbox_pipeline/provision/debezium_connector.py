@@ -31,7 +31,7 @@ from outbox_pipeline.servers.positions import never_started
 KIND = "connector"
 ABSENT = "absent"
 
-COMMIT_RESOURCE = "give the operator the output of outboxctl render --format kafkaconnector"
+COMMIT_RESOURCE = "give the Kubernetes operator the output of outboxctl render --format kafkaconnector"
 
 HALTED = ("PAUSED", "STOPPED")
 

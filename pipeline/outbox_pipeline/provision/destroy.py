@@ -112,7 +112,7 @@ def check(conn: psycopg.Connection[TupleRow], definition: Definition, removals: 
             raise Refused(
                 f"{rights.role} may not drop it, so nothing was removed",
                 where=f"{kind} {name}",
-                remedy="run with the role that owns it, or with a superuser",
+                remedy="run as the role that owns it, or as a superuser",
             )
 
 

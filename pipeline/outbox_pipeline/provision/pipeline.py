@@ -410,7 +410,8 @@ def _make_slot(
     open_ones = slots.open_writers(conn)
     if open_ones:
         say(
-            f"slot {planned.name}: waits for {len(open_ones)} open transactions, the oldest is {open_ones[0]}"
+            f"slot {planned.name}: waiting for {len(open_ones)} open transactions, "
+            f"the oldest is {open_ones[0]}"
         )
     _limit_locks(conn, SLOT_TIMEOUT_SECONDS)
     try:

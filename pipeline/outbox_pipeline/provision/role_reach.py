@@ -79,14 +79,14 @@ def _logins(reach: RoleReach, role: str, database: str) -> Iterator[Finding]:
         how = "without a password" if wide[0].method == "trust" else "from any address"
         yield _exposes(
             "role-open-login",
-            f"line {wide[0].line} of pg_hba.conf admits {role} {how}, and REPLICATION can read "
-            "all data of the server",
+            f"line {wide[0].line} of pg_hba.conf lets {role} connect {how}, and REPLICATION can read "
+            "all data on the server",
             _hba_step(role, database),
         )
     if physical := admitting(reach.rules, role, reach.memberships, None):
         yield _exposes(
             "role-physical-replication",
-            f"line {physical[0].line} of pg_hba.conf admits {role} for physical replication, which "
+            f"line {physical[0].line} of pg_hba.conf lets {role} connect for physical replication, which "
             "the connector does not use",
             _hba_step(role, database),
         )
@@ -124,7 +124,7 @@ def _other_rights(reach: RoleReach, role: str) -> Iterator[Finding]:
 
 def _hba_step(role: str, database: str) -> str:
     return (
-        f"if only this connector uses {role}, begin pg_hba.conf with two lines and reload: one that "
+        f"if only this connector uses {role}, add two lines at the top of pg_hba.conf and reload: one that "
         f"admits the role to {database} from the Connect workers, followed by "
         f'`host all,replication "{role}" all reject`'
     )

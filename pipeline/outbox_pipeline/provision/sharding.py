@@ -36,7 +36,8 @@ def plan(conn: psycopg.Connection[TupleRow], definition: Definition) -> ObjectPl
     """
     name, major, table = definition.pipeline, server_major(conn), definition.outbox.table
     if major < shard_filter.OLDEST_POSTGRES:
-        why = f"shards need the row filters of PostgreSQL {shard_filter.OLDEST_POSTGRES}, and this is {major}"
+        oldest = shard_filter.OLDEST_POSTGRES
+        why = f"shards need the row filters of PostgreSQL {oldest}, but the server is {major}"
         return blocked(KIND, name, why, "upgrade PostgreSQL, or keep postgres.shards: 1")
     columns, key = outbox_shape.read_columns(conn, table), shard_filter.key_of(definition)
     column = columns.get(key)

@@ -58,7 +58,7 @@ def requeue(conn: Connection, definition: Definition, ids: Sequence[str]) -> int
         raise Failed(
             error.diag.message_primary or "the outbox refuses the row",
             where=f"table {definition.outbox.table}",
-            remedy="correct the row in the table of dead letters, or discard it",
+            remedy="correct the row in the dead-letter table, or discard it",
         ) from error
 
 

@@ -22,7 +22,7 @@ HELP: Final = {
     "batches": "Batches that were published.",
     "sent_again": "Batches sent again because the shard's previous worker had not delivered them.",
     "refused": "Batches that the broker refused.",
-    "fenced": "Producers that were fenced by another.",
+    "fenced": "Producers that were fenced by another producer.",
     "taken": "Shards that were taken over.",
     "dead_letters": "Rows that could not be published.",
 }
@@ -104,7 +104,7 @@ class MonitoredRelay:
             yield family
         health = self.health()
         for name, number, text in (
-            ("healthy", float(health.healthy), "1 while every worker has its session and its loop runs"),
+            ("healthy", float(health.healthy), "1 while every worker is connected and its loop is running"),
             ("worker_processes", health.workers, "Workers of this relay that have started"),
             ("owned_shards", health.shards, "Shards that this relay's workers own"),
             ("seconds_since_loop", health.seconds_since_loop, "Seconds since the slowest loop began a round"),

@@ -277,7 +277,7 @@ def _missing_in_history(
     for name, column in shape.live.items():
         if live.history and name not in live.history_columns:
             places = {"history": history, "column": sql.Identifier(name), "type": sql.SQL(column.sql_type)}
-            yield f"column {name} of the history", statement.format(**places)
+            yield f"column {name} of the history table", statement.format(**places)
 
 
 def _other_settings(

@@ -84,7 +84,7 @@ def _topics_of(records: Sequence[Record]) -> set[str]:
     topics = {made.topic for made in records}
     if any(len(topic) > MAX_TOPIC for topic in topics):
         at = next(at for at, made in enumerate(records) if len(made.topic) > MAX_TOPIC)
-        cause = f"the name of its topic has {len(records[at].topic):,} characters, Kafka allows {MAX_TOPIC}"
+        cause = f"the name of its topic has {len(records[at].topic):,} characters; Kafka allows {MAX_TOPIC}"
         raise RefusedBatch(KafkaError.TOPIC_EXCEPTION, cause, at)
     return topics
 

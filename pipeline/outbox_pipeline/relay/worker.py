@@ -477,7 +477,7 @@ class RelayWorker:
             return False
         if unwritable and session.waiting(range(self._shards), ()):
             raise Failed(
-                f"rows of {', '.join(sorted(unwritable))} are left, because their topic is not writable",
-                remedy="create the topic or grant the right to write to it, then run the relay again",
+                f"rows of {', '.join(sorted(unwritable))} remain unpublished: their topic is not writable",
+                remedy="create the topic or grant write access to it, then run the relay again",
             )
         return True

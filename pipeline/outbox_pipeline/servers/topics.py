@@ -134,7 +134,7 @@ def add_partitions(
             admin.wait(future, timeout_seconds, "ALTER", f"topic {name}")
         except KafkaException as error:
             raise _failed(
-                error, f"topic {name} cannot get {counts[name]} partitions", admin.servers
+                error, f"topic {name} cannot be expanded to {counts[name]} partitions", admin.servers
             ) from error
     _await(
         admin,

@@ -113,7 +113,7 @@ class GapMemory:
             return f"table {table.name} does not exist: outboxctl apply creates it"
         if not table.writable:
             right = f"GRANT SELECT, INSERT, UPDATE ON {table.name} TO {identifier(table.role)}"
-            return f"role {table.role} may not write table {table.name}: {right}"
+            return f"role {table.role} may not write to table {table.name}: {right}"
         return ""
 
     def _observing(self, facts: Facts) -> bool:

@@ -121,7 +121,7 @@ class _WatchedShard:
 
     def _why_no_tick(self, check: MessageCheck) -> str:
         if self._relayed:
-            return "the relay publishes the outbox, and there is no slot to move"
+            return "the relay publishes the outbox, and there is no slot to advance"
         return check.why_not(self._definition.heartbeat_prefix, only_ours=self._options.observe is None)
 
     def ticks_itself(self) -> bool:

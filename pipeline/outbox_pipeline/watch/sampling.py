@@ -375,6 +375,6 @@ def _seen(
         place = f"{error.where}: " if error.where else ""
         return Unseen(name, f"{place}{error.problem}", error.remedy, refused=isinstance(error, ANSWERED))
     except KafkaException as error:
-        return Unseen(name, f"Kafka: {error.args[0].str()}", "check that the brokers run")
+        return Unseen(name, f"Kafka: {error.args[0].str()}", "check that the brokers are running")
     assert isinstance(found, kind)
     return found

@@ -54,6 +54,6 @@ def fetch(url: str, clock: Callable[[], float] = time.time) -> dict[str, Pipelin
     try:
         found = [PipelineStatus.parse(one) for one in json.loads(content or b"")["pipelines"]]
     except _MALFORMED as error:
-        raise Unreachable("the server is not a watch of several pipelines") from error
+        raise Unreachable("the server is not an outboxctl watch for several pipelines") from error
     recent = (one for one in found if abs(clock() - one.at) <= MAX_AGE_SECONDS)
     return {str(key): one for one in recent if (key := one.content.get("fingerprint"))}

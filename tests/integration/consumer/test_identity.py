@@ -112,7 +112,7 @@ def test_numbers_that_start_again_are_noticed(bench: Bench, caplog: pytest.LogCa
     with caplog.at_level(logging.WARNING), running(bench.applying()) as app:
         until(lambda: handled(app) == 6)
     assert app.counters.falling_ids == 2
-    (line,) = [r.message for r in caplog.records if "started again" in r.message]
+    (line,) = [r.message for r in caplog.records if "were reset" in r.message]
     assert line.startswith(f"record {bench.topic}/0/3 has the id 1 after 9:")
     assert "id_scope" in line
 

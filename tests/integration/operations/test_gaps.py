@@ -153,7 +153,7 @@ def test_a_publication_that_was_missing_and_made_again_by_hand(pipeline: Pipelin
         assert doctor.out, doctor.err
         report = doctor.document()
         assert "events_missing" in {finding["code"] for finding in report["findings"]}
-        assert "no topic" in pipeline.run("plan").err
+        assert "in any topic" in pipeline.run("plan").err
         plan = pipeline.run("--json", "recover", "--dry-run").document()
         assert (plan["code"], plan["broken"], len(plan["gaps"])) == ("events_missing", False, 1)
         missing = books(pipeline, 5).missing
@@ -165,7 +165,7 @@ def test_a_publication_that_was_missing_and_made_again_by_hand(pipeline: Pipelin
             assert "events_missing" not in keys(after), after
     assert books(pipeline).missing == 0
     assert gaps(pipeline) == ()
-    assert "no topic" not in pipeline.run("plan").err
+    assert "in any topic" not in pipeline.run("plan").err
 
 
 def test_the_step_while_the_publication_is_still_missing(pipeline: Pipeline) -> None:

@@ -149,7 +149,7 @@ def test_an_older_copy_of_the_database_is_recognised(new_relayed: NewRelayed) ->
     start(relayed)
     relayed.restored()
     with pytest.raises(
-        Refused, match="20 rows are in the topics already; a restore or failover set the database back"
+        Refused, match="20 rows are in the topics already; a restore or failover rewound the database"
     ):
         start(relayed)
     with relayed.connect() as conn:

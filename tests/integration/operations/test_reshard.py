@@ -159,7 +159,7 @@ def test_refusals_and_a_slot_lost_after_the_cutover(own_pipeline: Pipeline) -> N
             after_call(connector_start, "wait_for_canary", 1, fall_behind),
             after_call(reshard, "cut_over", 1, lambda: refuse_all(two)),
         ):
-            assert "rows are in no topic" in done(one, "reshard", "2").err
+            assert "rows are not in any topic" in done(one, "reshard", "2").err
     done(one, "destroy", "--yes")
     assert one.sql("SELECT slot_name FROM pg_replication_slots WHERE database = current_database()") == []
 

@@ -121,7 +121,8 @@ def test_a_key_with_another_name_and_type(new_site: NewSite, filtering: Stack) -
 
 def test_postgresql_14(new_site: NewSite, postgres_server: Callable[[int], Stack]) -> None:
     site = new_site(postgres_server(14), postgres={"shards": 2})
-    with site.admin() as conn, pytest.raises(Failed, match="row filters of PostgreSQL 15, and this is 14"):
+    expected = "row filters of PostgreSQL 15, but the server is 14"
+    with site.admin() as conn, pytest.raises(Failed, match=expected):
         provision.apply_postgres(conn, site.definition)
 
 

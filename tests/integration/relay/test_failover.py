@@ -41,7 +41,7 @@ def test_a_failover_that_lost_the_end_of_the_log_is_noticed_at_work(new_relayed:
     os.kill(process.pid, signal.SIGCONT)
     code, out = end(process)
     assert code == ExitCode.REFUSED, out
-    assert "20 rows are in the topics already; a restore or failover set the database back" in out
+    assert "20 rows are in the topics already; a restore or failover rewound the database" in out
     assert "switch --to relay" in out
     ledger = relayed.ledger()
     assert (ledger.duplicated, ledger.missing) == (0, 0)

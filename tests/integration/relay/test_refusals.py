@@ -120,7 +120,7 @@ def test_a_topic_that_may_not_be_written_holds_up_no_other(relayed: Relayed) -> 
     with denied(relayed, ResourceType.TOPIC, relayed.definition.kafka.topic_of("order"), AclOperation.WRITE):
         code, line = refusal(relayed, "--until-empty")
         assert code == ExitCode.FAILED
-        assert "rows of order are left" in line
+        assert "rows of order remain unpublished" in line
         assert relayed.left() == 20
     relayed.until_empty()
     assert relayed.ledger().clean

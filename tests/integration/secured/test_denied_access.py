@@ -73,7 +73,7 @@ def test_postgres_refuses(
 
 def test_postgres_accepts_no_connection_without_tls(secured_shop: SecuredShop) -> None:
     shop = replace(secured_shop, sections={"postgres": {"admin": "sslmode=disable"}})
-    assert "the server wants TLS" in refusal(shop, "plan")
+    assert "the server requires TLS" in refusal(shop, "plan")
 
 
 @pytest.mark.parametrize(

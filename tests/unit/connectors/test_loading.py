@@ -171,7 +171,7 @@ def changed(old: str, new: str) -> str:
         (MINIMAL + "connect: {auth: {user: u}}\n", 10, "give user and password"),
         (MINIMAL + "connect: {auth: {user: u, password: p, bearer: b}}\n", 10, "keep one"),
         (MINIMAL + "connect: {auth: {key_file: k}}\n", 10, "give cert_file too"),
-        (MINIMAL + "connect: {config: {a: }}\n", 10, "write '' for an empty one"),
+        (MINIMAL + "connect: {config: {a: }}\n", 10, "write '' for an empty value"),
         (MINIMAL + "connect: {config: {database.password: " + SECRET + "}}\n", 10, "let Connect resolve it"),
         (MINIMAL + "watch: {ticker: 10}\n", 10, "or off"),
         (MINIMAL + "watch: {ticker: 1ms}\n", 10, "1s to 1h, or off"),

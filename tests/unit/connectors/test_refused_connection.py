@@ -11,7 +11,7 @@ from outbox_connectors.errors import AccessDenied, ExitCode, LoginFailed, Unreac
 @pytest.mark.parametrize(
     ("message", "remedy"),
     [
-        ("connection refused", "check host and port (the dsn, PGHOST, PGPORT) and that the server runs"),
+        ("connection refused", "check host and port (the dsn, PGHOST, PGPORT) and that the server is up"),
         ('role "x" does not exist', "create the role, or give another user in the dsn or PGUSER"),
         ('database "x" does not exist', "create the database, or correct the dsn's dbname"),
         ("never heard of", "ask"),

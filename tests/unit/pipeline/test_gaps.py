@@ -78,7 +78,7 @@ def test_a_gap_ends_with_the_number_of_rows_written_in_it() -> None:
     assert not found.begun
     (ended,) = found.ended
     assert (ended.ended_at, ended.events) == (postgres_of(again).server.clock, 60)
-    assert "up to 60 rows written in that time may be in no topic" in str(ended)
+    assert "up to 60 rows written in that time may not be in any topic" in str(ended)
 
 
 def test_a_gap_goes_on_while_nothing_can_be_seen() -> None:

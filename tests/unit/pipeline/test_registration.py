@@ -62,7 +62,7 @@ def status(state: str, *tasks: str, trace: str = "") -> ConnectorStatus:
         (status("PAUSED", "PAUSED"), "delivers nothing"),
         (status("RUNNING", "UNASSIGNED"), "task 0 is UNASSIGNED"),
         (status("RUNNING", "FAILED", trace="a.B: why"), "B: why"),
-        (status("FAILED"), "failed without a trace"),
+        (status("FAILED"), "failed with no stack trace"),
     ],
 )
 def test_a_state_is_explained(seen: ConnectorStatus, text: str) -> None:

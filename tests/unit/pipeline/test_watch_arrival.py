@@ -116,14 +116,14 @@ def test_the_time_of_a_heartbeat_is_called_so() -> None:
 @pytest.mark.parametrize(
     ("proof", "words"),
     [
-        (None, "no event was searched for"),
+        (None, "no event has been looked up"),
         (
             replace(PROOF, proven_at=None, pending=3, pending_since=NOW - 2),
             "3 events seen in the outbox 2 s ago, but not found",
         ),
         (
             replace(PROOF, pending=2, pending_since=NOW - 25),
-            "2 events seen in the outbox 25 s ago, but not found on Kafka yet",
+            "2 events seen in the outbox 25 s ago, but not found in Kafka yet",
         ),
         (replace(PROOF, proven_at=None, readable=False, ordered=False), "cannot be read by this role"),
         (replace(PROOF, proven_at=None, refused="may not read topic x"), "may not read topic x"),

@@ -78,7 +78,7 @@ def test_without_a_stored_publisher_workers_show_that_the_relay_publishes() -> N
     hidden = replace(RELAY, stored=None, shards=None, dead_letters=None, unreadable=("outbox_road",))
     answer = verdict(with_relay(relayed(HEALTHY), hidden))
     assert answer.key is VerdictKey.HEALTHY
-    assert "cannot be seen" in answer.cause
+    assert "cannot see the backlog" in answer.cause
     nobody = replace(hidden, workers=0)
     assert verdict(with_relay(relayed(HEALTHY), nobody)).key is VerdictKey.SLOT_MISSING
 

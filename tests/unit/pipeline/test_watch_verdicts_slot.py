@@ -103,7 +103,7 @@ def test_extended_is_no_rescue_window() -> None:
     assert verdict(with_slot(HEALTHY, wal_status="extended")).key is VerdictKey.HEALTHY
 
 
-@pytest.mark.parametrize(("version", "words"), [(180006, "without an error"), (170011, "retries forever")])
+@pytest.mark.parametrize(("version", "words"), [(180006, "reports no error"), (170011, "retries forever")])
 def test_a_missing_publication_is_critical_at_once(version: int, words: str) -> None:
     answer = verdict(with_server(with_postgres(HEALTHY, publication=None), version=version))
     assert (answer.key, answer.severity) == (VerdictKey.PUBLICATION_MISSING, Severity.CRITICAL)

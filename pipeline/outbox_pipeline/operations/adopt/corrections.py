@@ -119,7 +119,7 @@ def why_no_messages(survey: Survey, definition: Definition) -> str:
     ):
         return "the connector is already set up to capture other logical messages"
     if len(view.names("transforms")) > 1:
-        return "a transformation besides the Event Router may fail on logical messages"
+        return "a transformation other than the Event Router may fail on logical messages"
     if Encoding.OTHER in (record.key, record.value) or view.get("value.converter") == BINARY_CONVERTERS[2]:
         return "the connector's converter may fail on logical messages"
     return ""

@@ -105,7 +105,9 @@ def _changes(planned: ObjectPlan, description: Description) -> Iterator[tuple[st
         yield causes[INCLUDED] if for_ticks else "an object does not exist", f"{title}: create"
         return
     usual = (
-        "requested by an option of adopt" if planned.kind == tables.KIND else f"{title} differs from the file"
+        "requested by an option passed to adopt"
+        if planned.kind == tables.KIND
+        else f"{title} differs from the file"
     )
     for change in planned.changes:
         yield causes.get(change.field, usual), f"{title}: {change.field}: {change.have} -> {change.want}"

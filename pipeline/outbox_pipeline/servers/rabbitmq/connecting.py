@@ -70,9 +70,9 @@ def failure(error: BaseException, broker: RabbitMQ) -> Unreachable:
         remedy = "check the virtual host in relay.url and the user's permissions on it"
         return AccessDenied(cause.reply_text, where=where, remedy=remedy)
     if isinstance(cause, ssl.SSLError) and not isinstance(cause, ssl.SSLEOFError):
-        remedy = "check host and port in relay.url, relay.ca_file and relay.cert_file"
+        remedy = "check relay.ca_file, relay.cert_file, and the host and port in relay.url"
         return Unreachable(f"TLS failed: {cause}", where=where, remedy=remedy)
-    remedy = "check relay.url and that the broker runs"
+    remedy = "check relay.url and that the broker is running"
     return Unreachable(f"no connection: {_reason(cause)}", where=where, remedy=remedy)
 
 

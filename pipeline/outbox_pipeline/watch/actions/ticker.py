@@ -134,7 +134,7 @@ def _report_withheld(before: str, now: str, report: Callable[[str], None]) -> No
     if now and now != before:
         report(f"no tick is sent: {now}")
     elif not now:
-        report("ticks are sent again: the connector captures them")
+        report("ticks have resumed: the connector captures them")
 
 
 def _close(conn: psycopg.Connection[Any] | None) -> None:

@@ -149,9 +149,9 @@ def comparable(past: Sequence[Point], present: Point) -> tuple[tuple[Point, ...]
 def _discontinuity(before: Point, after: Point) -> str:
     if before.cluster != after.cluster:
         same = (before.cluster or "").split("/")[0] == (after.cluster or "").split("/")[0]
-        return (
-            "the server moved to another timeline (failover or restore)" if same else "this is another server"
-        )
+        if same:
+            return "the server moved to another timeline (failover or restore)"
+        return "the server was replaced by another server"
     if before.wal is not None and after.wal is not None and after.wal < before.wal:
         return "the WAL position went backwards (restore or failover)"
     if _backwards(before.confirmed, after.confirmed) or _backwards(before.restart, after.restart):

@@ -183,7 +183,7 @@ def arrived(facts: Facts, proof: ArrivalProof) -> str:
 def lacking(facts: Facts, proof: ArrivalProof | None) -> str:
     """Return a message that explains why delivery to Kafka has not been verified."""
     if proof is None:
-        return "no event was searched for in Kafka yet"
+        return "no event has been looked up in Kafka yet"
     if proof.proven_at is not None and proof.unfound_types:
         return (
             f"the newest events of aggregate type {', '.join(proof.unfound_types)} are not among the latest "
@@ -191,9 +191,9 @@ def lacking(facts: Facts, proof: ArrivalProof | None) -> str:
         )
     if proof.pending_since is not None:
         ago = duration(facts.sample.at - proof.pending_since)
-        return f"{count(proof.pending, 'event')} seen in the outbox {ago} ago, but not found on Kafka yet"
+        return f"{count(proof.pending, 'event')} seen in the outbox {ago} ago, but not found in Kafka yet"
     if proof.refused:
-        return f"events cannot be looked for in Kafka: {proof.refused}"
+        return f"cannot search Kafka for events: {proof.refused}"
     if not proof.readable:
         found = balance(facts)
         counts = f"; {found.rows:,} rows in, {found.records:,} records on Kafka" if found else ""

@@ -263,7 +263,7 @@ def consumer_flapping(facts: Facts) -> Finding | None:
         VerdictKey.CONSUMER_FLAPPING,
         urgency(facts, Severity.WARNING, facts.confirmed_still),
         f"slot {slot.name} was acquired {restarts.sessions} times within {duration(restarts.seconds)}: its "
-        "consumer is stopped or fails again and again, "
+        "consumer is being stopped or is failing again and again, "
         + ("but makes progress in between" if moved else "and has confirmed nothing in that time")
         + f"{waiting(facts)}{time_left(facts)}",
         "outboxctl connectors status  # then see the worker and PostgreSQL logs for why the sessions end",
@@ -350,7 +350,7 @@ def sink_not_acking(facts: Facts) -> Finding | None:
         urgency(facts, Severity.WARNING, standing),
         f"the connector reads slot {slot.name} but has confirmed nothing for {duration(standing)}{rows}: "
         f"{reason}{waiting(facts)}{time_left(facts)}",
-        "outboxctl doctor" if not unreachable else "start the brokers; the connector goes on by itself",
+        "outboxctl doctor" if not unreachable else "start the brokers; the connector resumes by itself",
         evidence={
             "standing_seconds": standing,
             "flush_lag": sender.flush_lag if sender else None,
@@ -477,7 +477,7 @@ def catching_up(facts: Facts) -> Finding | None:
     return Finding(
         VerdictKey.CATCHING_UP,
         Severity.OK,  # too little time left is a separate finding, with a next step
-        f"the connector works through a backlog of {size(facts.undelivered)} of WAL{when}",
+        f"the connector is working through a backlog of {size(facts.undelivered)} of WAL{when}",
         "",
         evidence={"drain_rate": facts.drain_rate, "wal_rate": facts.wal_rate},
     )

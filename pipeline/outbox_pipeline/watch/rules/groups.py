@@ -75,8 +75,8 @@ def _blocked(facts: Facts, behind: list[GroupFacts]) -> Finding | None:
         VerdictKey.GROUP_LAGGING,
         Severity.WARNING,
         f"consumer group {group.group.name} has been stuck at offset {stuck.committed} of partition "
-        f"{stuck.number} of {stuck.topic} for {duration(stuck.seconds)}{others}: it does not get past "
-        f"that record, and {count(stuck.end - stuck.committed, 'record')} wait there; "
+        f"{stuck.number} of {stuck.topic} for {duration(stuck.seconds)}{others}: it is not getting past "
+        f"that record, and {count(stuck.end - stuck.committed, 'record')} remain unread; "
         "more consumers cannot help",
         _look_at_record(facts, stuck),
         evidence={

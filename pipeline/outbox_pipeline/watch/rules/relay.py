@@ -78,7 +78,7 @@ def switch_unfinished(facts: Facts) -> Finding | None:
     return Finding(
         VerdictKey.SWITCH_UNFINISHED,
         Severity.CRITICAL,
-        f"a switch of the outbox to the {publisher} was interrupted, so nobody publishes"
+        f"a switch of the outbox to the {publisher} was interrupted, so nothing is being published"
         f"{longest_wait(relay)}",
         f"outboxctl switch --to {to}",
         evidence={"slot": facts.slot is not None, "stored": relay.stored.publisher if relay.stored else None},
@@ -202,13 +202,13 @@ def _why_behind(facts: Facts) -> tuple[str, str]:
     arriving = rate(facts.points, lambda point: point.produced)
     unseen = facts.unreachable("kafka")
     if unseen is not None:
-        return unseen.reason, unseen.remedy or "start the brokers; the relay goes on by itself"
+        return unseen.reason, unseen.remedy or "start the brokers; the relay resumes by itself"
     missing = facts.kafka.missing_topics if facts.kafka else ()
     if missing:
         topic = missing[0]
         return (
             f"topic {topic} does not exist",
-            f"create topic {topic}; the relay goes on by itself",
+            f"create topic {topic}; the relay resumes by itself",
         )
     if arriving:
         return (
@@ -216,7 +216,7 @@ def _why_behind(facts: Facts) -> tuple[str, str]:
             "outboxctl relay  # starts one more process; the processes divide the shards among them",
         )
     return (
-        "nothing arrives on Kafka",
+        "nothing arrives in Kafka",
         "look at the relay's log for a missing topic or permission; the relay resumes once that is fixed",
     )
 
@@ -252,13 +252,13 @@ def kafka_unreachable(facts: Facts) -> Finding | None:
     effect = (
         "but the relay still publishes, so only this command cannot reach Kafka"
         if published
-        else f"whether events arrive is not known{waits}"
+        else f"it is not known whether events arrive{waits}"
     )
     return Finding(
         VerdictKey.KAFKA_UNREACHABLE,
         Severity.WARNING if relay is None or published else severity_by_wait(facts, relay),
         f"{unseen.reason}{since(facts.unseen_seconds('kafka'))}; {effect}",
-        unseen.remedy or "start the brokers; the relay goes on by itself",
+        unseen.remedy or "start the brokers; the relay resumes by itself",
         evidence={"seconds": facts.unseen_seconds("kafka")},
     )
 
@@ -295,7 +295,7 @@ def in_order(facts: Facts) -> Finding:
         else f"the oldest event has waited {duration(relay.oldest_seconds)}"
     )
     if relay.shards is None:
-        waits = "the backlog cannot be seen by this role"
+        waits = "this role cannot see the backlog"
     return Finding(
         VerdictKey.HEALTHY, Severity.OK, f"the relay publishes: {flow}{waits} ({workers})", evidence=evidence
     )

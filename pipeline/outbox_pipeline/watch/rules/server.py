@@ -50,7 +50,7 @@ def kafka_unreachable(facts: Facts) -> Finding | None:
         VerdictKey.KAFKA_UNREACHABLE,
         urgency(facts, Severity.WARNING, gone),
         f"{unseen.reason}{since(gone)}; {effect}{waiting(facts)}{time_left(facts)}",
-        unseen.remedy or "start the brokers; the connector goes on by itself",
+        unseen.remedy or "start the brokers; the connector resumes by itself",
         evidence={"seconds": gone},
     )
 
@@ -288,7 +288,7 @@ def _standby(facts: Facts, slot: Slot | None) -> Finding | None:
             f"this standby's copy of slot {slot.name} is lost ({slot.invalidation_reason or 'wal_removed'})"
         )
     else:
-        problem = f"this standby's slot {slot.name} is not synced: the standby already had one of that name"
+        problem = f"this standby's slot {slot.name} is not synced: a slot with that name already existed"
     step = (
         "set sync_replication_slots, hot_standby_feedback, primary_slot_name, and dbname in primary_conninfo"
     )

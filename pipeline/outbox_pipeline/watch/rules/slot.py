@@ -140,7 +140,7 @@ def publication_missing(facts: Facts) -> Finding | None:
     if postgres is None or postgres.publication is not None or postgres.server.in_recovery:
         return None
     effect = (
-        "PostgreSQL 18 goes on without an error and the connector never sees the rows written now"
+        "PostgreSQL 18 reports no error, and the connector will never see the rows written now"
         if postgres.server.major >= 18
         else "the connector cannot read the slot and retries forever"
     )
@@ -182,7 +182,7 @@ def table_not_published(facts: Facts) -> Finding | None:
         problem = f"publication {names.publication} does not publish inserts"
         mend = f"ALTER PUBLICATION {name} SET (publish = 'insert')"
     elif publication.row_filter:
-        problem = f"publication {names.publication} lets only some rows through (it has a WHERE)"
+        problem = f"publication {names.publication} lets only some rows through (it has a WHERE clause)"
         if names.shard:
             problem = f"publication {names.publication} does not have the row filter of its shard"
         # SET TABLE would take the publication's other tables out of it.

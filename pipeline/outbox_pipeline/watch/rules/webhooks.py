@@ -52,7 +52,7 @@ def webhook_lagging(facts: Facts) -> Finding | None:
     if worst.state == "paused":
         problem, step = (
             "is paused",
-            f"when it should get events again, run {_command(sample, 'resume', worst)}",
+            f"to resume deliveries to it, run {_command(sample, 'resume', worst)}",
         )
     else:
         problem = "lags"

@@ -44,7 +44,7 @@ class RabbitMQSource:
         except OSError as error:  # includes every error of requests
             problem = f"does not answer ({type(error).__name__})"
         except (ValueError, TypeError, KeyError, RecursionError):
-            problem = "does not answer like RabbitMQ's management API"
+            problem = "does not appear to be RabbitMQ's management API"
         return replace(found, queues_note=f"queues are not shown: relay.management_url {problem}")
 
     def close(self) -> None:
