@@ -7,12 +7,13 @@ import signal
 import subprocess
 import sys
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
+from test_lanes.admission import Admission
 from test_lanes.judgement import LaneEnd
 from test_lanes.report import Case, read_report
 
@@ -123,15 +124,19 @@ def run_lanes(
 ) -> tuple[LaneEnd, ...]:
     """Run the lanes in parallel and return how they ended, in the order of the lanes.
 
+    Lanes start one after the other, whenever the cores have time to spare. A lane that takes longer than the
+    limit is interrupted. If this function is interrupted, so are all lanes.
+
     `say` gets the progress of every lane each half minute, and `show` gets each lane as soon as it has ended.
-    A lane that takes longer than the limit is interrupted. If this function is interrupted, so are all lanes.
     """
+    admission = Admission()
     running: list[Running] = []
     ends: dict[str, LaneEnd] = {}
     try:
-        running.extend(Running(lane, place) for lane in lanes)
         told = time.monotonic()
         while len(ends) < len(lanes):
+            while len(running) < len(lanes) and admission.allows(len(running) - len(ends)):
+                running.append(Running(lanes[len(running)], place))
             time.sleep(LOOK_SECONDS)
             for lane in [one for one in running if one.lane.name not in ends]:
                 in_time = lane.seconds <= limit_seconds
@@ -142,9 +147,14 @@ def run_lanes(
                     show(ends[lane.lane.name])
             if time.monotonic() - told >= PROGRESS_SECONDS:
                 told = time.monotonic()
-                for lane in [one for one in running if one.lane.name not in ends]:
-                    say(f"{lane.seconds:5.0f} s  lane {lane.lane.name}: {lane.at()}")
+                say(_progress(running, ends, len(lanes)))
     finally:
         with ThreadPoolExecutor(len(lanes)) as threads:  # each lane may take a while to clean up
             list(threads.map(Running.interrupt, running))
     return tuple(ends[lane.name] for lane in lanes)
+
+
+def _progress(started: Sequence[Running], ended: Collection[str], total: int) -> str:
+    lines = [f"-- {started[0].seconds:.0f} s: {len(ended)} of {total} lanes have ended"]
+    running = [one for one in started if one.lane.name not in ended]
+    return "\n".join(lines + [f"{one.seconds:5.0f} s  lane {one.lane.name}: {one.at()}" for one in running])
