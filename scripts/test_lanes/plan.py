@@ -43,7 +43,7 @@ PATHS = {
     "test-stack": ("integration/stack",),
     "test-durable": ("integration/durable",),
     "test-rabbitmq": ("integration/rabbitmq",),
-    "test-secured": ("integration/secured",),
+    "test-security": ("integration/secured",),
     "test-watch": ("integration/watch/test_command.py", "integration/watch/test_hang_ups.py"),
     "test-crashes": ("integration/connect/test_crash_losses.py",),
     "test-unit": ("unit",),
