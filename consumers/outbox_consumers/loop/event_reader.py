@@ -183,9 +183,10 @@ class EventReader:
         return current
 
     def _keep_stale(self, event: Event) -> bool:
-        """Return False if an event must be skipped because it is too old for the inbox to check.
+        """Return whether to keep an event in the batch, or False to skip it.
 
-        For such an event, the consumer's `stale` setting decides:
+        An event is stale if it is too old for the inbox to check. Other events are always kept. For a stale
+        event, the consumer's `stale` setting decides:
 
         - "skip": returns False.
         - "process": returns True.

@@ -26,7 +26,7 @@ def check_reference(reference: str) -> None:
 
 
 class SigningKeys:
-    """A cache that resolves secret references to signing keys and keeps them for up to REREAD_SECONDS."""
+    """A cache of webhook signing keys. A cached key is used for up to REREAD_SECONDS."""
 
     def __init__(self) -> None:
         self._keys: dict[str, bytes] = {}

@@ -115,7 +115,7 @@ def watch(
     Runs maintenance at the --tidy-every interval: creates the coming week's partitions if the outbox is
     partitioned by day, and prunes rows older than outbox.keep. Maintenance failures are only logged.
 
-    If outboxctl apply did not create the connector, the watch is read-only. --no-observe lets it write.
+    If outboxctl apply did not create the connector, ticks and maintenance are off; --no-observe enables them.
 
     --restart-failed restarts a failed task after 10 s, doubling the delay each time up to 5 minutes. Each
     attempt is logged and reported. It gives up after six attempts; the count resets once the task has run for

@@ -95,9 +95,9 @@ class ExchangeProducer:
         return False
 
     def take_over(self) -> int | None:
-        """Return None to indicate that the last published batch is unknown.
+        """Return None, because RabbitMQ cannot tell which batch it received last.
 
-        RabbitMQ does not store batch numbers, so the shard's new owner sends the last batch again.
+        The shard's new owner therefore repeats a batch that may have been published already.
         """
         return None
 

@@ -194,8 +194,7 @@ def check_adopted(conn: psycopg.Connection[TupleRow], definition: Definition, sh
 def _plan_own_topic(live: TopicState | None, spec: TopicSpec) -> ObjectPlan:
     """Plan the changes to the progress topic, in which the relay stores its batch numbers.
 
-    For an event topic, `apply` refuses risky changes such as adding partitions. Those changes do not
-    affect the batch numbers, so this plan always allows them.
+    Every change is allowed, including more partitions, because none affects the batch numbers.
     """
     planned = event_topics.plan(live, spec, add_partitions=True)
     if planned.state is State.BLOCKED:

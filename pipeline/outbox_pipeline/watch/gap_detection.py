@@ -146,8 +146,7 @@ def _between(facts: Facts, postgres: PostgresSample, under_way: dict[str, Gap]) 
     """List the gaps that began and ended between two consecutive samples of the servers.
 
     A gap is a period in which events may have been lost, for example because a topic was recreated.
-    `under_way` holds the gaps that are already known and have not ended. They are passed so that the
-    gap caused by a dropped publication is not reported twice.
+    `under_way` holds the gaps that were detected earlier; they are not reported again.
     """
     found = (
         _remade(facts, postgres, under_way),

@@ -69,12 +69,8 @@ def restart_age(points: Sequence[Point], slot: Slot, retained: int, wal_rate: fl
 def young_limit(left: SecondsLeft | None, thresholds: Thresholds) -> float:
     """Return how many seconds a transaction must have been open before it is blamed for retaining WAL.
 
-    Normally this is `thresholds.pinned`. `left` estimates the time until the slot is invalidated or the
-    disk is full. If that time is short, the result is the smallest of:
-
-    - `thresholds.pinned`;
-    - a third of the time left, so that the operator can still react;
-    - SNAPSHOT_SECONDS, because a transaction of that age already holds back the slot's restart_lsn.
+    Normally this is `thresholds.pinned`. The limit is lowered if the slot will soon be invalidated or the
+    disk will soon be full, so that the operator can still react. `left` is the estimated time until then.
     """
     if left is None or left.earliest is None or left.earliest >= thresholds.warn_left:
         return thresholds.pinned

@@ -2,8 +2,8 @@
 
 Scrapes are served from memory and do not query any server.
 
-Prometheus resolves an alert when its series disappears, which must not happen just because the slot was lost.
-Every series that an alert rule uses is therefore exported continuously from the first sample on.
+Every series that an alert rule uses is always exported, even if the slot no longer exists. If a series
+disappeared, Prometheus would consider its alert resolved.
 """
 
 from __future__ import annotations

@@ -362,9 +362,9 @@ def sink_not_acking(facts: Facts) -> Finding | None:
 def _rows_waiting(facts: Facts) -> int | None:
     """Estimate how many outbox rows are waiting for delivery through the replication slot.
 
-    The estimate is the number of rows inserted since the slot last advanced. In a sharded pipeline,
-    that number includes the rows of other shards. The result is therefore 0 if a check of the newest
-    rows shows that this shard has nothing to deliver.
+    The estimate is the number of rows inserted since the slot last advanced. In a sharded pipeline, that
+    number is too high, because it includes the rows of other shards. To avoid a false alarm, 0 is returned
+    if a check of the newest rows shows that this shard has nothing to deliver.
     """
     proof, recent = facts.sample.proof, facts.postgres.recent if facts.postgres else None
     if facts.names.shard is None or proof is None or recent is None or facts.kafka is None:

@@ -150,7 +150,7 @@ def severity_by_wait(facts: Facts, relay: RelaySample) -> Severity:
 
 
 def relay_shard_unowned(facts: Facts) -> Finding | None:
-    """Report relay shards that no running worker has claimed, so that their events are not published."""
+    """Report relay shards that have no worker. The events of such shards are not being published."""
     relay, limit = seen(facts), facts.thresholds.relay_unowned
     if relay is None or not relayed(facts) or not relay.workers or not relay.unowned:
         return None
