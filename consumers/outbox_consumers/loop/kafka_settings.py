@@ -76,6 +76,10 @@ def defaults(batch_size: int) -> dict[str, Any]:
         "fetch.queue.backoff.ms": 10,
         "fetch.wait.max.ms": 100,
         "partition.assignment.strategy": "cooperative-sticky",
+        # If the broker fails right after a subscription, librdkafka 2.16 joins the group only at the next
+        # refresh, by default five minutes later. The maximum age keeps its usual value.
+        "topic.metadata.refresh.interval.ms": 30_000,
+        "metadata.max.age.ms": 900_000,
     }
 
 
