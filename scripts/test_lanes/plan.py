@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from pathlib import PurePosixPath
 
 from test_lanes.lanes import Lane
@@ -51,9 +51,9 @@ PATHS = {
 }
 
 
-def planned(paths: Mapping[str, Sequence[str]] = PATHS) -> list[Lane]:
+def planned() -> list[Lane]:
     """Return the lanes in starting order. A lane skips those parts of its folders that another lane names."""
-    by_lane = {name: [PurePosixPath("tests", path) for path in own] for name, own in paths.items()}
+    by_lane = {name: [PurePosixPath("tests", path) for path in own] for name, own in PATHS.items()}
     named = [path for own in by_lane.values() for path in own]
     return [Lane(name, _arguments(own, named)) for name, own in by_lane.items()]
 
