@@ -13,8 +13,8 @@ from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
-from test_lanes.admission import Admission
 from test_lanes.judgement import LaneEnd
+from test_lanes.pacing import Pacing
 from test_lanes.report import Case, read_report
 
 LOOK_SECONDS = 0.5
@@ -129,13 +129,13 @@ def run_lanes(
 
     `say` gets the progress of every lane each half minute, and `show` gets each lane as soon as it has ended.
     """
-    admission = Admission()
+    pacing = Pacing()
     running: list[Running] = []
     ends: dict[str, LaneEnd] = {}
     try:
         told = time.monotonic()
         while len(ends) < len(lanes):
-            while len(running) < len(lanes) and admission.allows(len(running) - len(ends)):
+            while len(running) < len(lanes) and pacing.allows(len(running) - len(ends)):
                 running.append(Running(lanes[len(running)], place))
             time.sleep(LOOK_SECONDS)
             for lane in [one for one in running if one.lane.name not in ends]:

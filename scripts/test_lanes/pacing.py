@@ -17,7 +17,7 @@ BUSY_PERCENT = 85.0
 ALWAYS_ALLOWED = 2 * (os.cpu_count() or 1) + 1  # so that a run also advances on a machine that is busy anyway
 
 
-class Admission:
+class Pacing:
     """Allows `minimum` lanes at any time, and one more after each window in which the cores were not busy.
 
     `cpu_percent` returns the usage of all cores since its previous call.
