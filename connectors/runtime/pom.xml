@@ -14,7 +14,7 @@
   <properties>
     <project.build.sourceEncoding>UTF-8</project.build.sourceEncoding>
     <kafka.version>4.3.1</kafka.version>
-    <debezium.version>3.7.0.Final</debezium.version>
+    <debezium.version>3.7.1.Final</debezium.version>
     <log4j.version>2.25.5</log4j.version>
     <postgres14.version>14.24.0</postgres14.version>
     <postgres15.version>15.19.0</postgres15.version>
