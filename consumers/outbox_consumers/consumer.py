@@ -56,7 +56,6 @@ from outbox_consumers.loop.topic_retention import retentions
 from outbox_consumers.loop.transaction import EventTransaction, Stores
 from outbox_consumers.loop.trial import Result
 from outbox_consumers.loop.unpark import Unparker
-from outbox_consumers.loop.unscoped_ids import ScopedClaims, checked_topics
 from outbox_consumers.processes.counters import ConsumerCounters
 from outbox_consumers.processes.fleet import Address, Fleet, Role, fill
 from outbox_consumers.processes.garbage_collection import rare_collections
@@ -122,10 +121,6 @@ class Consumer:
     - Use `type_header` and `id_header` instead if only the names of these two headers differ.
     - `id_scope` says where an id that is not a UUID, such as 42, is unique. By default each topic is its own
       scope. "shop" puts all topics in one scope, and `{"orders": "shop", "payments": "shop"}` only those two.
-    - `unscoped_ids` is for upgrades. Earlier versions of this package stored non-UUID ids without a scope.
-      List the topics that you consumed with those versions, or pass () if there are none. Events handled back
-      then still count as duplicates. Without this setting, the consumer stops at the first event whose id is
-      in the inbox in the old form.
 
     Time-outs, in seconds:
 
@@ -154,7 +149,6 @@ class Consumer:
         type_header: str = TYPE_HEADER,
         id_header: str = ID_HEADER,
         id_scope: str | Mapping[str, str] | None = None,
-        unscoped_ids: Sequence[str] | None = None,
         dead_letter: str | None = None,
         dead_letter_limit: DeadLetterLimit | None = None,
         lock_timeout: float = 10.0,
@@ -183,7 +177,6 @@ class Consumer:
                 "record= cannot be combined with id_header= or type_header=",
                 remedy='name the headers in the RecordLayout: id="header:NAME", type="header:NAME"',
             )
-        self._unscoped_ids = checked_topics(unscoped_ids)
         self._commit_timeout = commit_timeout
         self._limit = dead_letter_limit or DeadLetterLimit()
         self._dead_letter_topic = dead_letter
@@ -355,7 +348,7 @@ class Consumer:
             yield Batches(
                 source,
                 session,
-                self._claims(database, reader),
+                Inbox(self.name, database.table, database.begin),
                 reader,
                 self.counters,
                 window=functools.partial(retention.window_start, table=database.table),
@@ -377,10 +370,6 @@ class Consumer:
             return MappedReader(routes, self._naming, self.counters, self._layout)
         return EventReader(routes, self._naming, self.counters)
 
-    def _claims(self, database: Database, reader: EventReader) -> ScopedClaims:
-        inbox = Inbox(self.name, database.table, database.begin)
-        return ScopedClaims(inbox, self.name, database.table, self._unscoped_ids, reader.seen)
-
     def _loop(
         self, source: GroupMember, session: ConsumerSession, crashes: ProcessCrashes, database: Database
     ) -> Loop:
@@ -396,7 +385,7 @@ class Consumer:
         routes = traced_routes(self._routes, self.name, str(self._settings["group.id"]))
         reader = self._reader(routes)
         parked = Parked(name, table, self._naming, self._layout)
-        stores = Stores(self._claims(database, reader), letters, parked, window)
+        stores = Stores(Inbox(self.name, database.table, database.begin), letters, parked, window)
         transaction = EventTransaction(session, stores, reader, counters)
         unparker = Unparker(session, stores, routes, counters, self._loop_settings.retry, clock.random)
         return Loop(
@@ -447,7 +436,7 @@ class Consumer:
         types.
         """
         types = frozenset(self._routes.by_type if self._routes.fallback is None else ())
-        return Subscription(self.topics, types, self._naming, self._layout, self._unscoped_ids or ())
+        return Subscription(self.topics, types, self._naming, self._layout)
 
     @property
     def dsn(self) -> Secret:

@@ -16,7 +16,6 @@ OutboxError                            exit code
     ├── NotDelivered                   1  a dead letter was not copied to its topic; the event is retried
     ├── Stopped                        1  an event failed and its handler has on_failure="stop"
     │   ├── TooManyDeadLetters         1  too many events became dead letters
-    │   ├── UndeclaredIds              1  an id from before an upgrade is ambiguous; set `unscoped_ids`
     │   ├── UnknownEventType           1  an event type has no handler, and unknown="fail" is set
     │   └── UntypedRecords             1  no record so far has an event type; the type header may be wrong
     └── UnprovenTransaction            1  it is unknown whether the effects are committed
@@ -50,7 +49,6 @@ __all__ = [
     "SwallowedDatabaseError",
     "TooManyDeadLetters",
     "TransactionEndedByHandler",
-    "UndeclaredIds",
     "UnknownEventType",
     "UnprovenTransaction",
     "Unreachable",
@@ -114,16 +112,6 @@ class UntypedRecords(Stopped):
 
     The consumer is probably looking for the type in the wrong header. It stops instead of skipping the
     records, because with a wrong header name it would skip every event.
-    """
-
-
-class UndeclaredIds(Stopped):
-    """The consumer cannot tell whether an event was already handled, because `unscoped_ids` is not set.
-
-    Earlier versions of this package stored non-UUID ids without their topic. Suppose the inbox has such an
-    entry for the id 42, and an event with the id 42 arrives. The entry may stand for this event, or for a
-    different one from another topic. To decide, the consumer needs `unscoped_ids`: the topics that it read
-    with the earlier version.
     """
 
 

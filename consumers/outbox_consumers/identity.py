@@ -23,7 +23,7 @@ TYPE_HEADER: Final = "event_type"
 DEAD_LETTER_ID_HEADER: Final = "outbox_event_id"
 
 # Namespaces of derived ids. Changing one makes handled events look new.
-_TEXT_IDS: Final = UUID("0b8f6a52-9d0c-5c57-8f0c-5e4ce0a9a1d4")  # used by versions without scopes
+_TEXT_IDS: Final = UUID("0b8f6a52-9d0c-5c57-8f0c-5e4ce0a9a1d4")  # of `claim` without a scope
 _SCOPED_IDS: Final = UUID("4c1f5d0e-52a8-5d0b-b0f7-2f1f6a0f6e93")
 _POSITION_IDS: Final = UUID("7a0f3a7e-3d5b-5f0e-9a4b-3f1f0c1f2b6d")
 NIL: Final = bytes(16)
@@ -170,10 +170,7 @@ def scoped_id(scope: str, text: bytes) -> bytes:
 
 
 def unscoped_id(text: bytes) -> bytes:
-    """Convert the event id `text` to the 16-byte inbox id that earlier package versions stored.
-
-    The result depends only on `text`, and not on a scope such as the event's topic.
-    """
+    """Return the inbox id that `claim` stores for `text` if it is given no scope."""
     try:
         packed = unhexlify(text.replace(b"-", b""))
     except ValueError:

@@ -74,7 +74,7 @@ class DurableInbox(JobApplication):
     `put` notifies the workers with NOTIFY. PostgreSQL serializes commits that contain a NOTIFY, so on a busy
     database `notify=False` may be better. A job then waits up to a second before a worker finds it.
 
-    `record`, `untyped`, `type_header`, `id_header`, `id_scope` and `unscoped_ids` apply to events from Kafka,
+    `record`, `untyped`, `type_header`, `id_header` and `id_scope` apply to events from Kafka,
     as for `Consumer`. Without `kafka` and `topics` the inbox is a job queue: see `put`.
     """
 
@@ -96,7 +96,6 @@ class DurableInbox(JobApplication):
         type_header: str = TYPE_HEADER,
         id_header: str = ID_HEADER,
         id_scope: str | Mapping[str, str] | None = None,
-        unscoped_ids: Sequence[str] | None = None,
         lease: float = 30.0,
         keep: float = 0.0,
         notify: bool = True,
@@ -122,7 +121,7 @@ class DurableInbox(JobApplication):
             self._receiver = Consumer(
                 name, kafka=kafka or {}, topics=topics, dsn=dsn, table=table, batch_size=batch_size,
                 start=start, unknown=unknown, stale=stale, untyped=untyped, type_header=type_header,
-                id_header=id_header, id_scope=id_scope, unscoped_ids=unscoped_ids, lock_timeout=lock_timeout,
+                id_header=id_header, id_scope=id_scope, lock_timeout=lock_timeout,
                 record=record,
             )  # fmt: skip
 

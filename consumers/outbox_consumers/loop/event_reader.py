@@ -56,14 +56,12 @@ class RecordsSeen:
     """Facts about the records that the consumer has read since it started, for checks and warnings.
 
     - `typed`: at least one record had an event type.
-    - `derived`: at least one record had an id that is not a UUID.
     - `untyped_topics`: the topics in which a record had no type.
     - `highest`: for each partition, the last offset read and the highest numeric id so far.
     - `falling`: the partitions in which a numeric id was lower than an earlier one.
     """
 
     typed: bool = False
-    derived: bool = False
     untyped_topics: set[str] = field(default_factory=set)
     falling: set[tuple[str, int]] = field(default_factory=set)
     highest: dict[tuple[str, int], tuple[int, int]] = field(default_factory=dict)  # partition: offset, id
@@ -146,7 +144,6 @@ class EventReader:
     def _note_id(self, event: Event) -> None:
         text = getattr(event, "id_text", b"")
         if text:
-            self.seen.derived = True
             self._note_number(event, text)
         elif not event.has_own_id:
             self._note_missing_id(event)

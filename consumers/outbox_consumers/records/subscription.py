@@ -20,15 +20,14 @@ class Subscription:
     An empty `topics` or `types` matches everything.
 
     If an event id is not a UUID, the inbox stores a hash of the id and its scope (by default, its
-    topic). Earlier versions of this package left the scope out. `unscoped` lists the topics that may
-    have been consumed with such a version.
+    topic). Set `unscoped` for an application that calls `claim` without a scope.
     """
 
     topics: tuple[str, ...] = ()
     types: frozenset[object] = frozenset()  # as the bytes of a record
     naming: IdentityRules = USUAL
     layout: RecordLayout | None = None
-    unscoped: tuple[str, ...] = ()
+    unscoped: bool = False
 
     def inbox_ids(self, message: Message) -> tuple[bytes, ...]:
         """Return the ids under which the inbox may have stored this record.
@@ -37,8 +36,7 @@ class Subscription:
         one id, even for a malformed record. There are two special cases:
 
         - The result is empty if the consumer does not subscribe to the record's topic or event type.
-        - Earlier versions of this package stored non-UUID ids in a different form. For topics listed in
-          `self.unscoped`, that older form is returned as a second id.
+        - With `unscoped`, the hash of a non-UUID id alone is returned as a second id.
 
         If decoding fails for an external reason, such as an unreachable schema registry, that error is
         raised.
@@ -49,7 +47,7 @@ class Subscription:
         event = read_event(message, self.naming, self.layout)
         if self.types and event.raw_type is not None and event.raw_type not in self.types:
             return ()
-        if hasattr(event, "id_text") and includes_topic(self.unscoped, topic):
+        if self.unscoped and hasattr(event, "id_text"):
             return event.packed_id, unscoped_id(event.id_text)
         return (event.packed_id,)
 

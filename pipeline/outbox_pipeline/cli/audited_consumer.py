@@ -84,7 +84,7 @@ def audited_consumer(
     if id_scope:
         reads = replace(reads, naming=replace(reads.naming, scope=id_scope))
     elif id_scope is not None:
-        reads = replace(reads, unscoped=("^",))
+        reads = replace(reads, unscoped=True)
     for topic in reads.topics:
         _check_pattern(topic)
     return AuditedConsumer(found.dsn, inbox_table or found.table, consumer or found.name, reads)

@@ -1,4 +1,4 @@
-"""An event is never taken for another: ids of two sources, restarted, empty, or stored by older versions."""
+"""An event is never taken for another: ids of two sources, restarted or empty."""
 
 from __future__ import annotations
 
@@ -9,17 +9,15 @@ from uuid import UUID
 
 import psycopg
 import pytest
-from confluent_kafka import Consumer as KafkaConsumer
-from confluent_kafka import TopicPartition
 
 from fixtures.consumer import Bench, RecordHeaders, create_topic, running, write_effect
 from outbox_consumers import Consumer, DurableInbox, Event, Reject, claim
 from outbox_consumers.durable import steps
-from outbox_consumers.errors import UndeclaredIds, UsageError
+from outbox_consumers.errors import UsageError
 from outbox_consumers.failures import dead_letter
-from outbox_consumers.identity import scoped_id, unscoped_id
+from outbox_consumers.identity import scoped_id
 from outbox_consumers.inbox.schema import apply
-from support.waiting import PATIENCE_SECONDS, until
+from support.waiting import until
 
 NIL = str(UUID(int=0)).encode()
 
@@ -44,20 +42,6 @@ def send(
 def handled(app: Consumer) -> int:
     counters = app.counters
     return counters.processed + counters.duplicates + counters.dead_letters
-
-
-def keep_as_before(bench: Bench, *texts: bytes) -> None:
-    """Put ids into the inbox as versions stored them that knew no scope."""
-    with bench.database.connect() as conn:
-        for text in texts:
-            conn.execute("INSERT INTO inbox VALUES (%s, 'billing')", (UUID(bytes=unscoped_id(text)),))
-
-
-def offset(bench: Bench, topic: str) -> int:
-    client = KafkaConsumer({"bootstrap.servers": bench.server.kafka, "group.id": f"{bench.topic}.billing"})
-    (place,) = client.committed([TopicPartition(topic, 0)], timeout=PATIENCE_SECONDS)
-    client.close()
-    return max(0, int(place.offset))
 
 
 def test_two_outboxes_with_the_same_numbers_are_two_sources(bench: Bench, other: str) -> None:
@@ -144,54 +128,10 @@ def test_an_id_that_identifies_nothing_is_no_id(
     assert len([r for r in caplog.records if "has no id (header id)" in r.message]) == 1
 
 
-def test_an_event_handled_before_the_upgrade_is_recognised(bench: Bench, other: str) -> None:
-    """The topic whose events are in the inbox is named; numbers of the other service are its own."""
-    keep_as_before(bench, b"1", b"2")
-    send(bench, bench.topic, [b"1", b"2", b"3"])
-    send(bench, other, [b"1", b"2", b"3"], first=11)
-    app = bench.applying(topics=[bench.topic, other], unscoped_ids=[bench.topic])
-    with running(app):
-        until(lambda: handled(app) == 6)
-    assert sorted(bench.effects()) == [3, 11, 12, 13]
-    assert app.counters.duplicates == 2
-
-
-def test_an_event_recognised_once_needs_its_old_id_no_longer(bench: Bench) -> None:
-    keep_as_before(bench, b"1")
-    send(bench, bench.topic, [b"1"])
-    with running(bench.applying(unscoped_ids=["^" + bench.topic])) as app:
-        until(lambda: handled(app) == 1)
-    rows = bench.query("SELECT event_id FROM inbox WHERE consumer = 'billing'")
-    assert (UUID(bytes=scoped_id(bench.topic, b"1")),) in rows
-
-
-def test_an_undeclared_upgrade_stops_before_it_repeats_or_loses_an_event(bench: Bench) -> None:
-    keep_as_before(bench, b"2")
-    send(bench, bench.topic, [b"1", b"2", b"3"])
-    with pytest.raises(UndeclaredIds) as caught:
-        bench.applying().run()
-    assert (bench.effects(), offset(bench, bench.topic)) == ([], 0)
-    assert f"record {bench.topic}/0/1 is a duplicate: the inbox contains the id '2'" in str(caught.value)
-    remedy = f'unscoped_ids=["{bench.topic}"]'
-    assert remedy in str(caught.value)
-    with running(bench.applying(unscoped_ids=[bench.topic])) as app:
-        until(lambda: handled(app) == 3)
-    assert bench.effects() == [1, 3]
-
-
-def test_without_events_of_before_nothing_has_to_be_declared(bench: Bench) -> None:
-    keep_as_before(bench, b"1")
-    send(bench, bench.topic, [b"1", b"2"])
-    with running(bench.applying(unscoped_ids=())) as app:
-        until(lambda: handled(app) == 2)
-    assert bench.effects() == [1, 2]
-
-
 def test_the_loop_of_ones_own_tells_sources_apart_too(bench: Bench, other: str) -> None:
-    keep_as_before(bench, b"1")
     send(bench, bench.topic, [b"1", b"2", b"null", b"null"])
     send(bench, other, [b"1", b"2"], first=11)
-    app = bench.app(topics=[bench.topic, other], unscoped_ids=[bench.topic])
+    app = bench.app(topics=[bench.topic, other])
     with app.batches() as batches:
         for batch in batches:
             with batch.transaction() as (conn, events):
@@ -199,7 +139,7 @@ def test_the_loop_of_ones_own_tells_sources_apart_too(bench: Bench, other: str) 
                     write_effect(conn, event)
             if handled(app) == 6:
                 app.stop()
-    assert sorted(bench.effects()) == [2, 3, 4, 11, 12]
+    assert sorted(bench.effects()) == [1, 2, 3, 4, 11, 12]
     assert app.counters.without_id == 2
 
 
@@ -247,13 +187,11 @@ def test_a_dead_letter_sent_again_from_its_topic_keeps_its_id(bench: Bench, text
     assert (replayed.counters.duplicates, bench.effects()) == (1, [])
 
 
-def test_claim_knows_scopes_and_the_upgrade_to_them(bench: Bench) -> None:
+def test_claim_knows_scopes(bench: Bench) -> None:
     with bench.database.connect() as conn:
         conn.autocommit = False
-        assert claim(conn, "billing", ["1", "2"]) == {"1", "2"}  # as before
-        for scope, fresh in (("orders", {"3"}), ("refunds", set[str]())):
-            wanted = ["1", "2", "3"]
-            assert claim(conn, "billing", wanted) & claim(conn, "billing", wanted, scope=scope) == fresh
+        assert claim(conn, "billing", ["1", "2"]) == {"1", "2"}
+        assert claim(conn, "billing", ["1", "3"], scope="orders") == {"1", "3"}
         assert claim(conn, "billing", ["1", "3"], scope="orders") == set()
         assert claim(conn, "billing", ["1"], scope="returns") == {"1"}
 

@@ -244,7 +244,7 @@ def test_names_of_headers_cannot_forge_a_line(bench: Bench, caplog: pytest.LogCa
 def test_unknown_values_of_untyped_are_refused() -> None:
     kafka = {"bootstrap.servers": "x"}
     settings: list[dict[str, Any]] = [
-        {"untyped": "ignore"}, {"type_header": ""}, {"id_scope": ""}, {"unscoped_ids": "orders"},
+        {"untyped": "ignore"}, {"type_header": ""}, {"id_scope": ""},
     ]  # fmt: skip
     for wrong in settings:
         with pytest.raises(UsageError):
