@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import functools
 import logging
 import random
 import threading
@@ -348,10 +347,9 @@ class Consumer:
             yield Batches(
                 source,
                 session,
-                Inbox(self.name, database.table, database.begin),
+                Inbox(self.name, database.table, database.begin, reader.keep_stale),
                 reader,
                 self.counters,
-                window=functools.partial(retention.window_start, table=database.table),
                 max_size=max_size,
                 wait=wait,
                 clock=self._clock.now,
@@ -380,12 +378,11 @@ class Consumer:
                 connection_settings(self._settings), self._dead_letter_topic, str(self._settings["group.id"])
             )
         letters = DeadLetters(name, table, DeadLetterLimiter(self._limit), copies, self.counters)
-        window = functools.partial(retention.window_start, table=table)
         counters, clock = self.counters, self._clock
         routes = traced_routes(self._routes, self.name, str(self._settings["group.id"]))
         reader = self._reader(routes)
         parked = Parked(name, table, self._naming, self._layout)
-        stores = Stores(Inbox(self.name, database.table, database.begin), letters, parked, window)
+        stores = Stores(Inbox(self.name, database.table, database.begin, reader.keep_stale), letters, parked)
         transaction = EventTransaction(session, stores, reader, counters)
         unparker = Unparker(session, stores, routes, counters, self._loop_settings.retry, clock.random)
         return Loop(

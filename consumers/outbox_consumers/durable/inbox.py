@@ -40,7 +40,7 @@ from outbox_consumers.handlers.routes import (
 from outbox_consumers.handlers.session import Database, located
 from outbox_consumers.identity import ID_HEADER, TYPE_HEADER
 from outbox_consumers.inbox import job_tables
-from outbox_consumers.inbox.claims import DEFAULT_TABLE, claim, cursor_of
+from outbox_consumers.inbox.claims import DEFAULT_TABLE, OnStale, claimed, cursor_of
 from outbox_consumers.loop.kafka_settings import Start
 from outbox_consumers.records.record_layout import RecordLayout, foreign_layout
 
@@ -113,6 +113,7 @@ class DurableInbox(JobApplication):
         self._retry = retry or RetryStrategy()
         self._lease = lease
         self._keep = keep
+        self._stale: OnStale = "stop" if stale == "dead_letter" else stale
         self._layout = foreign_layout(record)
         self._routes = Routes()
         self._writer = JobWriter(name, table, notify)
@@ -226,7 +227,8 @@ class DurableInbox(JobApplication):
         job once the caller commits. See `Job` for the arguments.
 
         `conn` can be any connection to the inbox's database. This method never commits the caller's
-        transaction. In autocommit mode with no transaction open, it uses a transaction of its own.
+        transaction. In autocommit mode with no transaction open, it uses a transaction of its own. If it
+        raises, the `id` remains unused. A stale `id` raises Stopped unless `stale` is "process" or "skip".
         """
         return bool(self.put_many(conn, [Job(type, data, key, id, priority, run_at, headers)]))
 
@@ -238,12 +240,11 @@ class DurableInbox(JobApplication):
         return self._put_many(conn, jobs)
 
     def _put_many(self, conn: psycopg.Connection[Any], jobs: Sequence[Job]) -> int:
-        named = {job.id for job in jobs if job.id is not None}
-        if named:
-            fresh = claim(conn, self.name, named, table=self._table)
+        named = [job.id for job in jobs if job.id is not None]
+        with claimed(conn, self.name, named, self._table, self._stale) as fresh:
             jobs = [job for job in jobs if job.id is None or _claim_first(job.id, fresh)]
-        if jobs:
-            self._writer.enqueue(conn, [job.event() for job in jobs], jobs)
+            if jobs:
+                self._writer.enqueue(conn, [job.event() for job in jobs], jobs)
         return len(jobs)
 
     # -- Running ---------------------------------------------------------------------------------------

@@ -25,6 +25,7 @@ from outbox_consumers.errors import UsageError
 from outbox_consumers.handlers.session import Database
 from outbox_consumers.inbox import job_tables
 from outbox_consumers.inbox.claims import cursor_of
+from outbox_consumers.inbox.retention import window_of
 from outbox_consumers.loop.outage import Clock
 from outbox_consumers.processes.fleet import Address, Fleet, Role
 from outbox_consumers.records.subscription import Subscription
@@ -95,9 +96,11 @@ class JobApplication(ABC):
 
         The minimum follows from the retention of the Kafka topics, because an id must outlive its
         record. Pass `keep` to request a longer time. Raises RefusedWindow if `keep` is below the
-        minimum. If the application reads no topics, `keep` is returned unchanged.
+        minimum. If the application reads no topics, the minimum is a day and the default is forever.
         """
-        return keep if self._receiver is None else self._receiver.window(keep)
+        if self._receiver is None:
+            return None if keep is None else window_of({}, keep)
+        return self._receiver.window(keep)
 
     def subscription(self) -> Subscription:
         """Return the Kafka subscription of the application. Raises UsageError if it has no topics."""

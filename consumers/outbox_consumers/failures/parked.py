@@ -161,7 +161,9 @@ class Parked:
         if isinstance(event, MappedEvent) and event.error is not None:
             raise event.error
         event._attempt = stored.attempt
-        is_new = event.id == stored.id or claim(conn, self._consumer, [event.id], table=self._table)
+        is_new = event.id == stored.id or claim(
+            conn, self._consumer, event.id, stale="process", table=self._table
+        )
         return event if is_new else None
 
     def remove(self, cursor: psycopg.Cursor[Any], parked: ParkedEvent) -> bool:

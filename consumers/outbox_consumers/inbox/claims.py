@@ -8,8 +8,10 @@ event (PostgreSQL docs, INSERT, in READ COMMITTED).
 from __future__ import annotations
 
 import struct
-from collections.abc import Callable, Iterable, Sequence
-from typing import Any, Final, Protocol, TypeVar, overload
+from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
+from datetime import UTC, datetime
+from typing import Any, Final, Literal, TypeAlias, TypeVar, get_args, overload
 from uuid import UUID
 
 import psycopg
@@ -18,9 +20,10 @@ from psycopg.adapt import Dumper
 from psycopg.rows import tuple_row
 
 from outbox_consumers import sql
-from outbox_consumers.errors import InboxUnusable, UsageError
+from outbox_consumers.errors import InboxUnusable, Stopped, UsageError
 from outbox_consumers.event import Event
 from outbox_consumers.identity import IdentityRules, packed_uuid, says_nothing, scoped_id, unscoped_id
+from outbox_consumers.inbox.retention import MARGIN, first_id, is_stale, window_start
 from outbox_consumers.records.mapped_event import as_message, read_event
 from outbox_consumers.records.record_layout import RecordLayout, foreign_layout
 
@@ -29,7 +32,10 @@ _UUID_OID: Final = 2950
 _UUID_ARRAY_OID: Final = 2951
 _SIXTEEN: Final = struct.pack("!i", 16)
 
-Id = TypeVar("Id", UUID, str)
+Id = TypeVar("Id", bound=UUID | str | bytes)
+OnStale: TypeAlias = Literal["stop", "process", "skip"]
+# Yields statements with their values, is sent the first column of each result, and returns what is new.
+_Claiming: TypeAlias = Generator[tuple[bytes, dict[str, object]], list[bytes], set[Any] | list[Event]]
 
 
 class PackedIds(bytes):
@@ -65,25 +71,33 @@ def cursor_of(conn: psycopg.Connection[Any]) -> psycopg.Cursor[tuple[Any, ...]]:
 
 @overload
 def claim(
-    conn: psycopg.Connection[Any], consumer: str, ids: Iterable[Id], *, scope: str = ..., table: str = ...
+    conn: psycopg.Connection[Any],
+    consumer: str,
+    ids: Id | Iterable[Id],
+    *,
+    scope: str = ...,
+    stale: OnStale = ...,
+    table: str = ...,
 ) -> set[Id]: ...
 @overload
 def claim(
     conn: psycopg.Connection[Any],
     consumer: str,
-    ids: Iterable[object],
+    ids: object,
     *,
     record: RecordLayout | str,
     scope: str = ...,
+    stale: OnStale = ...,
     table: str = ...,
 ) -> list[Event]: ...
 def claim(
     conn: psycopg.Connection[Any],
     consumer: str,
-    ids: Iterable[Any],
+    ids: Any,
     *,
     record: RecordLayout | str | None = None,
     scope: str = "",
+    stale: OnStale = "stop",
     table: str = DEFAULT_TABLE,
 ) -> set[Any] | list[Event]:
     """Mark event ids as handled by `consumer`, and return those that are new.
@@ -92,9 +106,16 @@ def claim(
     After a rollback, the ids can be claimed again. If another transaction has claimed one of the ids, the
     call waits for it, up to the session's `lock_timeout`.
 
-    An id that is not a UUID, such as 42, may occur in several sources. Pass a name for the source as `scope`
-    to keep them apart. `Consumer` uses the topic name. Without a scope, the id is stored as a UUIDv5 of its
-    text alone.
+    `ids` is one id or an iterable of ids. An id is a UUID, a str, or the bytes of that str, as in a Kafka
+    header; all three mean the same event. The result holds each new id once, in the form first given.
+
+    An id that is not a UUID, such as "42", may occur in several sources. Pass a name for the source as
+    `scope` to keep them apart. `Consumer` uses the topic name. Without a scope, the id is stored as a UUIDv5
+    of its text alone.
+
+    A UUIDv7 is stale if the inbox has forgotten the ids of its time, so that it may have been handled.
+    `stale` says what happens then: "stop" raises Stopped and claims nothing, "process" takes the id for new,
+    and "skip" for a duplicate.
 
     To claim Kafka records instead of ids, pass them as `ids` and give their format as `record` (a
     RecordLayout or its name). Records of confluent-kafka and aiokafka are accepted. The result is then a list
@@ -103,21 +124,19 @@ def claim(
     schema registry, the error is raised and nothing is claimed.
 
     Raises UsageError if no transaction is open on an autocommit connection, if `conn` is not a psycopg 3
-    connection, or if an id is a placeholder (empty, blank, `null`, the nil UUID). Raises InboxUnusable if the
-    inbox table is missing.
+    connection, or if an id is a placeholder (empty, blank, `null`, the nil UUID). Raises TypeError for an id
+    of another type, and InboxUnusable if the inbox table is missing.
     """
     _check_transaction(conn, psycopg.Connection)
-    if record is not None:
-        events = _events(ids, record, scope)
-        fresh = claim(conn, consumer, [event.id for event in events], table=table)
-        return first_occurrences(events, {one.bytes for one in fresh})
-    wanted = _by_packed_id(ids, scope)
-    if not wanted:
-        return set()
+    cursor, steps = cursor_of(conn), _claiming(consumer, ids, record, scope, stale, table)
     try:
-        cursor = cursor_of(conn).execute(*_claim(consumer, table, list(wanted)), binary=True)
-        return {wanted[row[0]] for row in cursor}
-    except errors.UndefinedTable:
+        statement = next(steps)
+        while True:
+            statement = steps.send([row[0] for row in cursor.execute(*statement, binary=True)])
+    except StopIteration as end:
+        new: set[Any] | list[Event] = end.value
+        return new
+    except (errors.UndefinedTable, errors.UndefinedColumn):
         raise inbox_missing(table) from None
 
 
@@ -125,46 +144,61 @@ def claim(
 async def claim_async(
     conn: psycopg.AsyncConnection[Any],
     consumer: str,
-    ids: Iterable[Id],
+    ids: Id | Iterable[Id],
     *,
     scope: str = ...,
+    stale: OnStale = ...,
     table: str = ...,
 ) -> set[Id]: ...
 @overload
 async def claim_async(
     conn: psycopg.AsyncConnection[Any],
     consumer: str,
-    ids: Iterable[object],
+    ids: object,
     *,
     record: RecordLayout | str,
     scope: str = ...,
+    stale: OnStale = ...,
     table: str = ...,
 ) -> list[Event]: ...
 async def claim_async(
     conn: psycopg.AsyncConnection[Any],
     consumer: str,
-    ids: Iterable[Any],
+    ids: Any,
     *,
     record: RecordLayout | str | None = None,
     scope: str = "",
+    stale: OnStale = "stop",
     table: str = DEFAULT_TABLE,
 ) -> set[Any] | list[Event]:
     """Mark events as handled and return the new ones. This is the asynchronous version of `claim`."""
     _check_transaction(conn, psycopg.AsyncConnection)
-    if record is not None:
-        events = _events(ids, record, scope)
-        fresh = await claim_async(conn, consumer, [event.id for event in events], table=table)
-        return first_occurrences(events, {one.bytes for one in fresh})
-    wanted = _by_packed_id(ids, scope)
-    if not wanted:
-        return set()
     cursor = psycopg.AsyncCursor(conn, row_factory=tuple_row)
     cursor.adapters.register_dumper(PackedIds, PackedIdsDumper)
+    steps = _claiming(consumer, ids, record, scope, stale, table)
     try:
-        await cursor.execute(*_claim(consumer, table, list(wanted)), binary=True)
-        return {wanted[row[0]] for row in await cursor.fetchall()}
-    except errors.UndefinedTable:
+        statement = next(steps)
+        while True:
+            statement = steps.send([row[0] async for row in await cursor.execute(*statement, binary=True)])
+    except StopIteration as end:
+        new: set[Any] | list[Event] = end.value
+        return new
+    except (errors.UndefinedTable, errors.UndefinedColumn):
         raise inbox_missing(table) from None
+
+
+@contextmanager
+def claimed(
+    conn: psycopg.Connection[Any], consumer: str, ids: Sequence[UUID], table: str, stale: OnStale = "stop"
+) -> Iterator[set[UUID]]:
+    """Claim ids and yield the new ones. If the block raises, the transaction keeps none of these claims."""
+    fresh = claim(conn, consumer, ids, stale=stale, table=table)
+    try:
+        yield set(fresh)
+    except BaseException:
+        if fresh and conn.info.transaction_status == pq.TransactionStatus.INTRANS:
+            cursor_of(conn).execute(*_statement("give_back", consumer, table, [one.bytes for one in fresh]))
+        raise
 
 
 def inbox_missing(table: str, where: str = "") -> InboxUnusable:
@@ -172,27 +206,81 @@ def inbox_missing(table: str, where: str = "") -> InboxUnusable:
     return InboxUnusable(f"there is no table {table}", where=where, remedy="run outboxctl inbox init")
 
 
-def _claim(consumer: str, table: str, ids: Sequence[bytes]) -> tuple[bytes, dict[str, object]]:
-    statement = sql.compose("claim", inbox=sql.table(table))
-    return statement, {"consumer": consumer, "ids": PackedIds.of(ids)}
+def stale_event(what: str) -> Stopped:
+    """Return the error for a stale event where no dead letter can be made."""
+    return Stopped(
+        f"{what} is older than the inbox's retention window: it may have been handled before",
+        remedy='set stale="process" to handle such events, or stale="skip" to drop them',
+    )
 
 
-def _events(records: Iterable[object], record: RecordLayout | str, scope: str) -> list[Event]:
-    naming, layout = IdentityRules(scope=scope or {}), foreign_layout(record)
-    return [read_event(as_message(one), naming, layout) for one in records]
+def _claiming(
+    consumer: str, given: Any, record: RecordLayout | str | None, scope: str, stale: OnStale, table: str
+) -> _Claiming:
+    """Do the work of `claim` without I/O, so that both kinds of connection share it."""
+    if stale not in get_args(OnStale):
+        raise UsageError(f"stale={stale!r} is not a valid policy", remedy="use stop, process or skip")
+    if isinstance(given, Mapping):
+        raise TypeError("claim() was given a mapping: pass the id itself, or a list of ids")
+    many = isinstance(given, Iterable) and not isinstance(given, str | bytes | bytearray | memoryview)
+    wanted: dict[bytes, Any] = {}
+    for one in given if many else [given]:
+        if record is None:
+            wanted.setdefault(_packed(one, scope), one)
+        else:
+            event = read_event(as_message(one), IdentityRules(scope=scope or {}), foreign_layout(record))
+            wanted.setdefault(event.packed_id, event)
+    fresh = set((yield _statement("claim", consumer, table, list(wanted)))) if wanted else set()
+    if stale != "process" and (old := _old(fresh)):
+        found = yield sql.compose("read_window", journal=sql.journal(table)), {"consumer": consumer}
+        if lost := [one for one in old if found and _forgotten(one, wanted[one], found[0])]:
+            yield _statement("give_back", consumer, table, list(fresh) if stale == "stop" else lost)
+            if stale == "stop":
+                raise stale_event(f"event {UUID(bytes=lost[0])}")
+            fresh.difference_update(lost)
+    new = [one for packed, one in wanted.items() if packed in fresh]
+    return set(new) if record is None else new
 
 
-def _by_packed_id(ids: Iterable[Id], scope: str) -> dict[bytes, Id]:
-    return {_packed(value, scope): value for value in ids}
+def _statement(name: str, consumer: str, table: str, ids: Sequence[bytes]) -> tuple[bytes, dict[str, object]]:
+    return sql.compose(name, inbox=sql.table(table)), {"consumer": consumer, "ids": PackedIds.of(ids)}
 
 
-def _packed(value: UUID | str, scope: str) -> bytes:
+def _old(ids: Iterable[bytes]) -> list[bytes]:
+    """Return the ids that are old enough to be stale. Ids are kept for MARGIN at least.
+
+    The window is read only for these, and after their claim: maintenance that has deleted one of them has
+    committed the new window by then.
+    """
+    limit = first_id(datetime.now(UTC) - MARGIN / 2).bytes
+    return [one for one in ids if one < limit and is_stale(one, limit)]
+
+
+def _forgotten(packed_id: bytes, event: object, window: bytes) -> bool:
+    """Return whether an id is stale, unless the event's own time shows that the id contains no time."""
+    if not is_stale(packed_id, window):
+        return False
+    with suppress(Exception):  # an unreadable record, or a decoder's error, is the handler's to meet
+        if isinstance(event, Event) and (at := event.occurred_at):
+            return first_id(at - MARGIN).bytes < window
+    return True
+
+
+def _packed(value: object, scope: str) -> bytes:
     if isinstance(value, UUID) and value.int:
         return value.bytes
-    text = str(value).encode("utf-8", "backslashreplace")
+    if not isinstance(value, UUID | str | bytes):
+        raise TypeError(f"claim() takes ids as UUID, str or bytes, not {type(value).__name__}")
+    text = value if isinstance(value, bytes) else str(value).encode("utf-8", "backslashreplace")
+    if (
+        isinstance(value, bytes)
+        and len(text) == 16
+        and not text.decode(errors="surrogateescape").isprintable()
+    ):
+        raise TypeError("claim() takes the bytes of an id's text; pass a binary UUID as UUID(bytes=...)")
     if says_nothing(text):
         raise UsageError(
-            f"claim() was given the id {str(value)!r}, a placeholder that identifies nothing",
+            f"claim() was given the id {text.decode()!r}, a placeholder that identifies nothing",
             remedy="pass an id that is different for every event",
         )
     return (packed_uuid(text) or scoped_id(scope, text)) if scope else unscoped_id(text)
@@ -231,23 +319,6 @@ def _connection_inside(conn: object, kind: type[object]) -> str:
     return "pass psycopg 3's own connection"
 
 
-class Claims(Protocol):
-    """The interface through which the consumer loop claims events in the inbox."""
-
-    careful: bool  # whether the next claim expects duplicates
-
-    def claim(self, cursor: psycopg.Cursor[Any], events: Sequence[Event]) -> Sequence[Event]:
-        """Record the events in the inbox table, and return the new ones in their original order.
-
-        An event that was already in the inbox is a duplicate and is left out.
-        """
-        ...
-
-    def give_back(self, cursor: psycopg.Cursor[Any], events: Sequence[Event]) -> None:
-        """Remove unhandled events from the inbox, so that they do not count as duplicates later."""
-        ...
-
-
 def _begin(cursor: psycopg.Cursor[Any]) -> None:
     cursor.execute("BEGIN")
 
@@ -261,14 +332,22 @@ class Inbox:
 
     The flag is set at the start and whenever a duplicate is found. The caller also sets it after a
     rebalance, because Kafka then redelivers records. A batch without duplicates clears the flag.
+
+    `keep_stale` is asked whether to handle a new event that may have been handled and forgotten.
     """
 
     def __init__(
-        self, consumer: str, table: str, begin: Callable[[psycopg.Cursor[Any]], None] = _begin
+        self,
+        consumer: str,
+        table: str,
+        begin: Callable[[psycopg.Cursor[Any]], None] = _begin,
+        keep_stale: Callable[[Event], bool] = lambda event: True,
     ) -> None:
         inbox = sql.table(table)
         self.careful = True
         self._begin = begin
+        self._keep_stale = keep_stale
+        self._table = table
         self._consumer = consumer
         self._claim_new = sql.compose("claim_new", inbox=inbox)
         self._claim = sql.compose("claim", inbox=inbox)
@@ -281,6 +360,17 @@ class Inbox:
         duplicates are expected, it tries a plain INSERT, which is faster. If that hits a duplicate, it rolls
         back, begins a new transaction and uses INSERT ... ON CONFLICT.
         """
+        fresh = self._insert(cursor, events)
+        if not _old([event.packed_id for event in fresh]):
+            return fresh
+        window = window_start(cursor.connection, self._table, self._consumer)
+        dropped = [e for e in fresh if _forgotten(e.packed_id, e, window) and not self._keep_stale(e)]
+        if not dropped:
+            return fresh
+        self.give_back(cursor, dropped)
+        return first_occurrences(fresh, {e.packed_id for e in fresh} - {e.packed_id for e in dropped})
+
+    def _insert(self, cursor: psycopg.Cursor[Any], events: Sequence[Event]) -> Sequence[Event]:
         values = self._values(events)
         if not self.careful:
             try:

@@ -3,9 +3,9 @@
 The inbox is partitioned by ranges of the event id. A UUIDv7 starts with a timestamp, so each day is one
 range. An expired day can therefore be removed with DROP instead of DELETE.
 
-Other ids, such as random UUIDs, normally land in the default partition. They are deleted from it according to
-when they were received. A few of them fall into a day's range by chance. These are moved into that day's
-partition when it is created, and back out when it is dropped.
+Other ids, such as random UUIDs, normally land in the default partition. Wherever a row is, it expires by the
+time at which it was received, and only through the maintenance of its own consumer. The rows of a dropped day
+that have not expired move to the default partition.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from __future__ import annotations
 import re
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from datetime import UTC, date, datetime, time, timedelta
 from typing import Any, Final
 from uuid import UUID
@@ -27,6 +27,8 @@ from outbox_consumers.errors import RefusedWindow
 
 AHEAD: Final = timedelta(days=7)
 MARGIN: Final = timedelta(days=1)  # for clock differences and segments that Kafka has not deleted yet
+MOST_MOVED: Final = 10_000  # a day with more rows that must stay is not dropped
+_FIRST_UUID7: Final = (1_640_995_200_000).to_bytes(6)  # the year 2022, when the format was drafted
 _BOUND: Final = re.compile(r"FROM \('([0-9a-f-]{36})'\) TO \('([0-9a-f-]{36})'\)")
 
 
@@ -44,13 +46,16 @@ class Partition:
 class RetentionPlan:
     """What one maintenance run of the inbox has to do.
 
-    `create` lists the days that need a partition, and `drop` the partitions that have expired. Rows of the
-    default partition are deleted if they were received earlier than `before`.
+    `create` lists the days that need a partition. The rows of `consumers` that were received earlier than
+    `before` have expired. They are removed by dropping the partitions in `drop`, and deleted from those in
+    `prune`.
     """
 
     create: tuple[date, ...]
     drop: tuple[Partition, ...]
+    prune: tuple[Partition, ...]
     before: datetime
+    consumers: tuple[str, ...]
 
 
 def first_id(moment: datetime) -> UUID:
@@ -67,20 +72,20 @@ def day_of(identifier: UUID) -> date:
 
 
 def is_stale(packed_id: bytes, window: bytes) -> bool:
-    """Return whether an event is too old for the inbox to know if it was already handled.
+    """Return whether an id is a UUIDv7 from before `window`, the oldest one that the inbox surely keeps.
 
-    `window` is the oldest UUIDv7 that the inbox still keeps. Only UUIDv7 ids contain a time, so other ids are
-    never stale.
+    Other ids contain no time. A hash may have the version bits of a UUIDv7 by chance, so its variant bits
+    (RFC 9562) and its time must be possible too.
     """
-    return packed_id < window and packed_id[6] >> 4 == 7
+    return _FIRST_UUID7 <= packed_id < window and packed_id[6] >> 4 == 7 and packed_id[8] >> 6 == 0b10
 
 
 def window_of(retentions: Mapping[str, timedelta | None], keep: timedelta | None) -> timedelta | None:
     """Return how long the inbox must keep event ids, or None if it must keep them forever.
 
-    The minimum is the longest topic retention plus MARGIN. If a topic's records never expire, any event can
-    be redelivered, so ids must be kept forever. `keep` can extend the period. Raises RefusedWindow if `keep`
-    is below the minimum.
+    `retentions` says how long each topic may hold a record. The minimum is the longest of these plus MARGIN.
+    If a topic's records never expire, ids must be kept forever. `keep` can extend the period. Raises
+    RefusedWindow if `keep` is below the minimum.
     """
     endless = sorted(topic for topic, retention in retentions.items() if retention is None)
     if endless:
@@ -93,24 +98,35 @@ def window_of(retentions: Mapping[str, timedelta | None], keep: timedelta | None
         return None
     needed = max((r for r in retentions.values() if r is not None), default=timedelta(0)) + MARGIN
     if keep is not None and keep < needed:
-        longest = max(retentions, key=lambda topic: retentions[topic] or timedelta(0))
+        longest = max(retentions, key=lambda topic: retentions[topic] or timedelta(0), default="")
+        reason = (
+            f" for topic {longest}: its retention.ms plus segment.ms plus one day of margin is "
+            f"{_words(needed)}, so old events would be handled twice after an offset reset"
+        )
         raise RefusedWindow(
-            f"keeping ids for {_words(keep)} is too short for topic {longest}: its retention plus one day "
-            f"of margin is {_words(needed)}, so old events would be handled twice after an offset reset",
+            f"keeping ids for {_words(keep)} is too short{reason if longest else ''}",
             remedy=f"keep {_words(needed)} or longer",
         )
     return keep or needed
 
 
-def plan(partitions: Sequence[Partition], now: datetime, window: timedelta | None) -> RetentionPlan:
-    """Decide which partitions to create and which to drop."""
+def plan(
+    partitions: Sequence[Partition], now: datetime, window: timedelta | None, consumers: Sequence[str]
+) -> RetentionPlan:
+    """Decide which partitions to create, and which have expired for `consumers`."""
     there = {p.day for p in partitions}
-    days = (AHEAD // timedelta(days=1)) + 1
-    wanted = [now.date() + timedelta(days=n) for n in range(days)]
+    wanted = [now.date() + timedelta(days=n) for n in range(AHEAD.days + 1)]
     before = now - window if window is not None else datetime.min.replace(tzinfo=UTC)
     # A daily partition expires when its last id is older than the window.
     drop = tuple(p for p in partitions if p.day is not None and p.day + timedelta(days=1) <= before.date())
-    return RetentionPlan(tuple(day for day in wanted if day not in there), drop, before)
+    prune = tuple(p for p in partitions if p.day is None)
+    return RetentionPlan(tuple(day for day in wanted if day not in there), drop, prune, before, (*consumers,))
+
+
+def sparing_others(conn: psycopg.Connection[Any], table: str, todo: RetentionPlan) -> RetentionPlan:
+    """Change a plan to prune, instead of drop, the days with more than MOST_MOVED rows that must stay."""
+    shared = tuple(p for p in todo.drop if _kept(conn, table, p, todo, MOST_MOVED + 1)["count"] > MOST_MOVED)
+    return replace(todo, drop=tuple(p for p in todo.drop if p not in shared), prune=todo.prune + shared)
 
 
 def partitions(conn: psycopg.Connection[Any], table: str) -> tuple[Partition, ...]:
@@ -120,14 +136,10 @@ def partitions(conn: psycopg.Connection[Any], table: str) -> tuple[Partition, ..
     return tuple(Partition(r["name"], _day(r["bounds"]), r["bytes"], r["rows"]) for r in rows)
 
 
-def window_start(conn: psycopg.Connection[Any], table: str) -> bytes:
-    """Return the oldest event id (a UUIDv7, as bytes) for which the inbox still detects duplicates.
-
-    The inbox forgets older ids when it drops their daily partitions. Returns empty bytes if no
-    partition has been dropped yet.
-    """
-    cursor = psycopg.Cursor(conn, row_factory=tuple_row)
-    row = cursor.execute(sql.compose("read_window", journal=sql.journal(table)), binary=True).fetchone()
+def window_start(conn: psycopg.Connection[Any], table: str, consumer: str | None = None) -> bytes:
+    """Return the UUIDv7 below which ids of `consumer` (or of any) have expired; empty if none has."""
+    statement = sql.compose("read_window", journal=sql.journal(table))
+    row = psycopg.Cursor(conn, row_factory=tuple_row).execute(statement, {"consumer": consumer}).fetchone()
     return bytes(row[0]) if row and row[0] else b""
 
 
@@ -141,12 +153,15 @@ def consumers(conn: psycopg.Connection[Any], table: str) -> list[dict[str, Any]]
 
 
 def create_day(table: str, day: date) -> bytes:
-    """Return the statement that creates the partition of a day."""
+    """Return the statement that creates the partition of a day, whatever the default partition holds."""
     first, behind = _ids_of(day)
+    inbox, partition = sql.table(table), sql.table(f"{table}_p{day:%Y%m%d}")
     return sql.compose(
         "create_inbox_day",
-        partition=sql.table(f"{table}_p{day:%Y%m%d}"),
-        inbox=sql.table(table),
+        partition=partition,
+        partition_name=composing.Literal(partition.as_string(None)),
+        inbox=inbox,
+        inbox_name=composing.Literal(inbox.as_string(None)),
         first=composing.Literal(str(first)),
         behind=composing.Literal(str(behind)),
     )
@@ -169,11 +184,15 @@ def maintain(
     """
     for day in todo.create:
         with _bounded(conn, lock_seconds):
-            add_partition(conn, table, day)
-    if todo.drop:
+            conn.execute(create_day(table, day))
+    for partition in todo.drop:
         with _bounded(conn, lock_seconds):
-            _drop(conn, table, todo.drop, todo.before)
-    return _prune(conn, table, todo.before, lock_seconds)
+            _drop(conn, table, partition, todo)
+    return sum(
+        _prune(conn, table, partition, consumer, todo.before, lock_seconds)
+        for partition in todo.prune
+        for consumer in todo.consumers
+    )
 
 
 @contextmanager
@@ -184,66 +203,59 @@ def _bounded(conn: psycopg.Connection[Any], lock_seconds: float) -> Iterator[Non
         yield
 
 
-def add_partition(conn: psycopg.Connection[Any], table: str, day: date) -> None:
-    """Create the partition of a day, and move the rows that belong in it out of the default partition.
+def _identifier(table: str, partition: Partition) -> composing.Identifier:
+    return composing.Identifier(*table.split(".", 1)[:-1], partition.name)
 
-    PostgreSQL refuses to create a partition while the default partition holds rows in its range (PostgreSQL
-    docs, CREATE TABLE). Such a row has either a UUIDv7 that arrived before the partition existed, or a random
-    id that falls into the range by chance.
+
+def _kept(
+    conn: psycopg.Connection[Any], table: str, partition: Partition, todo: RetentionPlan, limit: int | None
+) -> dict[str, Any]:
+    statement = sql.compose("read_kept_claims", partition=_identifier(table, partition))
+    values = {"consumers": list(todo.consumers), "before": todo.before, "limit": limit}
+    (row,) = psycopg.Cursor(conn, row_factory=dict_row).execute(statement, values)
+    return row
+
+
+def _drop(conn: psycopg.Connection[Any], table: str, partition: Partition, todo: RetentionPlan) -> None:
+    """Drop a day, and move its rows that have not expired to the default partition."""
+    assert partition.day is not None
+    conn.execute(sql.compose("lock_inbox", inbox=sql.table(table)))  # first, or a new claim could be missed
+    kept = _kept(conn, table, partition, todo, None)
+    conn.execute(sql.compose("drop_inbox_day", partition=_identifier(table, partition)))
+    conn.execute(sql.compose("restore_claims", inbox=sql.table(table)), kept)
+    for consumer in todo.consumers:
+        _record_dropped(conn, table, consumer, _ids_of(partition.day)[1], partition.name)
+
+
+def _record_dropped(
+    conn: psycopg.Connection[Any], table: str, consumer: str, limit: UUID, detail: str
+) -> None:
+    """Record in the journal that a consumer's UUIDv7 ids below `limit` may be gone.
+
+    Claims read this limit so that they do not mistake a redelivered old event for a new one.
     """
-    first, behind = _ids_of(day)
-    conn.execute(sql.compose("lock_inbox", inbox=sql.table(table)))
-    take = sql.compose("take_inbox_range", partition=sql.table(f"{table}_default"))
-    cursor = psycopg.Cursor(conn, row_factory=dict_row)
-    moved = cursor.execute(take, {"first": first, "behind": behind}).fetchone()
-    conn.execute(create_day(table, day))
-    conn.execute(sql.compose("restore_claims", inbox=sql.table(table)), moved)
-
-
-def _drop(conn: psycopg.Connection[Any], table: str, old: Sequence[Partition], before: datetime) -> None:
-    """Drop the expired inbox partitions in `old`, and record the drop in the inbox's journal table.
-
-    The inbox is partitioned by the timestamp inside UUIDv7 event ids. Other ids have no timestamp, so
-    even a recent one can land in an expired partition. If such an id was received at or after the time
-    `before`, it is kept by moving it to the default partition.
-    """
-    schema = table.rpartition(".")[0]
-    tables = [sql.table(f"{schema}.{p.name}" if schema else p.name) for p in old]
-    cursor = psycopg.Cursor(conn, row_factory=dict_row)
-    # Read before the first DROP, so that consumers do not wait while the partitions are scanned.
-    queries = [sql.compose("read_timeless_claims", partition=one) for one in tables]
-    kept = [cursor.execute(query, {"before": before}).fetchone() for query in queries]
-    for partition, moved in zip(tables, kept, strict=True):
-        conn.execute(sql.compose("drop_inbox_day", partition=partition))
-        conn.execute(sql.compose("restore_claims", inbox=sql.table(table)), moved)
-    newest = max(partition.day for partition in old if partition.day is not None)
-    _record_dropped(conn, table, _ids_of(newest)[1], ", ".join(partition.name for partition in old))
-
-
-def _record_dropped(conn: psycopg.Connection[Any], table: str, limit: UUID, detail: str) -> None:
-    """Record in the inbox's journal table that all UUIDv7 ids below `limit` have been dropped.
-
-    Consumers read this limit so that they do not mistake a redelivered old event for a new one.
-    """
-    note = {"action": "dropped", "before": limit, "detail": detail}
+    note = {"action": "dropped", "before": limit, "detail": detail, "consumer": consumer}
     conn.execute(sql.compose("add_journal", journal=sql.journal(table)), note)
 
 
-def _prune(conn: psycopg.Connection[Any], table: str, before: datetime, lock_seconds: float) -> int:
-    """Delete old rows from the inbox's default partition, and return how many were deleted.
-
-    A row is old if it was received earlier than `before`. Rows with UUIDv7 ids are deleted too. They
-    normally go to daily partitions, but land in the default partition if their day's partition is
-    missing.
-    """
-    statement = sql.compose("prune_inbox_default", partition=sql.table(f"{table}_default"))
+def _prune(
+    conn: psycopg.Connection[Any],
+    table: str,
+    partition: Partition,
+    consumer: str,
+    before: datetime,
+    lock_seconds: float,
+) -> int:
+    """Delete a consumer's rows that were received earlier than `before`, and return their number."""
+    statement = sql.compose("prune_inbox", partition=_identifier(table, partition))
+    values = {"consumer": consumer, "before": before, "first": first_id(before)}
     cursor = psycopg.Cursor(conn, row_factory=tuple_row)
     total, deleted = 0, -1
     while deleted:
         with _bounded(conn, lock_seconds):
-            ((deleted, newest),) = cursor.execute(statement, {"before": before, "first": first_id(before)})
+            ((deleted, newest),) = cursor.execute(statement, values)
             if newest is not None:
-                _record_dropped(conn, table, UUID(int=newest.int + 1), "rows of the default partition")
+                _record_dropped(conn, table, consumer, UUID(int=newest.int + 1), f"rows of {partition.name}")
         total += deleted
     return total
 
@@ -277,7 +289,7 @@ def forget(
         forgotten = conn.execute(sql.compose("forget_range", inbox=sql.table(table)), values).rowcount
         what = f"from {since or 'the beginning'} to {until or 'now'}"
     detail = f"{forgotten} events of {consumer} ({what}): {reason}"
-    note = {"action": "forgotten", "before": None, "detail": detail}
+    note = {"action": "forgotten", "before": None, "detail": detail, "consumer": consumer}
     conn.execute(sql.compose("add_journal", journal=sql.journal(table)), note)
     return forgotten
 

@@ -15,7 +15,7 @@ from psycopg.sql import Composable
 from outbox_consumers import sql
 from outbox_consumers.errors import InboxUnusable
 from outbox_consumers.inbox.claims import DEFAULT_TABLE
-from outbox_consumers.inbox.retention import AHEAD, add_partition, create_day
+from outbox_consumers.inbox.retention import AHEAD, create_day
 
 RELATIONS = ("table", "partition", "index", "view")  # steps of other kinds are applied anew each time
 
@@ -27,14 +27,6 @@ class Step:
     kind: str
     name: str
     statement: str
-
-
-@dataclass(frozen=True, slots=True)
-class DayStep(Step):
-    """A step that creates the partition for one day of the inbox table named `inbox`."""
-
-    inbox: str
-    day: date
 
 
 def steps(
@@ -50,11 +42,12 @@ def steps(
     parts = sql.tables(table)
     return (
         Step("table", table, _filled("create_inbox", parts)),
-        *(_day_step(table, day) for day in days),
         Step("partition", f"{table}_default", _default(table)),
+        *(Step("partition", f"{table}_p{day:%Y%m%d}", create_day(table, day).decode()) for day in days),
         Step("table", f"{table}_dead_letter", _filled("create_dead_letter", parts)),
         Step("table", f"{table}_parked", _filled("create_parked", parts)),
         Step("table", f"{table}_journal", _filled("create_journal", parts)),
+        Step("column", f"{table}_journal.consumer", _filled("add_journal_consumer", parts)),
         Step("table", f"{table}_member", _filled("create_member", parts)),
         Step("table", f"{table}_attempt", _filled("create_attempt", parts)),
         *(
@@ -63,10 +56,6 @@ def steps(
         ),
         *(Step("rights", f"of {role} on {table}_journal", _journal_rights(table, role)) for role in roles),
     )
-
-
-def _day_step(table: str, day: date) -> DayStep:
-    return DayStep("partition", f"{table}_p{day:%Y%m%d}", create_day(table, day).decode(), table, day)
 
 
 def _filled(name: str, parts: Mapping[str, Composable]) -> str:
@@ -121,20 +110,9 @@ def apply(conn: psycopg.Connection[Any], todo: Sequence[Step]) -> None:
     try:
         with conn.transaction():
             for step in todo:
-                if isinstance(step, DayStep):
-                    _apply_day(conn, step)
-                else:
-                    conn.execute(step.statement.encode())
+                conn.execute(step.statement.encode())
     except (errors.WrongObjectType, errors.InvalidObjectDefinition) as error:
         raise InboxUnusable(
             str(error).splitlines()[0],
             remedy="rename that table, run this again and copy the rows over with INSERT INTO ... SELECT",
         ) from error
-
-
-def _apply_day(conn: psycopg.Connection[Any], step: DayStep) -> None:
-    try:
-        with conn.transaction():
-            conn.execute(step.statement.encode())
-    except errors.CheckViolation:  # events of that day were handled already, and are in the default partition
-        add_partition(conn, step.inbox, step.day)

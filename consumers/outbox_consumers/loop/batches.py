@@ -16,10 +16,9 @@ from confluent_kafka import Message
 from outbox_consumers.errors import BatchNotCommitted, Failed
 from outbox_consumers.event import Event
 from outbox_consumers.handlers.session import ConsumerSession
-from outbox_consumers.inbox.claims import Claims
+from outbox_consumers.inbox.claims import Inbox
 from outbox_consumers.loop.event_reader import EventReader
 from outbox_consumers.loop.group_member import POLL_SECONDS, GroupMember, partition_of
-from outbox_consumers.loop.loop import WINDOW_SECONDS
 from outbox_consumers.processes.counters import ConsumerCounters
 
 MAX_YIELDS: Final = 3  # maximum number of times that the same batch is yielded
@@ -35,16 +34,14 @@ class Batch:
         self,
         events: Sequence[Event],
         session: ConsumerSession,
-        claims: Claims,
+        claims: Inbox,
         counters: ConsumerCounters,
-        remove_stale: Callable[[Sequence[Event]], Sequence[Event]],
     ) -> None:
         self.events = events
         self.done = False
         self._session = session
         self._claims = claims
         self._counters = counters
-        self._remove_stale = remove_stale
 
     def __len__(self) -> int:
         return len(self.events)
@@ -64,9 +61,8 @@ class Batch:
         To avoid this error, create the consumer with stale="process" or stale="skip".
         """
         try:
-            current = self._remove_stale(self.events)
             cursor = self._session.begin()
-            fresh = self._claims.claim(cursor, current) if current else current
+            fresh = self._claims.claim(cursor, self.events)
             yield self._session.connection(), fresh
             self._session.commit()
         except BaseException:
@@ -77,10 +73,7 @@ class Batch:
         self._counters.batches += 1
         self._counters.processed += len(fresh)
         self._counters.latencies.note(fresh, time.time())
-        self._counters.duplicates += len(current) - len(fresh)
-        stale = len(self.events) - len(current)
-        self._counters.stale += stale
-        self._counters.skipped += stale
+        self._counters.duplicates += len(self.events) - len(fresh)
 
     def skip(self) -> None:
         """Skip this batch without handling its events.
@@ -103,11 +96,10 @@ class Batches:
         self,
         source: GroupMember,
         session: ConsumerSession,
-        claims: Claims,
+        claims: Inbox,
         reader: EventReader,
         counters: ConsumerCounters,
         *,
-        window: Callable[[psycopg.Connection[Any]], bytes],
         max_size: int,
         wait: float,
         clock: Callable[[], float],
@@ -116,7 +108,6 @@ class Batches:
         self._source = source
         self._session = session
         self._claims = claims
-        self._window = window
         self._reader = reader
         self._counters = counters
         self._max_size = max_size
@@ -124,7 +115,6 @@ class Batches:
         self._clock = clock
         self._stopping = stopping
         self._broken = False
-        self._window_at = 0.0
         self._last: tuple[Batch, list[Message]] | None = None
 
     def __iter__(self) -> Iterator[Batch]:
@@ -137,7 +127,7 @@ class Batches:
             else:
                 continue
             for _ in range(MAX_YIELDS):
-                batch = Batch(events, self._session, self._claims, self._counters, self._remove_stale)
+                batch = Batch(events, self._session, self._claims, self._counters)
                 self._last = batch, messages
                 yield batch
                 if batch.done or self._stopping():
@@ -156,18 +146,6 @@ class Batches:
         except BaseException:  # a decoder failed, and another fetch would skip these records
             self._broken = True
             raise
-
-    def _remove_stale(self, events: Sequence[Event]) -> Sequence[Event]:
-        """Apply the consumer's `stale` setting to `events`, and return the events to handle.
-
-        An event is stale if it is so old that the inbox cannot tell whether it was already handled.
-        "process" keeps a stale event, and "skip" drops it. "dead_letter" raises Stopped, because
-        `Consumer.batches` does not support dead letters.
-        """
-        if self._clock() >= self._window_at:
-            self._reader.forget_below(self._window(self._session.connection()))
-            self._window_at = self._clock() + WINDOW_SECONDS
-        return self._reader.remove_stale(events)
 
     def _gather(self) -> list[Message]:
         """Fetch a batch of records, waiting up to the configured `wait` seconds for it to fill."""

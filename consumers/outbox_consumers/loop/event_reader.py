@@ -20,16 +20,15 @@ from outbox_connectors.clients.record_headers import (
     give_up_headers,
     read_headers,
 )
-from outbox_consumers.errors import Stopped, UntypedRecords
+from outbox_consumers.errors import UntypedRecords
 from outbox_consumers.event import Event, about
 from outbox_consumers.handlers.routes import REJECT_UNREADABLE, Route, Routes
 from outbox_consumers.identity import ID_HEADER, NIL, TYPE_HEADER, IdentityRules, packed_uuid, type_of
-from outbox_consumers.inbox.retention import is_stale
+from outbox_consumers.inbox.claims import stale_event
 from outbox_consumers.processes.counters import ConsumerCounters
 
 log = logging.getLogger("outbox_consumers")
 
-_ABOVE_NIL: Final = NIL + b"\0"  # above the nil UUID, below every other id
 _MOST_NAMES: Final = 20
 _LONGEST_NAME: Final = 80
 _LONGEST_NUMBER: Final = 20  # digits; a sequence has no longer numbers
@@ -59,10 +58,12 @@ class RecordsSeen:
     - `untyped_topics`: the topics in which a record had no type.
     - `highest`: for each partition, the last offset read and the highest numeric id so far.
     - `falling`: the partitions in which a numeric id was lower than an earlier one.
+    - `stale`: for each partition, the offset of the last stale event.
     """
 
     typed: bool = False
     untyped_topics: set[str] = field(default_factory=set)
+    stale: dict[tuple[str, int], int] = field(default_factory=dict)
     falling: set[tuple[str, int]] = field(default_factory=set)
     highest: dict[tuple[str, int], tuple[int, int]] = field(default_factory=dict)  # partition: offset, id
 
@@ -75,16 +76,8 @@ class EventReader:
         self._routes = routes
         self._naming = naming
         self._counters = counters
-        self._window = _ABOVE_NIL
         self._id_location = f"header {naming.id_header}"
         self._type_location = f"header {naming.type_header}"
-
-    def forget_below(self, window: bytes) -> None:
-        """Tell the reader the oldest UUIDv7 that the inbox still keeps.
-
-        Events with an older id cannot be checked for duplicates, so the `stale` policy applies to them.
-        """
-        self._window = max(window, _ABOVE_NIL)
 
     def read(self, messages: Sequence[Message]) -> RecordBatch:
         """Convert Kafka records to events, and return both in a RecordBatch.
@@ -94,7 +87,7 @@ class EventReader:
 
         Raises UntypedRecords if this reader has never seen a record with an event type.
         """
-        handlers, window, new = self._routes.by_type, self._window, Event.__new__
+        handlers, new = self._routes.by_type, Event.__new__
         usual_type = TYPE_HEADER if self._naming.is_usual else None
         events: list[Event] = []
         untyped: Message | None = None
@@ -115,12 +108,8 @@ class EventReader:
                     event._place = place
                     event.packed_id = packed = packed_uuid(text)
                     event._route = route
-                    if packed >= window:
+                    if packed > NIL:
                         events.append(event)
-                        continue
-                    if packed and packed != NIL:
-                        if self._keep_stale(event):
-                            events.append(event)
                         continue
             suspect = self._read_foreign(message, place, events)
             if untyped is None:
@@ -160,40 +149,20 @@ class EventReader:
         headers = read_headers(message)
         return headers is not None and type_of(headers, self._naming) is None
 
-    def remove_stale(self, events: Sequence[Event]) -> list[Event]:
-        """Apply the `stale` policy for `Consumer.batches` and return the events to handle.
+    def keep_stale(self, event: Event) -> bool:
+        """Apply the `stale` policy to an event that the inbox may have forgotten; return whether to keep it.
 
-        An event is stale if it is so old that the inbox cannot tell whether it was handled. The policy
-        "process" keeps such an event and "skip" drops it. "dead_letter" raises Stopped, because
-        `Consumer.batches` does not support dead letters.
+        "skip" takes it for a duplicate. "dead_letter" replaces its handler with one that rejects it, or
+        raises Stopped if it has none: `Consumer.batches` creates no dead letters.
         """
-        current = []
-        for event in events:
-            if self._routes.trusts_stale or not is_stale(event.packed_id, self._window):
-                current.append(event)
-            elif self._routes.stale is not None:
-                raise Stopped(
-                    f"{event!r} is older than the inbox's retention window: it may have been handled before",
-                    remedy='batches() creates no dead letters: set Consumer(..., stale="process") to handle '
-                    'such events, or stale="skip" to drop them',
-                )
-        return current
-
-    def _keep_stale(self, event: Event) -> bool:
-        """Return whether to keep an event in the batch, or False to skip it.
-
-        An event is stale if it is too old for the inbox to check. Other events are always kept. For a stale
-        event, the consumer's `stale` setting decides:
-
-        - "skip": returns False.
-        - "process": returns True.
-        - "dead_letter": returns True, and replaces the event's handler with one that rejects it.
-        """
-        if self._routes.trusts_stale or not is_stale(event.packed_id, self._window):
-            return True
-        self._counters.stale += 1
+        topic, partition, offset = event.position
+        if offset > self.seen.stale.get((topic, partition), -1):  # not again when its batch is retried
+            self.seen.stale[topic, partition] = offset
+            self._counters.stale += 1
         if self._routes.stale is None:
-            return False
+            return self._routes.trusts_stale
+        if not hasattr(event, "_route"):
+            raise stale_event(repr(event))
         event._route = self._routes.stale
         return True
 
@@ -220,8 +189,7 @@ class EventReader:
             event = self.event(message)
             event._place = place
             event._route = route
-            if event.packed_id >= self._window or self._keep_stale(event):
-                events.append(event)
+            events.append(event)
         if kind is not None or headers is None or is_internal(message, headers):
             return None
         return message if self._routes.stops_untyped else None

@@ -42,7 +42,6 @@ BATCH_RETRIES: Final = 2  # immediate retries after a deadlock or another tempor
 ONE_BY_ONE_SIZE: Final = 32  # a failing batch of this size or less is not halved any more
 MAX_PIPELINE_FAILURES: Final = 3
 UNPARK_SECONDS: Final = 1.0
-WINDOW_SECONDS: Final = 60.0
 _NO_EVENTS_FAULT: Final = (FailureKind.OUTAGE, FailureKind.TRANSIENT)
 
 Late: TypeAlias = Callable[[], bool]  # returns true when this iteration must not start any more work
@@ -100,7 +99,6 @@ class Loop:
         self._pipeline_failures = 0
         self._unpark_at = 0.0
         self._more_parked = False  # parked events that are due already
-        self._window_at = 0.0
         self._stopping: Callable[[], bool] = lambda: False
 
     def run(self, stopping: Callable[[], bool]) -> None:
@@ -122,13 +120,12 @@ class Loop:
             self._session.close()
 
     def _prepare(self, stopping: Callable[[], bool]) -> None:
-        """Read the inbox's retention window, and check whether any process of this consumer crashed.
+        """Check whether any process of this consumer crashed.
 
-        If the database is unreachable, both steps are retried until they succeed or `stopping` returns True.
+        If the database is unreachable, this is retried until it succeeds or `stopping` returns True.
         """
         while not stopping():
             try:
-                self._transaction.read_window()
                 self._crashes.find_crashed(self._session.connection())
                 return
             except Exception as error:
@@ -290,17 +287,12 @@ class Loop:
         """Handle the parked events that are due, for up to UNPARK_SECONDS.
 
         The time limit lets the loop return to fetching records from Kafka.
-
-        Once a minute, this method also rereads how far back the inbox remembers event ids.
         """
         now = self._clock.now
         if now() < self._unpark_at or self._outage.waiting():
             return
         late, more = self._late_after(min(UNPARK_SECONDS, self._settings.budget)), True
         try:
-            if now() >= self._window_at:
-                self._transaction.read_window()
-                self._window_at = now() + WINDOW_SECONDS
             while more and not late():
                 more = self._unparker.handle_next()
             self._outage.end()

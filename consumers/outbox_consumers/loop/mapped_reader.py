@@ -51,8 +51,7 @@ class MappedReader(EventReader):
             if event._route is not None:
                 if event.error is None:
                     self._note_id(event)
-                if event.packed_id >= self._window or self._keep_stale(event):
-                    events.append(event)
+                events.append(event)
             elif suspect is None and self._must_not_skip(event):
                 suspect = event.message
         if not self.seen.typed:

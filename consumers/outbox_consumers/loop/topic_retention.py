@@ -15,10 +15,11 @@ from outbox_consumers.loop.topic_listing import TopicListing
 from outbox_consumers.records.subscription import includes_topic
 
 SECONDS: Final = 10.0
+_CENTURY_MS: Final = 100 * 365 * 86_400_000
 
 
 def retentions(kafka: Mapping[str, Any], topics: Sequence[str]) -> dict[str, timedelta | None]:
-    """Return each topic's retention, or None if it is unlimited (retention.ms=-1 or compaction only).
+    """Return how long each topic may hold a record, or None if forever (retention.ms=-1 or compaction only).
 
     A name that begins with `^` is a pattern, as in a subscription. Raises Unreachable or Failed.
     """
@@ -39,7 +40,9 @@ def retentions(kafka: Mapping[str, Any], topics: Sequence[str]) -> dict[str, tim
 
 
 def _retention(config: Mapping[str, Any]) -> timedelta | None:
-    kept = int(config["retention.ms"].value)
-    if kept < 0 or "delete" not in config["cleanup.policy"].value:
+    # Kafka deletes a segment when its newest record has expired, which may be segment.ms after its oldest.
+    retention = int(config["retention.ms"].value)
+    kept = retention + int(config["segment.ms"].value)
+    if retention < 0 or kept > _CENTURY_MS or "delete" not in config["cleanup.policy"].value:
         return None
     return timedelta(milliseconds=kept)

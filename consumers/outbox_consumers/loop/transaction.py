@@ -18,7 +18,7 @@ from outbox_consumers.failures.dead_letter import DeadLetters, FailureHistory
 from outbox_consumers.failures.parked import Parked
 from outbox_consumers.handlers.routes import Route
 from outbox_consumers.handlers.session import ConsumerSession, Status
-from outbox_consumers.inbox.claims import Claims
+from outbox_consumers.inbox.claims import Inbox
 from outbox_consumers.loop.event_reader import EventReader
 from outbox_consumers.processes.counters import ConsumerCounters
 
@@ -36,16 +36,11 @@ class Outcome(Enum):
 
 @dataclass(frozen=True, slots=True)
 class Stores:
-    """The objects that give a consumer access to its inbox, dead letters and parked events.
+    """The objects that give a consumer access to its inbox, dead letters and parked events."""
 
-    `window` is a function that queries how far back the inbox remembers events. It returns an event id:
-    the inbox no longer holds any id below that one.
-    """
-
-    claims: Claims
+    claims: Inbox
     dead_letters: DeadLetters
     parked: Parked
-    window: Callable[[psycopg.Connection[Any]], bytes]  # reads the id below which the inbox is empty
 
 
 class EventTransaction:
@@ -75,10 +70,6 @@ class EventTransaction:
         arrive a second time.
         """
         self._claims.careful = True
-
-    def read_window(self) -> None:
-        """Look up how far back the inbox remembers event ids, and pass that limit to the event reader."""
-        self._reader.forget_below(self._stores.window(self._session.connection()))
 
     def apply_batch(self, events: Sequence[Event], late: Callable[[], bool]) -> int | None:
         """Record a batch of events in the inbox and call their handlers, all in one transaction.

@@ -1,2 +1,2 @@
 -- Record in the journal what was deleted from the inbox.
-INSERT INTO {journal} (action, before_id, detail) VALUES (%(action)s, %(before)s, %(detail)s)
+INSERT INTO {journal} (action, before_id, detail, consumer) VALUES (%(action)s, %(before)s, %(detail)s, %(consumer)s)

@@ -21,7 +21,7 @@ from outbox_consumers.durable.registered_worker import WorkerSettings
 from outbox_consumers.errors import UnreadablePayload, UsageError
 from outbox_consumers.handlers.routes import Route
 from outbox_consumers.handlers.session import Database, Status, located
-from outbox_consumers.inbox.claims import DEFAULT_TABLE, claim
+from outbox_consumers.inbox.claims import DEFAULT_TABLE, claimed
 from outbox_consumers.loop.kafka_settings import Start
 from outbox_consumers.records.record_layout import RecordLayout
 from outbox_consumers.webhooks.addresses import Resolve, resolve_host
@@ -116,8 +116,12 @@ class Webhooks(JobApplication):
         """
         event = Job(type, data, key, id).event()
         alone = conn.autocommit and conn.info.transaction_status == Status.IDLE
-        with conn.transaction() if alone else nullcontext():
-            if id is not None and not claim(conn, self.name, [id], table=self._table):
+        named = [] if id is None else [id]
+        with (
+            conn.transaction() if alone else nullcontext(),
+            claimed(conn, self.name, named, self._table) as fresh,
+        ):
+            if named and not fresh:
                 return 0
             try:
                 return self._fan_out.enqueue(conn, [event])

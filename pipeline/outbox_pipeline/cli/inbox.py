@@ -179,21 +179,32 @@ def _queues(conn: psycopg.Connection, table: str) -> list[dict[str, Any]]:
     metavar="DURATION",
     help="How long to keep ids, for example '14 days'. Must be at least the topics' retention time.",
 )
+@click.option(
+    "--also",
+    multiple=True,
+    metavar="NAME",
+    help="Let the ids of this consumer name expire too, for example one that only claim() uses. Repeatable.",
+)
 @click.option("--dry-run", is_flag=True, help="Show what would be done and change nothing.")
 @pass_invocation
-def maintain(invocation: Invocation, reference: str, keep: str | None, dry_run: bool) -> None:
+def maintain(
+    invocation: Invocation, reference: str, keep: str | None, also: tuple[str, ...], dry_run: bool
+) -> None:
     """Create upcoming inbox partitions and drop expired ones.
 
     A partition expires when its events are too old for Kafka to deliver them again. By default, event ids are
-    kept one day longer than the retention time of the topics that APP reads. Run this command once a day as
-    the owner of the inbox.
+    kept one day longer than retention.ms plus segment.ms of the topics that APP reads. The ids of other
+    consumers are kept. Run this command once a day for each consumer, as the owner of the inbox.
     """
     sys.path.insert(0, str(Path.cwd()))
     app = application.load(reference)
     window = app.window(_duration(keep) if keep else None)
     pruned = 0
     with _session(app.dsn.value, "maintain", app.table) as conn, _explained(conn, app.table):
-        todo = retention.plan(retention.partitions(conn, app.table), datetime.now(UTC), window)
+        todo = retention.plan(
+            retention.partitions(conn, app.table), datetime.now(UTC), window, (app.name, *also)
+        )
+        todo = retention.sparing_others(conn, app.table, todo)
         if not dry_run:
             pruned = retention.maintain(conn, app.table, todo)
     _show_maintenance(invocation, todo, window, pruned, dry_run)
@@ -223,7 +234,7 @@ def _show_maintenance(
     output.line(f"daily partitions {would}created: {', '.join(made) or 'none'}")
     output.line(f"partitions {would}dropped: {', '.join(dropped) or 'none'}")
     if not dry_run:
-        output.line(f"old rows deleted (ids without a timestamp): {pruned}")
+        output.line(f"old rows deleted from other partitions: {pruned}")
 
 
 @inbox.command()
@@ -311,7 +322,7 @@ def _explained(conn: psycopg.Connection, table: str) -> Iterator[None]:
     """Convert missing-table, permission and lock errors to OutboxErrors that suggest a fix."""
     try:
         yield
-    except psycopg.errors.UndefinedTable:
+    except (psycopg.errors.UndefinedTable, psycopg.errors.UndefinedColumn):
         raise inbox_missing(table, consumer_database.location(conn)) from None
     except psycopg.errors.InsufficientPrivilege as error:
         raise AccessDenied(str(error).splitlines()[0], remedy="run it as the owner of the inbox") from None

@@ -19,7 +19,7 @@ from psycopg.rows import dict_row
 from uuid_utils.compat import uuid7
 
 from fixtures.stack import Database, Stack
-from outbox_consumers import claim, claim_async, sql
+from outbox_consumers import DurableInbox, Job, claim, claim_async, durable, sql
 from outbox_consumers.errors import InboxUnusable, UsageError
 from outbox_consumers.inbox import schema
 
@@ -162,6 +162,42 @@ def test_without_an_inbox_it_names_the_remedy(database: Database) -> None:
         claim(conn, "billing", [uuid7()])
 
 
+@pytest.mark.parametrize("scope", ["", "orders"])
+def test_every_form_of_an_id_is_the_same_event(database: Database, scope: str) -> None:
+    one = uuid7()
+    forms: list[Any] = [one, str(one), str(one).encode(), one.hex, str(one).upper()]
+    with database.connect() as conn, conn.transaction():
+        schema.apply(conn, schema.steps())
+        for number, form in enumerate(forms):
+            assert claim(conn, f"c{number}", form, scope=scope) == {form}
+            assert claim(conn, f"c{number}", iter(forms), scope=scope) == set()
+        assert claim(conn, "billing", "Łódź 17", scope=scope) == {"Łódź 17"}
+        assert claim(conn, "billing", ["Łódź 17".encode()], scope=scope) == set()
+        wrong: Any
+        for wrong in (
+            None,
+            17,
+            [17],
+            [None],
+            [[one]],
+            {"id": one},
+            bytearray(b"17"),
+            [("id", b"17")],
+            one.bytes,
+        ):
+            with pytest.raises(TypeError, match="claim"):
+                claim(conn, "billing", wrong, scope=scope)
+
+
+def test_a_put_that_raises_leaves_no_claim(database: Database) -> None:
+    jobs, ids = DurableInbox("billing"), [uuid7(), uuid7()]
+    with database.connect() as conn, conn.transaction():
+        schema.apply(conn, schema.steps() + durable.steps())
+        with pytest.raises(UsageError, match="cannot be written as JSON"):
+            jobs.put_many(conn, [Job("Placed", id=ids[0]), Job("Placed", {1}, id=ids[1])])
+        assert [jobs.put(conn, "Placed", id=one) for one in ids] == [True, True]
+
+
 def test_an_inbox_in_another_schema(database: Database) -> None:
     event_id = uuid7()
     with database.connect() as conn:
@@ -199,6 +235,8 @@ def refusal(conn: psycopg.Connection, name: str) -> str:
     parts = {
         **sql.tables("inbox"),
         "partition": sql.table("inbox_default"),
+        "partition_name": composing.Literal("inbox_default"),
+        "inbox_name": composing.Literal("inbox"),
         "first": composing.Literal("00000000-0000-0000-0000-000000000000"),
         "behind": composing.Literal("00000000-0000-0000-0000-000000000001"),
         "role": sql.role("postgres"),

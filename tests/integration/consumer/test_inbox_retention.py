@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
@@ -20,7 +21,7 @@ from outbox_consumers import claim
 from outbox_consumers.errors import Stopped
 from outbox_consumers.failures import dead_letter
 from outbox_consumers.inbox import retention, schema
-from outbox_consumers.inbox.retention import first_id
+from outbox_consumers.inbox.retention import first_id, is_stale
 from outbox_pipeline.cli import main
 from support.kafka_admin import administrator
 from support.secret_files import from_file
@@ -63,9 +64,15 @@ def app_module(bench: Bench, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) ->
 
 def set_retention(bench: Bench, milliseconds: int) -> None:
     admin = administrator({"bootstrap.servers": bench.server.kafka})
-    entry = ConfigEntry("retention.ms", str(milliseconds), incremental_operation=AlterConfigOpType.SET)
-    resource = ConfigResource(ResourceType.TOPIC, bench.topic, incremental_configs=[entry])
+    values = {"retention.ms": milliseconds, "segment.ms": 86_400_000}
+    entries = [ConfigEntry(k, str(v), incremental_operation=AlterConfigOpType.SET) for k, v in values.items()]
+    resource = ConfigResource(ResourceType.TOPIC, bench.topic, incremental_configs=entries)
     next(iter(admin.incremental_alter_configs([resource]).values())).result(PATIENCE_SECONDS)
+
+
+def expire(conn: psycopg.Connection[Any], window: timedelta = 10 * DAY, consumer: str = "billing") -> int:
+    todo = retention.plan(retention.partitions(conn, "inbox"), NOW, window, [consumer])
+    return retention.maintain(conn, "inbox", retention.sparing_others(conn, "inbox", todo))
 
 
 def test_ids_fall_into_the_partition_of_their_day_and_stay_unique(bench: Bench) -> None:
@@ -87,7 +94,7 @@ def test_maintenance_creates_future_days_and_drops_those_that_no_topic_can_deliv
             conn.execute(retention.create_day("inbox", (NOW - days * DAY).date()))
         with conn.transaction():
             claim(conn, "billing", [id_of(NOW - 9 * DAY), id_of(NOW - 4 * DAY), id_of(NOW), uuid4()])
-        conn.execute("UPDATE inbox_default SET received_at = now() - interval '9 days'")
+        conn.execute("UPDATE inbox SET received_at = now() - interval '9 days'")
         conn.execute(f"DROP TABLE inbox_p{NOW + 7 * DAY:%Y%m%d}".encode())
         # These are received now: one in the day that is dropped, one in the day that is created.
         with conn.transaction():
@@ -98,7 +105,7 @@ def test_maintenance_creates_future_days_and_drops_those_that_no_topic_can_deliv
     done = json.loads(outboxctl(capsys, "inbox", "maintain", app_module, "--json"))
     assert dry["dropped"] == done["dropped"] == [f"inbox_p{NOW - 9 * DAY:%Y%m%d}"]
     assert done["created"] == [(NOW + 7 * DAY).date().isoformat()]
-    assert (done["pruned"], done["window_seconds"]) == (1, 6 * 86_400)
+    assert (done["pruned"], done["window_seconds"]) == (1, 7 * 86_400)  # retention, segment, margin
     assert bench.query("SELECT count(*) FROM inbox WHERE consumer = 'billing'") == [(2,)]
     assert bench.query(shipping) == recent
     assert bench.query("SELECT action FROM inbox_journal") == [("dropped",)]
@@ -106,14 +113,22 @@ def test_maintenance_creates_future_days_and_drops_those_that_no_topic_can_deliv
     assert (again["dropped"], again["created"], again["pruned"]) == ([], [], 0)
 
 
-def test_setting_up_again_after_days_without_maintenance_keeps_the_ids(database: Database) -> None:
+@pytest.mark.parametrize("printed", [False, True])
+def test_setting_up_again_after_days_without_maintenance_keeps_the_ids(
+    database: Database, capsys: pytest.CaptureFixture[str], printed: bool
+) -> None:
     """The ids of days without a partition are in the default partition, where they block its creation."""
     handled = [id_of(NOW), id_of(NOW - 3 * DAY), random_id_near(NOW + DAY)]
     with database.connect() as conn:
         schema.apply(conn, schema.steps(today=(NOW - 20 * DAY).date()))
         with conn.transaction():
             claim(conn, "billing", handled)
-        schema.apply(conn, schema.steps())
+        conn.execute("ALTER TABLE inbox_journal DROP COLUMN consumer")  # as it was at first
+        if printed:
+            conn.execute(outboxctl(capsys, "inbox", "init", "--sql").encode())
+        else:
+            schema.apply(conn, schema.steps())
+        assert retention.window_start(conn, "inbox") == b""
         with conn.transaction():
             assert claim(conn, "billing", handled) == set()
         assert conn.execute("SELECT event_id FROM inbox_default").fetchall() == [(handled[1],)]
@@ -127,10 +142,74 @@ def test_events_are_stale_once_their_ids_are_pruned_from_the_default_partition(b
         with conn.transaction():
             claim(conn, "billing", [old, future, random_id_near(NOW - 30 * DAY)])
         conn.execute("UPDATE inbox SET received_at = now() - interval '20 days'")
-        todo = retention.plan(retention.partitions(conn, "inbox"), NOW, 6 * DAY)
-        assert retention.maintain(conn, "inbox", todo) == 2  # the third row went with its partition
+        assert expire(conn, 6 * DAY) == 2  # the third row went with its partition
         window = retention.window_start(conn, "inbox")
     assert [retention.is_stale(one.bytes, window) for one in (old, later)] == [True, False]
+
+
+@pytest.mark.parametrize("rows", [3, retention.MOST_MOVED + 1])
+def test_maintenance_forgets_only_the_ids_of_its_own_consumer(database: Database, rows: int) -> None:
+    ids = [uuid4(), *(id_of(NOW - 20 * DAY) for _ in range(rows))]
+    with database.connect() as conn:
+        schema.apply(conn, schema.steps(today=(NOW - 20 * DAY).date()))
+        with conn.transaction():
+            claim(conn, "billing", ids)
+            claim(conn, "ledger", ids)
+        conn.execute("UPDATE inbox SET received_at = now() - interval '20 days'")
+        expire(conn)
+        assert conn.execute("SELECT consumer, count(*) FROM inbox GROUP BY 1").fetchall() == [
+            ("ledger", len(ids))
+        ]
+        assert retention.window_start(conn, "inbox", "ledger") == b""
+        assert is_stale(max(ids[1:]).bytes, retention.window_start(conn, "inbox", "billing"))
+        expire(conn, consumer="ledger")
+        assert conn.execute("SELECT count(*) FROM inbox").fetchall() == [(0,)]
+        assert (NOW - 20 * DAY).date() not in [p.day for p in retention.partitions(conn, "inbox")]
+
+
+def test_a_claim_that_commits_while_its_day_is_being_dropped_is_kept(database: Database) -> None:
+    ids = [random_id_near(NOW - 20 * DAY), id_of(NOW - 20 * DAY)]
+    with database.connect() as conn, psycopg.connect(database.conninfo) as busy, ThreadPoolExecutor() as pool:
+        schema.apply(conn, schema.steps())
+        conn.execute(retention.create_day("inbox", (NOW - 20 * DAY).date()))
+        claim(busy, "billing", ids)
+        done = pool.submit(expire, conn)
+        waits = "SELECT FROM pg_locks WHERE NOT granted AND relation = 'inbox'::regclass"
+        until(lambda: busy.execute(waits).rowcount, "maintenance waiting for the inbox")
+        busy.commit()
+        done.result()
+        assert claim(busy, "billing", ids) == set()
+
+
+def test_a_running_consumer_knows_at_once_what_was_forgotten(bench: Bench) -> None:
+    old = bench.send({"n": 1}, id=id_of(NOW - 20 * DAY))
+    bench.flush()
+    with running(bench.applying()) as app, bench.database.connect() as conn:
+        until(lambda: app.counters.processed == 1)
+        conn.execute("UPDATE inbox SET received_at = now() - interval '20 days'")
+        assert expire(conn) == 1
+        bench.send({"n": 1}, id=old)
+        # This id is a hash that only looks old, as the time of its event shows.
+        headers = {"id": str(id_of(NOW - 99 * DAY)), "event_type": "Placed", "occurred_at": NOW.isoformat()}
+        bench.send({"n": 2}, headers=[*headers.items()])
+        bench.flush()
+        until(lambda: app.counters.processed + app.counters.dead_letters == 3)
+    assert bench.effects() == [1, 2]
+    assert bench.query("SELECT event_id FROM inbox_dead_letter") == [(old,)]
+
+
+def test_claim_has_the_consumer_s_policies_for_a_stale_id(database: Database) -> None:
+    old, new = id_of(NOW - 30 * DAY), uuid7()
+    with database.connect() as conn:
+        schema.apply(conn, schema.steps(today=(NOW - 20 * DAY).date()))
+        expire(conn)
+        with conn.transaction():
+            with pytest.raises(Stopped, match=f"event {old} is older than the inbox's retention window"):
+                claim(conn, "billing", [old, new])
+            assert claim(conn, "billing", [old, new], stale="skip") == {new}
+            assert claim(conn, "billing", [old, new], stale="process") == {old}
+            assert claim(conn, "billing", old) == set()
+            assert claim(conn, "ledger", old) == {old}
 
 
 def test_a_window_shorter_than_the_topic_s_retention_is_refused(
@@ -148,13 +227,13 @@ def test_a_window_shorter_than_the_topic_s_retention_is_refused(
 def test_events_from_before_the_window_go_where_the_consumer_wants_them(bench: Bench, stale: Any) -> None:
     with bench.database.connect() as conn:
         conn.execute(retention.create_day("inbox", (NOW - 20 * DAY).date()))
-        retention.maintain(conn, "inbox", retention.plan(retention.partitions(conn, "inbox"), NOW, 10 * DAY))
+        expire(conn)
     old = bench.send({"n": 1}, id=id_of(NOW - 30 * DAY))
     bench.send({"n": 2}, id=uuid4())
     bench.send({"n": 3})
     bench.flush()
     with running(bench.applying(stale=stale)) as app:
-        until(lambda: sum((app.counters.processed, app.counters.dead_letters, app.counters.skipped)) == 3)
+        until(lambda: sum((app.counters.processed, app.counters.dead_letters, app.counters.duplicates)) == 3)
     assert sorted(bench.effects()) == ([1, 2, 3] if stale == "process" else [2, 3])
     with bench.database.connect() as conn:
         letters = dead_letter.find(conn, dead_letter.DeadLetterFilter(), "inbox")
@@ -165,7 +244,7 @@ def send_stale_events(bench: Bench) -> UUID:
     """Send a stale event twice, then a current one, whose id is returned."""
     with bench.database.connect() as conn:
         conn.execute(retention.create_day("inbox", (NOW - 20 * DAY).date()))
-        retention.maintain(conn, "inbox", retention.plan(retention.partitions(conn, "inbox"), NOW, 10 * DAY))
+        expire(conn)
     old = bench.send({"n": 1}, id=id_of(NOW - 30 * DAY))
     bench.send({"n": 1}, id=old)
     last = bench.send({"n": 2})
@@ -205,7 +284,7 @@ def test_a_retried_batch_counts_its_stale_events_once(bench: Bench) -> None:
                     raise RuntimeError
             if batch.done and batch.events[-1].id == last:
                 app.stop()
-    assert (app.counters.stale, app.counters.skipped, app.counters.rejected) == (2, 2, 0)
+    assert (app.counters.stale, app.counters.duplicates, app.counters.rejected) == (1, 2, 0)
 
 
 def test_forgetting_on_purpose_lets_events_be_handled_again_and_keeps_the_reason(
@@ -289,7 +368,7 @@ def test_an_inbox_of_the_earlier_layout_is_recognised(
 
 
 def test_maintenance_gives_way_to_a_busy_inbox(bench: Bench) -> None:
-    todo = retention.RetentionPlan(((NOW + 30 * DAY).date(),), (), datetime.min.replace(tzinfo=UTC))
+    todo = retention.RetentionPlan(((NOW + 30 * DAY).date(),), (), (), NOW, ())
     with psycopg.connect(bench.dsn) as busy, bench.database.connect() as conn:
         claim(busy, "billing", [uuid7()])
         with pytest.raises(psycopg.errors.LockNotAvailable):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from datetime import UTC, date, datetime, timedelta
+from hashlib import md5
 from uuid import UUID, uuid4
 
 import pytest
@@ -28,8 +29,13 @@ def test_an_id_falls_into_the_day_it_was_made() -> None:
 
 def test_only_ids_that_carry_a_time_can_be_too_old() -> None:
     window = first_id(NOW).bytes
-    assert is_stale(UUID("01000000-0000-7000-8000-000000000000").bytes, window)
-    assert not is_stale(UUID("01000000-0000-4000-8000-000000000000").bytes, window)
+    assert is_stale(UUID("01900000-0000-7000-8000-000000000000").bytes, window)
+    assert not is_stale(UUID("01900000-0000-4000-8000-000000000000").bytes, window)
+    assert not is_stale(UUID("01900000-0000-7000-0000-000000000000").bytes, window)  # another variant
+    assert not is_stale(UUID("01000000-0000-7000-8000-000000000000").bytes, window)  # of the year 2004
+    assert not any(
+        is_stale(md5(b"order %d" % n, usedforsecurity=False).digest(), window) for n in range(10_000)
+    )
     assert not is_stale(uuid7().bytes, b"")
     assert not any(is_stale(uuid4().bytes, window) for _ in range(1000))
 
@@ -42,7 +48,8 @@ def test_the_window_is_the_longest_retention_and_a_day() -> None:
 
 def test_a_shorter_window_is_refused() -> None:
     with pytest.raises(
-        RefusedWindow, match="too short for topic a: its retention plus one day of margin is 8 days"
+        RefusedWindow,
+        match=r"too short for topic a: .* plus one day of margin is 8 days",
     ):
         window_of({"a": 7 * DAY, "b": DAY}, 7 * DAY)
     with pytest.raises(RefusedWindow, match="topic b keeps its records forever"):
@@ -51,7 +58,7 @@ def test_a_shorter_window_is_refused() -> None:
 
 def test_future_days_are_created_and_days_before_the_window_dropped() -> None:
     there = [part(None), *(part(NOW.date() - n * DAY) for n in range(-2, 12))]
-    todo = plan(there, NOW, 8 * DAY)
+    todo = plan(there, NOW, 8 * DAY, ["billing"])
     assert todo.create == tuple(NOW.date() + n * DAY for n in range(3, 8))
     # The 2nd of March ends at midnight; 8 days before now is 15:30 of that day.
     assert [p.day for p in todo.drop] == [NOW.date() - n * DAY for n in (9, 10, 11)]
@@ -59,7 +66,7 @@ def test_future_days_are_created_and_days_before_the_window_dropped() -> None:
 
 
 def test_nothing_is_dropped_when_a_topic_keeps_everything() -> None:
-    assert plan([part(date(1999, 1, 1))], NOW, None).drop == ()
+    assert plan([part(date(1999, 1, 1))], NOW, None, ["billing"]).drop == ()
 
 
 def test_a_time_before_1970_has_the_lowest_id() -> None:

@@ -1,8 +1,10 @@
--- Delete a bounded number of old rows from the default partition; run it again until it deletes none.
+-- Delete a bounded number of a consumer's old rows from a partition; run it again until it deletes none.
 -- Returns their number, and the newest UUIDv7 among them. An id with a time in the future is not considered.
 WITH pruned AS (
     DELETE FROM {partition}
-    WHERE ctid = ANY(ARRAY(SELECT ctid FROM {partition} WHERE received_at < %(before)s LIMIT 10000))
+    WHERE ctid = ANY(ARRAY(
+        SELECT ctid FROM {partition} WHERE consumer = %(consumer)s AND received_at < %(before)s LIMIT 100000
+    ))
     RETURNING event_id
 )
 SELECT
