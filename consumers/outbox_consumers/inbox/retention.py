@@ -11,10 +11,11 @@ that have not expired move to the default partition.
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from datetime import UTC, date, datetime, time, timedelta
+from functools import partial
+from itertools import product
 from typing import Any, Final
 from uuid import UUID
 
@@ -22,6 +23,7 @@ import psycopg
 from psycopg import sql as composing
 from psycopg.rows import dict_row, tuple_row
 
+from outbox_connectors.clients import table_locks
 from outbox_consumers import sql
 from outbox_consumers.errors import RefusedWindow
 
@@ -173,34 +175,24 @@ def _ids_of(day: date) -> tuple[UUID, UUID]:
     return first_id(start), first_id(start + timedelta(days=1))
 
 
-def maintain(
-    conn: psycopg.Connection[Any], table: str, todo: RetentionPlan, lock_seconds: float = 5.0
-) -> int:
+def maintain(conn: psycopg.Connection[Any], table: str, todo: RetentionPlan) -> int:
     """Carry out the plan, each step in its own transaction, and return how many rows were deleted.
 
     Creating and dropping a partition take a short lock on the inbox, for which consumers have to wait. Raises
-    psycopg.errors.LockNotAvailable if the lock is not granted within `lock_seconds`. It is then safe to run
-    the maintenance again. The role must own the inbox, and `conn` must be in autocommit mode.
+    TableBusy if the lock is not granted (see `table_locks`). It is then safe to run the maintenance again.
+    The role must own the inbox, and `conn` must be in autocommit mode.
     """
+    locked = [sql.table(table)]
     for day in todo.create:
-        with _bounded(conn, lock_seconds):
-            conn.execute(create_day(table, day))
+        table_locks.run(conn, locked, partial(conn.execute, create_day(table, day)))
     for partition in todo.drop:
-        with _bounded(conn, lock_seconds):
-            _drop(conn, table, partition, todo)
-    return sum(
-        _prune(conn, table, partition, consumer, todo.before, lock_seconds)
-        for partition in todo.prune
-        for consumer in todo.consumers
-    )
-
-
-@contextmanager
-def _bounded(conn: psycopg.Connection[Any], lock_seconds: float) -> Iterator[None]:
-    """Open a transaction with a transaction-local lock_timeout of `lock_seconds`."""
-    with conn.transaction():
-        conn.execute(sql.get("set_lock_timeout"), {"lock_timeout": f"{round(lock_seconds * 1000)}ms"})
-        yield
+        table_locks.run(conn, locked, partial(_drop, conn, table, partition, todo))
+    total = 0
+    for partition, consumer in product(todo.prune, todo.consumers):
+        prune = partial(_prune, conn, table, partition, consumer, todo.before)
+        while deleted := table_locks.run(conn, locked, prune):
+            total += deleted
+    return total
 
 
 def _identifier(table: str, partition: Partition) -> composing.Identifier:
@@ -239,25 +231,16 @@ def _record_dropped(
 
 
 def _prune(
-    conn: psycopg.Connection[Any],
-    table: str,
-    partition: Partition,
-    consumer: str,
-    before: datetime,
-    lock_seconds: float,
+    conn: psycopg.Connection[Any], table: str, partition: Partition, consumer: str, before: datetime
 ) -> int:
-    """Delete a consumer's rows that were received earlier than `before`, and return their number."""
+    """Delete a batch of a consumer's rows that were received earlier than `before`, and return their number."""
     statement = sql.compose("prune_inbox", partition=_identifier(table, partition))
     values = {"consumer": consumer, "before": before, "first": first_id(before)}
     cursor = psycopg.Cursor(conn, row_factory=tuple_row)
-    total, deleted = 0, -1
-    while deleted:
-        with _bounded(conn, lock_seconds):
-            ((deleted, newest),) = cursor.execute(statement, values)
-            if newest is not None:
-                _record_dropped(conn, table, consumer, UUID(int=newest.int + 1), f"rows of {partition.name}")
-        total += deleted
-    return total
+    ((deleted, newest),) = cursor.execute(statement, values)
+    if newest is not None:
+        _record_dropped(conn, table, consumer, UUID(int=newest.int + 1), f"rows of {partition.name}")
+    return int(deleted)
 
 
 def forget(

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
@@ -13,10 +13,11 @@ from uuid import UUID
 import click
 import psycopg
 
+from outbox_connectors.clients import table_locks
 from outbox_connectors.errors import AccessDenied, Failed, UsageError
 from outbox_connectors.text import quantities
-from outbox_consumers import application, durable
-from outbox_consumers.inbox import retention, row_security, schema
+from outbox_consumers import application, durable, sql
+from outbox_consumers.inbox import job_tables, retention, row_security, schema
 from outbox_consumers.inbox.claims import DEFAULT_TABLE, inbox_missing
 from outbox_consumers.webhooks import webhook_tables
 from outbox_pipeline.cli import Invocation, consumer_database, output, pass_invocation
@@ -84,11 +85,14 @@ def init(
         todo += row_security.steps(
             table, roles, consumers, jobs=with_jobs or not durable.missing(conn, table)
         )
-        with conn.transaction():
+
+        def set_up() -> None:
             if not dry_run:
-                _apply(conn, todo)
+                schema.apply(conn, todo)
             if consumers:
                 row_security.check_roles(conn, table, roles)
+
+        _set_up(conn, table, set_up)
     _show(invocation, todo, existing, dry_run)
 
 
@@ -319,20 +323,18 @@ def _duration(text: str) -> timedelta:
 
 @contextmanager
 def _explained(conn: psycopg.Connection, table: str) -> Iterator[None]:
-    """Convert missing-table, permission and lock errors to OutboxErrors that suggest a fix."""
+    """Convert missing-table and permission errors to OutboxErrors that suggest a fix."""
     try:
         yield
     except (psycopg.errors.UndefinedTable, psycopg.errors.UndefinedColumn):
         raise inbox_missing(table, consumer_database.location(conn)) from None
     except psycopg.errors.InsufficientPrivilege as error:
         raise AccessDenied(str(error).splitlines()[0], remedy="run it as the owner of the inbox") from None
-    except psycopg.errors.LockNotAvailable:
-        raise Failed("the inbox is busy", remedy="run it again; completed steps are kept") from None
 
 
-def _apply(conn: psycopg.Connection, todo: tuple[schema.Step, ...]) -> None:
+def _set_up(conn: psycopg.Connection, table: str, work: Callable[[], None]) -> None:
     try:
-        schema.apply(conn, todo)
+        table_locks.run(conn, [*sql.tables(table).values(), job_tables.job(table)], work, say=output.progress)
     except psycopg.errors.InsufficientPrivilege as error:
         raise AccessDenied(
             str(error).splitlines()[0],

@@ -22,7 +22,7 @@ from outbox_pipeline import provision
 from outbox_pipeline.cli import Invocation, output, pass_invocation, several_pipelines
 from outbox_pipeline.cli.confirmation import confirm
 from outbox_pipeline.connect.client import ConnectClient
-from outbox_pipeline.provision import delivery_check, event_topics, pipeline_lock
+from outbox_pipeline.provision import delivery_check, event_topics
 from outbox_pipeline.provision import destroy as destruction
 from outbox_pipeline.provision.pipeline import awaits_operator
 from outbox_pipeline.servers import postgres, time_limits
@@ -164,11 +164,10 @@ def apply(invocation: Invocation, dry_run: bool, no_wait: bool, add_partitions: 
 def _set_up_relay(conn: psycopg.Connection[TupleRow], definition: Definition, *, dry_run: bool) -> Plan:
     from outbox_pipeline.relay import relay_objects  # imports the whole relay
 
+    options = relay_objects.current_options(conn, definition)
     if dry_run:
-        return relay_objects.plan(conn, definition, relay_objects.current_options(conn, definition))
-    with pipeline_lock.hold(conn, definition.pipeline, say=output.progress):
-        options = relay_objects.current_options(conn, definition)
-        return relay_objects.init(conn, definition, options, say=output.progress)
+        return relay_objects.plan(conn, definition, options)
+    return relay_objects.init(conn, definition, options, say=output.progress)
 
 
 def _print_relay_set_up(invocation: Invocation, found: Plan, dry_run: bool) -> int:

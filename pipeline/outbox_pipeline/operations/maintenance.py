@@ -3,22 +3,21 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from datetime import datetime
 
 import psycopg
 from psycopg.rows import TupleRow
 
 from outbox_connectors.definition import Definition, Partitioning
-from outbox_pipeline import sql as statements
 from outbox_pipeline.errors import Refused
 from outbox_pipeline.operations import prune
 from outbox_pipeline.provision import preflight, tables
+from outbox_pipeline.provision.pipeline import execute_sql
 from outbox_pipeline.servers import admin_rights, postgres
 from outbox_pipeline.servers.plan import ChangeKind, State
 
 APPLICATION_NAME = "outboxctl watch tidy"
-LOCK_MILLISECONDS = "5000"
 
 Say = Callable[[str], None]
 
@@ -42,7 +41,7 @@ def maintain(definition: Definition, say: Say) -> MaintenanceResult:
 
     Creating partitions comes first because it is more urgent: once a row lands in the default partition, the
     partition for its day can no longer be created. Each step commits separately, so the next run resumes
-    interrupted work. Lock waits are limited to LOCK_MILLISECONDS.
+    interrupted work.
 
     Raises Refused if the role lacks privileges on the table. Can also raise other OutboxErrors and
     psycopg.Error.
@@ -104,8 +103,6 @@ def create_partitions(
         if change.kind in (ChangeKind.MISSING_PARTITION, ChangeKind.PARTITION_PARAMETERS)
     ]
     if wanted:
-        with conn.transaction():
-            conn.execute(statements.get("set_transaction_lock_timeout"), {"milliseconds": LOCK_MILLISECONDS})
-            for _, statement in wanted:
-                conn.execute(statement)
+        only = replace(planned, sql=tuple(statement for _, statement in wanted))
+        execute_sql(conn, definition, lambda _: None, only)
     return tuple(change.subject for change, _ in wanted if change.kind is ChangeKind.MISSING_PARTITION)

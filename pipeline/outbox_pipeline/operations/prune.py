@@ -19,6 +19,7 @@ import psycopg
 from psycopg import sql
 from psycopg.rows import TupleRow, dict_row
 
+from outbox_connectors.clients import table_locks
 from outbox_connectors.definition import Definition
 from outbox_pipeline import sql as statements
 from outbox_pipeline.connect import message_check
@@ -41,7 +42,6 @@ RELAYED_AT = sql.Identifier("relayed_at")
 BATCH_ROWS = 5000
 # While a snapshot older than this exists, nothing is deleted: VACUUM could not remove the dead rows.
 OLD_SNAPSHOT_SECONDS = 60.0
-LOCK_MILLISECONDS = "5000"
 # The time within which a working connector confirms the end of the WAL: Connect stores offsets, and then
 # Debezium confirms them, every offset.flush.interval.ms, which is 60 s by default.
 CONFIRM_SECONDS = 150.0
@@ -304,21 +304,22 @@ def _drop(run: _Run, name: str, size: int) -> None:
             run.done.unproven += len(unproven)
             run.say(f"{name} is kept: {len(unproven):,} of its rows are not in any topic")
             return
-    if not run.dry_run:
-        try:
-            with run.conn.transaction():
-                run.conn.execute(
-                    statements.get("set_transaction_lock_timeout"), {"milliseconds": LOCK_MILLISECONDS}
-                )
-                run.conn.execute(sql.SQL(statements.get("prune_lock_partition")).format(**table))
-                if _count(run.conn, table) != count:
-                    run.say(f"{name} is kept: a row has just been added")
-                    return
-                run.conn.execute(sql.SQL(statements.get("prune_drop_partition")).format(**table))
-        except psycopg.errors.LockNotAvailable:
-            run.done.stopped = f"{name} is in use by another session"
-            run.say(f"stopped: {run.done.stopped}")
+
+    def drop() -> bool:
+        run.conn.execute(sql.SQL(statements.get("prune_lock_partition")).format(**table))
+        if _count(run.conn, table) != count:
+            return False
+        run.conn.execute(sql.SQL(statements.get("prune_drop_partition")).format(**table))
+        return True
+
+    try:
+        if not run.dry_run and not table_locks.run(run.conn, [run.names.qualified(run.names.outbox)], drop):
+            run.say(f"{name} is kept: a row has just been added")
             return
+    except table_locks.TableBusy as error:
+        run.done.stopped = f"{name} is in use by another session: {error.problem}"
+        run.say(f"stopped: {run.done.stopped}")
+        return
     run.done.partitions.append(name)
     run.done.rows += count
     run.done.freed_bytes += size

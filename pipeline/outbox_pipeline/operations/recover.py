@@ -322,7 +322,7 @@ def recover(
             _create_slot(conn, shard, say)
             if _is_corrected(shard, client.config(shard.connect.connector)):
                 apply_while_stopped(conn, client, shard, say=say)
-            published += publish(shard, found.cause, until=cutover.establish(conn, shard))
+            published += publish(shard, found.cause, until=cutover.establish(conn, shard, say=say))
         intact = [shard for shard in definition.shards if shard not in found.repaired]
         if intact and (found.gaps or definition.outbox.add_position):
             # A gap may be due to a missing database object, which resuming the connector would not recreate.

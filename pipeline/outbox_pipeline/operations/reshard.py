@@ -23,6 +23,7 @@ import psycopg
 from psycopg import sql
 from psycopg.rows import TupleRow
 
+from outbox_connectors.clients import table_locks
 from outbox_connectors.definition import Definition, Partitioning
 from outbox_connectors.definition_file import shard_limits
 from outbox_pipeline import provision
@@ -86,9 +87,9 @@ class ReshardPlan:
             f"the oldest is {self.open_transactions[0]}" if self.open_transactions else "none is open now"
         )
         return (
-            f"writers wait for {int(cutover.LOCK_MILLISECONDS) // 1000} s at most: the outbox is locked "
-            "while new rows are redirected to the new shards. To get the lock, reshard must first wait for "
-            f"open transactions that have written to the outbox ({oldest}); this counts towards the limit"
+            "writers wait for about a second at a time: the outbox is locked while new rows are redirected "
+            "to the new shards. To get the lock, reshard waits for open transactions that have written to "
+            f"the outbox ({oldest}), and tries again for {table_locks.PATIENCE_SECONDS:.0f} s"
         )
 
     def steps(self) -> Iterator[str]:
@@ -224,7 +225,7 @@ def reshard(
         prepare(conn, wanted, say)
         # After the cutover, new events wait for the old connectors, so let those clear their backlog first.
         connector_start.wait_for_canary(conn, client, planned.live, say)
-        waited = cut_over(conn, planned.live, wanted)
+        waited = cut_over(conn, planned.live, wanted, say)
         say(f"new rows go to the new slots; writers waited for at most {waited * 1000:.0f} ms")
     for shard in _shards_in(conn, wanted, ShardPhase.DRAINING):
         _drain(conn, client, shard, since, say)
@@ -253,12 +254,14 @@ def prepare(conn: Connection, wanted: Definition, say: Say) -> None:
     apply_slots_and_topics(conn, wanted, say=say)
 
 
-def cut_over(conn: Connection, live: Definition, wanted: Definition) -> float:
+def cut_over(conn: Connection, live: Definition, wanted: Definition, say: Say = lambda _: None) -> float:
     """Move the outbox table from the old shards' publications to the new ones, in one transaction.
 
-    Returns the number of seconds for which writers were blocked.
+    Returns the longest time for which writers were blocked, in seconds.
     """
-    with cutover.transaction(conn, live):
+    attempts: list[float] = []  # when each began to block writers
+
+    def move() -> None:
         for shard in live.shards:
             _run(conn, shard, "reshard_drop_table", table=tables.identifier(live.outbox.table))
             _store_phase(conn, shard, ShardPhase.DRAINING)
@@ -266,9 +269,12 @@ def cut_over(conn: Connection, live: Definition, wanted: Definition) -> float:
             _run(conn, shard, "add_table_to_publication", table=publications.member(shard))
             _store_phase(conn, shard, ShardPhase.ACTIVE)
             _store_no_gap(conn, shard)
-        began = time.monotonic()
+        attempts.append(time.monotonic())
         cutover.block_writers(conn, live)  # last, because the changes take effect only at the commit
-    return time.monotonic() - began
+
+    table_locks.run(conn, [tables.identifier(live.outbox.table)], move, say=say)
+    earlier = table_locks.WAIT_FOR_VACUUM_SECONDS if len(attempts) > 1 else 0.0
+    return max(time.monotonic() - attempts[-1], earlier)
 
 
 def _store_no_gap(conn: Connection, shard: Definition) -> None:

@@ -299,7 +299,7 @@ def to_cdc(conn: Connection, client: ConnectClient, definition: Definition, *, s
             # Record that the switch has begun, so that a rerun does not take the new slot for a live one.
             relayed.run("switch_write_cutover", until=NO_CUTOVER_YET)
             provision.apply_postgres(conn, definition, say=say)
-            until = _set_cutover(relayed)
+            until = _set_cutover(relayed, say)
             say(f"the relay publishes the rows up to position {until}")
         elif lost := _lost_slots(conn, definition):
             raise Refused(
@@ -363,7 +363,7 @@ def _workers_kept_out(relayed: _RelayedOutbox) -> Iterator[None]:
             relayed.conn.execute(statements.get("switch_allow_relay_start"), lock)
 
 
-def _set_cutover(relayed: _RelayedOutbox) -> int:
+def _set_cutover(relayed: _RelayedOutbox, say: Say) -> int:
     """Choose and return the outbox position at which the connector takes over from the relay.
 
     In a single transaction, this stores the position and marks the connector as the outbox's publisher.
@@ -373,7 +373,7 @@ def _set_cutover(relayed: _RelayedOutbox) -> int:
         relayed.run("switch_write_cutover", until=until)
         publisher.write(relayed.conn, relayed.definition, Publisher.CDC, "switch to cdc")
 
-    return cutover.establish(relayed.conn, relayed.definition, note)
+    return cutover.establish(relayed.conn, relayed.definition, note, say=say)
 
 
 def _relay_remaining(relayed: _RelayedOutbox, until: int, say: Say) -> int:

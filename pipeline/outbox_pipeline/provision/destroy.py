@@ -15,6 +15,7 @@ import psycopg
 from psycopg import sql
 from psycopg.rows import TupleRow
 
+from outbox_connectors.clients import table_locks
 from outbox_connectors.definition import Definition
 from outbox_pipeline import sql as statements
 from outbox_pipeline.connect.client import ConnectClient
@@ -333,6 +334,7 @@ def _plan_table(conn: psycopg.Connection[TupleRow], definition: Definition, data
 
 def _remove_table(conn: psycopg.Connection[TupleRow], definition: Definition) -> None:
     table = tables.identifier(definition.outbox.table)
-    conn.execute(sql.SQL(statements.get("drop_outbox")).format(table=table))
+    drop = sql.SQL(statements.get("drop_outbox")).format(table=table)
+    table_locks.run(conn, [table], lambda: conn.execute(drop))
     publisher.drop_stored(conn, definition)
     gap_table.forget(conn, definition)

@@ -3,13 +3,17 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime
 from functools import partial
 
 import psycopg
+from psycopg import sql
+from psycopg.pq import TransactionStatus
 from psycopg.rows import TupleRow
 
+from outbox_connectors.clients import table_locks
 from outbox_connectors.definition import Definition
 from outbox_connectors.service import background_thread
 from outbox_pipeline import sql as statements
@@ -19,6 +23,7 @@ from outbox_pipeline.ids import publisher
 from outbox_pipeline.provision import (
     debezium_connector,
     event_topics,
+    indexes,
     known_gaps,
     message_rights,
     pipeline_lock,
@@ -35,10 +40,10 @@ from outbox_pipeline.servers.topics import TopicState
 
 Say = Callable[[str], None]
 
-DDL_LOCK_TIMEOUT_SECONDS = 10.0  # how long DDL waits for a lock; meanwhile all writers wait behind it
 # The kinds of objects that are not in PostgreSQL. They are the last steps, in this order.
 _OUTSIDE_POSTGRES = (event_topics.KIND, debezium_connector.KIND)
-SLOT_TIMEOUT_SECONDS = 120.0  # how long the creation of a slot waits for open transactions
+# How long a new slot, or an index that is built CONCURRENTLY, waits for open transactions. No writer waits.
+OPEN_TRANSACTIONS_SECONDS = 120.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -88,20 +93,18 @@ def postgres_steps(
     conn: psycopg.Connection[TupleRow], definition: Definition, *, say: Say = lambda _: None
 ) -> Iterator[ProvisioningStep]:
     """Yield a provisioning step for each PostgreSQL object, in creation order."""
-    user, table = definition.postgres.connector.user, str(definition.outbox.table)
-    execute = partial(_execute, conn)
+    user = definition.postgres.connector.user
+    execute = partial(execute_sql, conn, definition, say)
     yield ProvisioningStep(server.KIND, "PostgreSQL", partial(_plan_server, conn, definition), execute)
     if definition.postgres.shards > 1:
         yield ProvisioningStep(
             shard_layout.KIND, definition.pipeline, partial(sharding.plan, conn, definition), execute
         )
     yield ProvisioningStep(roles.KIND, user, partial(_plan_role, conn, definition), execute)
-    yield ProvisioningStep(tables.KIND, table, partial(_plan_table, conn, definition), execute)
+    table, *writers = table_steps(conn, definition, say)
+    yield table
     yield ProvisioningStep(roles.GRANTS, user, partial(_plan_connector_grants, conn, definition), execute)
-    for writer in definition.outbox.writers:
-        yield ProvisioningStep(
-            roles.GRANTS, writer, partial(_plan_writer_grants, conn, definition, writer), execute
-        )
+    yield from writers
     yield ProvisioningStep(
         message_rights.KIND, message_rights.NAME, partial(_plan_message_rights, conn, definition), execute
     )
@@ -111,6 +114,18 @@ def postgres_steps(
     for shard in definition.shards:
         make_slot = partial(_make_slot, conn, shard, say)
         yield ProvisioningStep(slots.KIND, shard.postgres.slot, partial(_plan_slot, conn, shard), make_slot)
+
+
+def table_steps(
+    conn: psycopg.Connection[TupleRow], definition: Definition, say: Say
+) -> Iterator[ProvisioningStep]:
+    """Yield the steps that connector and relay both need: the outbox table, then each writer's grants."""
+    execute, table = partial(execute_sql, conn, definition, say), str(definition.outbox.table)
+    yield ProvisioningStep(tables.KIND, table, partial(_plan_table, conn, definition), execute)
+    for writer in definition.outbox.writers:
+        yield ProvisioningStep(
+            roles.GRANTS, writer, partial(_plan_writer_grants, conn, definition, writer), execute
+        )
 
 
 def _topic_steps(definition: Definition, add_partitions: bool) -> Iterator[ProvisioningStep]:
@@ -237,7 +252,6 @@ def apply(
         check(conn, client, definition, add_partitions=add_partitions)
         for shard in definition.shards:
             debezium_connector.check_start(conn, client, shard, server_major(conn))
-        _limit_locks(conn, DDL_LOCK_TIMEOUT_SECONDS)
         foreseen = [(shard, known_gaps.foresee(conn, shard)) for shard in definition.shards]
         steps_to_apply = steps(conn, client, definition, add_partitions=add_partitions, say=say)
         left = partial(debezium_connector.is_left_to_operator, definition)
@@ -286,8 +300,19 @@ def apply_postgres(
     """
     with pipeline_lock.hold(conn, definition.pipeline, say=say):
         shard_layout.refuse_other(conn, definition)
-        _limit_locks(conn, DDL_LOCK_TIMEOUT_SECONDS)
         return Plan(tuple(_apply_step(step, say) for step in postgres_steps(conn, definition, say=say)))
+
+
+def apply_steps(
+    conn: psycopg.Connection[TupleRow], definition: Definition, todo: Sequence[ProvisioningStep], *, say: Say
+) -> Plan:
+    """Apply steps as `apply` does, and return their plans from before the changes.
+
+    Holds the pipeline's lock. Nothing is changed if an object is blocked.
+    """
+    with pipeline_lock.hold(conn, definition.pipeline, say=say):
+        refuse_blocked(step.plan() for step in todo)
+        return Plan(tuple(_apply_step(step, say) for step in todo))
 
 
 def check(
@@ -367,7 +392,7 @@ def _apply_step(step: ProvisioningStep, say: Say) -> ObjectPlan:
     return found
 
 
-_CONTINUE = "run outboxctl apply again to continue"
+_CONTINUE = "run this command again to continue"
 
 
 def _failed(error: psycopg.Error, where: str) -> OutboxError:
@@ -378,21 +403,63 @@ def _failed(error: psycopg.Error, where: str) -> OutboxError:
     if isinstance(error, psycopg.errors.InsufficientPrivilege):
         remedy = "run with a role that has the privilege, or let a DBA run the output of outboxctl plan --sql"
         return AccessDenied(problem, where=where, remedy=remedy)
-    if isinstance(error, psycopg.errors.LockNotAvailable):
-        problem = f"another session holds a lock ({problem})"
-        remedy = "wait for or end that session, then run outboxctl apply again"
     return Failed(problem, where=where, remedy=remedy)
 
 
-def _execute(conn: psycopg.Connection[TupleRow], planned: ObjectPlan) -> None:
-    """Execute an object's planned SQL statements atomically, in one transaction."""
-    with conn.transaction():
-        for statement in planned.sql:
+def execute_sql(
+    conn: psycopg.Connection[TupleRow], definition: Definition, say: Say, planned: ObjectPlan
+) -> None:
+    """Execute an object's planned SQL statements in one transaction, behind which writers wait only briefly.
+
+    Raises TableBusy if the outbox table stays locked, and psycopg.Error.
+    """
+    _transact(conn, definition, planned.sql, say)
+
+
+def _transact(
+    conn: psycopg.Connection[TupleRow], definition: Definition, todo: Sequence[sql.Composed], say: Say
+) -> None:
+    def execute() -> None:
+        for statement in todo:
             conn.execute(statement)
 
+    table_locks.run(conn, [tables.identifier(definition.outbox.table)], execute, say=say)
 
-def _limit_locks(conn: psycopg.Connection[TupleRow], seconds: float) -> None:
-    conn.execute(statements.get("set_lock_timeout"), {"milliseconds": str(int(seconds * 1000))})
+
+def build_index(
+    conn: psycopg.Connection[TupleRow], definition: Definition, say: Say, planned: ObjectPlan
+) -> None:
+    """Execute the statements of `indexes.plan` for an index of the outbox table, one at a time.
+
+    Raises Failed if a transaction stays open for OPEN_TRANSACTIONS_SECONDS. A second run continues.
+    """
+    if any(map(indexes.is_concurrent, planned.sql)):
+        say(f"index {planned.name}: building it concurrently, which waits for open transactions")
+    for statement in planned.sql:
+        if indexes.is_concurrent(statement):
+            with _after_open_transactions(conn, planned):
+                conn.execute(statement)
+        else:
+            _transact(conn, definition, [statement], say)
+
+
+@contextmanager
+def _after_open_transactions(conn: psycopg.Connection[TupleRow], planned: ObjectPlan) -> Iterator[None]:
+    """Limit how long the block's statements wait for open transactions, and name the oldest if they fail."""
+    limit = statements.get("set_lock_timeout")
+    conn.execute(limit, {"milliseconds": f"{OPEN_TRANSACTIONS_SECONDS * 1000:.0f}"})
+    try:
+        yield
+    except psycopg.errors.LockNotAvailable as error:
+        oldest = next(iter(slots.open_writers(conn)), "an older transaction")
+        raise Failed(
+            f"cannot be created while {oldest} is open",
+            where=f"{planned.kind} {planned.name}",
+            remedy="end that transaction, then run this command again",
+        ) from error
+    finally:
+        if conn.info.transaction_status is TransactionStatus.IDLE:
+            conn.execute(limit, {"milliseconds": None})  # NULL restores the session's default
 
 
 def _make_slot(
@@ -401,7 +468,7 @@ def _make_slot(
     """Create the slot, or enable failover on an existing slot.
 
     PostgreSQL creates a slot only after all open write transactions have ended. If one of them keeps it
-    waiting for more than SLOT_TIMEOUT_SECONDS, Failed is raised with a description of the oldest transaction.
+    waiting for more than OPEN_TRANSACTIONS_SECONDS, Failed is raised and names the oldest transaction.
     """
     if planned.state is State.DIFFERENT:
         slots.set_failover(definition)
@@ -413,19 +480,8 @@ def _make_slot(
             f"slot {planned.name}: waiting for {len(open_ones)} open transactions, "
             f"the oldest is {open_ones[0]}"
         )
-    _limit_locks(conn, SLOT_TIMEOUT_SECONDS)
-    try:
+    with _after_open_transactions(conn, planned):
         conn.execute(planned.sql[0])
-    except psycopg.errors.LockNotAvailable as error:
-        oldest = next(iter(slots.open_writers(conn)), "a transaction that has just ended")
-        raise Failed(
-            f"cannot be created while {oldest} is open",
-            where=f"slot {planned.name}",
-            remedy="end that transaction, then run outboxctl apply again",
-        ) from error
-    finally:
-        if not conn.closed:
-            _limit_locks(conn, DDL_LOCK_TIMEOUT_SECONDS)
 
 
 def _plan_server(conn: psycopg.Connection[TupleRow], definition: Definition) -> ObjectPlan:

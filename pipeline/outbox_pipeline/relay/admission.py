@@ -70,12 +70,13 @@ def check_start(conn: Connection, definition: Definition, settings: RelaySetting
     _check_table(conn, definition)
     rows = row_format.read(conn, definition)
     options = relay_objects.SetUpOptions(shards, notify=False, archive=settings.mode is Mode.ARCHIVE)
-    planned = relay_objects.plan_objects(relay_objects.read(conn, names), found, names, rows, options)
+    live = relay_objects.read(conn, names)
+    planned = relay_objects.plan_objects(live, found, names, rows, options)
     if planned.why:
         error = Refused if pipeline != definition.pipeline else Failed
         raise error(planned.why, where=planned.name, remedy=planned.remedy)
-    if planned.changes:
-        what = ", ".join(change.field for change in planned.changes)
+    if missing := [change.field for change in planned.changes] + ([] if live.index_valid else ["index"]):
+        what = ", ".join(missing)
         archive = " --archive" if settings.mode is Mode.ARCHIVE else ""
         raise Failed(f"{what} is missing", where=planned.name, remedy=_SET_UP + archive)
     publisher.refuse_relay_while_connected(conn, definition)

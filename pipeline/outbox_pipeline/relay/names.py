@@ -9,7 +9,12 @@ from psycopg import sql
 
 from outbox_connectors.definition import Payload
 from outbox_pipeline.ids.relay_names import RelayNames, relay_names, shard_of
-from outbox_pipeline.servers.outbox_shape import OutboxShape, beside_parameters, column_list
+from outbox_pipeline.servers.outbox_shape import (
+    OutboxShape,
+    beside_parameters,
+    column_list,
+    without_parameters,
+)
 from outbox_pipeline.servers.row_format import RowFormat
 
 __all__ = [
@@ -18,6 +23,7 @@ __all__ = [
     "WAKE_TRIGGER",
     "RelayNames",
     "identifiers",
+    "index_key",
     "relay_names",
     "shard_of",
 ]
@@ -41,7 +47,6 @@ def identifiers(names: RelayNames, rows: RowFormat, shards: int) -> Mapping[str,
         "history": names.qualified(names.history),
         "history_default": names.qualified(f"{names.history}_default"),
         "notify": names.qualified(names.notify),
-        "index": sql.Identifier(names.index),
         "blocking_index": sql.Identifier(names.blocking_index),
         "channel": sql.Identifier(names.channel),
         "channel_name": sql.Literal(names.channel),
@@ -50,8 +55,14 @@ def identifiers(names: RelayNames, rows: RowFormat, shards: int) -> Mapping[str,
         "payload_type": sql.SQL("bytea" if binary else "jsonb"),
         "payload_bytes": size if rows.shape.is_ours else sql.SQL("payload_bytes"),
         "shard_of": shard_of(shards),
-        "shard_of_column": shard_of(shards, places["aggregate_id"]),
     }
+
+
+def index_key(rows: RowFormat, shards: int) -> sql.Composed:
+    """Return the key of the index that the relay reads by: shard, then position."""
+    places = rows.places()
+    key = sql.SQL("({}), {}").format(shard_of(shards, places["aggregate_id"]), places["position"])
+    return without_parameters(key)
 
 
 def _column_lists(shape: OutboxShape) -> dict[str, sql.Composable]:

@@ -8,9 +8,8 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
-from datetime import UTC, datetime
 from functools import partial
-from typing import Final, LiteralString
+from typing import LiteralString
 
 import psycopg
 from psycopg import sql
@@ -19,13 +18,19 @@ from psycopg.rows import TupleRow, dict_row
 from outbox_connectors.definition import Definition, TopicSpec
 from outbox_pipeline import sql as statements
 from outbox_pipeline.connect import wire_guard
-from outbox_pipeline.errors import Failed, Refused
+from outbox_pipeline.errors import Refused
 from outbox_pipeline.ids import publisher
-from outbox_pipeline.provision import event_topics, roles, tables
-from outbox_pipeline.provision.pipeline import refuse_blocked
-from outbox_pipeline.relay.names import DEFAULT_SHARDS, RelayNames, identifiers, relay_names
+from outbox_pipeline.provision import event_topics, indexes, tables
+from outbox_pipeline.provision.pipeline import (
+    ProvisioningStep,
+    apply_steps,
+    build_index,
+    execute_sql,
+    table_steps,
+)
+from outbox_pipeline.relay.names import DEFAULT_SHARDS, RelayNames, identifiers, index_key, relay_names
 from outbox_pipeline.relay.worker_session import read_settings
-from outbox_pipeline.servers import admin_rights, outbox_shape, row_format, topics
+from outbox_pipeline.servers import outbox_shape, row_format, topics
 from outbox_pipeline.servers.outbox_shape import OutboxShape
 from outbox_pipeline.servers.plan import FieldChange, ObjectPlan, Plan, State, blocked, text_of
 from outbox_pipeline.servers.row_format import RowFormat
@@ -86,65 +91,20 @@ def plan(conn: psycopg.Connection[TupleRow], definition: Definition, options: Se
 
     Raises Unreachable.
     """
-    return Plan(tuple(look() for look, _ in _steps(conn, definition, options)))
+    return Plan(tuple(step.plan() for step in _steps(conn, definition, options, lambda _: None)))
 
 
 def init(
     conn: psycopg.Connection[TupleRow], definition: Definition, options: SetUpOptions, *, say: Say
 ) -> Plan:
-    """Create the relay's missing objects one at a time, and return the executed plan. Idempotent.
-
-    Nothing is changed if the plan reports any object as blocked. Raises Failed at the first object that
-    cannot be created. Objects that were already created are not rolled back.
-    """
-    refuse_blocked(plan(conn, definition, options).objects)
-    done = []
-    for compare, create in _steps(conn, definition, options):
-        found = compare()
-        title = f"{found.kind} {found.name}"
-        if found.state is State.BLOCKED:
-            raise Failed(found.why, where=title, remedy=found.remedy)
-        if found.state is not State.PRESENT:
-            try:
-                create(found)
-            except psycopg.Error as error:
-                problem = error.diag.message_primary or " ".join(str(error).split())
-                raise Failed(problem, where=title, remedy="run the command again to continue") from error
-        say(f"{title}: {_DONE.get(found.state, 'present')}")
-        for warning in found.warnings:
-            say(f"warning: {warning}")
-        done.append(found)
-    return Plan(tuple(done))
-
-
-_DONE: Final = {State.MISSING: "created", State.DIFFERENT: "changed"}
-Step = tuple[Callable[[], ObjectPlan], Callable[[ObjectPlan], None]]
+    """Create the relay's missing objects with `apply_steps`, and return the executed plan. Idempotent."""
+    return apply_steps(conn, definition, tuple(_steps(conn, definition, options, say)), say=say)
 
 
 def _steps(
-    conn: psycopg.Connection[TupleRow], definition: Definition, options: SetUpOptions
-) -> Iterator[Step]:
+    conn: psycopg.Connection[TupleRow], definition: Definition, options: SetUpOptions, say: Say
+) -> Iterator[ProvisioningStep]:
     outbox, names = definition.outbox, relay_names(definition)
-
-    def execute(planned: ObjectPlan) -> None:
-        with conn.transaction():
-            for statement in planned.sql:
-                conn.execute(statement)
-
-    def table() -> ObjectPlan:
-        ours = admin_rights.read(conn, outbox.table.schema)
-        return tables.plan(tables.read(conn, outbox.table), outbox, ours, datetime.now(UTC).date())
-
-    yield table, execute
-    for writer in outbox.writers:
-
-        def grants(writer: str = writer) -> ObjectPlan:
-            live = roles.read_grants(conn, writer, definition)
-            return roles.plan_writer_grants(
-                writer, live, definition, admin_rights.read(conn, outbox.table.schema)
-            )
-
-        yield grants, execute
 
     def objects() -> ObjectPlan:
         shape = outbox_shape.read_planned(conn, outbox)
@@ -155,18 +115,27 @@ def _steps(
 
     def create_objects(planned: ObjectPlan) -> None:
         publisher.create_table(conn, definition)  # the relay's own role may have no right to create it
-        execute(planned)
+        execute_sql(conn, definition, say, planned)
 
-    yield objects, create_objects
+    def index() -> ObjectPlan:
+        rows = RowFormat(definition, outbox_shape.read_planned(conn, outbox))
+        return indexes.plan(indexes.read(conn, outbox.table, names.index), index_key(rows, options.shards))
+
+    yield from table_steps(conn, definition, say)
+    yield ProvisioningStep(KIND, f"{names.schema}.{names.settings}", objects, create_objects)
+    build = partial(build_index, conn, definition, say)
+    yield ProvisioningStep(indexes.KIND, f"{names.schema}.{names.index}", index, build)
     if broker := definition.rabbitmq:
         from outbox_pipeline.servers.rabbitmq import exchange
 
-        yield partial(exchange.plan, broker), lambda _: exchange.declare(broker)
+        yield ProvisioningStep(
+            exchange.KIND, broker.exchange, partial(exchange.plan, broker), lambda _: exchange.declare(broker)
+        )
     else:
         yield from _topic_steps(definition, options.shards)
 
 
-def _topic_steps(definition: Definition, shards: int) -> Iterator[Step]:
+def _topic_steps(definition: Definition, shards: int) -> Iterator[ProvisioningStep]:
     own = progress_topic(definition, shards)
     for spec in [*definition.kafka.aggregates.values(), own]:
 
@@ -174,7 +143,8 @@ def _topic_steps(definition: Definition, shards: int) -> Iterator[Step]:
             live = topics.inspect(definition.kafka, [spec.name])[spec.name]
             return _plan_own_topic(live, spec) if spec is own else event_topics.plan(live, spec)
 
-        yield topic, partial(event_topics.create_or_alter, definition.kafka, spec)
+        change = partial(event_topics.create_or_alter, definition.kafka, spec)
+        yield ProvisioningStep(event_topics.KIND, spec.name, topic, change)
 
 
 def check_adopted(conn: psycopg.Connection[TupleRow], definition: Definition, shape: OutboxShape) -> None:
@@ -220,7 +190,7 @@ def plan_objects(
     rows: RowFormat,
     options: SetUpOptions,
 ) -> ObjectPlan:
-    """Plan the creation of the relay tables, index and trigger that `options` requires. Pure."""
+    """Plan the creation of the relay tables and trigger that `options` requires. Pure."""
     name = f"{names.schema}.{names.settings}"
     if settings is not None and settings != (names.pipeline, options.shards):
         return _other_settings(name, settings, names, options)
@@ -254,7 +224,6 @@ def _missing(
         (settings is not None, "settings", ("relay_write_settings",)),
         (live.batch, "table of batches", ("relay_create_batch",)),
         (live.dead_letter, "dead letters", (dead_letter, "relay_create_blocking_index")),
-        (live.shard_of is not None, "index", ("relay_create_index",)),
         (live.notify or not options.notify, "wake-up function", ("relay_create_notify_function",)),
         (live.wakes or not options.notify, "wake-up trigger", ("relay_create_notify_trigger",)),
         (

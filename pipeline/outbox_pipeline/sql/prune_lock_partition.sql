@@ -1,2 +1,2 @@
--- Block writers of a partition that is about to be dropped. Use a short lock timeout: writers queue behind this statement.
-LOCK TABLE {partition} IN ACCESS EXCLUSIVE MODE
+-- Keep new rows out of a partition that is about to be dropped. Readers pass: they hold the parent, which the DROP needs.
+LOCK TABLE {partition} IN SHARE MODE

@@ -17,6 +17,7 @@ from uuid_utils.compat import uuid7
 
 from fixtures.consumer import Bench, running, write_effect
 from fixtures.stack import Database
+from outbox_connectors.clients import table_locks
 from outbox_consumers import claim
 from outbox_consumers.errors import Stopped
 from outbox_consumers.failures import dead_letter
@@ -367,12 +368,13 @@ def test_an_inbox_of_the_earlier_layout_is_recognised(
     assert '"inbox" is not partitioned; rename that table' in refused
 
 
-def test_maintenance_gives_way_to_a_busy_inbox(bench: Bench) -> None:
+def test_maintenance_gives_way_to_a_busy_inbox(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(table_locks, "PATIENCE_SECONDS", 0)
     todo = retention.RetentionPlan(((NOW + 30 * DAY).date(),), (), (), NOW, ())
     with psycopg.connect(bench.dsn) as busy, bench.database.connect() as conn:
         claim(busy, "billing", [uuid7()])
-        with pytest.raises(psycopg.errors.LockNotAvailable):
-            retention.maintain(conn, "inbox", todo, lock_seconds=0.2)
+        with pytest.raises(table_locks.TableBusy, match=f"pid {busy.info.backend_pid} "):
+            retention.maintain(conn, "inbox", todo)
         busy.commit()
         retention.maintain(conn, "inbox", todo)
         assert schema.missing(conn) == ()

@@ -12,6 +12,7 @@ import psycopg
 import pytest
 
 from fixtures.relay import NewRelayed, Relayed
+from outbox_connectors.clients import table_locks
 from outbox_connectors.errors import ExitCode
 from outbox_pipeline import sql as statements
 from outbox_pipeline.errors import Refused
@@ -128,7 +129,7 @@ def test_days_are_dropped(new_relayed: NewRelayed, monkeypatch: pytest.MonkeyPat
     relayed.write(1)  # in no topic
     age(relayed, "10 days", 101)
     age(relayed, "-1 days", 60)
-    monkeypatch.setattr(prune, "LOCK_MILLISECONDS", "100")
+    monkeypatch.setattr(table_locks, "PATIENCE_SECONDS", 0)
     with confirmed(relayed):
         with relayed.connect() as reader, reader.transaction():
             reader.execute("SELECT count(*) FROM outbox")

@@ -171,7 +171,7 @@ def place(new_site: NewSite, postgres: Stack) -> Site:
 
 
 def test_a_transaction_that_holds_the_slot_up_is_named(place: Site, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(provision.pipeline, "SLOT_TIMEOUT_SECONDS", 0.5)
+    monkeypatch.setattr(provision.pipeline, "OPEN_TRANSACTIONS_SECONDS", 0.5)
     with place.database.connect() as other, other.transaction(force_rollback=True):
         other.execute("SET application_name = 'nightly report'")
         other.execute("CREATE TABLE unfinished (id int)")
@@ -181,20 +181,6 @@ def test_a_transaction_that_holds_the_slot_up_is_named(place: Site, monkeypatch:
     assert any("open transactions, the oldest is pid" in text for text in said)
     assert "cannot be created while pid" in refused.value.problem
     with place.admin() as conn:
-        provision.apply_postgres(conn, place.definition)
-
-
-def test_a_session_that_locks_the_table_does_not_make_writers_queue(
-    place: Site, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(provision.pipeline, "DDL_LOCK_TIMEOUT_SECONDS", 0.5)
-    with place.admin() as conn:
-        provision.apply_postgres(conn, place.definition)
-        conn.execute("DROP TRIGGER keep_copy_rows_apart ON public.outbox")
-        with place.database.connect() as other, other.transaction(force_rollback=True):
-            other.execute("LOCK TABLE outbox IN SHARE MODE")
-            with pytest.raises(Failed, match="another session holds a lock"):
-                provision.apply_postgres(conn, place.definition)
         provision.apply_postgres(conn, place.definition)
 
 

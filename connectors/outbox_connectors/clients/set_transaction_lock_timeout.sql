@@ -1,0 +1,2 @@
+-- Limit how long each statement of this transaction waits for a lock.
+SELECT set_config('lock_timeout', %(milliseconds)s, true)

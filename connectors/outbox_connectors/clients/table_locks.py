@@ -1,0 +1,106 @@
+"""Run DDL on a table in use without making its writers wait for long.
+
+A statement that waits for a table lock makes every later writer wait behind it (PostgreSQL docs, "Explicit
+Locking"). One open transaction and one ALTER TABLE thus stop the application. `run` waits briefly instead,
+rolls back so that the writers get through, and tries again. Every statement of ours whose lock conflicts with
+INSERT goes through it.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from typing import Any, Final, TypeVar
+
+import psycopg
+from psycopg import errors, sql
+from psycopg.rows import class_row
+
+from outbox_connectors.clients import statements
+from outbox_connectors.errors import Failed
+
+T = TypeVar("T")
+
+# Below PostgreSQL's default deadlock_timeout (1 s), so that in a deadlock we give way, not the application.
+WAIT_SECONDS: Final = 0.8
+# Above it: autovacuum is cancelled only for a session that has waited that long (PostgreSQL, proc.c).
+WAIT_FOR_VACUUM_SECONDS: Final = 1.2
+FIRST_PAUSE_SECONDS: Final = 1.0
+LONGEST_PAUSE_SECONDS: Final = 4.0
+PATIENCE_SECONDS = 60.0  # no further attempt begins after this time
+
+_PACKAGE: Final = "outbox_connectors.clients"
+_VACUUM_LOCK: Final = "ShareUpdateExclusiveLock"
+
+
+class TableBusy(Failed):
+    """Other transactions kept a table locked during every attempt. The work was rolled back."""
+
+
+@dataclass(frozen=True, slots=True)
+class _Holder:
+    """A transaction that holds a lock on the table."""
+
+    transaction: str  # its virtual transaction id
+    mode: str
+    pid: int | None  # None for a prepared transaction
+    gid: str | None
+    user: str
+    application: str
+    age_seconds: float | None  # None if our role may not see it
+
+    def __str__(self) -> str:
+        who = f"pid {self.pid}" if self.gid is None else f"prepared transaction {self.gid!r}"
+        age = "" if self.age_seconds is None else f"open for {self.age_seconds:.0f} s"
+        details = ", ".join(part for part in (self.user, self.application, age) if part)
+        return f"{who} ({details})" if details else who
+
+
+def run(
+    conn: psycopg.Connection[Any],
+    tables: Sequence[sql.Identifier],
+    work: Callable[[], T],
+    *,
+    say: Callable[[str], None] = lambda _: None,
+) -> T:
+    """Call `work` in a transaction that waits about a second for a lock, commit, and return its result.
+
+    After a lock time-out or a deadlock the transaction is rolled back, and `work` is called again after a
+    pause of one to four seconds. It must therefore be repeatable. `conn` must be in autocommit mode, outside
+    a transaction. `tables` are those that `work` locks; they serve to name the transaction that is in the
+    way, once through `say` and in the error.
+
+    Raises TableBusy after PATIENCE_SECONDS. Other errors of `work` pass through.
+    """
+    deadline, wait, pause = time.monotonic() + PATIENCE_SECONDS, WAIT_SECONDS, FIRST_PAUSE_SECONDS
+    limit = statements.read(_PACKAGE, "set_transaction_lock_timeout")
+    while True:
+        before = {holder.transaction for holder in _holders(conn, tables)}
+        try:
+            with conn.transaction():
+                conn.execute(limit, {"milliseconds": f"{wait * 1000:.0f}"})
+                return work()
+        except (errors.LockNotAvailable, errors.DeadlockDetected) as error:
+            # Writers that only queued behind us hold their locks now, but did not before.
+            holders = [holder for holder in _holders(conn, tables) if holder.transaction in before]
+            who = str(holders[0]) if holders else "another session"
+            name = tables[0].as_string(None).replace('"', "")
+            if time.monotonic() >= deadline:
+                raise TableBusy(
+                    f"{who} holds a lock",
+                    where=f"table {name}",
+                    remedy="wait for that transaction or end it, then run this command again",
+                ) from error
+        if pause == FIRST_PAUSE_SECONDS:
+            say(f"waiting: {who} holds a lock on table {name}")
+        vacuumed = any(holder.mode == _VACUUM_LOCK for holder in holders)
+        wait = WAIT_FOR_VACUUM_SECONDS if vacuumed else WAIT_SECONDS
+        time.sleep(pause)
+        pause = min(2 * pause, LONGEST_PAUSE_SECONDS)
+
+
+def _holders(conn: psycopg.Connection[Any], tables: Sequence[sql.Identifier]) -> list[_Holder]:
+    query = statements.read(_PACKAGE, "read_lock_holders")
+    cursor = psycopg.Cursor(conn, row_factory=class_row(_Holder))
+    return cursor.execute(query, {"tables": [table.as_string(None) for table in tables]}).fetchall()

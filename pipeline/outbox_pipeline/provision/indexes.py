@@ -1,0 +1,104 @@
+"""Plan and build an index on a table that is being written.
+
+PostgreSQL cannot build the index of a partitioned table CONCURRENTLY. Its documented way is followed instead:
+declare the index on the parent only, build one on each partition, and attach these (PostgreSQL docs,
+"Partition Maintenance"). A plan continues whatever an interrupted build has left.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+from typing import Final, LiteralString
+
+import psycopg
+from psycopg import sql
+from psycopg.rows import TupleRow, class_row
+
+from outbox_connectors.definition import TableName
+from outbox_pipeline import sql as statements
+from outbox_pipeline.servers.plan import FieldChange, ObjectPlan, State, text_of
+
+KIND = "index"
+
+_CONCURRENT: Final = re.compile(r"--.*\n(CREATE|DROP) INDEX CONCURRENTLY ")
+
+
+@dataclass(frozen=True, slots=True)
+class IndexPart:
+    """A table or one of its partitions, and the state of the index on it."""
+
+    oid: int
+    parent: int | None
+    schema: str
+    name: str
+    partitioned: bool
+    empty: bool  # has no page
+    index: str  # the name that its index has, or is to get
+    valid: bool | None  # None if the index does not exist
+    attached: bool
+
+
+def read(conn: psycopg.Connection[TupleRow], table: TableName, name: str) -> list[IndexPart]:
+    """Read the parts of index `name`, which is the table's name with a suffix. Parents come first.
+
+    A table that does not exist is described as an empty one without the index.
+    """
+    values = {
+        "table": sql.Identifier(table.schema, table.name).as_string(None),
+        "index": sql.Identifier(table.schema, name).as_string(None),
+        "suffix": name.removeprefix(table.name),
+    }
+    with conn.cursor(row_factory=class_row(IndexPart)) as cursor:
+        found = cursor.execute(statements.get("read_index_parts"), values).fetchall()
+    return found or [IndexPart(0, None, table.schema, table.name, False, True, name, None, False)]
+
+
+def plan(parts: Sequence[IndexPart], key: sql.Composable) -> ObjectPlan:
+    """Plan the statements that make the index valid. `key` is its list of columns and expressions. Pure."""
+    root = parts[0]
+    name = f"{root.schema}.{root.index}"
+    if root.valid:
+        return ObjectPlan(KIND, name, State.PRESENT)
+    if all(part.empty and part.valid is None for part in parts):
+        # There is nothing to build, and CONCURRENTLY would wait for every older snapshot in the database.
+        found: tuple[sql.Composed, ...] = (_statement("create_index", root, key),)
+    else:
+        found = tuple(_completion(root, parts, key))
+    if root.valid is None:
+        return ObjectPlan(KIND, name, State.MISSING, statement=text_of(found), sql=found)
+    changes = (FieldChange("state", "invalid", "valid"),)
+    return ObjectPlan(KIND, name, State.DIFFERENT, changes=changes, statement=text_of(found), sql=found)
+
+
+def is_concurrent(statement: sql.Composed) -> bool:
+    """Return whether a planned statement must run outside a transaction. Such a one blocks no writer."""
+    return _CONCURRENT.match(statement.as_string(None)) is not None
+
+
+def _completion(part: IndexPart, parts: Sequence[IndexPart], key: sql.Composable) -> Iterator[sql.Composed]:
+    if part.valid:
+        return
+    if not part.partitioned:
+        if part.valid is not None:
+            yield _statement("drop_index_concurrently", part, key, index=_qualified(part))
+        yield _statement("create_index_concurrently", part, key)
+        return
+    if part.valid is None:
+        yield _statement("create_partitioned_index", part, key)
+    for child in (one for one in parts if one.parent == part.oid):
+        yield from _completion(child, parts, key)
+        if not child.attached:
+            yield _statement("attach_index", child, key, index=_qualified(child), parent=_qualified(part))
+
+
+def _qualified(part: IndexPart) -> sql.Identifier:
+    return sql.Identifier(part.schema, part.index)
+
+
+def _statement(
+    name: LiteralString, part: IndexPart, key: sql.Composable, **places: sql.Composable
+) -> sql.Composed:
+    own = {"index": sql.Identifier(part.index), "table": sql.Identifier(part.schema, part.name)}
+    return sql.SQL(statements.get(name)).format(key=key, **own | places)

@@ -1,0 +1,150 @@
+"""DDL on a table in use: writers wait about a second at most, and an interrupted index is completed."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from datetime import UTC, datetime, timedelta
+from typing import Any
+
+import psycopg
+import pytest
+from psycopg import sql
+
+from fixtures.provision import Site
+from fixtures.relay import NewRelayed, Relayed
+from outbox_connectors.clients import table_locks
+from outbox_connectors.definition import TableName
+from outbox_pipeline import outbox, provision
+from outbox_pipeline.errors import Failed
+from outbox_pipeline.operations import cutover, maintenance
+from outbox_pipeline.provision import indexes, pipeline
+from outbox_pipeline.relay import RelaySettings, admission, relay_objects
+from outbox_pipeline.servers.plan import State
+from support.waiting import until
+
+Connection = psycopg.Connection[Any]
+INVALID = "SELECT count(*) FROM pg_index WHERE NOT indisvalid"
+
+
+def add(conn: Connection) -> None:
+    outbox.add(conn, aggregate_type="order", aggregate_id="1", event_type="Placed", payload={})
+
+
+def beside_an_open_transaction(site: Site, command: Callable[[Connection], object]) -> None:
+    """Run a command that has to wait for an open outbox transaction. Fail if another writer waits for 2 s."""
+    waits = "SELECT FROM pg_locks WHERE pid = %s AND NOT granted"
+    with (
+        site.admin() as conn,
+        site.database.connect() as slow,
+        site.database.connect() as other,
+        ThreadPoolExecutor(1) as aside,
+    ):
+        other.execute("SET lock_timeout = '2s'")
+        with slow.transaction():
+            add(slow)
+            pid, running = conn.info.backend_pid, aside.submit(command, conn)
+            until(
+                lambda: running.done() or other.execute(waits, (pid,)).rowcount,
+                "it waits",
+                pause_seconds=0.05,
+            )
+            with other.transaction():
+                add(other)
+            assert not running.done(), running.result()
+        running.result()
+
+
+def set_up_relay(relayed: Relayed, conn: Connection) -> None:
+    relay_objects.init(conn, relayed.definition, relay_objects.SetUpOptions(4), say=print)
+
+
+@pytest.mark.parametrize("dropped", ["TRIGGER wake_relay ON outbox", "INDEX outbox_relay_order"])
+def test_writers_pass_while_the_relay_is_set_up(relayed: Relayed, dropped: str) -> None:
+    with relayed.connect() as conn:
+        conn.execute(f"DROP {dropped}".encode())
+        beside_an_open_transaction(relayed.site, lambda admin: set_up_relay(relayed, admin))
+        assert not relay_objects.plan(conn, relayed.definition, relay_objects.SetUpOptions(4)).differences
+
+
+def test_writers_pass_while_partitions_are_created(new_relayed: NewRelayed) -> None:
+    relayed, later = new_relayed(outbox={"partition": "daily"}), datetime.now(UTC) + timedelta(days=3)
+    made: list[str] = []
+    beside_an_open_transaction(
+        relayed.site, lambda conn: made.extend(maintenance.create_partitions(conn, relayed.definition, later))
+    )
+    assert len(made) == 3
+
+
+def test_writers_pass_during_apply_and_a_cutover(relayed: Relayed) -> None:
+    definition = relayed.definition
+    with relayed.site.admin() as conn:
+        provision.apply_postgres(conn, definition)
+        conn.execute("DROP TRIGGER keep_copy_rows_apart ON public.outbox")
+    beside_an_open_transaction(relayed.site, lambda conn: provision.apply_postgres(conn, definition))
+    noted: list[int] = []
+    beside_an_open_transaction(relayed.site, lambda conn: cutover.establish(conn, definition, noted.append))
+    assert noted == [4]
+
+
+def test_a_relay_refuses_an_interrupted_index_until_it_is_rebuilt(
+    relayed: Relayed, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(pipeline, "OPEN_TRANSACTIONS_SECONDS", 0.2)
+    with relayed.site.admin() as conn, relayed.connect() as slow:
+        conn.execute("DROP INDEX outbox_relay_order")
+        with slow.transaction():
+            outbox.add_many(slow, relayed.events(["1"]))
+            with pytest.raises(Failed, match=f"cannot be created while pid {slow.info.backend_pid} "):
+                set_up_relay(relayed, conn)
+        assert conn.execute(INVALID).fetchone() == (1,)
+        with pytest.raises(Failed, match="index is missing"):
+            admission.check_start(conn, relayed.definition, RelaySettings())
+        monkeypatch.undo()
+        set_up_relay(relayed, conn)
+        assert conn.execute(INVALID).fetchone() == (0,)
+        admission.check_start(conn, relayed.definition, RelaySettings())
+
+
+@pytest.mark.matrix
+def test_the_index_of_a_partitioned_table_is_completed_from_every_step(site: Site) -> None:
+    table, key, long_name = TableName("public", "log"), sql.SQL("(n % 2), n"), sql.Identifier("x" * 60)
+    with site.admin() as conn:
+        conn.execute(
+            sql.SQL("""CREATE SCHEMA old;
+            CREATE TABLE log (n int) PARTITION BY RANGE (n);
+            CREATE TABLE old."Low" PARTITION OF log FOR VALUES FROM (0) TO (10) PARTITION BY RANGE (n);
+            CREATE TABLE {} PARTITION OF old."Low" DEFAULT;
+            CREATE TABLE rest PARTITION OF log DEFAULT;
+            INSERT INTO log VALUES (1), (20)""").format(long_name)
+        )
+        whole = indexes.plan(indexes.read(conn, table, "log_order"), key).sql
+        assert sum(map(indexes.is_concurrent, whole)) == 2
+        for done in range(len(whole)):
+            for statement in whole[:done]:
+                conn.execute(statement)
+            planned = indexes.plan(indexes.read(conn, table, "log_order"), key)
+            assert planned.sql == whole[done:]
+            pipeline.build_index(conn, site.definition, print, planned)
+            assert indexes.plan(indexes.read(conn, table, "log_order"), key).state is State.PRESENT
+            assert conn.execute(INVALID).fetchone() == (0,)
+            conn.execute("DROP INDEX log_order")
+
+
+@pytest.mark.matrix
+def test_the_transaction_in_the_way_is_named(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+    """An older reader, whose lock does not conflict, is not blamed."""
+    monkeypatch.setattr(table_locks, "PATIENCE_SECONDS", 0)
+    with site.admin() as conn, site.database.connect() as reader, site.database.connect() as writer:
+        conn.execute("CREATE TABLE log (n int)")
+
+        def lock() -> None:
+            table_locks.run(conn, [sql.Identifier("log")], lambda: conn.execute("LOCK log IN SHARE MODE"))
+
+        with reader.transaction():
+            reader.execute("TABLE log")
+            writer.execute("BEGIN; INSERT INTO log VALUES (1)")
+            with pytest.raises(table_locks.TableBusy, match=f"pid {writer.info.backend_pid} "):
+                lock()
+            writer.execute("COMMIT")
+            lock()
