@@ -325,6 +325,8 @@ class Definition:
     record: RecordFormat = RecordFormat()
     rabbitmq: RabbitMQ | None = None  # if set, the Kafka settings and the connector's role are empty
     shard: CaptureShard | None = None  # set in the definitions that `shards` derives
+    # The options that make outboxctl use this definition, for the commands that it suggests.
+    selected_by: tuple[str, ...] = field(default=(), compare=False)
 
     @property
     def shards(self) -> tuple[Definition, ...]:

@@ -37,12 +37,43 @@ class FindingKind(StrEnum):
 
 
 @dataclass(frozen=True, slots=True)
+class NextStep:
+    """What to do about a finding: `advice` for a person to read, and `commands` for a shell.
+
+    The advice says what to decide or do first, or what the commands are for. Each command can be pasted as it
+    is. They run in the given order, each only if the one before it succeeded. A step without either is false.
+    """
+
+    advice: str = ""
+    commands: tuple[str, ...] = ()
+
+    def __bool__(self) -> bool:
+        return bool(self.advice or self.commands)
+
+    def __str__(self) -> str:
+        """Format the step for a one-line error. After commands, the advice is a shell comment."""
+        return "  # ".join(part for part in (self.command_line, self.advice) if part)
+
+    @property
+    def command_line(self) -> str:
+        """All commands as one line for a shell."""
+        return " && ".join(self.commands)
+
+    def labelled(self) -> list[tuple[str, str]]:
+        """Return `("do", advice)` and `("run", command line)`, leaving out a part that is empty."""
+        return [(label, text) for label, text in (("do", self.advice), ("run", self.command_line)) if text]
+
+    def document(self) -> dict[str, object]:
+        """Return the step as a JSON document."""
+        return {"advice": self.advice, "commands": list(self.commands)}
+
+
+@dataclass(frozen=True, slots=True)
 class Finding:
     """The result of a check, worded so that a user can understand it without the manual.
 
-    `cause` is a sentence with the relevant names and numbers. `next_step` is a command or a setting, and is
-    empty if no action is needed. `source` cites the supporting documentation or measurement. `evidence` holds
-    the observed values.
+    `cause` is a sentence with the relevant names and numbers. `next_step` is empty if no action is needed.
+    `source` cites the supporting documentation or measurement. `evidence` holds the observed values.
 
     Three fields are only for findings about a connector's configuration:
 
@@ -55,7 +86,7 @@ class Finding:
     code: str
     severity: Severity
     cause: str
-    next_step: str = ""
+    next_step: NextStep = field(default_factory=NextStep)
     source: str = ""
     evidence: Mapping[str, object] = field(default_factory=dict, hash=False)
     kind: FindingKind | None = None

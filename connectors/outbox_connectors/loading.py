@@ -16,6 +16,8 @@ from outbox_connectors.definition_file.interpolation import BrokenReference, Mis
 from outbox_connectors.definition_file.nodes import Items, Kind, Members, Node, Scalar
 from outbox_connectors.errors import DefinitionError
 
+DEFAULT_FILE = "outbox.yaml"
+FILE_VARIABLE = "OUTBOX_FILE"
 MAX_FILE_BYTES: Final = 1_000_000
 
 _KINDS: Final = {
@@ -58,7 +60,10 @@ def load(path: Path, environ: Mapping[str, str]) -> Definition:
         raise DefinitionError(
             "is not UTF-8 text", where=f"{where}:{line}", remedy="save it as UTF-8"
         ) from None
-    return loads(text, source=where, environ=environ)
+    by_default = where == DEFAULT_FILE and FILE_VARIABLE not in environ
+    return replace(
+        loads(text, source=where, environ=environ), selected_by=() if by_default else ("-f", where)
+    )
 
 
 def loads(text: str, *, source: str, environ: Mapping[str, str]) -> Definition:

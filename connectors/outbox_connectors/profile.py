@@ -18,7 +18,7 @@ import yaml
 
 from outbox_connectors import record
 from outbox_connectors.definition import Definition, TopicSpec
-from outbox_connectors.findings import Finding, Severity
+from outbox_connectors.findings import Finding, NextStep, Severity
 from outbox_connectors.record_format import ROUTER, format_properties, router_alias
 from outbox_connectors.text.masking import shown
 
@@ -299,7 +299,9 @@ def protected_overrides(
             remedy = f"remove it: outboxctl then sets {value}"
         else:
             continue
-        found.append(Finding("protected-override", Severity.WARNING, cause, remedy, "event_router.yaml"))
+        found.append(
+            Finding("protected-override", Severity.WARNING, cause, NextStep(remedy), "event_router.yaml")
+        )
     return tuple(found)
 
 
@@ -317,9 +319,9 @@ def known_losses(definition: Definition, *, debezium: Version) -> tuple[Finding,
             f"Debezium {debezium} sends its own heartbeat: a crash between a commit and the next heartbeat "
             "can lose rows of another transaction that was open during that commit"
         )
-        return (Finding("heartbeat-loss", Severity.WARNING, cause, remedy, "Debezium dbz#76"),)
+        return (Finding("heartbeat-loss", Severity.WARNING, cause, NextStep(remedy), "Debezium dbz#76"),)
     cause = (
         f"Debezium {debezium} sends its own heartbeat: if a heartbeat falls between a transaction's BEGIN"
         " and its first row, a crash right afterwards can lose rows of another transaction"
     )
-    return (Finding("heartbeat-loss", Severity.WARNING, cause, remedy, "Debezium dbz#76"),)
+    return (Finding("heartbeat-loss", Severity.WARNING, cause, NextStep(remedy), "Debezium dbz#76"),)

@@ -64,7 +64,7 @@ def test_a_record_that_a_group_does_not_get_past(watched: Scene) -> None:
         consumer.close()
     print(f"{time.monotonic() - began:.0f} s: {verdict.cause} | {verdict.next_step}")
     assert f"stuck at offset {stands_at} of partition 0 of {topic}" in verdict.cause
-    assert f"--topic {topic} --partition 0 --offset {stands_at} " in verdict.next_step
+    assert f"--topic {topic} --partition 0 --offset {stands_at} " in str(verdict.next_step)
     standing = verdict.evidence["standing_seconds"]
     assert isinstance(standing, float)
     assert standing < 60
@@ -81,7 +81,7 @@ def test_a_topic_that_was_deleted(watched: Scene) -> None:
         seconds = time.monotonic() - began
         print(f"{seconds:.1f} s: {verdict.cause} | {verdict.next_step}")
         assert topic in verdict.cause
-        assert verdict.next_step.startswith("outboxctl apply && outboxctl recover")
+        assert str(verdict.next_step).startswith("outboxctl apply && outboxctl recover")
         assert seconds < 60, "15 s on a machine that does nothing else"
         for command in ("apply", "recover"):
             done = watched.outboxctl(command)

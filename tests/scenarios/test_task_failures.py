@@ -24,6 +24,7 @@ from confluent_kafka.admin import (
 from psycopg import sql
 
 from fixtures.pipeline_under_watch import Scene
+from outbox_connectors.findings import NextStep
 from outbox_pipeline import outbox
 from outbox_pipeline.connect.client import ConnectorStatus
 from outbox_pipeline.servers import topics
@@ -204,11 +205,11 @@ def test_the_printed_step_makes_the_task_run(scene: Scene, name: str) -> None:
     assert until(lambda: [task.state for task in status(scene).tasks] == ["RUNNING"], "a running task")
     broken.do(scene)
     found = failed(scene, broken.write)
-    print(name, found["verdict"], "|", found["cause"], "|", found["next_step"])
+    print(name, found["verdict"], "|", found["cause"], "|", NextStep(**found["next_step"]).command_line)
     assert found["verdict"] == broken.verdict.value
     assert found["evidence"]["failure"] == broken.failure.value
     assert broken.says in found["cause"]
-    follow(scene, found["next_step"])
+    follow(scene, NextStep(**found["next_step"]).command_line)
     runs_and_delivers(scene)
 
 
@@ -217,12 +218,12 @@ def test_a_right_on_the_topic_is_granted_as_printed(scene: Scene) -> None:
     refuse_topic(scene)
     try:
         found = failed(scene)
-        print(found["cause"], "|", found["next_step"])
+        print(found["cause"], "|", NextStep(**found["next_step"]).command_line)
         assert found["evidence"]["failure"] == FailureCause.TOPIC_RIGHT.value
         assert scene.definition.kafka.topic_of("order") in found["cause"]
-        unset = follow(scene, found["next_step"], check=False)
+        unset = follow(scene, NextStep(**found["next_step"]).command_line, check=False)
         assert "CONNECT_USER" in unset.stderr, "nothing is granted to a user whom nobody has named"
-        follow(scene, found["next_step"], CONNECT_USER="ANONYMOUS")
+        follow(scene, NextStep(**found["next_step"]).command_line, CONNECT_USER="ANONYMOUS")
         until(lambda: [task.state for task in status(scene).tasks] == ["RUNNING"], "a running task")
     finally:
         allow_topics(scene)

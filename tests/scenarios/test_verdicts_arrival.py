@@ -6,7 +6,6 @@ followed literally, and the trouble must be gone.
 
 from __future__ import annotations
 
-import re
 import threading
 import time
 from collections.abc import Callable, Iterator
@@ -47,10 +46,8 @@ def change(scene: Scene, **properties: str) -> None:
 
 def follow(scene: Scene, verdict: Verdict) -> None:
     """Run each command of the next step as it is printed."""
-    for command in re.findall(r"outboxctl ([^,;]+)", verdict.next_step):
-        words = command.split("  #")[0].split()
-        if words[-1] == "then":
-            words.pop()
+    for command in verdict.next_step.commands:
+        words = command.split()[1:]
 
         def run(words: list[str] = words) -> bool:
             done = scene.outboxctl(*words)

@@ -39,7 +39,7 @@ def test_pinned_by_a_writer_in_another_database(
         verdict = stage.expect(VerdictKey.PINNED_BY_TRANSACTION, lambda: _advance(stage))
         assert str(writer.info.backend_pid) in verdict.cause
         assert other.name in verdict.cause
-        assert writer.info.backend_pid in _follow(stage, verdict.next_step)[0]
+        assert writer.info.backend_pid in _follow(stage, verdict.next_step.command_line)[0]
         assert writer.info.transaction_status is psycopg.pq.TransactionStatus.INTRANS
         writer.execute("ROLLBACK")
         stage.expect(VerdictKey.HEALTHY, lambda: _advance(stage))
@@ -51,15 +51,15 @@ def test_pinned_by_a_prepared_transaction(stage: Stage) -> None:
             conn.execute("INSERT INTO other VALUES ('x')")
             conn.execute("PREPARE TRANSACTION 'order''s 17'")
         verdict = stage.expect(VerdictKey.PINNED_BY_TRANSACTION, lambda: _advance(stage))
-    found = _follow(stage, verdict.next_step)
+    found = _follow(stage, verdict.next_step.command_line)
     assert len(found) == 1
     assert "order's 17" in found[0]
-    assert "ROLLBACK PREPARED" not in verdict.next_step
+    assert "ROLLBACK PREPARED" not in str(verdict.next_step)
 
 
 def _follow(stage: Stage, step: str) -> list[tuple[object, ...]]:
     """Run the statement of a printed `psql -c '...'  # advice` and return its rows."""
-    program, option, statement = shlex.split(step, comments=True)
+    program, option, statement = shlex.split(step)
     assert (program, option) == ("psql", "-c")
     with stage.database.connect() as conn:
         return conn.execute(statement.encode()).fetchall()
@@ -93,7 +93,7 @@ def test_outbox_that_vacuum_cannot_clean(stage: Stage) -> None:
         stage.execute("VACUUM outbox")
         verdict = stage.expect(VerdictKey.OUTBOX_NOT_VACUUMABLE)
         assert str(holder.info.backend_pid) in verdict.cause
-        assert holder.info.backend_pid in _follow(stage, verdict.next_step)[0]
+        assert holder.info.backend_pid in _follow(stage, verdict.next_step.command_line)[0]
 
 
 def test_catalogs_held_by_the_slot(stage: Stage) -> None:
@@ -150,7 +150,7 @@ def test_a_young_transaction_is_named_with_half_of_the_time_left(stage: Stage) -
         assert verdict.key is VerdictKey.PINNED_BY_TRANSACTION, verdict.cause
         assert after <= whole / 2
         assert str(writer.info.backend_pid) in verdict.cause
-        assert writer.info.backend_pid in _follow(stage, verdict.next_step)[0]
+        assert writer.info.backend_pid in _follow(stage, verdict.next_step.command_line)[0]
         writer.execute("ROLLBACK")
         stage.expect(VerdictKey.HEALTHY, lambda: _advance(stage))
 
@@ -172,7 +172,7 @@ def test_a_foreign_slot_that_fills_the_disk(stage: Stage) -> None:
         verdict = stage.expect(VerdictKey.WAL_KEPT_BY_OTHER_SLOT, write)
         assert verdict.severity is Severity.CRITICAL
         assert "nobodys" in verdict.cause
-        assert "nobodys" in _follow(stage, verdict.next_step)[0]
+        assert "nobodys" in _follow(stage, verdict.next_step.command_line)[0]
         stage.admin.execute("SELECT pg_drop_replication_slot('nobodys')")  # as its owner would
         stage.expect(VerdictKey.WAL_UNBOUNDED, lambda: _advance(stage))
 

@@ -122,7 +122,7 @@ def test_broker_killed_as_status_tells_it(scene: Scene) -> None:
         try:
             told = scene.await_status(VerdictKey.KAFKA_UNREACHABLE, VerdictKey.SINK_NOT_ACKING)
             assert told["exit"] in (4, 5)
-            assert told["next_step"]
+            assert told["next_step"]["advice"]
         finally:
             scene.stack.start("kafka")
         assert scene.await_status(VerdictKey.CATCHING_UP, VerdictKey.HEALTHY)["exit"] == 0
@@ -321,7 +321,7 @@ def _let_the_log_pass_the_stored_offset(scene: Scene) -> None:
     scene.write(20)
     _write_log(scene, offset + MIB)
     verdict = scene.expect(VerdictKey.HISTORY_DIVERGED)
-    assert verdict.next_step.startswith("outboxctl recover")
+    assert str(verdict.next_step).startswith("outboxctl recover")
     scene.history = History()  # a watch that has seen nothing of it reads the table of gaps
     scene.forget()
     scene.expect(VerdictKey.HISTORY_DIVERGED)
@@ -331,7 +331,7 @@ def _let_the_log_pass_the_stored_offset(scene: Scene) -> None:
     refused = scene.outboxctl("connectors", "resume", "--wait", "0")
     assert refused.returncode == 7, refused.stdout
     assert "from before the server was restored" in refused.stderr
-    recovered = scene.outboxctl(*verdict.next_step.partition("#")[0].split()[1:])
+    recovered = scene.outboxctl(*str(verdict.next_step).partition("#")[0].split()[1:])
     assert recovered.returncode == 0, recovered.stderr
     scene.history = History()
     with scene.load():
@@ -362,7 +362,7 @@ def test_slot_made_anew_behind_a_stored_offset(scene: Scene) -> None:
     with scene.connect() as conn:
         conn.execute("SELECT pg_drop_replication_slot(%s)", (postgres.slot,))
         verdict = scene.expect(VerdictKey.SLOT_MISSING)
-        assert "outboxctl recover" in verdict.next_step
+        assert "outboxctl recover" in str(verdict.next_step)
         # Back in the present: write beyond the stored offset, and make the slot there.
         offset = scene.client.offsets(name)
         assert offset is not None

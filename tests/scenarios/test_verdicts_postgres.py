@@ -77,7 +77,7 @@ def test_cap_passed_then_saved_then_lost(stage: Stage) -> None:
     stage.set(max_slot_wal_keep_size="4MB")
     stage.burn(60)
     verdict = stage.expect(VerdictKey.RESCUE_WINDOW)
-    assert "pg_reload_conf" in verdict.next_step
+    assert "pg_reload_conf" in str(verdict.next_step)
     stage.set(max_slot_wal_keep_size="2GB")
     stage.expect(VerdictKey.CONSUMER_DOWN)
     stage.set(max_slot_wal_keep_size="4MB")

@@ -48,7 +48,7 @@ def killed(process: subprocess.Popen[bytes]) -> None:
 
 def follow(scene: Scene, verdict: Verdict) -> None:
     """Run the printed step, which ends by itself."""
-    words = shlex.split(verdict.next_step, comments=True)
+    words = shlex.split(verdict.next_step.command_line, comments=True)
     assert words[0] == "outboxctl"
     done = scene.outboxctl(*words[1:])
     assert done.returncode == 0, done.stdout + done.stderr
@@ -101,14 +101,14 @@ def test_to_the_relay_and_back(scene: Scene) -> None:
         scene.forget()
         verdict = scene.expect(VerdictKey.RELAY_NOT_RUNNING)
         assert not scene.critical
-        with started(scene, verdict.next_step) as relay:
+        with started(scene, verdict.next_step.command_line) as relay:
             verdict = scene.expect(VerdictKey.HEALTHY, steady=3)
             assert "the relay publishes" in verdict.cause
             assert not verdict.findings
             assert publisher_of(scene) == "relay"
             killed(relay)
             verdict = scene.expect(VerdictKey.RELAY_NOT_RUNNING)
-        with started(scene, verdict.next_step):
+        with started(scene, verdict.next_step.command_line):
             scene.expect(VerdictKey.HEALTHY, steady=3)
             status = scene.await_status(VerdictKey.HEALTHY)
             assert status["publisher"] == "relay"

@@ -10,6 +10,7 @@ import pytest
 
 from fixtures.provision import NewSite, Pipeline
 from fixtures.stack import Stack, run, running_stack
+from outbox_connectors.findings import NextStep
 from upgrades.deployment import Deployment
 from upgrades.pg_upgrade import TARGET, programs, upgrade
 
@@ -45,7 +46,9 @@ def steps(shop: Deployment) -> dict[str, str]:
     """Return the printed steps as a script for each code; shards have findings with the same code."""
     scripts: dict[str, str] = {}
     for found in json.loads(shop.shell(f"{CHECK} --json", codes=(0, 4, 5)))["findings"]:
-        scripts[found["code"]] = scripts.get(found["code"], "") + found["next_step"] + "\n"
+        scripts[found["code"]] = (
+            scripts.get(found["code"], "") + NextStep(**found["next_step"]).command_line + "\n"
+        )
     return scripts
 
 

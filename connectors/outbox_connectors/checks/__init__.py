@@ -22,7 +22,7 @@ from outbox_connectors.checks import (
 from outbox_connectors.checks.finding_kinds import as_difference, with_kind
 from outbox_connectors.connector.config_view import CapturedTable, TableColumn, View
 from outbox_connectors.definition import Definition
-from outbox_connectors.findings import Finding, FindingKind, Severity
+from outbox_connectors.findings import Finding, FindingKind, NextStep, Severity
 from outbox_connectors.profile import FIXES_COMMIT_OFFSETS, OLDEST, Version
 from outbox_connectors.text.masking import holds_reference
 
@@ -118,7 +118,7 @@ def _references(view: View) -> Iterator[Finding]:
             "references",
             Severity.OK,
             cause,
-            "check their resolved values on the Connect worker",
+            NextStep("check their resolved values on the Connect worker"),
             "Kafka documentation, ConfigProvider",
         )
 
@@ -129,7 +129,13 @@ def releases(*, debezium: Version | None, postgres_major: int | None) -> list[Fi
     if debezium is not None and debezium < OLDEST:
         cause = f"Debezium {debezium} is older than {OLDEST}, the oldest tested version"
         found.append(
-            Finding("old-debezium", Severity.CRITICAL, cause, "upgrade to 3.7 or later", "Debezium releases")
+            Finding(
+                "old-debezium",
+                Severity.CRITICAL,
+                cause,
+                NextStep("upgrade to 3.7 or later"),
+                "Debezium releases",
+            )
         )
     elif debezium is not None and debezium < FIXES_COMMIT_OFFSETS:
         cause = (
@@ -140,11 +146,19 @@ def releases(*, debezium: Version | None, postgres_major: int | None) -> list[Fi
             "upgrade to 3.7 or later; until then, leave watch.ticker on and do not drop the outbox's row "
             "trigger"
         )
-        found.append(Finding("old-debezium", Severity.WARNING, cause, remedy, "Debezium dbz#76 and dbz#1554"))
+        found.append(
+            Finding("old-debezium", Severity.WARNING, cause, NextStep(remedy), "Debezium dbz#76 and dbz#1554")
+        )
     if postgres_major is not None and postgres_major < 14:
         cause = f"PostgreSQL {postgres_major} is older than 14, the oldest tested version"
         found.append(
-            Finding("old-postgresql", Severity.CRITICAL, cause, "upgrade the server", "PostgreSQL versioning")
+            Finding(
+                "old-postgresql",
+                Severity.CRITICAL,
+                cause,
+                NextStep("upgrade the server"),
+                "PostgreSQL versioning",
+            )
         )
     return found
 
@@ -167,7 +181,9 @@ def retention(definition: Definition) -> list[Finding]:
             )
             remedy = f"set its retention.ms well above {keep_ms}, or outbox.keep below it"
             found.append(
-                Finding("short-retention", Severity.WARNING, cause, remedy, "Kafka topic configuration")
+                Finding(
+                    "short-retention", Severity.WARNING, cause, NextStep(remedy), "Kafka topic configuration"
+                )
             )
     return found
 

@@ -12,7 +12,7 @@ from typing import Final
 
 from outbox_connectors.checks.liveness_rules import heartbeat_writes_table
 from outbox_connectors.connector.config_view import View
-from outbox_connectors.findings import Finding, FindingKind, Severity
+from outbox_connectors.findings import Finding, FindingKind, NextStep, Severity
 from outbox_connectors.profile import PLACEMENT
 from outbox_connectors.record import COLUMNS, Place
 
@@ -192,7 +192,9 @@ def adapt_remedy(finding: Finding, view: View) -> Finding:
     if finding.code not in FOREIGN_REMEDIES:
         return finding
     severity, question = FOREIGN_REMEDIES[finding.code]
-    return replace(finding, severity=severity or finding.severity, next_step=question or finding.next_step)
+    return replace(
+        finding, severity=severity or finding.severity, next_step=NextStep(question) or finding.next_step
+    )
 
 
 def _only_differs(finding: Finding, view: View) -> bool:

@@ -12,7 +12,7 @@ from typing import Final
 
 from outbox_connectors.checks.value_rules import MEASURED, C, W
 from outbox_connectors.connector.config_view import View
-from outbox_connectors.findings import Finding
+from outbox_connectors.findings import Finding, NextStep
 from outbox_connectors.profile import FIXES_COMMIT_OFFSETS
 
 _QUERY: Final = "heartbeat.action.query"
@@ -39,17 +39,22 @@ def _bare_heartbeat(view: View) -> Iterator[Finding]:
             "loses rows at a restart"
         )
         remedy = f"set {_INTERVAL}=0 and run outboxctl watch, or set {_QUERY}"
-        yield Finding("bare-heartbeat", C, cause, remedy, "Debezium dbz#76")
+        yield Finding("bare-heartbeat", C, cause, NextStep(remedy), "Debezium dbz#76")
         return
     cause = f"{_INTERVAL} without {_QUERY} does not advance the slot while only other tables change"
-    yield Finding("bare-heartbeat", W, cause, f"set {_QUERY}={_MESSAGE}", MEASURED)
+    yield Finding("bare-heartbeat", W, cause, NextStep(f"set {_QUERY}={_MESSAGE}"), MEASURED)
 
 
 def _unused_query(view: View) -> Iterator[Finding]:
     if view.get(_QUERY) and not view.heartbeats:
         cause = f"without {_INTERVAL}, {_QUERY} never runs, and no error is reported"
         yield Finding(
-            "heartbeat-query-unused", W, cause, f"set {_INTERVAL}=10000", MEASURED, assumes=(_INTERVAL,)
+            "heartbeat-query-unused",
+            W,
+            cause,
+            NextStep(f"set {_INTERVAL}=10000"),
+            MEASURED,
+            assumes=(_INTERVAL,),
         )
 
 
@@ -63,13 +68,13 @@ def _query(view: View) -> Iterator[Finding]:
             f"{_QUERY} writes to a table; that advances the slot only if the table is published and the "
             "connector's role may write to it"
         )
-        yield Finding("heartbeat-query", W, cause, f"use {_MESSAGE}", MEASURED)
+        yield Finding("heartbeat-query", W, cause, NextStep(f"use {_MESSAGE}"), MEASURED)
     elif message[1].lower() not in ("false", "f"):
         cause = (
             f"{_QUERY} sends transactional messages; the connector then stores offsets at a COMMIT, and a "
             "restart from there can lose rows"
         )
-        yield Finding("heartbeat-query", W, cause, f"use {_MESSAGE}", "Debezium dbz#76")
+        yield Finding("heartbeat-query", W, cause, NextStep(f"use {_MESSAGE}"), "Debezium dbz#76")
 
 
 def _often(view: View) -> Iterator[Finding]:
@@ -79,7 +84,7 @@ def _often(view: View) -> Iterator[Finding]:
             f"{_INTERVAL}={interval} makes it more likely that a heartbeat falls between BEGIN and a "
             "transaction's first row, which can lose rows"
         )
-        yield Finding("heartbeat-too-often", W, cause, f"set {_INTERVAL}=10000", "Debezium dbz#76")
+        yield Finding("heartbeat-too-often", W, cause, NextStep(f"set {_INTERVAL}=10000"), "Debezium dbz#76")
 
 
 def _nothing_moves(view: View) -> Iterator[Finding]:
@@ -96,24 +101,24 @@ def _nothing_moves(view: View) -> Iterator[Finding]:
             "excludes does not advance the slot"
         )
         remedy = "use message.prefix.include.list with the heartbeat's prefix"
-        yield Finding("excluded-ticks", C, cause, remedy, MEASURED)
+        yield Finding("excluded-ticks", C, cause, NextStep(remedy), MEASURED)
     elif not view.get("message.prefix.include.list"):
         cause = (
             "the connector neither sends heartbeats nor lists a prefix for heartbeat messages: WAL "
             "accumulates while only other tables change"
         )
         remedy = "set message.prefix.include.list and run outboxctl watch, or set a heartbeat"
-        yield Finding("no-heartbeat", W, cause, remedy, MEASURED)
+        yield Finding("no-heartbeat", W, cause, NextStep(remedy), MEASURED)
 
 
 def _prefixes(view: View) -> Iterator[Finding]:
     include, exclude = view.get("message.prefix.include.list"), view.get("message.prefix.exclude.list")
     if include and exclude:
         cause = "message.prefix.include.list and .exclude.list are mutually exclusive"
-        yield Finding("message-prefixes", C, cause, "keep the include list", MEASURED)
+        yield Finding("message-prefixes", C, cause, NextStep("keep the include list"), MEASURED)
     elif not include and not exclude:
         cause = "the connector also publishes the logical messages that other tools write to this database"
-        yield Finding("foreign-messages", W, cause, "set message.prefix.include.list", MEASURED)
+        yield Finding("foreign-messages", W, cause, NextStep("set message.prefix.include.list"), MEASURED)
 
 
 RULES: Final[tuple[Callable[[View], Iterator[Finding]], ...]] = (

@@ -14,7 +14,7 @@ from outbox_connectors.checks.renamed_rules import CONVERTER, ROUTER_RENAMED
 from outbox_connectors.checks.value_rules import MEASURED, C, W
 from outbox_connectors.connector.config_view import View
 from outbox_connectors.connector.java_patterns import matches
-from outbox_connectors.findings import Finding, FindingKind
+from outbox_connectors.findings import Finding, FindingKind, NextStep
 from outbox_connectors.profile import PLACEMENT
 from outbox_connectors.record_format import (
     BINARY_CONVERTERS,
@@ -76,7 +76,12 @@ def _no_router(view: View) -> Iterator[Finding]:
         kind = FindingKind.DIFFERS if view.names("transforms") else FindingKind.STOPS
         kind = FindingKind.STOPS if ROUTER in view.config.values() else kind
         yield Finding(
-            "no-router", C, cause, f"add a transformation of type {ROUTER} to transforms", MEASURED, kind=kind
+            "no-router",
+            C,
+            cause,
+            NextStep(f"add a transformation of type {ROUTER} to transforms"),
+            MEASURED,
+            kind=kind,
         )
 
 
@@ -87,11 +92,11 @@ def _undefined_aliases(view: View) -> Iterator[Finding]:
         for alias in sorted(used - set(listed)):
             cause = f"{kind}.{alias}.* is ignored: {alias} is not listed in {kind}"
             remedy = nearest(alias, listed) if listed else f"set {kind}={alias}"
-            yield Finding("unlisted-alias", C, cause, remedy, MEASURED, assumes=(kind,))
+            yield Finding("unlisted-alias", C, cause, NextStep(remedy), MEASURED, assumes=(kind,))
         for alias in listed:
             if not view.get(key := f"{kind}.{alias}.type"):
                 cause = f"{kind} lists {alias}, which has no type"
-                yield Finding("untyped-alias", C, cause, f"set {key}", MEASURED, assumes=(key,))
+                yield Finding("untyped-alias", C, cause, NextStep(f"set {key}"), MEASURED, assumes=(key,))
 
 
 def _unknown_keys(view: View) -> Iterator[Finding]:
@@ -102,7 +107,12 @@ def _unknown_keys(view: View) -> Iterator[Finding]:
             if key.startswith(prefix) and name not in ROUTER_KEYS and name not in ROUTER_RENAMED:
                 cause = f"{key} is not an option of EventRouter, so it is ignored"
                 yield Finding(
-                    "unknown-router-key", C, cause, nearest(name, ROUTER_KEYS), MEASURED, assumes=(key,)
+                    "unknown-router-key",
+                    C,
+                    cause,
+                    NextStep(nearest(name, ROUTER_KEYS)),
+                    MEASURED,
+                    assumes=(key,),
                 )
 
 
@@ -117,14 +127,14 @@ def _predicate(view: View) -> Iterator[Finding]:
                 f"set transforms.{alias}.predicate to a TopicNameMatches predicate that matches the outbox's "
                 "topic"
             )
-            yield Finding("no-predicate", severity, cause, remedy, MEASURED)
+            yield Finding("no-predicate", severity, cause, NextStep(remedy), MEASURED)
         elif name not in view.names("predicates"):
             cause = f"predicate {name} is not listed in predicates, which fails the task"
             yield Finding(
                 "undefined-predicate",
                 C,
                 cause,
-                f"set predicates={','.join((*view.names('predicates'), name))}",
+                NextStep(f"set predicates={','.join((*view.names('predicates'), name))}"),
                 MEASURED,
                 assumes=("predicates",),
             )
@@ -148,7 +158,7 @@ def _pattern(view: View, alias: str, name: str) -> Iterator[Finding]:
                 "instead of the event topics"
             )
         remedy = "match <topic.prefix>.<schema>.<table>, the topic before routing"
-        yield Finding("predicate-pattern", C, cause, remedy, MEASURED, assumes=("topic.prefix",))
+        yield Finding("predicate-pattern", C, cause, NextStep(remedy), MEASURED, assumes=("topic.prefix",))
 
 
 def _placements(view: View) -> Iterator[Finding]:
@@ -161,22 +171,24 @@ def _placements(view: View) -> Iterator[Finding]:
                     f"placement {entry} fails the task: it must be column:header, column:envelope or "
                     "column:partition"
                 )
-                yield Finding("placement", C, cause, "write column:header:name", MEASURED, any_format=True)
+                yield Finding(
+                    "placement", C, cause, NextStep("write column:header:name"), MEASURED, any_format=True
+                )
             elif place != "header":
                 yield from _other_place(entry, place)
             elif name == "id":
                 cause = f"placement {entry} adds a second header named id"
-                yield Finding("placement", C, cause, "remove it; the router adds one", MEASURED)
+                yield Finding("placement", C, cause, NextStep("remove it; the router adds one"), MEASURED)
             placed.append(f"{column}:{place}:{name}")
         missing = [entry for entry in PLACEMENT.split(",") if entry not in placed]
         if missing:
             names = ", ".join(entry.partition(":")[0] for entry in missing)
             cause = f"headers of this project's record format are missing: {names}"
             remedy = f"set transforms.{alias}.table.fields.additional.placement={PLACEMENT}"
-            yield Finding("contract-headers", C, cause, remedy, "the contract")
+            yield Finding("contract-headers", C, cause, NextStep(remedy), "the contract")
         elif placed[: len(PLACEMENT.split(","))] != PLACEMENT.split(","):
             cause = "the headers are ordered differently from this project's record format"
-            yield Finding("contract-headers", W, cause, f"use {PLACEMENT}", "the contract")
+            yield Finding("contract-headers", W, cause, NextStep(f"use {PLACEMENT}"), "the contract")
 
 
 def _other_place(entry: str, place: str) -> Iterator[Finding]:
@@ -187,7 +199,7 @@ def _other_place(entry: str, place: str) -> Iterator[Finding]:
         )
     else:
         cause = f"placement {entry} chooses the partition: a nonexistent partition blocks the connector"
-    yield Finding("placement", C, cause, "place it as a header", MEASURED)
+    yield Finding("placement", C, cause, NextStep("place it as a header"), MEASURED)
 
 
 def _enums(view: View) -> Iterator[Finding]:
@@ -196,12 +208,12 @@ def _enums(view: View) -> Iterator[Finding]:
             value = _option(view, alias, key)
             if value and value.lower() not in words:
                 cause = f"transforms.{alias}.{key}={value} makes the task fail at startup"
-                yield Finding("router-value", C, cause, nearest(value, words), MEASURED)
+                yield Finding("router-value", C, cause, NextStep(nearest(value, words)), MEASURED)
         behavior = _option(view, alias, "table.op.invalid.behavior") or "warn"
         if behavior.lower() in ("warn", "error"):
             cause = "an UPDATE of an outbox row is only logged and then ignored"
             remedy = f"set transforms.{alias}.table.op.invalid.behavior=fatal"
-            yield Finding("op-invalid-behavior", W, cause, remedy, "Debezium documentation")
+            yield Finding("op-invalid-behavior", W, cause, NextStep(remedy), "Debezium documentation")
 
 
 def _routing(view: View) -> Iterator[Finding]:
@@ -210,24 +222,24 @@ def _routing(view: View) -> Iterator[Finding]:
         known = matches(regex, "order")
         if known is None:
             cause = f"route.topic.regex={regex} is not a regular expression, which fails the task"
-            yield Finding("route-regex", C, cause, "remove it", MEASURED)
+            yield Finding("route-regex", C, cause, NextStep("remove it"), MEASURED)
         elif not known:
             cause = (
                 f"route.topic.regex={regex} does not match every aggregate type: rows that it misses go to a "
                 "topic named after their type"
             )
-            yield Finding("route-regex", W, cause, "remove it", MEASURED, kind=FindingKind.DIFFERS)
+            yield Finding("route-regex", W, cause, NextStep("remove it"), MEASURED, kind=FindingKind.DIFFERS)
         replacement = _option(view, alias, "route.topic.replacement")
         for group in re.findall(r"\$\{(\w+)\}", replacement):
             if f"(?<{group}>" not in regex:
                 cause = f"route.topic.replacement uses {group}, which route.topic.regex does not define"
-                yield Finding("route-regex", C, cause, "use ${routedByValue}", MEASURED)
+                yield Finding("route-regex", C, cause, NextStep("use ${routedByValue}"), MEASURED)
         for column, (key, default) in COLUMN_OPTIONS.items():
             value = _option(view, alias, key) or default
             if value != column:
                 cause = f"{key} is {value}, but this project's column is {column}"
                 remedy = f"set transforms.{alias}.{key}={column}"
-                yield Finding("contract-columns", C, cause, remedy, "the contract")
+                yield Finding("contract-columns", C, cause, NextStep(remedy), "the contract")
 
 
 def _shapes(view: View) -> Iterator[Finding]:
@@ -235,7 +247,7 @@ def _shapes(view: View) -> Iterator[Finding]:
         if _option(view, alias, "table.expand.json.payload").lower() == "true":
             cause = "table.expand.json.payload drops null members and empty arrays, and fails on mixed arrays"
             remedy = "remove it: the jsonb text is then sent unchanged"
-            yield Finding("expand-json", C, cause, remedy, MEASURED)
+            yield Finding("expand-json", C, cause, NextStep(remedy), MEASURED)
         column = _option(view, alias, "table.field.event.timestamp")
         live = view.table.column(column) if view.table and column else None
         if (column == "occurred_at" and view.table is None) or (
@@ -246,7 +258,7 @@ def _shapes(view: View) -> Iterator[Finding]:
                 "timestamp-column",
                 C,
                 cause,
-                "remove it: the event's time is sent in the occurred_at header",
+                NextStep("remove it: the event's time is sent in the occurred_at header"),
                 MEASURED,
             )
 
@@ -258,7 +270,7 @@ def _before_the_router(view: View) -> Iterator[Finding]:
             return
         if kind.endswith("ExtractNewRecordState"):
             cause = f"{alias} unwraps rows before EventRouter: they are not routed"
-            yield Finding("unwrap-before-router", C, cause, f"remove {alias}", "EventRouter")
+            yield Finding("unwrap-before-router", C, cause, NextStep(f"remove {alias}"), "EventRouter")
 
 
 _WITH_DELEGATE: Final = (
@@ -297,7 +309,7 @@ def _value_converter(view: View) -> Iterator[Finding]:
                 "value-converter",
                 C,
                 f"{shown} does not write the payload's JSON unchanged",
-                f"set value.converter={STRING_CONVERTER}",
+                NextStep(f"set value.converter={STRING_CONVERTER}"),
                 MEASURED,
                 assumes=("value.converter",),
             )
@@ -308,18 +320,18 @@ def _value_converter(view: View) -> Iterator[Finding]:
                 "value-converter",
                 severity,
                 f"{shown} {text}",
-                _ASK_TYPE,
+                NextStep(_ASK_TYPE),
                 MEASURED,
                 assumes=("value.converter",),
             )
     if converter in DELEGATING_CONVERTERS and not view.get("value.converter.delegate.converter.type"):
         cause = "BinaryDataConverter without a delegate fails the task at the first heartbeat or message"
         remedy = "set value.converter.delegate.converter.type=org.apache.kafka.connect.json.JsonConverter"
-        yield Finding("no-delegate", C, cause, remedy, MEASURED)
+        yield Finding("no-delegate", C, cause, NextStep(remedy), MEASURED)
     if (kind == "bytea" or converter in DELEGATING_CONVERTERS) and as_text:
         cause = f"binary.handling.mode={view.get('binary.handling.mode')} turns a bytea payload into text"
         remedy = f"set binary.handling.mode=bytes and {_WITH_DELEGATE.removeprefix('set ')}"
-        yield Finding("binary-mode", C, cause, remedy, "Debezium documentation")
+        yield Finding("binary-mode", C, cause, NextStep(remedy), "Debezium documentation")
 
 
 def _bytea(shown: str, converter: str) -> Iterator[Finding]:
@@ -327,7 +339,7 @@ def _bytea(shown: str, converter: str) -> Iterator[Finding]:
     if converter == STRING_CONVERTER:
         cause = f"{shown} cannot write a bytea payload unchanged"
         kind = FindingKind.LOSES_EVENTS
-        yield Finding("value-converter", C, cause, _WITH_DELEGATE, MEASURED, kind=kind)
+        yield Finding("value-converter", C, cause, NextStep(_WITH_DELEGATE), MEASURED, kind=kind)
     elif converter not in BINARY_CONVERTERS:
         cause = f"{shown} writes a bytea payload in another format"
         remedy = "leave it if its consumers expect this format; to write the bytes unchanged use "
@@ -336,7 +348,7 @@ def _bytea(shown: str, converter: str) -> Iterator[Finding]:
             "value-converter",
             W,
             cause,
-            remedy,
+            NextStep(remedy),
             MEASURED,
             kind=FindingKind.DIFFERS,
             assumes=("value.converter",),

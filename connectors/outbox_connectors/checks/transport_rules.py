@@ -8,7 +8,7 @@ from urllib.parse import urlsplit
 
 from outbox_connectors.checks.finding_kinds import with_kind
 from outbox_connectors.definition import Connect
-from outbox_connectors.findings import Finding, Severity
+from outbox_connectors.findings import Finding, NextStep, Severity
 
 
 def sslmode_findings(host: str, mode: str, *, prefix: str) -> Iterator[Finding]:
@@ -26,7 +26,7 @@ def sslmode_findings(host: str, mode: str, *, prefix: str) -> Iterator[Finding]:
         )
         remedy = f"change it to verify-full, and set {prefix}sslrootcert"
         source, key = "libpq documentation", f"{prefix}sslmode"
-        yield with_kind(Finding("no-tls", Severity.WARNING, cause, remedy, source, assumes=(key,)))
+        yield with_kind(Finding("no-tls", Severity.WARNING, cause, NextStep(remedy), source, assumes=(key,)))
 
 
 def plain_http_findings(connect: Connect) -> Iterator[Finding]:
@@ -40,7 +40,9 @@ def plain_http_findings(connect: Connect) -> Iterator[Finding]:
         secret = "token" if connect.auth.bearer else "password"
         cause = f"the {secret} of connect.auth is sent to {url.hostname} without encryption"
         remedy = "give the worker an HTTPS listener, and write its https:// address in connect.url"
-        yield with_kind(Finding("plain-http-login", Severity.WARNING, cause, remedy, "RFC 7617, RFC 6750"))
+        yield with_kind(
+            Finding("plain-http-login", Severity.WARNING, cause, NextStep(remedy), "RFC 7617, RFC 6750")
+        )
 
 
 def _is_local(host: str) -> bool:

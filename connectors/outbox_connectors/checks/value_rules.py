@@ -10,7 +10,7 @@ from typing import Final
 from outbox_connectors import profile
 from outbox_connectors.checks import renamed_rules, transport_rules
 from outbox_connectors.connector.config_view import View
-from outbox_connectors.findings import Finding, FindingKind, Severity
+from outbox_connectors.findings import Finding, FindingKind, NextStep, Severity
 from outbox_connectors.profile import Version
 from outbox_connectors.record import DEFAULT_TOPIC_LIMIT_BYTES
 from outbox_connectors.record_format import DEBEZIUM_POSTGRES, STRING_CONVERTER
@@ -138,7 +138,9 @@ def _expectations(view: View) -> Iterator[Finding]:
         remedy = f"set {wanted.key}={wanted.good[0]}"
         if (wanted.key, value.lower()) not in renamed_rules.VALUES:
             cause = f"{shown} {wanted.cause}"
-            yield Finding(wanted.code, wanted.severity, cause, remedy, wanted.source, assumes=(wanted.key,))
+            yield Finding(
+                wanted.code, wanted.severity, cause, NextStep(remedy), wanted.source, assumes=(wanted.key,)
+            )
 
 
 def _identity(view: View) -> Iterator[Finding]:
@@ -153,17 +155,19 @@ def _identity(view: View) -> Iterator[Finding]:
             cause = f"{key} is absent" + (
                 f", so it defaults to {default}, which other connectors may use too" * bool(default)
             )
-            yield Finding(code, severity, cause, f"set {key}", MEASURED, assumes=(key,))
+            yield Finding(code, severity, cause, NextStep(f"set {key}"), MEASURED, assumes=(key,))
     slot = view.get("slot.name")
     if slot and not re.fullmatch(r"[a-z0-9_]{1,63}", slot):
         cause = f"slot.name={slot} is not a slot name"
-        yield Finding("slot-name", C, cause, "use lower-case letters, digits and '_'", "PostgreSQL")
+        yield Finding("slot-name", C, cause, NextStep("use lower-case letters, digits and '_'"), "PostgreSQL")
 
 
 def _failover(view: View) -> Iterator[Finding]:
     if view.true("slot.failover") and view.postgres_major is not None and view.postgres_major < 17:
         cause = f"slot.failover=true has no effect on PostgreSQL {view.postgres_major}"
-        yield Finding("slot-failover", W, cause, "remove it, or use PostgreSQL 17 or later", MEASURED)
+        yield Finding(
+            "slot-failover", W, cause, NextStep("remove it, or use PostgreSQL 17 or later"), MEASURED
+        )
 
 
 def _include_list(view: View) -> Iterator[Finding]:
@@ -171,7 +175,12 @@ def _include_list(view: View) -> Iterator[Finding]:
     if not names:
         cause = "table.include.list is absent: every table of the publication is captured"
         yield Finding(
-            "table-include-list", C, cause, "name the outbox", MEASURED, assumes=("table.include.list",)
+            "table-include-list",
+            C,
+            cause,
+            NextStep("name the outbox"),
+            MEASURED,
+            assumes=("table.include.list",),
         )
     for name in names:
         if "." not in name:
@@ -180,16 +189,20 @@ def _include_list(view: View) -> Iterator[Finding]:
                 "reported"
             )
             remedy = "write schema\\.table"
-            yield Finding("table-include-list", C, cause, remedy, MEASURED, kind=FindingKind.LOSES_EVENTS)
+            yield Finding(
+                "table-include-list", C, cause, NextStep(remedy), MEASURED, kind=FindingKind.LOSES_EVENTS
+            )
         elif re.search(r"(?<![\\\])])\.(?![*+?])", name):
             cause = f"table.include.list has {name}: an unescaped dot matches any character"
-            yield Finding("table-regex", W, cause, "write schema\\.table", "Debezium documentation")
+            yield Finding("table-regex", W, cause, NextStep("write schema\\.table"), "Debezium documentation")
 
 
 def _skipped_operations(view: View) -> Iterator[Finding]:
     if "c" in view.names("skipped.operations"):
         cause = "skipped.operations contains c: the connector skips inserts, and therefore every event"
-        yield Finding("skipped-inserts", C, cause, "set skipped.operations=u,d,t", "Debezium documentation")
+        yield Finding(
+            "skipped-inserts", C, cause, NextStep("set skipped.operations=u,d,t"), "Debezium documentation"
+        )
 
 
 def _snapshot(view: View) -> Iterator[Finding]:
@@ -210,11 +223,17 @@ def _snapshot(view: View) -> Iterator[Finding]:
         remedy = "set snapshot.mode=no_data"
         cause = f"snapshot.mode={mode} {cause}"
         yield Finding(
-            "snapshot-mode", severity, cause, remedy, MEASURED, kind=kind, assumes=("snapshot.mode",)
+            "snapshot-mode",
+            severity,
+            cause,
+            NextStep(remedy),
+            MEASURED,
+            kind=kind,
+            assumes=("snapshot.mode",),
         )
     if mode not in ("no_data", "never") and view.number("snapshot.max.threads", 1) > 1:
         cause = "snapshot.max.threads above 1 breaks the order of the rows"
-        yield Finding("snapshot-threads", W, cause, "remove it", "Debezium documentation")
+        yield Finding("snapshot-threads", W, cause, NextStep("remove it"), "Debezium documentation")
 
 
 def _offset_strategy(view: View) -> Iterator[Finding]:
@@ -227,13 +246,15 @@ def _offset_strategy(view: View) -> Iterator[Finding]:
             "no_validation"
         )
         remedy = nearest(strategy, known)
-        yield Finding("offset-mismatch-strategy", W, cause, remedy, MEASURED, kind=FindingKind.STOPS)
+        yield Finding(
+            "offset-mismatch-strategy", W, cause, NextStep(remedy), MEASURED, kind=FindingKind.STOPS
+        )
     elif strategy.lower() == "trust_offset":
         cause = "offset.mismatch.strategy=trust_offset discards unread rows after a restore"
-        yield Finding("offset-mismatch-strategy", C, cause, remedy, MEASURED)
+        yield Finding("offset-mismatch-strategy", C, cause, NextStep(remedy), MEASURED)
     elif strategy.lower() != "no_validation":
         cause = f"offset.mismatch.strategy={strategy} recreates a lost slot without an error"
-        yield Finding("offset-mismatch-strategy", C, cause, remedy, MEASURED)
+        yield Finding("offset-mismatch-strategy", C, cause, NextStep(remedy), MEASURED)
 
 
 def _limits(view: View) -> Iterator[Finding]:
@@ -244,32 +265,32 @@ def _limits(view: View) -> Iterator[Finding]:
             "holds the slot at a restart, the connector waits this long before it tries again"
         )
         remedy, kind = f"set {key}=2000", _slow(delay, 10_000)
-        yield Finding("slot-retry-delay", W, cause, remedy, MEASURED, kind=kind, assumes=(key,))
+        yield Finding("slot-retry-delay", W, cause, NextStep(remedy), MEASURED, kind=kind, assumes=(key,))
     key = "errors.max.retries"
     if view.number(key, -1) < 0:
         cause = f"{key} is unlimited: a task that always fails stays RUNNING"
-        yield Finding("unlimited-retries", W, cause, f"set {key}=30", MEASURED, assumes=(key,))
+        yield Finding("unlimited-retries", W, cause, NextStep(f"set {key}=30"), MEASURED, assumes=(key,))
     key = "poll.interval.ms"
     if (interval := view.number(key, 500)) > 50:
         cause = f"{key} is above 50 (the default is 500), which delays events"
         remedy, kind = f"set {key}=10", _slow(interval, 500)
-        yield Finding("poll-interval", W, cause, remedy, MEASURED, kind=kind, assumes=(key,))
+        yield Finding("poll-interval", W, cause, NextStep(remedy), MEASURED, kind=kind, assumes=(key,))
     key = "max.queue.size.in.bytes"
     if view.number(key, 0) <= 0:
         cause = f"{key} is unlimited: large payloads fill the worker's memory"
         remedy = f"set {key}=67108864"
-        yield Finding("queue-bytes", W, cause, remedy, "Debezium documentation", assumes=(key,))
+        yield Finding("queue-bytes", W, cause, NextStep(remedy), "Debezium documentation", assumes=(key,))
     queue, batch = "max.queue.size", "max.batch.size"
     if view.number(queue, 8192) <= view.number(batch, 2048):
         cause = f"{queue} must be above {batch}"
-        yield Finding("queue-size", C, cause, f"raise {queue}", MEASURED, assumes=(queue, batch))
+        yield Finding("queue-size", C, cause, NextStep(f"raise {queue}"), MEASURED, assumes=(queue, batch))
     key = "guardrail.collections.max"
     if view.number(key, 0) <= 0:
         cause = f"{key} is off: a wrong include list would publish more than the outbox"
-        yield Finding("guardrail", W, cause, f"set {key}=1", MEASURED, assumes=(key,))
+        yield Finding("guardrail", W, cause, NextStep(f"set {key}=1"), MEASURED, assumes=(key,))
     if view.number("status.update.interval.ms", 10_000) >= 60_000:
         cause = "status.update.interval.ms is not below PostgreSQL's wal_sender_timeout (60 s by default)"
-        yield Finding("status-interval", W, cause, "set it to 10000", "Debezium documentation")
+        yield Finding("status-interval", W, cause, NextStep("set it to 10000"), "Debezium documentation")
 
 
 def _slow(value: int, default: int) -> FindingKind:
@@ -282,7 +303,7 @@ def _record_limits(view: View) -> Iterator[Finding]:
         cause = (
             "producer.override.max.request.size is too small for the largest event that the outbox accepts"
         )
-        yield Finding("request-limit", C, cause, "remove it", MEASURED)
+        yield Finding("request-limit", C, cause, NextStep("remove it"), MEASURED)
     for key in view.config:
         topic_limit = key.startswith("topic.creation.") and key.endswith(".max.message.bytes")
         if topic_limit and view.number(key, DEFAULT_TOPIC_LIMIT_BYTES) < DEFAULT_TOPIC_LIMIT_BYTES:
@@ -290,10 +311,10 @@ def _record_limits(view: View) -> Iterator[Finding]:
                 f"{key} is too small for the largest event that the outbox accepts: one large row stops the "
                 "connector"
             )
-            yield Finding("topic-limit", C, cause, "remove it", MEASURED)
+            yield Finding("topic-limit", C, cause, NextStep("remove it"), MEASURED)
     if view.get("producer.override.max.block.ms"):
         cause = "producer.override.max.block.ms makes a broker outage fail the task"
-        yield Finding("max-block", W, cause, "remove it", MEASURED)
+        yield Finding("max-block", W, cause, NextStep("remove it"), MEASURED)
 
 
 def _topic_creation(view: View) -> Iterator[Finding]:
@@ -301,10 +322,10 @@ def _topic_creation(view: View) -> Iterator[Finding]:
     absent = [key for key in keys if not view.get(key)]
     if len(absent) == 2:
         cause = "topic.creation.default.* is absent: one row of a new aggregate type can stop the connector"
-        yield Finding("topic-creation", C, cause, f"set {keys[0]} and {keys[1]}", MEASURED)
+        yield Finding("topic-creation", C, cause, NextStep(f"set {keys[0]} and {keys[1]}"), MEASURED)
     elif absent:
         cause = f"{absent[0]} is absent, which makes the connector fail"
-        yield Finding("topic-creation", C, cause, f"set {absent[0]}", MEASURED)
+        yield Finding("topic-creation", C, cause, NextStep(f"set {absent[0]}"), MEASURED)
 
 
 def _secrets(view: View) -> Iterator[Finding]:
@@ -312,7 +333,7 @@ def _secrets(view: View) -> Iterator[Finding]:
         if is_literal_secret(key, value):
             cause = f"{key} holds a plaintext secret that is readable through Connect's REST API"
             remedy = "let Connect resolve it: ${env:VARIABLE} or ${file:/path:key}"
-            yield Finding("literal-secret", C, cause, remedy, MEASURED)
+            yield Finding("literal-secret", C, cause, NextStep(remedy), MEASURED)
 
 
 def _tls(view: View) -> Iterator[Finding]:
@@ -331,7 +352,9 @@ def _overridden_streams(view: View) -> Iterator[Finding]:
         ("column.exclude.list", "can remove a column that the router needs"),
     ):
         if view.get(key):
-            yield Finding("unchecked-option", W, f"{key} {cause}", "remove it", "Debezium documentation")
+            yield Finding(
+                "unchecked-option", W, f"{key} {cause}", NextStep("remove it"), "Debezium documentation"
+            )
 
 
 def _misspelt(view: View) -> Iterator[Finding]:
@@ -340,7 +363,7 @@ def _misspelt(view: View) -> Iterator[Finding]:
             cause = (
                 f"{key}={view.get(key)} is neither true nor false; Connect's validation does not report this"
             )
-            yield Finding("misspelt-value", W, cause, f"set {key}=false", MEASURED)
+            yield Finding("misspelt-value", W, cause, NextStep(f"set {key}=false"), MEASURED)
     ours = {prop.key for prop in profile.properties()}
     for key in view.config:
         if (
@@ -352,7 +375,9 @@ def _misspelt(view: View) -> Iterator[Finding]:
         twin = next((own for own in ours if _letters(own) == _letters(key)), None)
         if twin is not None:
             cause = f"{key} is not an option, so it is ignored"
-            yield Finding("misspelt-option", W, cause, f"did you mean {twin}?", MEASURED, assumes=(key,))
+            yield Finding(
+                "misspelt-option", W, cause, NextStep(f"did you mean {twin}?"), MEASURED, assumes=(key,)
+            )
 
 
 def _letters(key: str) -> str:
@@ -370,7 +395,7 @@ def _old_bug(view: View) -> Iterator[Finding]:
             "skipped.operations with publication.autocreate.mode=filtered makes Debezium 3.6 send invalid SQL"
         )
         remedy = "set publication.autocreate.mode=disabled"
-        yield Finding("filtered-publication", C, cause, remedy, "measured on Debezium 3.6.3.Final")
+        yield Finding("filtered-publication", C, cause, NextStep(remedy), "measured on Debezium 3.6.3.Final")
 
 
 RULES: Final[tuple[Callable[[View], Iterator[Finding]], ...]] = (

@@ -59,9 +59,8 @@ COMMANDS: dict[str, tuple[str, str]] = {
     "completion": ("completion:completion", "Print the completion script for bash, zsh or fish."),
 }
 
-# The commands that work with --connector instead of a definition file. Some of them read rows of the outbox.
+# The commands that read rows of the outbox, of those that work with --connector instead of a definition file.
 _READ_ROWS = ("status", "slots", "audit")
-_WITHOUT_FILE = (*_READ_ROWS, "doctor", "tail", "alerts", "runbook", "connectors", "adopt")
 _OWN_FILE_OPTION = frozenset({"connectors", "adopt"})  # these commands have their own --file option
 
 # The commands that need Kafka or Kafka Connect, each with the hint shown for a RabbitMQ pipeline.
@@ -219,8 +218,10 @@ def cli(
     """Provision, watch and run a transactional outbox: PostgreSQL -> Debezium -> Kafka."""
     command, url = ctx.invoked_subcommand, checked_url(url)
     if connector:
+        from outbox_pipeline.servers.shell_commands import WITHOUT_FILE
+
         url = url or os.environ.get("OUTBOX_CONNECT_URL")
-        if command not in _WITHOUT_FILE:
+        if command not in WITHOUT_FILE:
             raise UsageError(f"{command} needs a definition file", remedy="write one with outboxctl adopt")
     if bool(connector) != bool(url) and (connector or command not in ("connectors", "adopt")):
         raise UsageError("--connector and --url must be used together", remedy="give both")

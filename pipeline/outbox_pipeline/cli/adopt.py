@@ -137,7 +137,10 @@ def observed_definition(invocation: Invocation, *, reads_rows: bool) -> Definiti
     if reads_rows:
         found = replace(found, untrusted_owner="")
     environ = {**os.environ, **access.secrets, ADMIN_VARIABLE: admin}
-    return describe(found, AdoptionChoices(access.keys, correct=False), environ).definition
+    definition = describe(found, AdoptionChoices(access.keys, correct=False), environ).definition
+    # An address from the environment may contain a password, and need not be repeated.
+    url = () if invocation.url == os.environ.get("OUTBOX_CONNECT_URL") else ("--url", str(invocation.url))
+    return replace(definition, selected_by=("--connector", connector.name, *url))
 
 
 def _access(url: str | None, kafka: str | None, properties: Path | None) -> ServerAccess:

@@ -423,7 +423,7 @@ def _finding_documents(findings: Sequence[checks.Finding]) -> list[dict[str, str
             "severity": f.severity,
             "kind": f.kind,
             "cause": f.cause,
-            "remedy": f.next_step,
+            "remedy": str(f.next_step),
             "source": f.source,
         }
         for f in findings

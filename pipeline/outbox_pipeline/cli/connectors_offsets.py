@@ -211,8 +211,9 @@ def _show(name: str, positions: Positions, verdicts: tuple[Finding, ...]) -> Non
     output.line(name)
     output.table(rows, ["POSITION", "LSN", ""])
     for verdict in verdicts:
-        step = f" Next: {verdict.next_step}." if verdict.next_step else ""
-        output.line(f"{verdict.severity}: {verdict.cause}.{step}")
+        output.line(f"{verdict.severity}: {verdict.cause}.")
+        for label, part in verdict.next_step.labelled():
+            output.line(f"  {label}: {part}")
 
 
 def _slot_text(name: str, slot: LiveSlot) -> str:
@@ -231,7 +232,7 @@ def _document(name: str, positions: Positions, verdicts: tuple[Finding, ...]) ->
         "slot": _slot_document(positions.slot_name, positions.slot),
         "log_end": lsn.text(positions.log_end),
         "verdicts": [
-            {"code": v.code, "severity": v.severity, "cause": v.cause, "next_step": v.next_step}
+            {"code": v.code, "severity": v.severity, "cause": v.cause, "next_step": v.next_step.document()}
             for v in verdicts
         ],
     }

@@ -49,7 +49,7 @@ def print_finding(found: Finding) -> None:
     output.labelled(
         found.severity.ljust(8), f"  {found.code}{kind}: {found.cause}", colour=_COLOURS[found.severity]
     )
-    if found.next_step:
-        output.line(f"{'':8}  do: {found.next_step}")
+    for label, part in found.next_step.labelled():
+        output.line(f"{'':8}  {label}: {part}")
     if found.source:
         output.line(f"{'':8}  source: {found.source}")

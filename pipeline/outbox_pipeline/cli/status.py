@@ -174,8 +174,10 @@ def _print(answer: Assessment, evidence: bool) -> None:
     output.labelled(first[: len(key)], first[len(key) :], colour=COLOURS[verdict.severity], bold=True)
     for line in rest:
         output.line(line)
-    if verdict.next_step:
-        output.line(f"  do: {verdict.next_step}")  # in one line, so that it can be copied
+    if verdict.next_step.advice:
+        _print_wrapped(f"  do: {verdict.next_step.advice}")
+    if verdict.next_step.commands:
+        output.line(f"  run: {verdict.next_step.command_line}")  # in one line, so that it can be copied
     if verdict.severity is not Severity.OK:
         output.line(f"  read: {runbook.command(verdict.key)}")
     for found in verdict.findings:

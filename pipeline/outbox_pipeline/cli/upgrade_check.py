@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 import click
 
 from outbox_pipeline.cli import Invocation, output, pass_invocation
 from outbox_pipeline.cli.doctor import print_finding
 from outbox_pipeline.cli.provision import systems
 from outbox_pipeline.operations.upgrade_check import check
+from outbox_pipeline.servers.shell_commands import CommandTarget
 
 
 @click.command("upgrade-check")
@@ -30,6 +33,9 @@ def upgrade_check(invocation: Invocation, target: int) -> int:
     definition = invocation.definition()
     with systems(definition) as (conn, client):
         report = check(conn, client, definition, target)
+    address = CommandTarget.of(definition).address
+    findings = tuple(replace(one, next_step=address(one.next_step)) for one in report.findings)
+    report = replace(report, findings=findings)
     if invocation.json:
         output.json_document(report.document())
     else:

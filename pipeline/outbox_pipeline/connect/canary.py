@@ -184,7 +184,7 @@ def _slot_failure(seen: PathState, definition: Definition) -> tuple[str, str] | 
         definition.postgres.slot, config, seen.offset, seen.slot, seen.log_end, seen.diverged
     )
     worst = offsets.verdicts(positions)[0]
-    return (worst.cause, worst.next_step) if worst.severity is Severity.CRITICAL else None
+    return (worst.cause, str(worst.next_step)) if worst.severity is Severity.CRITICAL else None
 
 
 def _connector_failure(seen: PathState, name: str) -> tuple[str, str] | None:

@@ -12,7 +12,7 @@ import re
 
 from outbox_connectors.findings import Finding, Severity
 from outbox_pipeline.connect.answers import ConnectorStatus
-from outbox_pipeline.servers.positions import RECOVER
+from outbox_pipeline.servers.positions import RECOVERY
 
 CODE = "narrowed_rows"
 _SIGN = re.compile(r"Unable to find \w+ field .* in event|is not a valid field name")
@@ -30,5 +30,5 @@ def look(status: ConnectorStatus | None) -> Finding | None:
         Severity.CRITICAL,
         f"the slot holds rows without some of their columns, so the task fails at every start "
         f"({status.trace_line})",
-        RECOVER,
+        RECOVERY,
     )

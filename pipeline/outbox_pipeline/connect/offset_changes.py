@@ -129,7 +129,7 @@ def _require_startable(positions: Positions, wanted: int) -> None:
         state = "does not exist" if positions.slot is None else "is lost"
         raise Refused(
             f"slot {positions.slot_name} {state}: there is no position to resume from",
-            remedy=offsets.verdicts(positions)[0].next_step,
+            remedy=str(offsets.verdicts(positions)[0].next_step),
         )
     if positions.restart is not None and wanted < positions.restart:
         raise Refused(

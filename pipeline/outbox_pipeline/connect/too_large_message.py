@@ -18,7 +18,7 @@ from outbox_pipeline import sql as statements
 from outbox_pipeline.connect.answers import ConnectorStatus
 from outbox_pipeline.connect.offsets import Positions
 from outbox_pipeline.servers import time_limits
-from outbox_pipeline.servers.positions import RECOVER
+from outbox_pipeline.servers.positions import RECOVERY
 
 CODE = "message_too_large"
 # The innermost causes in the trace of such a task (measured on Debezium 3.7.0.Final, Connect 4.3.1).
@@ -59,7 +59,7 @@ def look(
         CODE,
         Severity.CRITICAL,
         f"{what}: the task fails at every start ({status.trace_line})",
-        RECOVER,
+        RECOVERY,
     )
 
 

@@ -163,7 +163,7 @@ def diagnose(conn: Connection, client: ConnectClient, definition: Definition) ->
     worst = offsets.verdicts(positions)[0]
     broken = worst.severity is Severity.CRITICAL
     if broken and worst.code not in RECOVERABLE:
-        raise Refused(worst.cause, remedy=worst.next_step)
+        raise Refused(worst.cause, remedy=str(worst.next_step))
     status = client.status(name) if config is not None else None
     stopped = None if broken else too_large_message.look(conn, definition, status, positions)
     stopped = stopped or (None if broken else narrowed_rows.look(status))

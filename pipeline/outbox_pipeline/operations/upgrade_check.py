@@ -60,13 +60,20 @@ class UpgradeReport:
 
     def document(self) -> dict[str, Any]:
         """Return the report as a JSON document."""
-        fields = ("code", "severity", "cause", "next_step")
         return {
             "major": self.major,
             "target": self.target,
             "phase": self.phase,
             "severity": self.severity,
-            "findings": [{name: getattr(found, name) for name in fields} for found in self.findings],
+            "findings": [
+                {
+                    "code": one.code,
+                    "severity": one.severity,
+                    "cause": one.cause,
+                    "next_step": one.next_step.document(),
+                }
+                for one in self.findings
+            ],
             "next_step": self.next_step,
         }
 

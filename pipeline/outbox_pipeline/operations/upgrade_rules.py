@@ -20,12 +20,12 @@ from dataclasses import dataclass, replace
 
 from psycopg import sql
 
-from outbox_connectors.findings import Finding, Severity
+from outbox_connectors.findings import Finding, NextStep, Severity
 from outbox_pipeline import sql as statements
 from outbox_pipeline.provision import message_rights
 from outbox_pipeline.servers import lsn
 from outbox_pipeline.servers.plan import on_one_line
-from outbox_pipeline.servers.positions import SlotAndOffset, judge
+from outbox_pipeline.servers.positions import APPLY, SlotAndOffset, judge
 from outbox_pipeline.servers.shell_commands import psql, shell_word
 
 KEEPS_SLOTS = 17  # the oldest major version whose logical slots pg_upgrade keeps
@@ -72,14 +72,14 @@ def server_before(server: UpgradeServer, target: int) -> Iterator[Finding]:
             "writers-connected",
             Severity.CRITICAL,
             f"{', '.join(server.writers)} can still write events or ticks, which this check would not see",
-            "stop outboxctl watch and the applications that write events",
+            NextStep("stop outboxctl watch and the applications that write events"),
         )
     if server.prepared:
         yield Finding(
             "prepared-transactions",
             Severity.CRITICAL,
             f"pg_upgrade refuses a server with prepared transactions, and this one has {server.prepared}",
-            f"{psql('TABLE pg_prepared_xacts')}  # let their transaction manager finish them",
+            NextStep("let their transaction manager finish them", (psql("TABLE pg_prepared_xacts"),)),
         )
     if server.major < NEW_MESSAGE_FUNCTION <= target:
         yield from _changed_rights(server)
@@ -89,7 +89,7 @@ def server_before(server: UpgradeServer, target: int) -> Iterator[Finding]:
             "other-slots",
             Severity.WARNING,
             f"there are other logical slots, and pg_upgrade {effect}: {', '.join(server.other_slots)}",
-            "run this check for each pipeline, and tell the owners of the remaining slots",
+            NextStep("run this check for each pipeline, and tell the owners of the remaining slots"),
         )
 
 
@@ -100,10 +100,12 @@ def _changed_rights(server: UpgradeServer) -> Iterator[Finding]:
         roles = sql.SQL(", ").join(map(sql.Identifier, server.message_grantees))
         restore.append(sql.SQL(statements.get("upgrade_revoke_messages")).format(roles=roles))
     if server.messages_revoked or server.message_grantees:
-        step = psql(on_one_line(restore), server.database)
+        step = NextStep(commands=(psql(on_one_line(restore)),))
         yield Finding("message-rights", Severity.CRITICAL, f"{cause} {server.database}", step)
     for database in server.other_databases_with_grants:
-        step = "run this check for the pipeline in that database, or restore the default rights there"
+        step = NextStep(
+            "run this check for the pipeline in that database, or restore the default rights there"
+        )
         yield Finding("message-rights-elsewhere", Severity.CRITICAL, f"{cause} {database}", step)
 
 
@@ -120,21 +122,21 @@ def connector_before(connector: UpgradeConnector, server: UpgradeServer) -> Find
             "snapshot-mode",
             Severity.CRITICAL,
             f"the stored offset must be removed, and snapshot.mode={mode} may then send every row again",
-            "set snapshot.mode: no_data in connect.config, then run outboxctl apply",
+            NextStep("first set snapshot.mode: no_data in connect.config", (APPLY,)),
         )
     if connector.undelivered is None:
         return Finding(
             "connector-not-stopped",
             Severity.CRITICAL,
             f"the events in the slot can be counted only when connector {connector.name} has stopped",
-            f"{connector.command('stop')}  # stop the writers first, and let the connector catch up",
+            NextStep("stop the writers first, and let the connector catch up", (connector.command("stop"),)),
         )
     if connector.undelivered:
         return Finding(
             "events-in-slot",
             Severity.CRITICAL,
             f"slot {connector.state.slot_name} holds events that are not in Kafka: {connector.undelivered:,}",
-            f"{connector.command('resume')}  # and let it catch up",
+            NextStep("let it catch up", (connector.command("resume"),)),
         )
     return _unread_log(connector, server) if kept else None
 
@@ -145,14 +147,14 @@ def _unread_log(connector: UpgradeConnector, server: UpgradeServer) -> Finding |
     # This position was read before the events were counted, so advancing to it later cannot skip an event.
     end = max(server.flushed or 0, confirmed)
     arguments = sql.SQL(", ").join(map(sql.Literal, (state.slot_name, lsn.text(end)))).as_string(None)
-    advance = psql(f"SELECT pg_replication_slot_advance({arguments})", server.database)
+    advance = psql(f"SELECT pg_replication_slot_advance({arguments})")
     if state.offset is not None:
         return Finding(
             "offset-stored",
             Severity.CRITICAL,
             f"the upgrade would invalidate the stored offset of connector {connector.name}. The offset can "
             "be reset safely, because the connector has delivered every event",
-            f"{connector.command('offsets reset --yes')} && {advance}",
+            NextStep(commands=(connector.command("offsets reset --yes"), advance)),
         )
     if confirmed == end:
         return None
@@ -162,7 +164,7 @@ def _unread_log(connector: UpgradeConnector, server: UpgradeServer) -> Finding |
         f"pg_upgrade may refuse slot {state.slot_name}, which is {end - confirmed:,} bytes behind the end of "
         "the WAL. It does so if those bytes contain any change to this database. The slot holds no event, so "
         "it is safe to advance it",
-        advance,
+        NextStep(commands=(advance,)),
     )
 
 
@@ -172,7 +174,7 @@ def connector_after(connector: UpgradeConnector) -> Finding | None:
         return broken
     if connector.working:
         return None
-    step = "outboxctl status  # names the cause" if connector.failed else connector.command("resume")
+    step = NextStep(commands=("outboxctl status" if connector.failed else connector.command("resume"),))
     return Finding(
         "connector-not-running", Severity.CRITICAL, f"connector {connector.name} is not running", step
     )

@@ -16,6 +16,7 @@ from outbox_connectors import checks
 from outbox_connectors.checks import Finding, Severity, transport_rules
 from outbox_connectors.definition import Definition
 from outbox_connectors.errors import ExitCode
+from outbox_connectors.findings import NextStep
 from outbox_connectors.profile import Version, known_losses, protected_overrides
 from outbox_pipeline import provision
 from outbox_pipeline.connect import message_check, offsets, registration
@@ -35,8 +36,9 @@ from outbox_pipeline.provision import (
 )
 from outbox_pipeline.servers import shard_layout, slots
 from outbox_pipeline.servers.plan import ObjectPlan, State
-from outbox_pipeline.servers.positions import RECOVER, PositionCode
+from outbox_pipeline.servers.positions import APPLY, RECOVERY, PositionCode
 from outbox_pipeline.servers.postgres import server_major
+from outbox_pipeline.servers.shell_commands import CommandTarget
 
 LONG_TRANSACTION_SECONDS = 600.0
 # Kinds of objects for which any difference can lose rows or stop the pipeline.
@@ -81,7 +83,7 @@ class Report:
                     "severity": found.severity.value,
                     "kind": found.kind,
                     "cause": found.cause,
-                    "remedy": found.next_step,
+                    "remedy": str(found.next_step),
                     "source": found.source,
                 }
                 for found in self.findings
@@ -128,7 +130,10 @@ def examine(conn: psycopg.Connection[TupleRow], client: ConnectClient, definitio
                 found += _connector_findings(conn, client, shard)
             except OutboxError as error:
                 unseen.append(str(error))
-    unique = dict.fromkeys(_with_position_next_step(found))
+    target = CommandTarget.of(definition)
+    unique = dict.fromkeys(
+        replace(one, next_step=target.address(one.next_step)) for one in _with_position_next_step(found)
+    )
     order = list(Severity)
     return Report(tuple(sorted(unique, key=lambda f: -order.index(f.severity))), tuple(unseen))
 
@@ -136,7 +141,7 @@ def examine(conn: psycopg.Connection[TupleRow], client: ConnectClient, definitio
 def _plan_findings(planned: ObjectPlan) -> Iterator[Finding]:
     title = f"{planned.kind} {planned.name}"
     for warning in planned.warnings:
-        yield Finding(f"{planned.kind}-warning", Severity.WARNING, warning, "", _PLAN_SOURCE)
+        yield Finding(f"{planned.kind}-warning", Severity.WARNING, warning, NextStep(), _PLAN_SOURCE)
     if planned.state is State.PRESENT or planned.unseen:
         return
     fields = ", ".join(f"{change.field} is {change.have}" for change in planned.changes[:3])
@@ -145,7 +150,7 @@ def _plan_findings(planned: ObjectPlan) -> Iterator[Finding]:
         f"{planned.kind}-{planned.state}",
         Severity.CRITICAL if vital else Severity.WARNING,
         f"{title} {planned.why or f'is {planned.state}' + (f': {fields}' if fields else '')}",
-        planned.remedy or "run outboxctl apply",
+        NextStep(planned.remedy) or NextStep(commands=(APPLY,)),
         _PLAN_SOURCE,
     )
 
@@ -173,13 +178,19 @@ def _slot_findings(conn: psycopg.Connection[TupleRow], definition: Definition) -
     name, source = definition.postgres.slot, "PostgreSQL docs, pg_replication_slots"
     if live.wal_status == "unreserved":
         cause = f"slot {name} is about to be lost: the next checkpoint may remove WAL it needs"
-        yield Finding("slot-unreserved", Severity.CRITICAL, cause, "start the connector now", source)
+        yield Finding(
+            "slot-unreserved", Severity.CRITICAL, cause, NextStep("start the connector now"), source
+        )
     elif live.wal_status == "extended":
         cause = f"slot {name} keeps more WAL than max_wal_size"
-        yield Finding("slot-extended", Severity.WARNING, cause, "find out why the connector lags", source)
+        yield Finding(
+            "slot-extended", Severity.WARNING, cause, NextStep("find out why the connector lags"), source
+        )
     if not live.active:
         cause = f"no client reads slot {name}, and the server keeps WAL for it"
-        yield Finding("slot-idle", Severity.WARNING, cause, "outboxctl connectors status", source)
+        yield Finding(
+            "slot-idle", Severity.WARNING, cause, NextStep(commands=("outboxctl connectors status",)), source
+        )
     if server_major(conn) >= 18 and slots.publication_newer_than_slot(
         conn, definition.postgres.publication, name
     ):
@@ -188,7 +199,7 @@ def _slot_findings(conn: psycopg.Connection[TupleRow], definition: Definition) -
             Severity.WARNING,
             f"publication {definition.postgres.publication} was created or changed, and slot {name} is "
             "still reading WAL from before that change: rows written before the change are not delivered",
-            RECOVER,
+            RECOVERY,
             "measured on PostgreSQL 18",
         )
     yield from _transaction_findings(conn)
@@ -207,7 +218,9 @@ def _transaction_findings(conn: psycopg.Connection[TupleRow]) -> Iterator[Findin
     if old:
         cause = f"{old[0]} has an open write transaction: the slot keeps all WAL since it began"
         remedy = f"look up pid {old[0].pid} in pg_stat_activity, and have its application commit or roll back"
-        yield Finding("long-transaction", Severity.WARNING, cause, remedy, "PostgreSQL docs, restart_lsn")
+        yield Finding(
+            "long-transaction", Severity.WARNING, cause, NextStep(remedy), "PostgreSQL docs, restart_lsn"
+        )
 
 
 def _heartbeat_findings(
@@ -234,7 +247,7 @@ def _heartbeat_findings(
             if client is None
             else "see outboxctl plan, and docs/explanation/slots.md on connectors that apply did not create"
         )
-    yield Finding("no-ticker", Severity.WARNING, cause, remedy, "measured on PostgreSQL 15 and 18")
+    yield Finding("no-ticker", Severity.WARNING, cause, NextStep(remedy), "measured on PostgreSQL 15 and 18")
 
 
 def _positions(
@@ -289,5 +302,5 @@ def _status_findings(status: ConnectorStatus | None) -> Iterator[Finding]:
     explanation = "" if status is None else registration.explain(status)
     if status is not None and explanation:
         cause = f"connector {status.name}: {explanation}"
-        remedy = "outboxctl connectors status, fix the cause, then outboxctl connectors restart --failed"
-        yield Finding("connector-state", Severity.CRITICAL, cause, remedy, "Kafka Connect")
+        step = NextStep("see the cause and its repair", ("outboxctl status",))
+        yield Finding("connector-state", Severity.CRITICAL, cause, step, "Kafka Connect")

@@ -14,14 +14,14 @@ from psycopg import sql
 from psycopg.rows import TupleRow
 
 from outbox_connectors.definition import Definition
-from outbox_connectors.findings import Finding, Severity
+from outbox_connectors.findings import Finding, NextStep, Severity
 from outbox_pipeline import sql as statements
 from outbox_pipeline.ids import gap_table
 from outbox_pipeline.ids.gaps import EVENTS_MISSING, Gap, GapCode, described
 from outbox_pipeline.provision import publications, tables
 from outbox_pipeline.servers import slots
 from outbox_pipeline.servers.plan import ObjectPlan
-from outbox_pipeline.servers.positions import RECOVER
+from outbox_pipeline.servers.positions import RECOVER, RECOVERY
 
 Connection = psycopg.Connection[TupleRow]
 SOURCE = "table OUTBOX_gap"
@@ -122,7 +122,7 @@ def findings(conn: Connection, definition: Definition) -> tuple[Finding, ...]:
         remedy = "run outboxctl doctor on the primary, in a session that can write"
         return (
             *_recorded(conn, definition),
-            Finding(EVENTS_MISSING, Severity.WARNING, cause, remedy, SOURCE),
+            Finding(EVENTS_MISSING, Severity.WARNING, cause, NextStep(remedy), SOURCE),
         )
     return _recorded(conn, definition)
 
@@ -133,7 +133,7 @@ def _recorded(conn: Connection, definition: Definition) -> tuple[Finding, ...]:
         return ()
     critical = any(gap.severity is Severity.CRITICAL for gap in gaps)
     severity = Severity.CRITICAL if critical else Severity.WARNING
-    return (Finding(EVENTS_MISSING, severity, described(gaps), RECOVER, SOURCE),)
+    return (Finding(EVENTS_MISSING, severity, described(gaps), RECOVERY, SOURCE),)
 
 
 def _open(conn: Connection, definition: Definition) -> list[Gap]:

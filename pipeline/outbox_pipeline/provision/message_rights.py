@@ -21,6 +21,7 @@ from psycopg.rows import TupleRow, class_row
 
 from outbox_connectors.checks import Finding, Severity
 from outbox_connectors.definition import Definition
+from outbox_connectors.findings import NextStep
 from outbox_pipeline import sql as statements
 from outbox_pipeline.servers import slots
 from outbox_pipeline.servers.admin_rights import Rights
@@ -119,7 +120,9 @@ def findings(live: LiveMessageRights) -> Iterator[Finding]:
             "messages-public",
             Severity.WARNING,
             f"PUBLIC may execute {NAME}, which {REASON}",
-            "remove postgres.restrict_messages: false if it is set, and run outboxctl apply as the "
-            f"owner of the function (a superuser); {AFFECTED}",
+            NextStep(
+                "remove postgres.restrict_messages: false if it is set, and run outboxctl apply as the "
+                f"owner of the function (a superuser); {AFFECTED}"
+            ),
             "measured on Debezium 3.7.0.Final",
         )

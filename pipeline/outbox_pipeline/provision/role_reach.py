@@ -14,7 +14,7 @@ import psycopg
 from psycopg.rows import TupleRow, class_row
 
 from outbox_connectors.definition import Definition
-from outbox_connectors.findings import Finding, FindingKind, Severity
+from outbox_connectors.findings import Finding, FindingKind, NextStep, Severity
 from outbox_pipeline import sql as statements
 from outbox_pipeline.provision.hba import HbaRule, admitting
 
@@ -136,4 +136,4 @@ def _some(names: Sequence[str]) -> str:
 
 
 def _exposes(code: str, cause: str, next_step: str) -> Finding:
-    return Finding(code, Severity.WARNING, cause, next_step, SOURCE, kind=FindingKind.EXPOSES)
+    return Finding(code, Severity.WARNING, cause, NextStep(next_step), SOURCE, kind=FindingKind.EXPOSES)

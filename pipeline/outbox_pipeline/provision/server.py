@@ -14,7 +14,7 @@ from typing import Any
 import psycopg
 from psycopg.rows import TupleRow, class_row
 
-from outbox_connectors.findings import Finding, Severity
+from outbox_connectors.findings import Finding, NextStep, Severity
 from outbox_connectors.profile import OLDEST_POSTGRES
 from outbox_pipeline import sql as statements
 from outbox_pipeline.servers.plan import FieldChange, ObjectPlan, State, blocked
@@ -186,7 +186,7 @@ def _standbys(live: LiveServer) -> Iterator[Finding]:
             Severity.CRITICAL,
             f"synchronized_standby_slots lists {', '.join(missing)}, which is not an active physical slot: "
             "failover slots wait for it forever, and the connector gets nothing",
-            "set it to the standby's physical slot, start the standby, or empty the setting",
+            NextStep("set it to the standby's physical slot, start the standby, or empty the setting"),
             "PostgreSQL docs, synchronized_standby_slots",
         )
 
@@ -203,7 +203,7 @@ def _nearly_full_limits(live: LiveServer) -> Iterator[Finding]:
 
 
 def _warning(code: str, cause: str, remedy: str) -> Finding:
-    return Finding(code, Severity.WARNING, cause, remedy, "PostgreSQL docs, Replication settings")
+    return Finding(code, Severity.WARNING, cause, NextStep(remedy), "PostgreSQL docs, Replication settings")
 
 
 def _full_limits(live: LiveServer, new_slots: int, new_senders: int) -> Iterator[tuple[FieldChange, str]]:

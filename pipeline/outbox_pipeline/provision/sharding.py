@@ -21,7 +21,7 @@ def other_layout(conn: psycopg.Connection[TupleRow], definition: Definition) -> 
     if found is None:
         return None
     name = definition.pipeline
-    return ObjectPlan(KIND, name, State.BLOCKED, why=found.cause, remedy=found.next_step, guarded=True)
+    return ObjectPlan(KIND, name, State.BLOCKED, why=found.cause, remedy=str(found.next_step), guarded=True)
 
 
 def plan(conn: psycopg.Connection[TupleRow], definition: Definition) -> ObjectPlan:

@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from outbox_connectors.definition import Definition
-from outbox_connectors.findings import Finding, Severity
+from outbox_connectors.findings import Finding, NextStep, Severity
 from outbox_pipeline.errors import AccessDenied
 from outbox_pipeline.ids.relay_names import RelayNames
 from outbox_pipeline.provision import event_topics
@@ -103,7 +103,7 @@ def findings(cluster: ClusterTopics) -> Iterator[Finding]:
                 f"one failed broker stops the pipeline, and one failed disk loses {content}"
             )
             step = f"{_ADD_REPLICAS}, and set {setting} to {min(cluster.brokers, 3)}"
-            yield Finding(code, Severity.WARNING, cause, step, _SOURCE)
+            yield Finding(code, Severity.WARNING, cause, NextStep(step), _SOURCE)
     yield from _insync_findings((*cluster.of_pipeline, *cluster.of_connect, *cluster.of_kafka))
 
 
@@ -117,7 +117,7 @@ def _insync_findings(states: Sequence[TopicState]) -> Iterator[Finding]:
     step = "set min.insync.replicas to 2 in the definition and run apply, or use kafka-configs.sh"
     if any(topic.replication_factor == 2 for topic in strict):  # a lower value would risk acknowledged events
         step = f"{_ADD_REPLICAS} until there are three, with min.insync.replicas=2"
-    yield Finding("min-insync-all-replicas", Severity.WARNING, cause, step, _SOURCE)
+    yield Finding("min-insync-all-replicas", Severity.WARNING, cause, NextStep(step), _SOURCE)
 
 
 def _listed(states: Sequence[TopicState]) -> str:

@@ -19,7 +19,7 @@ from enum import StrEnum
 
 from psycopg import sql
 
-from outbox_connectors.findings import Finding, Severity
+from outbox_connectors.findings import Finding, NextStep, Severity
 from outbox_pipeline.servers import lsn
 from outbox_pipeline.servers.plan import FieldChange
 from outbox_pipeline.servers.shell_commands import psql
@@ -27,10 +27,16 @@ from outbox_pipeline.servers.slot_holder import DEBEZIUM, HolderKind, Process
 
 PLUGIN = "pgoutput"
 # recover stops the connector first: nothing may read the slot while slot and offset are rebuilt.
-RECOVER = "outboxctl recover  # with --dry-run it only says what it would do"
+RECOVER = "outboxctl recover"
 APPLY = "outboxctl apply"
-AUDIT = "outboxctl audit  # says whether an event is missing in Kafka"
+RECOVERY = NextStep(
+    "publish the missing events from the table; with --dry-run, recover only says what it would do",
+    (RECOVER,),
+)
+SET_UP = NextStep("create what is missing", (APPLY,))
+AUDIT = NextStep("find out whether an event is missing in Kafka", ("outboxctl audit",))
 
+_SLOT = "SELECT * FROM pg_replication_slots WHERE slot_name = $1"
 _PLUGIN_OF_DEBEZIUM = "decoderbufs"  # Debezium's default for plugin.name
 _SNAPSHOTS_WITHOUT_OFFSET = frozenset({"initial", "always", "when_needed", "initial_only"})
 _UNCHECKED = frozenset({"trust_slot", "trust_greater_lsn"})
@@ -222,21 +228,28 @@ def _missing(state: SlotAndOffset) -> Finding:
         PositionCode.SLOT_MISSING,
         Severity.CRITICAL,
         f"slot {state.slot_name} does not exist, {effect}",
-        APPLY if never_started(state) else RECOVER,
+        SET_UP if never_started(state) else RECOVERY,
     )
 
 
 def _foreign(name: str, found: tuple[FieldChange, ...]) -> Finding:
     words = ", ".join(f"its {change.field} is {change.have}, not {change.want}" for change in found)
-    literal = sql.Literal(name).as_string(None)
     return Finding(
         PositionCode.SLOT_FOREIGN,
         Severity.CRITICAL,
         f"slot {name} is not the connector's: {words}; the connector can neither use this slot nor create "
         "its own",
-        "give the connector another slot name (postgres.slot in the definition); if nobody needs this slot: "
-        f"SELECT pg_drop_replication_slot({literal})",
+        NextStep(
+            "give the connector another slot name (postgres.slot in the definition), or ask the slot's owner "
+            "whether it may be dropped",
+            (show_slot(name),),
+        ),
     )
+
+
+def show_slot(name: str) -> str:
+    """Return the read-only command that shows a slot."""
+    return psql(_SLOT.replace("$1", sql.Literal(name).as_string(None).strip()))
 
 
 def _lost(name: str, slot: SlotState) -> Finding:
@@ -245,7 +258,7 @@ def _lost(name: str, slot: SlotState) -> Finding:
         Severity.CRITICAL,
         f"slot {name} is lost ({slot.invalidation_reason or 'its WAL was removed'}): "
         "the connector reads nothing, although it reports RUNNING (without a task) for 30 minutes",
-        RECOVER,
+        RECOVERY,
     )
 
 
@@ -262,15 +275,17 @@ def _taken(name: str, slot: SlotState) -> Iterator[Finding]:
             PositionCode.SLOT_TAKEN,
             Severity.WARNING,
             f"slot {name} is held by {holder.process}, which may or may not be the connector",
-            f"{look}  # compare the result with the connector's database.user and its worker's address",
+            NextStep(
+                "compare the process with the connector's database.user and its worker's address", (look,)
+            ),
         )
         return
-    end = psql(f"SELECT pg_terminate_backend({holder.process.pid})")
+    end = NextStep("end that session", (psql(f"SELECT pg_terminate_backend({holder.process.pid})"),))
     yield Finding(
         PositionCode.SLOT_TAKEN,
         Severity.CRITICAL,
         f"slot {name} is held by {holder.process}",
-        f"{look}  # find out who runs it, and stop it there" if unknown or holder.debezium else end,
+        NextStep("find out who runs it, and stop it there", (look,)) if unknown or holder.debezium else end,
     )
 
 
@@ -283,7 +298,7 @@ def _offset(state: SlotAndOffset, slot: SlotState | None) -> Iterator[Finding]:
                 Severity.WARNING,
                 f"no offset is stored and snapshot.mode is {state.snapshot_mode}: "
                 "the connector sends every row of the table when it starts",
-                "set snapshot.mode=no_data to start at the slot's position",
+                NextStep("set snapshot.mode=no_data to start at the slot's position"),
             )
         return
     stored = state.offset.position
@@ -293,7 +308,7 @@ def _offset(state: SlotAndOffset, slot: SlotState | None) -> Iterator[Finding]:
                 PositionCode.OFFSET_UNREADABLE,
                 Severity.CRITICAL,
                 "the stored offset holds no numeric WAL position: the task fails at its start",
-                RECOVER,
+                RECOVERY,
             )
         return
     if state.log_end is not None and stored > state.log_end:
@@ -311,7 +326,7 @@ def _ahead(stored: int, log_end: int) -> Finding:
         f"the stored offset lies {stored - log_end:,} bytes beyond the end of the log: the "
         "server was restored or failed over, and rows are skipped without an error until the log reaches "
         "that offset",
-        RECOVER,
+        RECOVERY,
     )
 
 
@@ -322,7 +337,7 @@ def _diverged(stored: int) -> Finding:
         f"the stored offset {lsn.text(stored)} is from before the server was restored or failed over: the "
         "server has since written different WAL up to that offset, and the connector skips the rows in that "
         "WAL without an error",
-        RECOVER,
+        RECOVERY,
     )
 
 
@@ -333,7 +348,7 @@ def _behind(stored: int, slot: SlotState) -> Iterator[Finding]:
             Severity.CRITICAL,
             f"the slot keeps WAL starting at {lsn.text(slot.restart)}, but the stored offset is older: "
             "the slot was recreated, and the connector fails at its start with 'no longer available'",
-            RECOVER,
+            RECOVERY,
         )
     elif slot.confirmed is not None and stored < slot.confirmed and not _delivers(slot):
         yield Finding(
@@ -371,4 +386,4 @@ def _resumes(state: SlotAndOffset) -> Finding:
         cause = f"resumes at {lsn.text(start)}"
         if state.log_end is not None:
             cause += f", {state.log_end - start:,} bytes before the end of the log"
-    return Finding(PositionCode.RESUMES, Severity.OK, cause, "")
+    return Finding(PositionCode.RESUMES, Severity.OK, cause)

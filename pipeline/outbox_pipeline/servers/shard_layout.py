@@ -18,7 +18,7 @@ from typing import Any, Final
 import psycopg
 
 from outbox_connectors.definition import CaptureShard, Definition
-from outbox_connectors.findings import Finding, Severity
+from outbox_connectors.findings import Finding, NextStep, Severity
 from outbox_pipeline import sql as statements
 from outbox_pipeline.errors import Refused
 
@@ -112,18 +112,24 @@ def judge(layout: ShardLayout, count: int) -> Finding | None:
     live = active[0] if active else count
     if len(active) > 1:
         cause = f"there are slots or publications for both {active[0]} and {active[1]} shards"
-        step = "outboxctl slots  # find out who created the set that is not in use"
+        step = NextStep("find out who created the set that is not in use", ("outboxctl slots",))
         return Finding(SHARDS_DIFFER, Severity.CRITICAL, cause, step)
     if layout.having(ShardPhase.DRAINING, ShardPhase.DRAINED):
         cause = f"a reshard to {live} is running or was interrupted; new events wait until it is finished"
-        return Finding(RESHARD_UNFINISHED, Severity.CRITICAL, cause, f"outboxctl reshard {live}")
+        step = NextStep("finish it, unless it is still running", (f"outboxctl reshard {live}",))
+        return Finding(RESHARD_UNFINISHED, Severity.CRITICAL, cause, step)
     if prepared := layout.counts(ShardPhase.PREPARED):
         cause = f"a reshard to {prepared[0]} is running or was interrupted; its new slots keep WAL"
-        step = f"outboxctl reshard {prepared[0]}  # or cancel it: outboxctl reshard {live}"
+        step = NextStep(
+            f"finish it, unless it is still running; a reshard to {live} would cancel it",
+            (f"outboxctl reshard {prepared[0]}",),
+        )
         return Finding(RESHARD_UNFINISHED, Severity.WARNING, cause, step)
     if live != count:
         cause = f"postgres.shards is {count}, but the live pipeline has {live}"
-        step = f"set postgres.shards: {live}, or change the live pipeline: outboxctl reshard {count}"
+        step = NextStep(
+            f"change the live pipeline, or else set postgres.shards: {live}", (f"outboxctl reshard {count}",)
+        )
         return Finding(SHARDS_DIFFER, Severity.CRITICAL, cause, step)
     return None
 
@@ -131,4 +137,4 @@ def judge(layout: ShardLayout, count: int) -> Finding | None:
 def refuse_other(conn: psycopg.Connection[Any], definition: Definition) -> None:
     """Raise Refused if a reshard is unfinished or the live shard count differs from the definition."""
     if found := judge(read(conn, definition), definition.postgres.shards):
-        raise Refused(found.cause, where=f"pipeline {definition.pipeline}", remedy=found.next_step)
+        raise Refused(found.cause, where=f"pipeline {definition.pipeline}", remedy=str(found.next_step))

@@ -3,8 +3,33 @@
 from __future__ import annotations
 
 import shlex
+from dataclasses import dataclass, replace
+from itertools import takewhile
+from typing import Final, Self
 
-from psycopg.conninfo import make_conninfo
+from psycopg import ProgrammingError
+from psycopg.conninfo import conninfo_to_dict, make_conninfo
+
+from outbox_connectors.definition import Definition
+from outbox_connectors.findings import NextStep
+
+# The commands of outboxctl that work with --connector instead of a definition file.
+WITHOUT_FILE: Final = (
+    "status",
+    "slots",
+    "audit",
+    "doctor",
+    "tail",
+    "alerts",
+    "runbook",
+    "connectors",
+    "adopt",
+)
+# The libpq parameters that lead to the same server as the same user. None of them is a secret.
+_ADDRESS: Final = (
+    *("service", "host", "hostaddr", "port", "user", "target_session_attrs"),
+    *("sslmode", "sslrootcert", "sslcert", "sslkey", "channel_binding"),
+)
 
 
 def shell_word(text: str) -> str:
@@ -23,9 +48,60 @@ def _octal_if_special(byte: int) -> str:
     return chr(byte) if 0x20 <= byte < 0x7F and byte not in b"'\\" else f"\\{byte:03o}"
 
 
-def psql(statement: str, database: str = "") -> str:
-    """Return the psql command line that runs a statement, quoted for a shell."""
-    if "=" in database or "://" in database:  # psql would mistake the name for a connection string
-        database = make_conninfo(dbname=database)
-    where = f" -d {shell_word(database)}" if database else ""
-    return f"psql{where} -c {shell_word(statement)}"
+def psql(*statements: str) -> str:
+    """Return the psql command that runs each statement in a transaction of its own, quoted for a shell.
+
+    `CommandTarget.address` adds the server and the database.
+    """
+    return " ".join(("psql", *(f"-c {shell_word(statement)}" for statement in statements)))
+
+
+@dataclass(frozen=True, slots=True)
+class CommandTarget:
+    """The pipeline that suggested commands must act on.
+
+    `options` are the global options of outboxctl that select it. `conninfo` leads psql to its database.
+    """
+
+    options: tuple[str, ...] = ()
+    conninfo: str = ""
+
+    @classmethod
+    def of(cls, definition: Definition) -> Self:
+        """Return the target of a definition. It contains no password."""
+        try:
+            admin = conninfo_to_dict(definition.postgres.admin.value)
+        except ProgrammingError:  # the attempt to connect reports it
+            admin = {}
+        address = {key: admin[key] for key in _ADDRESS if key in admin}
+        return cls(
+            definition.selected_by,
+            make_conninfo("", **address, dbname=definition.postgres.connector.database),
+        )
+
+    def address(self, step: NextStep) -> NextStep:
+        """Return the step with this target named in its outboxctl and psql commands.
+
+        With --connector, the first command that needs a definition file, and all after it, are replaced with
+        the command that writes such a file.
+        """
+        possible = tuple(takewhile(self._can_run, step.commands))
+        commands = tuple(map(self._addressed, possible))
+        if possible == step.commands:
+            return replace(step, commands=commands)
+        file = f"{self.options[1]}.yaml"
+        adopt = " ".join(map(shell_word, ("outboxctl", "-f", file, "adopt", *self.options)))
+        advice = (
+            f"the repair needs a definition file, which adopt writes without changing any server: review "
+            f"{file}, then ask for the status with -f instead of --connector"
+        )
+        return NextStep(advice, (*commands, adopt))
+
+    def _can_run(self, command: str) -> bool:
+        program, name, *_ = command.split()
+        return program != "outboxctl" or name in WITHOUT_FILE or self.options[:1] != ("--connector",)
+
+    def _addressed(self, command: str) -> str:
+        program, _, rest = command.partition(" ")
+        options = {"outboxctl": self.options, "psql": ("-d", self.conninfo) if self.conninfo else ()}
+        return " ".join((program, *map(shell_word, options.get(program, ())), rest))

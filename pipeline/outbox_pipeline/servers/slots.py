@@ -343,7 +343,7 @@ def _plan_foreign(found: Finding, state: SlotAndOffset, slot: SlotState) -> Obje
         KIND,
         state.slot_name,
         f"exists but is not this pipeline's: {change.field} is {change.have}, expected {change.want}",
-        found.next_step,
+        str(found.next_step),
         changes=changes,
     )
 
@@ -354,7 +354,7 @@ def _plan_lost(live: LiveSlot, found: Finding, name: str) -> ObjectPlan:
         KIND,
         name,
         f"is lost ({reason}) and can never be read again: events in the WAL that it kept were not delivered",
-        found.next_step,
+        str(found.next_step),
         changes=[FieldChange("wal_status", f"lost ({reason})", "reserved")],
     )
 

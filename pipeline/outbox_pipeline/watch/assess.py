@@ -5,7 +5,7 @@ Among findings of equal severity, a cause takes precedence over its effects.
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from outbox_connectors.findings import Finding, Severity
 from outbox_pipeline.watch.facts import Facts, facts_of
@@ -149,7 +149,7 @@ def verdict_of(facts: Facts) -> Verdict:
         findings = [finding for finding in findings if finding.code not in relay.STEPS_OF_A_SWITCH]
     findings.sort(key=lambda finding: -rank(finding.severity))  # stable: precedence within a severity
     findings.append(relay.in_order(facts) if by_relay else _in_order(facts))
-    first, *others = findings
+    first, *others = (replace(one, next_step=facts.names.target.address(one.next_step)) for one in findings)
     return Verdict(
         key=VerdictKey(first.code),
         severity=first.severity,
@@ -239,7 +239,8 @@ def _unseen_queues(facts: Facts) -> tuple[str, ...]:
 
 
 def _unstored_gaps(facts: Facts) -> tuple[str, ...]:
-    return (facts.sample.gap_note,) if facts.sample.gap_note else ()
+    # Only a slot can skip rows, and the command that creates the table of gaps would create one.
+    return (facts.sample.gap_note,) if facts.sample.gap_note and not relay.relayed(facts) else ()
 
 
 def _missing_rights(postgres: PostgresSample | None) -> tuple[str, ...]:

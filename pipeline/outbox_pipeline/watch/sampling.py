@@ -25,6 +25,7 @@ from outbox_connectors.service import background_thread
 from outbox_pipeline.connect import registration
 from outbox_pipeline.connect.transport import NotKafkaConnect
 from outbox_pipeline.servers import postgres, shard_filter, slots
+from outbox_pipeline.servers.shell_commands import CommandTarget
 from outbox_pipeline.watch.proof.arrivals import ArrivalReader
 from outbox_pipeline.watch.proof.prover import Prover
 from outbox_pipeline.watch.sources.connect import ConnectSource
@@ -95,6 +96,7 @@ def names_of(definition: Definition) -> WatchedNames:
         kafka_servers=definition.kafka.client.get("bootstrap.servers", ""),
         shard=definition.shard,
         key_column=shard_filter.key_of(definition),
+        target=CommandTarget.of(definition),
     )
 
 

@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from enum import StrEnum
 
-from outbox_connectors.findings import Finding, Severity
+from outbox_connectors.findings import Finding, NextStep, Severity
 
 
 def rank(severity: Severity) -> int:
@@ -130,7 +130,7 @@ class Verdict:
     key: VerdictKey
     severity: Severity
     cause: str
-    next_step: str
+    next_step: NextStep
     evidence: Mapping[str, object]
     findings: tuple[Finding, ...]  # outranked by the verdict, most important first
     unseen: tuple[Unseen, ...]

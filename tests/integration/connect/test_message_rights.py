@@ -11,6 +11,7 @@ from psycopg.conninfo import make_conninfo
 
 from fixtures.provision import PASSWORD, Pipeline, Site
 from fixtures.stack import Database, Stack
+from outbox_connectors.findings import NextStep
 from outbox_pipeline import outbox, provision
 from outbox_pipeline.provision import message_rights
 from outbox_pipeline.servers import logical_messages, slots
@@ -159,7 +160,7 @@ def test_recover_gets_past_a_message_that_no_record_can_hold(
 
     status = pipeline.run("--json", "status").document()
     assert status["verdict"] == "message_too_large"
-    assert "recover" in status["next_step"]
+    assert "recover" in NextStep(**status["next_step"]).command_line
     dry = pipeline.run("--json", "recover", "--dry-run")
     assert dry.code == 0, dry.err
     assert (dry.document()["code"], dry.document()["broken"]) == ("message_too_large", True)

@@ -14,8 +14,9 @@ import psycopg
 import pytest
 from psycopg import sql
 
-from fixtures.provision import Pipeline
+from fixtures.provision import Pipeline, run_outboxctl
 from outbox_connectors.errors import ExitCode
+from outbox_connectors.findings import NextStep
 from outbox_pipeline import outbox
 from outbox_pipeline.ids import gap_table
 from outbox_pipeline.ids.gaps import Gap
@@ -116,7 +117,7 @@ def follow(pipeline: Pipeline, step: str) -> None:
     for command in step.split("&&"):
         words = shlex.split(command, comments=True)
         assert words[0] == "outboxctl"
-        done = pipeline.run(*words[1:])
+        done = run_outboxctl(words[1:], pipeline.secrets())
         assert done.code == ExitCode.OK, done.err
 
 
@@ -141,7 +142,7 @@ def test_a_publication_that_was_missing_and_made_again_by_hand(pipeline: Pipelin
             until(lambda: any(gap.code == "publication_missing" for gap in gaps(pipeline)), "it is noted")
             found = status(pipeline)
             assert found["verdict"] == "publication_missing"
-            assert found["next_step"].startswith("outboxctl apply && outboxctl recover")
+            assert [one.split()[-1] for one in found["next_step"]["commands"]] == ["apply", "recover"]
             create_publication(pipeline)
             until(lambda: gaps(pipeline)[0].ended_at is not None, "its end is noted")
         written_rows(pipeline, written, 20)
@@ -160,7 +161,7 @@ def test_a_publication_that_was_missing_and_made_again_by_hand(pipeline: Pipelin
         assert missing >= 60
         print(found["cause"], missing)
         with watched(pipeline):
-            follow(pipeline, found["next_step"])
+            follow(pipeline, NextStep(**found["next_step"]).command_line)
             after = status(pipeline)
             assert "events_missing" not in keys(after), after
     assert books(pipeline).missing == 0
@@ -177,7 +178,7 @@ def test_the_step_while_the_publication_is_still_missing(pipeline: Pipeline) -> 
         written_rows(pipeline, written, 30)
         found = status(pipeline)
         assert found["verdict"] == "publication_missing"
-        follow(pipeline, found["next_step"])
+        follow(pipeline, NextStep(**found["next_step"]).command_line)
         assert "events_missing" not in keys(status(pipeline))
     assert books(pipeline).missing == 0
     assert gaps(pipeline) == ()
@@ -250,7 +251,7 @@ def test_a_gap_that_nobody_saw_is_proven_by_the_server(pipeline: Pipeline) -> No
             create_publication(pipeline)
             found = status(pipeline)
         assert (found["verdict"], found["severity"]) == ("events_missing", "warning"), found
-        follow(pipeline, found["next_step"])
+        follow(pipeline, NextStep(**found["next_step"]).command_line)
         assert "events_missing" not in keys(status(pipeline))
         doctor = pipeline.run("--json", "doctor").document()
         assert "events_missing" not in {finding["code"] for finding in doctor["findings"]}

@@ -232,9 +232,9 @@ def test_retention_is_judged_by_the_records_of_all_shards(own_pipeline: Pipeline
 
 def refuse_all(pipeline: Pipeline) -> None:
     """Check that nothing else starts a connector while old rows are undelivered."""
-    assert verdict(pipeline, "reshard_unfinished")["next_step"] == "outboxctl reshard 2"
+    assert verdict(pipeline, "reshard_unfinished")["next_step"]["commands"][0].endswith(" reshard 2")
     for command in ("apply --dry-run", "recover", "switch --to relay", "connectors register"):
-        assert refusal(pipeline, *command.split()).endswith("outboxctl reshard 2")
+        assert "outboxctl reshard 2" in refusal(pipeline, *command.split())
 
 
 def test_commands_know_all_shards(own_pipeline: Pipeline) -> None:

@@ -160,7 +160,7 @@ def test_the_printed_sql_makes_everything_for_a_master_user_of_rds(
         run_printed_sql(site, role)
         with site.admin() as conn:
             conn.execute("SET idle_in_transaction_session_timeout = 0")  # so that there is a finding
-            remedies = " ".join(found.next_step for found in server.findings(server.read(conn)))
+            remedies = " ".join(found.next_step.advice for found in server.findings(server.read(conn)))
         assert "parameter group" in remedies
         assert "ALTER SYSTEM" not in remedies
 

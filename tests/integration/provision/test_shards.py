@@ -85,7 +85,7 @@ def test_the_watch_sees_the_rows_and_the_filter_of_its_shard(sharded: Site) -> N
         conn.execute(f"ALTER PUBLICATION {shard.postgres.publication} SET TABLE outbox WHERE (position > 9)")
         found = verdict(sampler.take())
         assert found.key == "table_not_published"
-        conn.execute(shlex.split(found.next_step)[-1])
+        conn.execute(shlex.split(found.next_step.commands[0])[-1])
         assert verdict(sampler.take()).key == "consumer_down"
 
 

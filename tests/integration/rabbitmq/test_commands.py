@@ -39,7 +39,7 @@ def test_the_server_listens_on_loopback_only(rabbitmq: Stack) -> None:
 
 def test_plan_and_apply_create_outbox_and_exchange(unapplied: ToRabbitMQ) -> None:
     site = unapplied
-    assert site.await_verdict("table_missing")["next_step"] == "outboxctl apply"
+    assert site.await_verdict("table_missing")["next_step"]["commands"][0].endswith(" apply")
     assert [site.run(command).code for command in ("relay", "audit")] == [1, 1]
     assert "create it, or set relay.declare" in site.run("apply", relay={"declare": False}).err
     assert site.run("apply", "--dry-run").code == 3

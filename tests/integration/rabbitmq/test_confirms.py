@@ -7,6 +7,7 @@ from typing import Any
 import pytest
 
 from fixtures.rabbitmq import EXCHANGE, NEEDS_RABBITMQ, ToRabbitMQ
+from outbox_connectors.findings import NextStep
 from outbox_pipeline.relay import Mode
 from outbox_pipeline.servers import time_limits
 from support.waiting import until
@@ -34,8 +35,8 @@ def test_returned_events_are_dead_letters_until_a_queue_is_bound(to_rabbitmq: To
     audit = site.run("--json", "audit", "--settle", "0")
     assert (audit.code, audit.document()["delivered"], audit.document()["missing_count"]) == (5, 1000, 12)
 
-    step = site.await_verdict("events_unroutable")["next_step"]
-    assert "'payment'" in site.run(*step.partition("#")[0].split()[1:]).out
+    step = NextStep(**site.await_verdict("events_unroutable")["next_step"]).command_line
+    assert "'payment'" in site.run(*step.split()[3:]).out
     site.bind("payment")
     assert site.run("dead-letters", "outbox", "requeue", "--all").code == 0
     site.carry(Mode.ARCHIVE)
@@ -93,7 +94,7 @@ def test_rows_wait_for_a_permission_and_for_the_exchange(to_rabbitmq: ToRabbitMQ
         site.permit(write="^$")
         site.write(100)
         await_line(lines, "ACCESS_REFUSED")
-        assert "grant the user write" in site.await_verdict("exchange_unwritable")["next_step"]
+        assert "grant the user write" in site.await_verdict("exchange_unwritable")["next_step"]["advice"]
         assert (site.left(), len(lines)) == (100, 1)
         site.permit()
         site.await_left(0)
@@ -102,7 +103,9 @@ def test_rows_wait_for_a_permission_and_for_the_exchange(to_rabbitmq: ToRabbitMQ
         site.manage("DELETE", f"exchanges/{{}}/{EXCHANGE}")
         site.write(100)
         await_line(lines, f"exchange {EXCHANGE} does not exist")
-        assert "run outboxctl apply and bind" in site.await_verdict("exchange_unwritable")["next_step"]
+        assert (
+            "run outboxctl apply and bind" in site.await_verdict("exchange_unwritable")["next_step"]["advice"]
+        )
         assert (site.left(), len(lines)) == (100, 3)
     assert site.run("apply").code == 0
     site.bind("order")
@@ -115,10 +118,10 @@ def test_rows_wait_while_an_alarm_blocks_publishers(to_rabbitmq: ToRabbitMQ) -> 
     with site.relaying() as lines:
         site.tool("rabbitmqctl", "set_vm_memory_high_watermark", "0")
         try:
-            step = site.await_verdict("rabbitmq_blocked")["next_step"]
+            step = NextStep(**site.await_verdict("rabbitmq_blocked")["next_step"]).command_line
             site.write(100)
             await_line(lines, "blocks publishers: low on memory")
-            assert "Memory alarm" in site.tool(*step.partition("#")[0].split())
+            assert "Memory alarm" in site.tool(*step.split())
             assert (site.left(), len(lines)) == (100, 1)
         finally:
             site.tool("rabbitmqctl", "set_vm_memory_high_watermark", "0.4")

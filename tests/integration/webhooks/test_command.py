@@ -20,7 +20,7 @@ from psycopg.conninfo import make_conninfo
 from fixtures.relay import NewRelayed
 from fixtures.stack import Database
 from fixtures.webhooks import REFERENCE, SECRET, Hooks
-from outbox_connectors.findings import Severity
+from outbox_connectors.findings import NextStep, Severity
 from outbox_connectors.service.health_port import serving
 from outbox_consumers.webhooks import DeliveryPolicy
 from outbox_pipeline import cli
@@ -172,7 +172,7 @@ def test_status_names_the_endpoint_and_its_next_steps_work(
         [found] = [one for one in findings if one["key"].startswith("webhook")]
         assert found["key"] == key
         assert found["cause"].startswith(f"webhook endpoint acme {cause}")
-        outboxctl(found["next_step"].partition("outboxctl ")[2])
+        outboxctl(NextStep(**found["next_step"]).command_line.partition("outboxctl ")[2])
 
     hooks.add()
     hooks.add("other")

@@ -49,7 +49,7 @@ def fires(code: str, config: dict[str, str], change: Change, debezium: Version =
         assert finding.cause
         assert finding.next_step
         assert finding.source
-        assert "\n" not in finding.cause + finding.next_step
+        assert "\n" not in finding.cause + str(finding.next_step)
 
 
 CASES: list[tuple[str, Change]] = [
@@ -323,7 +323,7 @@ def test_the_worst_comes_first_and_decides_the_exit_code() -> None:
 
 def test_nothing_is_said_of_a_value_that_is_a_secret() -> None:
     found = check(changed(GOOD, {"database.password": "hunter2"}))
-    assert all("hunter2" not in finding.cause + finding.next_step for finding in found)
+    assert all("hunter2" not in finding.cause + str(finding.next_step) for finding in found)
 
 
 # -- connectors of another contract ------------------------------------------------------------------
@@ -373,15 +373,17 @@ CONVERTERS = (
 def test_no_remedy_destroys_a_binary_payload(converter: str | None, table: CapturedTable | None) -> None:
     config = changed(FOREIGN, {"value.converter": converter})
     for found in check(config, debezium=V370, postgres_major=18, table=table):
-        assert "set value.converter=org.apache.kafka.connect.storage.StringConverter" not in found.next_step
+        assert "set value.converter=org.apache.kafka.connect.storage.StringConverter" not in str(
+            found.next_step
+        )
 
 
 def test_text_of_a_live_bytea_is_mended_with_all_that_it_takes() -> None:
     text = changed(FOREIGN, {"value.converter": "org.apache.kafka.connect.storage.StringConverter"})
     found = next(f for f in check(text, table=THEIRS) if f.code == "value-converter")
     assert found.severity is Severity.CRITICAL
-    assert "set value.converter=io.debezium.converters.BinaryDataConverter" in found.next_step
-    assert "delegate.converter.type=org" in found.next_step
+    assert "set value.converter=io.debezium.converters.BinaryDataConverter" in str(found.next_step)
+    assert "delegate.converter.type=org" in str(found.next_step)
 
 
 @pytest.mark.parametrize("table", [None, THEIRS], ids=["unseen", "seen"])
@@ -389,17 +391,17 @@ def test_another_contract_is_not_critical_and_no_column_of_ours_is_advised(
     table: CapturedTable | None,
 ) -> None:
     for found in check(FOREIGN, debezium=V370, postgres_major=18, table=table):
-        assert "aggregate_id" not in found.next_step
-        assert "occurred_at" not in found.next_step
+        assert "aggregate_id" not in str(found.next_step)
+        assert "occurred_at" not in str(found.next_step)
         if found.code.startswith("contract-"):
             assert (found.severity, found.kind) == (Severity.OK, FindingKind.DIFFERS)
-            assert "set " not in found.next_step
+            assert "set " not in str(found.next_step)
 
 
 def test_a_column_that_the_live_table_lacks_is_critical_whatever_the_contract() -> None:
     wrong = {**FOREIGN, "transforms.outbox.table.field.event.key": "aggregate_id"}
     found = [f for f in check(wrong, table=THEIRS) if f.code == "missing-column"]
-    assert [(f.severity, "message_key" in f.next_step) for f in found] == [(Severity.CRITICAL, True)]
+    assert [(f.severity, "message_key" in str(f.next_step)) for f in found] == [(Severity.CRITICAL, True)]
 
 
 def test_a_reference_is_not_read_as_a_value() -> None:
@@ -407,7 +409,7 @@ def test_a_reference_is_not_read_as_a_value() -> None:
     config = {**FOREIGN, **dict.fromkeys(keys, "${file:/run/s.properties:x}")}
     found = check({**config, "database.password": "${env:P}"}, debezium=V370)
     for key in keys:
-        assert not [f for f in found if f.code != "references" and f"{key}=" in f.cause + f.next_step]
+        assert not [f for f in found if f.code != "references" and f"{key}=" in f.cause + str(f.next_step)]
     notes = [f for f in found if f.code == "references"]
     assert [(f.severity, f.cause) for f in notes] == [
         (Severity.OK, "6 values are references and were not checked")

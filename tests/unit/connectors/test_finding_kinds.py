@@ -219,4 +219,4 @@ OLD_NAMES: Final = [
 def test_an_old_name_is_named_with_its_new_one_and_nothing_else(change: dict[str, str], now: str) -> None:
     sound = {**BYTES, **EVERY_EVENT_ARRIVES}
     found = mentioned(check({**sound, **change}, debezium=V370, postgres_major=18))
-    assert [(one.code, now in one.next_step) for one in found] == [("renamed-option", True)]
+    assert [(one.code, now in str(one.next_step)) for one in found] == [("renamed-option", True)]

@@ -194,8 +194,8 @@ def test_overriding_a_protection_is_a_finding() -> None:
     own = definition(f"connect: {{config: {config}}}\n")
     slot, tolerance = protected_overrides(own, debezium=V370, postgres_major=18)
     assert "connect.config sets errors.tolerance=all. With errors.tolerance=all, a row" in tolerance.cause
-    assert tolerance.next_step == "remove it: outboxctl then sets none"
-    assert slot.next_step.startswith("set postgres.slot instead")
+    assert tolerance.next_step.advice == "remove it: outboxctl then sets none"
+    assert str(slot.next_step).startswith("set postgres.slot instead")
 
 
 def test_nothing_is_a_finding_without_overrides() -> None:

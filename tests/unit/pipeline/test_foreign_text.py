@@ -11,9 +11,9 @@ from dataclasses import replace
 from pathlib import Path
 
 import pytest
-from psycopg.conninfo import conninfo_to_dict
 from rich.console import Console
 
+from outbox_connectors.findings import NextStep
 from outbox_consumers import Event
 from outbox_consumers.event import about
 from outbox_consumers.processes.json_log import JsonLines
@@ -21,7 +21,7 @@ from outbox_pipeline.cli import output, status
 from outbox_pipeline.connect import restart_guard
 from outbox_pipeline.connect.answers import SourceOffset
 from outbox_pipeline.servers import topic_reader
-from outbox_pipeline.servers.shell_commands import psql
+from outbox_pipeline.servers.shell_commands import CommandTarget, psql
 from outbox_pipeline.watch.assess import Assessment, verdict_of
 from outbox_pipeline.watch.facts import facts_of
 from outbox_pipeline.watch.output import notify, page, view
@@ -30,7 +30,10 @@ from support.watch_samples import HEALTHY, history_of
 
 HOSTILE = "Zoë\x1b]0;owned\x07\x9b2J\u202e\x7f\r\nforged"
 FACTS = facts_of(history_of([HEALTHY]), HEALTHY, Thresholds())
-ANSWER = Assessment(FACTS, replace(verdict_of(FACTS), cause=HOSTILE, next_step=HOSTILE, notes=(HOSTILE,)))
+ANSWER = Assessment(
+    FACTS,
+    replace(verdict_of(FACTS), cause=HOSTILE, next_step=NextStep(HOSTILE, (HOSTILE,)), notes=(HOSTILE,)),
+)
 
 
 def assert_harmless(text: str) -> None:
@@ -81,17 +84,12 @@ def test_log_of_a_consumer(formatter: logging.Formatter, caplog: pytest.LogCaptu
     "name", ["a b", "x;touch y", "$(touch y)", "it's `touch y`", "\\'\n'\"'\"'", HOSTILE]
 )
 def test_a_pasted_command_gets_its_names_unchanged(name: str, tmp_path: Path) -> None:
-    command = psql(name, name)
+    command = CommandTarget(conninfo=name).address(NextStep(commands=(psql(name),))).command_line
     assert command.isprintable()
     script = f"psql() {{ printf '%s\\0' \"$@\"; }}; {command}"
     done = subprocess.run(["bash", "-c", script], cwd=tmp_path, capture_output=True, check=True)
     assert done.stdout.decode().split("\0") == ["-d", name, "-c", name, ""]
     assert list(tmp_path.iterdir()) == []
-
-
-def test_a_database_name_is_not_taken_for_a_connection_string() -> None:
-    argument = shlex.split(psql("SELECT 1", "host=evil.example"))[2]
-    assert conninfo_to_dict(argument) == {"dbname": "host=evil.example"}
 
 
 def test_the_name_of_a_foreign_connector_is_one_word() -> None:

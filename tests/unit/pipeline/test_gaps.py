@@ -161,12 +161,17 @@ def test_the_finding_names_the_interval_the_number_and_the_step() -> None:
     assert found is not None
     assert (found.code, found.severity) == ("events_missing", Severity.CRITICAL)
     assert found.cause.startswith("publication x was missing (from 2001-09-09 01:46:40 UTC to ")
-    assert found.next_step.startswith("outboxctl recover")
-    assert not found.next_step.startswith("outboxctl apply")
+    assert str(found.next_step).startswith("outboxctl recover")
+    assert not str(found.next_step).startswith("outboxctl apply")
     under_way = events_missing(with_gaps(replace(gap, ended_at=None, inserted_before=4990)))
     assert under_way is not None
     assert "up to 10 rows" in under_way.cause
-    assert under_way.next_step.startswith("outboxctl apply && outboxctl recover")
+    known = with_gaps(gap)
+    assert known.postgres is not None
+    unpublished = replace(known.sample, postgres=replace(known.postgres, publication=None))
+    still_missing = events_missing(replace(known, sample=unpublished))
+    assert still_missing is not None
+    assert still_missing.next_step.commands == ("outboxctl apply", "outboxctl recover")
 
 
 def test_several_gaps_are_one_sentence() -> None:
@@ -231,7 +236,7 @@ def test_a_restored_log_that_has_passed_the_offset() -> None:
     backwards = facts(ahead, passed)
     found = history_diverged(backwards)
     assert found is not None
-    assert found.next_step.startswith("outboxctl recover")
+    assert str(found.next_step).startswith("outboxctl recover")
     confirmed = with_slot(passed, confirmed_lsn=offset)
     assert history_diverged(facts(ahead, confirmed)) is None
     assert history_diverged(facts(seen, later(seen, 20), later(seen, 40, wal=64 * MIB))) is None

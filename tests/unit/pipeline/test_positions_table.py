@@ -129,7 +129,7 @@ def expected(slot: str, offset: str, mode: str) -> tuple[str, Severity, str]:
     return {
         "unreadable": ("offset_unreadable", Severity.CRITICAL, RECOVER),
         "older than restart": ("offset_behind_slot", Severity.CRITICAL, RECOVER),
-        "before confirmed": ("offset_behind_slot", Severity.WARNING, AUDIT),
+        "before confirmed": ("offset_behind_slot", Severity.WARNING, AUDIT.command_line),
         "at confirmed": ("resumes", Severity.OK, ""),
         "beyond the end": ("offset_ahead_of_slot", Severity.CRITICAL, RECOVER),
         "of another history": ("history_diverged", Severity.CRITICAL, RECOVER),
@@ -145,7 +145,7 @@ def test_each_state_has_one_code_severity_and_step(slot: str, offset: str, mode:
     code, severity, step = expected(slot, offset, mode)
     found = worst(slot, offset, mode)
     assert (found.code, found.severity) == (code, severity)
-    assert found.next_step == step if step else bool(found.next_step) is (code != "resumes")
+    assert found.next_step.command_line == step if step else bool(found.next_step) is (code != "resumes")
 
 
 @pytest.mark.parametrize(("slot", "offset", "mode"), CELLS)
@@ -218,7 +218,7 @@ def test_a_canary_that_does_not_arrive_gives_the_same_step(slot: str, offset: st
     state = canary.PathState(seen.slot, "", running, True, WAL, seen.config, seen.offset, seen.diverged)
     said = canary.explain_failure(state, DEFINITION, WAL - 8)
     critical = found.severity is Severity.CRITICAL
-    assert (said == (found.cause, found.next_step)) is critical
+    assert (said == (found.cause, str(found.next_step))) is critical
 
 
 @pytest.mark.parametrize(("slot", "offset", "mode"), CELLS)
@@ -227,7 +227,7 @@ def test_plan_and_doctor_give_the_same_step(slot: str, offset: str, mode: str) -
     assert (planned.state is State.BLOCKED) is (found.code in ("slot_foreign", "slot_lost", "slot_taken"))
     assert (planned.state is State.MISSING) is (found.code == "slot_missing")
     if found.code in ("slot_foreign", "slot_lost"):
-        assert planned.remedy == found.next_step
+        assert planned.remedy == str(found.next_step)
     judged = Finding(found.code, found.severity, found.cause, found.next_step, "")
     both = doctor._with_position_next_step([*doctor._plan_findings(planned), judged])
     if planned.state is not State.PRESENT:
@@ -242,7 +242,7 @@ def plan(slot: str) -> ObjectPlan:
 def test_recover_repairs_what_sends_people_to_it(slot: str, offset: str, mode: str) -> None:
     found = worst(slot, offset, mode)
     if found.severity is Severity.CRITICAL:
-        repaired = found.next_step == RECOVER or found.code == PositionCode.SLOT_MISSING
+        repaired = found.next_step.command_line == RECOVER or found.code == PositionCode.SLOT_MISSING
         assert (found.code in RECOVERABLE) is repaired
 
 
@@ -251,4 +251,4 @@ def test_a_refused_reset_gives_the_same_step(slot: str) -> None:
     seen = positions(slot, "at confirmed", "no_data")
     with pytest.raises(Refused) as refused:
         plan_reset(ConnectorStatus("shop", "STOPPED", "w", ()), seen, False)
-    assert (refused.value.remedy or "").startswith(offsets.verdicts(seen)[0].next_step)
+    assert (refused.value.remedy or "").startswith(str(offsets.verdicts(seen)[0].next_step))

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from outbox_connectors.findings import Finding, Severity
+from outbox_connectors.findings import Finding, NextStep, Severity
 from outbox_pipeline.connect.client import ConnectorStatus, TaskStatus
 from outbox_pipeline.connect.configuration import Difference, differences, literal_secrets, read_file
 from outbox_pipeline.connect.registration import explain, reasons_to_keep, save_copy
@@ -70,8 +70,8 @@ def test_a_state_is_explained(seen: ConnectorStatus, text: str) -> None:
 
 
 SOURCE = {"slot.name": "s", "topic.prefix": "p", "poll.interval.ms": "10"}
-TRAP = Finding("x", Severity.CRITICAL, "the trap", "mend it", "here")
-HINT = Finding("x", Severity.WARNING, "the hint", "mend it", "here")
+TRAP = Finding("x", Severity.CRITICAL, "the trap", NextStep("mend it"), "here")
+HINT = Finding("x", Severity.WARNING, "the hint", NextStep("mend it"), "here")
 
 
 @pytest.mark.parametrize(

@@ -31,8 +31,8 @@ def with_group(seconds: float, committed: tuple[int, int], ends: tuple[int, int]
 
 
 def lagging(answer: Verdict) -> list[str]:
-    told = [(answer.key.value, answer.cause, answer.next_step)]
-    told += [(one.code, one.cause, one.next_step) for one in answer.findings]
+    told = [(answer.key.value, answer.cause, str(answer.next_step))]
+    told += [(one.code, one.cause, str(one.next_step)) for one in answer.findings]
     return [f"{cause} | {step}" for code, cause, step in told if code == VerdictKey.GROUP_LAGGING]
 
 
@@ -74,7 +74,7 @@ def test_a_topic_that_was_there_a_moment_ago_is_missed_at_once() -> None:
     answer = verdict(there, gone)
     assert answer.key is VerdictKey.SINK_NOT_ACKING
     assert f"topic {TOPIC} does not exist" in answer.cause
-    assert answer.next_step.startswith("outboxctl apply && outboxctl recover")
+    assert str(answer.next_step).startswith("outboxctl apply && outboxctl recover")
 
 
 def test_a_topic_that_connect_creates_with_its_first_event_is_not_missed() -> None:

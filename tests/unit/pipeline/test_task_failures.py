@@ -37,7 +37,7 @@ SEEN = {
     "converter": (FailureCause.RECORD_REFUSED, APPLY),
     "placement": (FailureCause.RECORD_REFUSED, APPLY),
     "smt": (FailureCause.COLUMN_MISSING, APPLY),
-    "kafka_login": (FailureCause.KAFKA_LOGIN, f"{RESTART}  # after correcting"),
+    "kafka_login": (FailureCause.KAFKA_LOGIN, f"{RESTART}  # first correct"),
 }
 
 
@@ -53,14 +53,14 @@ def test_every_trace_is_judged() -> None:
 def test_the_cause_of_a_real_trace(name: str) -> None:
     cause, step = SEEN[name]
     found = explain(trace_of(name), CONTEXT)
-    assert (found.cause, found.next_step.startswith(step)) == (cause, True), found
+    assert (found.cause, str(found.next_step).startswith(step)) == (cause, True), found
 
 
 def test_the_publication_is_named() -> None:
     found = explain(trace_of("columns"), FailureContext(NAMES, column_list=True))
     assert found.meaning.startswith("publication shop_outbox leaves out columns")
-    assert found.next_step == (
-        "psql -d shop -c 'ALTER PUBLICATION shop_outbox DROP TABLE public.outbox; "
+    assert found.next_step.command_line == (
+        "psql -c 'ALTER PUBLICATION shop_outbox DROP TABLE public.outbox; "
         "ALTER PUBLICATION shop_outbox ADD TABLE public.outbox' && " + RECOVER
     )
 
@@ -103,7 +103,9 @@ def test_the_cause_of_other_traces(trace: list[str], cause: FailureCause) -> Non
 
 
 def test_what_is_unknown_is_started_again() -> None:
-    assert explain(["java.lang.IllegalStateException: something new"], CONTEXT).next_step == RESTART
+    assert (
+        explain(["java.lang.IllegalStateException: something new"], CONTEXT).next_step.command_line == RESTART
+    )
 
 
 def test_a_record_above_the_usual_limit_is_a_message_that_recover_passes() -> None:
@@ -111,14 +113,14 @@ def test_a_record_above_the_usual_limit_is_a_message_that_recover_passes() -> No
         "org.apache.kafka.common.errors.RecordTooLargeException: The message is 2000264 bytes when "
         "serialized which is larger than 1048576, which is the value of the max.request.size configuration."
     )
-    assert explain([said], CONTEXT).next_step == RECOVER
+    assert explain([said], CONTEXT).next_step.command_line == RECOVER
 
 
 def test_the_right_on_a_topic_is_a_command_that_asks_for_the_user() -> None:
     said = (
         "org.apache.kafka.common.errors.TopicAuthorizationException: Not authorized to access topics: [a b]"
     )
-    step = explain([said], CONTEXT).next_step
+    step = explain([said], CONTEXT).next_step.command_line
     assert step.startswith("kafka-acls.sh --bootstrap-server kafka:9092 --add --allow-principal")
     assert "--operation Write --operation Describe --operation Create --topic 'a b' && " + RESTART in step
     assert "${CONNECT_USER:?" in step
@@ -126,18 +128,18 @@ def test_the_right_on_a_topic_is_a_command_that_asks_for_the_user() -> None:
 
 def test_a_connector_that_apply_did_not_create_is_only_compared() -> None:
     context = FailureContext(NAMES, foreign=True)
-    assert explain(trace_of("converter"), context).next_step.startswith("outboxctl plan")
-    assert explain(trace_of("slot"), context).next_step == RECOVER
+    assert str(explain(trace_of("converter"), context).next_step).startswith("outboxctl plan")
+    assert explain(trace_of("slot"), context).next_step.command_line == RECOVER
 
 
 def test_a_login_that_the_connector_overrides_is_corrected_by_apply() -> None:
     context = FailureContext(NAMES, config={"producer.override.sasl.mechanism": "PLAIN"})
-    assert explain(trace_of("kafka_login"), context).next_step.startswith(APPLY)
+    assert str(explain(trace_of("kafka_login"), context).next_step).startswith(APPLY)
 
 
 def test_a_password_that_the_definition_does_not_hold_is_asked_for() -> None:
     context = FailureContext(replace(NAMES, sets_password=False))
-    step = explain(trace_of("password"), context).next_step
+    step = explain(trace_of("password"), context).next_step.command_line
     assert step.startswith("psql -c '\\password shop_cdc' && outboxctl apply")
 
 
@@ -146,4 +148,4 @@ def test_a_producer_that_does_not_name_the_topic_gets_a_right_on_those_of_the_pi
     names = replace(NAMES, topics=("shop.event.order", "shop.event.invoice"))
     found = explain([said], FailureContext(names))
     assert found.meaning.endswith("one of the topics shop.event.order, shop.event.invoice")
-    assert "--topic shop.event.order --topic shop.event.invoice && " in found.next_step
+    assert "--topic shop.event.order --topic shop.event.invoice && " in str(found.next_step)

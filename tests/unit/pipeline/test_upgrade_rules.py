@@ -47,13 +47,13 @@ def test_connector_before(major: int, connector: UpgradeConnector, code: str | N
 def test_the_slot_is_advanced_only_as_far_as_events_were_counted() -> None:
     found = connector_before(stopped(RESET), replace(SERVER, major=17))
     assert found is not None
-    assert "0/300" in found.next_step
+    assert "0/300" in str(found.next_step)
 
 
 def test_a_slot_that_should_have_been_kept_is_recovered() -> None:
     found = connector_after(stopped(replace(RESET, slot=None)))
     assert found is not None
-    assert found.next_step == RECOVER
+    assert found.next_step.command_line == RECOVER
 
 
 @pytest.mark.parametrize(

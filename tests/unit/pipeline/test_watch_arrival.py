@@ -37,13 +37,13 @@ def test_a_changed_include_list_is_critical_and_the_way_back_is_named() -> None:
     assert answer.key is VerdictKey.CONFIGURATION_DRIFT
     assert answer.severity is Severity.CRITICAL
     assert r"table.include.list is public\.other, but should be public\.outbox" in answer.cause
-    assert answer.next_step == "outboxctl connectors register shop --force, then outboxctl recover"
+    assert answer.next_step.command_line == "outboxctl connectors register shop --force && outboxctl recover"
 
 
 def test_a_protection_that_is_gone_is_a_warning() -> None:
     answer = verdict(replace(HEALTHY, drift=(SNAPSHOT,)))
     assert (answer.key, answer.severity) == (VerdictKey.CONFIGURATION_DRIFT, Severity.WARNING)
-    assert answer.next_step == "outboxctl apply"
+    assert answer.next_step.command_line == "outboxctl apply"
 
 
 def proven(sample: Sample, **changes: Any) -> Sample:
@@ -78,14 +78,14 @@ def test_missing_events_are_critical_with_count_time_and_types() -> None:
     assert (answer.key, answer.severity) == (VerdictKey.EVENTS_NOT_ARRIVING, Severity.CRITICAL)
     assert "3 of the 43 events checked are missing from Kafka" in answer.cause
     assert "the first was written 30 s ago (aggregate type order, payment)" in answer.cause
-    assert answer.next_step == "outboxctl recover"
+    assert answer.next_step.command_line == "outboxctl recover"
 
 
 def test_a_changed_connector_is_named_as_the_cause_and_changed_back_first() -> None:
     answer = verdict(replace(HEALTHY, proof=MISSING, drift=(INCLUDE_LIST,), drift_guarded=True))
     assert answer.key is VerdictKey.EVENTS_NOT_ARRIVING
     assert r"table.include.list is public\.other" in answer.cause
-    assert answer.next_step == "outboxctl connectors register shop --force, then outboxctl recover"
+    assert answer.next_step.command_line == "outboxctl connectors register shop --force && outboxctl recover"
     assert outranked(answer) == {"configuration_drift"}
 
 
@@ -93,7 +93,7 @@ def test_a_topic_that_does_not_exist_is_named_as_the_cause() -> None:
     gone = replace(MISSING, missing_topics=("outbox.event.payment",))
     answer = verdict(replace(HEALTHY, proof=gone))
     assert "there is no topic outbox.event.payment" in answer.cause
-    assert answer.next_step == "outboxctl apply, then outboxctl recover"
+    assert answer.next_step.command_line == "outboxctl apply && outboxctl recover"
 
 
 def test_what_arrives_again_is_said_while_earlier_events_are_missing() -> None:

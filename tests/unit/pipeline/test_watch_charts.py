@@ -201,7 +201,7 @@ def test_status_breaks_its_headline_between_words(
     headline, _, rest = capsys.readouterr().out.partition("  do: ")
     assert max(map(len, headline.splitlines())) <= 80 < len(headline)
     assert headline.split() == f"critical: connector_stopped: {STOPPED.verdict.cause}".split()
-    assert rest.splitlines()[0] == STOPPED.verdict.next_step
+    assert rest.splitlines()[:2] == [STOPPED.verdict.next_step.advice, "  run: outboxctl connectors resume"]
 
 
 def test_a_stopped_connector_stays_the_verdict_and_explains_the_unused_slot() -> None:

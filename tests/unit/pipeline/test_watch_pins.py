@@ -80,7 +80,7 @@ def test_a_young_pin_is_named_with_half_of_the_time_left(rate: float, cap: int, 
     print(f"named after {second:.0f} of {safe / rate / MIB:.0f} s: {answer.cause}")
     assert second <= safe / rate / MIB / 2
     assert str(holder.gid or holder.pid) in answer.cause
-    assert str(holder.gid or holder.pid) in answer.next_step
+    assert str(holder.gid or holder.pid) in str(answer.next_step)
     assert answer.seconds_left is not None
     assert VerdictKey.TIME_RUNNING_OUT not in outranked(answer)
 
@@ -97,7 +97,7 @@ def test_time_that_runs_out_is_critical_whatever_is_seen(confirms: bool, words: 
     second, answer, safe = alarm(samples, {VerdictKey.TIME_RUNNING_OUT})
     assert second <= safe / 2 / MIB / 2
     assert words in answer.cause
-    assert answer.next_step.startswith(step)
+    assert str(answer.next_step).startswith(step)
 
 
 def test_a_pin_that_is_far_from_the_end_may_be_as_old_as_before() -> None:
@@ -167,8 +167,8 @@ def test_a_foreign_slot_that_fills_the_disk_is_ours_to_report() -> None:
     answer = filling()
     assert (answer.key, answer.severity) == (VerdictKey.WAL_KEPT_BY_OTHER_SLOT, Severity.CRITICAL)
     assert "slot reports" in answer.cause
-    assert "slot_name = " in answer.next_step
-    assert "drop_replication_slot" not in answer.next_step
+    assert "slot_name = " in str(answer.next_step)
+    assert "drop_replication_slot" not in str(answer.next_step)
 
 
 def test_a_foreign_slot_beside_a_disk_that_lasts_is_none_of_our_business() -> None:

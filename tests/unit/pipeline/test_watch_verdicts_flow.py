@@ -44,7 +44,7 @@ def test_a_task_that_fails_over_something_too_large_is_named(trace: str) -> None
     failed = replace(HEALTHY.connect, tasks=(TaskSample(0, "FAILED", trace),))
     answer = verdict(replace(HEALTHY, connect=failed))
     assert (answer.key, answer.severity) == (VerdictKey.MESSAGE_TOO_LARGE, Severity.CRITICAL)
-    assert answer.next_step.startswith("outboxctl recover")
+    assert str(answer.next_step).startswith("outboxctl recover")
     assert VerdictKey.TASK_FAILED in outranked(answer)
 
 
@@ -236,7 +236,7 @@ def test_a_ticker_that_just_came_has_not_waited_since_the_last_watch() -> None:
 def test_foreign_wal_and_a_quiet_outbox_is_a_missing_heartbeat() -> None:
     answer = verdict(*growing(100, rows=0, flush_lag=100.0))
     assert (answer.key, answer.severity) == (VerdictKey.HEARTBEAT_MISSING, Severity.WARNING)
-    assert "outboxctl watch" in answer.cause + answer.next_step
+    assert "outboxctl watch" in answer.cause + str(answer.next_step)
 
 
 def test_wal_of_another_database_is_recognised_sooner() -> None:

@@ -69,7 +69,7 @@ def test_no_worker_is_named_at_the_second_look_and_critical_once_events_wait_for
     assert verdict(gone).key is VerdictKey.RELAY_NOT_RUNNING
     answer = verdict(relayed(HEALTHY), gone, later(gone, 2))
     assert (answer.key, answer.severity) == (VerdictKey.RELAY_NOT_RUNNING, Severity.WARNING)
-    assert answer.next_step.startswith("outboxctl relay")
+    assert str(answer.next_step).startswith("outboxctl relay")
     late = with_relay(gone, replace(RELAY, workers=0, held=frozenset(), oldest_free_seconds=301.0))
     assert verdict(late).severity is Severity.CRITICAL
 
@@ -126,7 +126,7 @@ def test_dead_letters_of_the_relay_are_named_when_the_connector_publishes_again(
 def test_kafka_out_of_reach_is_named_without_a_word_of_the_connector() -> None:
     answer = verdict(replace(relayed(HEALTHY), kafka=KAFKA_GONE))
     assert answer.key is VerdictKey.KAFKA_UNREACHABLE
-    assert "connector" not in answer.cause + answer.next_step
+    assert "connector" not in answer.cause + str(answer.next_step)
 
 
 def test_while_postgres_is_out_of_reach_the_publisher_is_remembered() -> None:
@@ -147,7 +147,7 @@ def test_a_switch_that_was_broken_off_is_to_be_finished(relay: RelaySample, slot
     sample = with_relay(HEALTHY if slot else relayed(HEALTHY), relay)
     answer = verdict(with_connect(sample, state="STOPPED", tasks=()))
     assert (answer.key, answer.severity) == (VerdictKey.SWITCH_UNFINISHED, Severity.CRITICAL)
-    assert answer.next_step == step
+    assert answer.next_step.command_line == step
     assert not outranked(answer) & {"slot_missing", "connector_stopped", "consumer_down"}
 
 
@@ -163,14 +163,14 @@ def test_a_slot_that_appeared_beside_the_relay_is_settled_by_a_switch(why: str) 
     relay = stored("relay" if why == SWITCH_TO_RELAY else "cdc", why)
     answer = verdict(with_connect(with_relay(HEALTHY, relay), state="STOPPED", tasks=()))
     assert answer.key is VerdictKey.TWO_PUBLISHERS
-    assert answer.next_step.startswith("outboxctl switch --to relay")
+    assert str(answer.next_step).startswith("outboxctl switch --to relay")
     assert "connector_stopped" not in outranked(answer)
 
 
 def test_a_connector_that_runs_beside_the_relay_is_to_be_stopped() -> None:
     answer = verdict(with_connect(relayed(HEALTHY), state="RUNNING", tasks=CONNECT.tasks))
     assert (answer.key, answer.severity) == (VerdictKey.TWO_PUBLISHERS, Severity.CRITICAL)
-    assert answer.next_step == "outboxctl connectors stop"
+    assert answer.next_step.command_line == "outboxctl connectors stop"
 
 
 def test_a_standby_runs_no_worker() -> None:

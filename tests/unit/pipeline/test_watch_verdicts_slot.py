@@ -94,8 +94,8 @@ def test_unreserved_is_the_rescue_window() -> None:
     sample = with_slot(down(), wal_status="unreserved", safe_wal_bytes=-2 * MIB, restart_lsn=WAL - 300 * MIB)
     answer = verdict(sample)
     assert (answer.key, answer.severity) == (VerdictKey.RESCUE_WINDOW, Severity.CRITICAL)
-    assert "600MB" in answer.next_step
-    assert "pg_reload_conf" in answer.next_step
+    assert "600MB" in str(answer.next_step)
+    assert "pg_reload_conf" in str(answer.next_step)
     assert VerdictKey.CONSUMER_DOWN in outranked(answer)
 
 
@@ -122,7 +122,7 @@ def test_a_table_that_is_not_published_is_critical_at_once(publication: Publicat
     answer = verdict(with_postgres(HEALTHY, publication=publication))
     assert (answer.key, answer.severity) == (VerdictKey.TABLE_NOT_PUBLISHED, Severity.CRITICAL)
     assert words in answer.cause
-    assert "ALTER PUBLICATION" in answer.next_step
+    assert "ALTER PUBLICATION" in str(answer.next_step)
 
 
 def test_a_missing_table_is_named() -> None:
@@ -184,7 +184,7 @@ def test_a_foreign_process_on_the_slot_is_named() -> None:
     answer = verdict(failed)
     assert (answer.key, answer.severity) == (VerdictKey.SLOT_TAKEN, Severity.CRITICAL)
     assert "pg_recvlogical" in answer.cause
-    assert "pg_terminate_backend(100)" in answer.next_step
+    assert "pg_terminate_backend(100)" in str(answer.next_step)
     assert VerdictKey.TASK_FAILED in outranked(answer)
 
 
@@ -206,7 +206,7 @@ def test_where_it_cannot_be_seen_whose_process_it_is_nothing_is_ended() -> None:
     failed = verdict(with_connect(hidden, tasks=(TaskSample(0, "FAILED", "slot is active for PID 100"),)))
     taken = next(found for found in failed.findings if found.code is VerdictKey.SLOT_TAKEN)
     assert taken.severity is Severity.WARNING
-    assert "terminate" not in taken.next_step + failed.next_step
+    assert "terminate" not in f"{taken.next_step} {failed.next_step}"
 
 
 def test_a_session_that_calls_the_sql_functions_takes_the_slot_too() -> None:
@@ -241,7 +241,7 @@ def test_a_failed_connector_without_tasks_counts_too() -> None:
 def test_what_was_done_on_purpose_is_called_so(state: str, key: VerdictKey) -> None:
     sample = with_connect(HEALTHY if state == "PAUSED" else down(), state=state, tasks=())
     answer = verdict(sample)
-    assert (answer.key, answer.severity, answer.next_step) == (
+    assert (answer.key, answer.severity, answer.next_step.command_line) == (
         key,
         Severity.WARNING,
         "outboxctl connectors resume",

@@ -69,7 +69,7 @@ def build(
     if positions.offset is not None:
         lossy += [one for one in offsets.verdicts(positions) if one.severity is Severity.CRITICAL]
     changes: dict[str, list[str]] = {}
-    unsafe = [Risk(one.cause, next_step=one.next_step) for one in lossy]
+    unsafe = [Risk(one.cause, next_step=str(one.next_step)) for one in lossy]
     for planned in provision.compare(conn, client, definition).objects:
         if planned.state is State.BLOCKED:
             unsafe.append(Risk(f"{planned.kind} {planned.name} {planned.why}", next_step=planned.remedy))

@@ -27,7 +27,7 @@ def status(facts: Facts, verdict: Verdict) -> dict[str, Any]:
         "verdict": verdict.key.value,
         "severity": verdict.severity.value,
         "cause": verdict.cause,
-        "next_step": verdict.next_step,
+        "next_step": verdict.next_step.document(),
         "runbook": runbook.command(verdict.key),
         "unseen": [asdict(unseen) for unseen in verdict.unseen],
         "findings": [finding(found) for found in verdict.findings],
@@ -57,7 +57,7 @@ def _shard(number: int, verdict: Verdict) -> dict[str, Any]:
         "verdict": verdict.key.value,
         "severity": verdict.severity.value,
         "cause": verdict.cause,
-        "next_step": verdict.next_step,
+        "next_step": verdict.next_step.document(),
     }
 
 
@@ -113,7 +113,7 @@ def finding(found: Finding) -> dict[str, Any]:
         "key": found.code,
         "severity": found.severity.value,
         "cause": found.cause,
-        "next_step": found.next_step,
+        "next_step": found.next_step.document(),
         "evidence": dict(found.evidence),
     }
 

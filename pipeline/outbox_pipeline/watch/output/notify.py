@@ -107,12 +107,12 @@ def document(notice: Notice, status: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def text(notice: Notice, pipeline: str) -> str:
-    """Format a notification as one or two lines of human-readable text."""
+    """Format a notification as text: a line for the verdict, and one for each part of its next step."""
     verdict = notice.now
     again = "still " if notice.repeated else ""
     first = f"[{verdict.severity.value}] pipeline {pipeline}: {again}{verdict.key.value}: "
     first += excerpt(verdict.cause)
-    return f"{first}\nNext: {escaped(verdict.next_step)}" if verdict.next_step else first
+    return "\n".join((first, *(f"{label}: {escaped(part)}" for label, part in verdict.next_step.labelled())))
 
 
 def run_command(command: str, content: Mapping[str, Any]) -> None:

@@ -130,8 +130,10 @@ def _verdict(answer: Assessment) -> str:
 
 def _next_steps(verdict: Verdict) -> str:
     command = "" if verdict.severity is Severity.OK else runbook.command(verdict.key)
-    steps = (("Next step", verdict.next_step), ("Runbook", command))
-    rows = "".join(f"<p><b>{title}</b><code>{html_text(step)}</code></p>" for title, step in steps if step)
+    advice = verdict.next_step.advice
+    rows = f"<p><b>Next step</b><span>{html_text(advice)}</span></p>" if advice else ""
+    steps = (("Run", verdict.next_step.command_line), ("Runbook", command))
+    rows += "".join(f"<p><b>{title}</b><code>{html_text(step)}</code></p>" for title, step in steps if step)
     return f'<div class="card steps">{rows}</div>' if rows else ""
 
 

@@ -69,8 +69,8 @@ def screen(answer: Assessment, changes: Sequence[VerdictChange], width: int) -> 
 def _verdict(verdict: Verdict) -> Text:
     text = _headline(verdict)
     text.append(f"\n{excerpt(verdict.cause)}")
-    if verdict.next_step:
-        text.append(f"\n  do: {escaped(verdict.next_step)}", "default")
+    for label, part in verdict.next_step.labelled():
+        text.append(f"\n  {label}: {escaped(part)}", "default")
     if verdict.severity is not Severity.OK:
         text.append(f"\n  read: {runbook.command(verdict.key)}")
     for found in verdict.findings:
@@ -125,7 +125,7 @@ def _change(change: VerdictChange) -> Text:
 def log_line(change: VerdictChange) -> str:
     """Format a verdict change as a log line."""
     at = datetime.fromtimestamp(change.at).astimezone().isoformat(timespec="seconds")
-    step = f"; do: {change.verdict.next_step}" if change.verdict.next_step else ""
+    step = "".join(f"; {label}: {part}" for label, part in change.verdict.next_step.labelled())
     verdict = change.verdict
     return f"{at} {verdict.severity.value} {verdict.key.value}: {verdict.cause}{step}"
 

@@ -4,10 +4,13 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from outbox_connectors.findings import Finding, Severity
+from outbox_connectors.findings import Finding, NextStep, Severity
+from outbox_pipeline.servers.positions import APPLY, RECOVER, RECOVERY
+from outbox_pipeline.servers.shell_commands import shell_word
 from outbox_pipeline.watch.facts import STATISTICS_SECONDS, Facts
 from outbox_pipeline.watch.past.points import Point
 from outbox_pipeline.watch.rules.formatting import count, duration
+from outbox_pipeline.watch.rules.next_steps import RECREATE_TOPIC
 from outbox_pipeline.watch.sources.sample import ArrivalProof
 from outbox_pipeline.watch.verdict import VerdictKey
 
@@ -62,10 +65,10 @@ def _again(proof: ArrivalProof) -> str:
     return "; newer events are arriving again" if arrives else ""
 
 
-def _bring_back(facts: Facts, proof: ArrivalProof) -> str:
+def _bring_back(facts: Facts, proof: ArrivalProof) -> NextStep:
     if facts.sample.drift:
         return restore(facts, lost=True)
-    return "outboxctl apply, then outboxctl recover" if proof.missing_topics else "outboxctl recover"
+    return RECREATE_TOPIC if proof.missing_topics else RECOVERY
 
 
 def configuration_drift(facts: Facts) -> Finding | None:
@@ -92,7 +95,7 @@ def configuration_drift(facts: Facts) -> Finding | None:
     )
 
 
-def restore(facts: Facts, *, lost: bool) -> str:
+def restore(facts: Facts, *, lost: bool) -> NextStep:
     """Return the commands that the user should run to restore the connector's configuration.
 
     The usual command is `outboxctl apply`. However, `apply` refuses to change a connector that seems
@@ -103,8 +106,11 @@ def restore(facts: Facts, *, lost: bool) -> str:
     """
     name = facts.names.connector
     guarded = facts.sample.drift_guarded
-    first = f"outboxctl connectors register {name} --force" if guarded else "outboxctl apply"
-    return f"{first}, then outboxctl recover" if lost else first
+    first = f"outboxctl connectors register {shell_word(name)} --force" if guarded else APPLY
+    advice = "give the connector the configuration of the definition again"
+    if lost:
+        return NextStep(f"{advice}, then publish the events that did not arrive", (first, RECOVER))
+    return NextStep(advice, (first,))
 
 
 @dataclass(frozen=True, slots=True)

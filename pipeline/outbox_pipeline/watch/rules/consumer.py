@@ -8,19 +8,21 @@ from __future__ import annotations
 
 from itertools import pairwise
 
-from outbox_connectors.findings import Finding, Severity
+from outbox_connectors.findings import Finding, NextStep, Severity
 from outbox_pipeline.connect import too_large_message
-from outbox_pipeline.servers.positions import APPLY, RECOVER, PositionCode, SlotHolder
-from outbox_pipeline.servers.shell_commands import psql
+from outbox_pipeline.servers.positions import PositionCode, SlotHolder
 from outbox_pipeline.servers.slot_holder import HolderKind
 from outbox_pipeline.watch.facts import Facts, standing_since
 from outbox_pipeline.watch.past.sessions import restarts_of
 from outbox_pipeline.watch.rules import task_failures, time_left, urgency, waiting
 from outbox_pipeline.watch.rules.formatting import count, duration, size
+from outbox_pipeline.watch.rules.next_steps import RECREATE_TOPIC, change_setting, look_at_connector
 from outbox_pipeline.watch.rules.server import still_delivers
 from outbox_pipeline.watch.rules.slot_and_offset import holder, position, process_of, task_runs
 from outbox_pipeline.watch.sources.sample import ConnectSample, PostgresSample
 from outbox_pipeline.watch.verdict import VerdictKey
+
+RESUME = NextStep("unless somebody is still working on it, resume it", ("outboxctl connectors resume",))
 
 
 def down_seconds(facts: Facts) -> float:
@@ -160,7 +162,7 @@ def _on_purpose(facts: Facts, state: str, key: VerdictKey, words: str) -> Findin
         key,
         urgency(facts, Severity.WARNING, down_seconds(facts)),  # never below consumer_down, which it explains
         f"connector {facts.names.connector} {words}{waiting(facts)}{time_left(facts)}",
-        "outboxctl connectors resume",
+        RESUME,
         evidence={"connector_state": connect.state, "worker": connect.worker},
     )
 
@@ -184,7 +186,9 @@ def consumer_frozen(facts: Facts) -> Finding | None:
         f"the consumer of slot {slot.name} (process {sender.pid}, {sender.application or 'unknown'}, "
         f"from {sender.client or 'this host'}) has not answered for {duration(silent)}: its process "
         f"hangs or the network is cut{ending}{waiting(facts)}{time_left(facts)}",
-        "outboxctl connectors status  # no answer: restart the Connect worker; otherwise check the network",
+        look_at_connector(
+            "if Connect does not answer either, restart the worker; otherwise check the network"
+        ),
         evidence={"reply_seconds": silent, "wait_event": sender.wait_event, "flush_lag": sender.flush_lag},
     )
 
@@ -244,8 +248,11 @@ def decode_loop(facts: Facts) -> Finding | None:
         f"slot {slot.name} decodes the same WAL again and again: {size(spilled)} spilled to disk in "
         f"{rounds} rounds "
         f"within {duration(standing)}, and the position has not moved{waiting(facts)}{time_left(facts)}",
-        psql("ALTER SYSTEM SET wal_sender_timeout = '10min'") + " -c 'SELECT pg_reload_conf()'"
-        "  # also raise logical_decoding_work_mem, and find the large transaction that causes this",
+        change_setting(
+            "wal_sender_timeout",
+            "10min",
+            "allow more time; also raise logical_decoding_work_mem, and find the large transaction",
+        ),
         evidence={"rounds": rounds, "spilled_bytes": spilled, "spill_bytes": slot.spill_bytes},
     )
 
@@ -266,7 +273,7 @@ def consumer_flapping(facts: Facts) -> Finding | None:
         "consumer is being stopped or is failing again and again, "
         + ("but makes progress in between" if moved else "and has confirmed nothing in that time")
         + f"{waiting(facts)}{time_left(facts)}",
-        "outboxctl connectors status  # then see the worker and PostgreSQL logs for why the sessions end",
+        look_at_connector("see the logs of the worker and of PostgreSQL for why the sessions end"),
         evidence={"sessions": restarts.sessions, "seconds": restarts.seconds},
     )
 
@@ -285,7 +292,7 @@ def connect_unreachable(facts: Facts) -> Finding | None:
         VerdictKey.CONNECT_UNREACHABLE,
         urgency(facts, Severity.WARNING, down),
         f"{unseen.reason}; {effect}",
-        unseen.remedy or "outboxctl connectors status",
+        NextStep(unseen.remedy or "start the Connect worker"),
         evidence={"slot_active": flowing, "down_seconds": down},
     )
 
@@ -310,20 +317,22 @@ def consumer_down(facts: Facts) -> Finding | None:
     )
 
 
-def _why_down(connect: ConnectSample | None, name: str) -> tuple[str, str]:
+def _why_down(connect: ConnectSample | None, name: str) -> tuple[str, NextStep]:
     if connect is None:
         return (
             "the reason is unknown, as Kafka Connect's status is unavailable",
-            "outboxctl connectors status",
+            look_at_connector("check that the Connect worker runs"),
         )
     if connect.state is None:
-        return f"there is no connector {name} on Kafka Connect", "outboxctl connectors register"
+        return f"there is no connector {name} on Kafka Connect", NextStep(
+            "register it", ("outboxctl connectors register",)
+        )
     if connect.state == "STOPPED":
-        return f"connector {name} is stopped", "outboxctl connectors resume"
+        return f"connector {name} is stopped", RESUME
     tasks = f"task {', '.join(task.state for task in connect.tasks)}" if connect.tasks else "no task"
     return (
         f"connector {name} is {connect.state}, {tasks}, but it is not connected to PostgreSQL",
-        "outboxctl connectors status  # then read the worker's log: only the log shows the reason",
+        look_at_connector("read the worker's log: only the log shows the reason"),
     )
 
 
@@ -350,7 +359,12 @@ def sink_not_acking(facts: Facts) -> Finding | None:
         urgency(facts, Severity.WARNING, standing),
         f"the connector reads slot {slot.name} but has confirmed nothing for {duration(standing)}{rows}: "
         f"{reason}{waiting(facts)}{time_left(facts)}",
-        "outboxctl doctor" if not unreachable else "start the brokers; the connector resumes by itself",
+        NextStep("start the brokers; the connector resumes by itself")
+        if unreachable
+        else NextStep(
+            "check topics, rights and brokers; the connector then resumes by itself",
+            ("outboxctl doctor",),
+        ),
         evidence={
             "standing_seconds": standing,
             "flush_lag": sender.flush_lag if sender else None,
@@ -399,7 +413,7 @@ def _topic_missing(facts: Facts) -> Finding | None:
         urgency(facts, Severity.WARNING, standing),
         f"topic {missing[0]}{others} does not exist: the next event for it blocks Connect's producer "
         f"forever, and all later events wait behind it{waits}{waiting(facts)}{time_left(facts)}",
-        f"{APPLY} && {RECOVER}",  # recover publishes the events of the deleted topic again, from the table
+        RECREATE_TOPIC,
         evidence={"missing_topics": missing, "standing_seconds": standing},
     )
 
@@ -459,7 +473,9 @@ def heartbeat_missing(facts: Facts) -> Finding | None:
         urgency(facts, Severity.WARNING),
         f"slot {slot.name} does not advance, because the outbox is quiet and {who}; other tables or "
         f"databases keep writing WAL{waiting(facts)}{time_left(facts)}; the next event will advance the slot",
-        "outboxctl watch" if facts.names.ticker and not facts.sample.no_tick else "outboxctl doctor",
+        NextStep("keep the watch running, as a service: it sends the ticks", ("outboxctl watch",))
+        if facts.names.ticker and not facts.sample.no_tick
+        else NextStep("find out why the connector gets no heartbeat", ("outboxctl doctor",)),
         evidence={"still_seconds": facts.confirmed_still, "flush_lag": lag, "tickers": 0},
     )
 
@@ -478,6 +494,5 @@ def catching_up(facts: Facts) -> Finding | None:
         VerdictKey.CATCHING_UP,
         Severity.OK,  # too little time left is a separate finding, with a next step
         f"the connector is working through a backlog of {size(facts.undelivered)} of WAL{when}",
-        "",
         evidence={"drain_rate": facts.drain_rate, "wal_rate": facts.wal_rate},
     )

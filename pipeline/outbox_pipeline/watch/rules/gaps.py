@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from outbox_connectors.findings import Finding, Severity
-from outbox_pipeline.ids.gaps import Gap, GapCode, described
-from outbox_pipeline.servers.positions import APPLY, RECOVER
+from outbox_connectors.findings import Finding, NextStep, Severity
+from outbox_pipeline.ids.gaps import Gap, described
+from outbox_pipeline.servers.positions import RECOVERY
 from outbox_pipeline.watch.facts import Facts
-from outbox_pipeline.watch.rules import slot
+from outbox_pipeline.watch.rules import arrival, slot
 from outbox_pipeline.watch.rules.divergence import remembered
 from outbox_pipeline.watch.verdict import VerdictKey
 
@@ -26,7 +26,7 @@ def events_missing(facts: Facts) -> Finding | None:
         VerdictKey.EVENTS_MISSING,
         Severity.CRITICAL if critical else Severity.WARNING,
         described(gaps),
-        _step(facts, gaps),
+        _step(facts),
         evidence={"gaps": [gap.document() for gap in gaps]},
     )
 
@@ -41,15 +41,13 @@ def _counted(facts: Facts, gap: Gap) -> Gap:
     return gap if gap.ended_at is not None or rows is None else replace(gap, events=rows)
 
 
-def _step(facts: Facts, gaps: list[Gap]) -> str:
-    """Return a shell command line that republishes the events that never reached Kafka.
+def _step(facts: Facts) -> NextStep:
+    """Return the step that republishes the events that never reached Kafka.
 
-    `gaps` are the periods in which events may have been lost. If the publication is still missing or
-    still omits the outbox table, new events are being lost too. The command line then repairs the
-    publication before it runs `outboxctl recover`.
+    While the table, the publication or the connector is still wrong, new events are being lost too, and
+    `outboxctl recover` may refuse to run. The step then repairs that first.
     """
-    causes = {gap.code for gap in gaps if gap.ended_at is None}
-    if GapCode.PUBLICATION_MISSING in causes:
-        return f"{APPLY} && {RECOVER}"
-    unpublished = slot.table_not_published(facts) if GapCode.TABLE_NOT_PUBLISHED in causes else None
-    return f"{unpublished.next_step} && {RECOVER}" if unpublished else RECOVER
+    for rule in (slot.table_missing, slot.publication_missing, slot.table_not_published):
+        if (cause := rule(facts)) is not None:
+            return cause.next_step
+    return arrival.restore(facts, lost=True) if facts.sample.drift else RECOVERY

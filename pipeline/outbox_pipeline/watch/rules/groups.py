@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from outbox_connectors.findings import Finding, Severity
+from outbox_connectors.findings import Finding, NextStep, Severity
 from outbox_pipeline.servers.shell_commands import shell_word
 from outbox_pipeline.watch.facts import Facts, GroupFacts, StuckPartition
 from outbox_pipeline.watch.rules.formatting import count, duration
@@ -31,7 +31,7 @@ def group_stopped(facts: Facts) -> Finding | None:
         f"consumer group {group.group.name} {problem}; {count(group.lag, 'record')} waiting{age}",
         _look_at_record(facts, group.stuck)
         if group.stuck is not None and group.group.members
-        else "start the consumer, or check its log for the event on which it is stuck",
+        else NextStep("start the consumer, or check its log for the event on which it is stuck"),
         evidence={
             "lag": group.lag,
             "state": group.group.state,
@@ -90,17 +90,21 @@ def _blocked(facts: Facts, behind: list[GroupFacts]) -> Finding | None:
     )
 
 
-def _look_at_record(facts: Facts, stuck: StuckPartition) -> str:
+def _look_at_record(facts: Facts, stuck: StuckPartition) -> NextStep:
     """Return a command that prints the record on which a consumer group is stuck.
 
     The command is read-only and does not join any of the application's groups.
     """
     servers = shell_word(facts.names.kafka_servers or "localhost:9092")
-    return (
+    show = (
         f"kafka-console-consumer.sh --bootstrap-server {servers} "
         f"--topic {stuck.topic} --partition {stuck.number} --offset {stuck.committed} --max-messages 1 "
-        "--property print.key=true --property print.headers=true  # prints the record. The consumer's log "
-        "says why it fails. It becomes a dead letter when the consumer's retry limit is reached"
+        "--property print.key=true --property print.headers=true"
+    )
+    return NextStep(
+        "look at the record, and in the consumer's log for why its handler fails or does not return. The "
+        "partition waits until the handler gets past it: correct the handler or what it waits for",
+        (show,),
     )
 
 
@@ -125,6 +129,6 @@ def group_lagging(facts: Facts) -> Finding | None:
         VerdictKey.GROUP_LAGGING,
         Severity.WARNING,
         f"consumer group {worst.group.name} is {count(worst.lag, 'record')} behind{age}{trend}",
-        "start more consumers (at most one per partition), or find out why handling an event takes so long",
+        NextStep("start more consumers (at most one per partition), or find out why handling takes so long"),
         evidence={"lag": worst.lag, "lag_seconds": worst.lag_seconds, "growing": worst.growing},
     )

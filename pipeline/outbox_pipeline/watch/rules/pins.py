@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from outbox_connectors.findings import Finding, Severity
+from outbox_connectors.findings import Finding, NextStep, Severity
 from outbox_pipeline.watch.facts import Facts
 from outbox_pipeline.watch.rules import (
     kept_by,
@@ -19,7 +19,7 @@ from outbox_pipeline.watch.rules import (
     worded,
 )
 from outbox_pipeline.watch.rules.formatting import duration, size
-from outbox_pipeline.watch.rules.next_steps import look_at, look_at_slot
+from outbox_pipeline.watch.rules.next_steps import look_at, look_at_connector, look_at_slot
 from outbox_pipeline.watch.sources.sample import Slot
 from outbox_pipeline.watch.verdict import End, SecondsLeft, VerdictKey, rank
 
@@ -123,7 +123,7 @@ def time_running_out(facts: Facts) -> Finding | None:
     seen = list(_seen(facts, slot, left))
     causes = "; ".join(said for said, _ in seen)
     words = f"Likely cause: {causes}" if seen else "No cause was found"
-    step = seen[0][1] if seen else "outboxctl slots  # shows which slot keeps WAL; changes nothing"
+    step = seen[0][1] if seen else NextStep("see which slot keeps WAL", ("outboxctl slots",))
     return Finding(
         VerdictKey.TIME_RUNNING_OUT,
         severity,
@@ -149,7 +149,7 @@ def without_explained(findings: list[Finding]) -> list[Finding]:
     ]
 
 
-def _seen(facts: Facts, slot: Slot, left: SecondsLeft) -> Iterator[tuple[str, str]]:
+def _seen(facts: Facts, slot: Slot, left: SecondsLeft) -> Iterator[tuple[str, NextStep]]:
     """Yield the likely reasons why WAL is piling up, most important first.
 
     Each item is a pair: a description of the reason, and the next step for the operator.
@@ -164,12 +164,12 @@ def _seen(facts: Facts, slot: Slot, left: SecondsLeft) -> Iterator[tuple[str, st
     if left.end is End.DISK and facts.other is not None:
         yield slot_title(facts.other, postgres), look_at_slot(facts.other)
     if not slot.active:
-        yield "nobody uses the slot", "outboxctl connectors status"
+        yield "nobody uses the slot", look_at_connector("find out why the connector does not run")
     elif facts.unconfirmed:
         eta = facts.eta
         when = f" (catching up would take {duration(eta)} at the present rate)" if eta is not None else ""
         yield (
             f"the slot's consumer (process {slot.active_pid}) has not confirmed {size(facts.unconfirmed)}"
             f"{when}, and its position has not moved for {duration(facts.confirmed_still)}",
-            "outboxctl connectors status  # then read the worker's log",
+            look_at_connector("read the worker's log"),
         )

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from outbox_connectors.findings import Finding, Severity
+from outbox_connectors.findings import Finding, NextStep, Severity
 from outbox_pipeline.watch.facts import Facts
 from outbox_pipeline.watch.rules import relay, since
 from outbox_pipeline.watch.rules.formatting import count
@@ -16,7 +16,7 @@ def rabbitmq_unreachable(facts: Facts) -> Finding | None:
     if unseen is None:
         return None
     cause = unseen.reason + since(facts.unseen_seconds("rabbitmq"))
-    return _while_rows_wait(facts, VerdictKey.RABBITMQ_UNREACHABLE, cause, unseen.remedy)
+    return _while_rows_wait(facts, VerdictKey.RABBITMQ_UNREACHABLE, cause, NextStep(unseen.remedy))
 
 
 def rabbitmq_blocked(facts: Facts) -> Finding | None:
@@ -27,7 +27,10 @@ def rabbitmq_blocked(facts: Facts) -> Finding | None:
         facts,
         VerdictKey.RABBITMQ_BLOCKED,
         "a memory or disk alarm of RabbitMQ blocks all publishers",
-        "rabbitmq-diagnostics alarms  # shows the node and resource; the relay resumes once the alarm clears",
+        NextStep(
+            "free the resource that is short; the relay resumes once the alarm clears",
+            ("rabbitmq-diagnostics alarms",),
+        ),
     )
 
 
@@ -36,7 +39,7 @@ def exchange_unwritable(facts: Facts) -> Finding | None:
     broker = facts.rabbitmq
     if broker is None or not broker.unwritable:
         return None
-    return _while_rows_wait(facts, VerdictKey.EXCHANGE_UNWRITABLE, broker.unwritable, broker.remedy)
+    return _while_rows_wait(facts, VerdictKey.EXCHANGE_UNWRITABLE, broker.unwritable, NextStep(broker.remedy))
 
 
 def events_unroutable(facts: Facts) -> Finding | None:
@@ -50,11 +53,14 @@ def events_unroutable(facts: Facts) -> Finding | None:
         Severity.WARNING,
         f"RabbitMQ returned {more}{count(found.unroutable, 'event')}: no queue was bound to exchange "
         f"{facts.names.exchange} for the routing key",
-        "outboxctl dead-letters outbox list  # shows the routing keys; bind a queue, then requeue the events",
+        NextStep(
+            "bind a queue for the routing keys in the list, then requeue the events",
+            (relay.LIST_DEAD_LETTERS,),
+        ),
         evidence={"unroutable": found.unroutable},
     )
 
 
-def _while_rows_wait(facts: Facts, key: VerdictKey, cause: str, next_step: str) -> Finding:
+def _while_rows_wait(facts: Facts, key: VerdictKey, cause: str, next_step: NextStep) -> Finding:
     found = relay.seen(facts) or RelaySample()
     return Finding(key, relay.severity_by_wait(facts, found), cause + relay.longest_wait(found), next_step)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from outbox_connectors.findings import Finding, Severity
+from outbox_connectors.findings import Finding, NextStep, Severity
 from outbox_pipeline.watch import publishing
 from outbox_pipeline.watch.facts import SECOND_LOOK_SECONDS, Facts, rate
 from outbox_pipeline.watch.past import undelivered
@@ -11,7 +11,9 @@ from outbox_pipeline.watch.rules.formatting import count, duration, number
 from outbox_pipeline.watch.sources.relay_sample import DEAD_LETTERS_COUNTED, RelaySample
 from outbox_pipeline.watch.verdict import VerdictKey
 
-START = "outboxctl relay  # keep it running, as a service"
+START = "outboxctl relay"
+LIST_DEAD_LETTERS = "outboxctl dead-letters outbox list"
+_START_BROKERS = "start the brokers; the relay resumes by itself"
 SETTLED_BY_A_SWITCH = frozenset({VerdictKey.SWITCH_UNFINISHED, VerdictKey.TWO_PUBLISHERS})
 # Suppressed during a planned, running or interrupted switch, because following their advice would do harm.
 STEPS_OF_A_SWITCH = frozenset(
@@ -80,7 +82,7 @@ def switch_unfinished(facts: Facts) -> Finding | None:
         Severity.CRITICAL,
         f"a switch of the outbox to the {publisher} was interrupted, so nothing is being published"
         f"{longest_wait(relay)}",
-        f"outboxctl switch --to {to}",
+        NextStep("finish the switch", (f"outboxctl switch --to {to}",)),
         evidence={"slot": facts.slot is not None, "stored": relay.stored.publisher if relay.stored else None},
     )
 
@@ -97,8 +99,10 @@ def two_publishers(facts: Facts) -> Finding | None:
             f"slot {names.slot} was created while the relay published outbox {names.table}, so the relay "
             f"stops. Connector {names.connector} repeats rows that the relay has already published. It also "
             "skips the rows that were still unpublished when the slot was created",
-            "outboxctl switch --to relay  # removes the published rows from the outbox and drops the slot; "
-            "then start the relay",
+            NextStep(
+                "remove the published rows from the outbox and drop the slot, then start the relay again",
+                ("outboxctl switch --to relay",),
+            ),
             evidence={"workers": relay.workers, "slot_active": facts.slot.active},
         )
     if relayed(facts) and connect is not None and connect.state not in (None, "STOPPED"):
@@ -107,7 +111,7 @@ def two_publishers(facts: Facts) -> Finding | None:
             Severity.CRITICAL if any(task.state == "RUNNING" for task in connect.tasks) else Severity.WARNING,
             f"the relay publishes outbox {names.table}, but connector {names.connector} is {connect.state}: "
             "it creates a slot when its task starts, and publishes the same rows",
-            "outboxctl connectors stop",
+            NextStep("stop the connector", ("outboxctl connectors stop",)),
             evidence={"connector_state": connect.state, "workers": relay.workers},
         )
     return None
@@ -122,7 +126,9 @@ def relay_not_running(facts: Facts) -> Finding | None:
         VerdictKey.RELAY_NOT_RUNNING,
         severity_by_wait(facts, relay),
         f"the relay publishes outbox {facts.names.table}, but none of its workers runs{longest_wait(relay)}",
-        START if relay.set_up else "outboxctl relay --init",
+        NextStep(
+            "keep the relay running, as a service", (START,) if relay.set_up else (f"{START} --init", START)
+        ),
         evidence={"workers": 0, "shards": relay.shards, "oldest_seconds": relay.oldest_seconds},
     )
 
@@ -166,8 +172,11 @@ def relay_shard_unowned(facts: Facts) -> Finding | None:
         f"{count(relay.unowned, 'shard')} of {relay.shards} {have} no worker{since(lasted)}, although "
         f"{count(relay.workers, 'worker is', 'workers are')} running. "
         f"{their} events are not being published{longest_wait(relay)}",
-        "outboxctl relay  # starts another worker, which takes the free shards. Then stop the old workers "
-        "with SIGTERM and check their logs",
+        NextStep(
+            "start another worker, which takes the free shards. Then stop the old workers with SIGTERM and "
+            "check their logs",
+            (START,),
+        ),
         evidence={"shards": relay.shards, "held": sorted(relay.held), "workers": relay.workers},
     )
 
@@ -193,31 +202,33 @@ def relay_behind(facts: Facts) -> Finding | None:
     )
 
 
-def _why_behind(facts: Facts) -> tuple[str, str]:
+def _why_behind(facts: Facts) -> tuple[str, NextStep]:
     if facts.names.exchange:
         return (
             "RabbitMQ does not confirm events as fast as they are written",
-            "look at the relay's log for a full queue (nack) or another error; if it has none, add a worker",
+            NextStep(
+                "look at the relay's log for a full queue (nack) or another error; without one, add a worker"
+            ),
         )
     arriving = rate(facts.points, lambda point: point.produced)
     unseen = facts.unreachable("kafka")
     if unseen is not None:
-        return unseen.reason, unseen.remedy or "start the brokers; the relay resumes by itself"
+        return unseen.reason, NextStep(unseen.remedy or _START_BROKERS)
     missing = facts.kafka.missing_topics if facts.kafka else ()
     if missing:
         topic = missing[0]
         return (
             f"topic {topic} does not exist",
-            f"create topic {topic}; the relay resumes by itself",
+            NextStep(f"create topic {topic}; the relay resumes by itself"),
         )
     if arriving:
         return (
             f"{number(facts.insert_rate or 0.0)} rows/s come in, {number(arriving)} records/s arrive",
-            "outboxctl relay  # starts one more process; the processes divide the shards among them",
+            NextStep("start one more process; the processes divide the shards among them", (START,)),
         )
     return (
         "nothing arrives in Kafka",
-        "look at the relay's log for a missing topic or permission; the relay resumes once that is fixed",
+        NextStep("look at the relay's log for a missing topic or permission; it resumes once that is fixed"),
     )
 
 
@@ -234,7 +245,7 @@ def relay_dead_letters(facts: Facts) -> Finding | None:
         Severity.WARNING,
         f"{more}{count(relay.dead_letters, 'event')} of outbox {facts.names.table} could not be published "
         f"and {are} in no {'queue' if facts.names.exchange else 'topic'}{behind}",
-        "outboxctl dead-letters outbox list  # shows why each one failed; then requeue or discard them",
+        NextStep("see why each one failed, then requeue or discard them", (LIST_DEAD_LETTERS,)),
         evidence={"dead_letters": relay.dead_letters, "blocking": relay.blocking},
     )
 
@@ -258,7 +269,7 @@ def kafka_unreachable(facts: Facts) -> Finding | None:
         VerdictKey.KAFKA_UNREACHABLE,
         Severity.WARNING if relay is None or published else severity_by_wait(facts, relay),
         f"{unseen.reason}{since(facts.unseen_seconds('kafka'))}; {effect}",
-        unseen.remedy or "start the brokers; the relay resumes by itself",
+        NextStep(unseen.remedy or _START_BROKERS),
         evidence={"seconds": facts.unseen_seconds("kafka")},
     )
 

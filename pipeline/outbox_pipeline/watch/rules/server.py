@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from outbox_connectors.findings import Finding, Severity
+from outbox_connectors.findings import Finding, NextStep, Severity
 from outbox_pipeline.servers.shell_commands import psql
 from outbox_pipeline.watch.facts import Facts
 from outbox_pipeline.watch.rules import kept_by, since, slot_title, time_left, urgency, waiting
 from outbox_pipeline.watch.rules.formatting import count, duration, number, size
-from outbox_pipeline.watch.rules.next_steps import look_at
+from outbox_pipeline.watch.rules.next_steps import change_setting, look_at, look_at_connector
 from outbox_pipeline.watch.rules.quoting import identifier, quoted, table
 from outbox_pipeline.watch.sources.sample import Holder, PostgresSample, Slot
 from outbox_pipeline.watch.verdict import Unseen, VerdictKey
@@ -28,7 +28,7 @@ def postgres_unreachable(facts: Facts) -> Finding | None:
         VerdictKey.POSTGRES_UNREACHABLE,
         Severity.CRITICAL if gone >= facts.thresholds.stuck else Severity.WARNING,
         f"{unseen.reason}{since(gone)}; the state of the {subject} is unknown",
-        unseen.remedy,
+        NextStep(unseen.remedy or "check that PostgreSQL runs"),
     )
 
 
@@ -50,7 +50,7 @@ def kafka_unreachable(facts: Facts) -> Finding | None:
         VerdictKey.KAFKA_UNREACHABLE,
         urgency(facts, Severity.WARNING, gone),
         f"{unseen.reason}{since(gone)}; {effect}{waiting(facts)}{time_left(facts)}",
-        unseen.remedy or "start the brokers; the connector resumes by itself",
+        NextStep(unseen.remedy or "start the brokers; the connector resumes by itself"),
         evidence={"seconds": gone},
     )
 
@@ -79,8 +79,11 @@ def wal_unbounded(facts: Facts) -> Finding | None:
         "max_slot_wal_keep_size is -1: a slot that does not advance keeps WAL until the disk is full and "
         "PostgreSQL "
         f"stops; slot {slot.name} keeps {size(facts.retained or 0)} now{time_left(facts)}{_kept_most(facts)}",
-        f"{psql('ALTER SYSTEM SET max_slot_wal_keep_size = ' + quoted('10GB'))} -c 'SELECT pg_reload_conf()'"
-        "  # choose more than the WAL written in your longest outage, but at most half the free disk space",
+        change_setting(
+            "max_slot_wal_keep_size",
+            "10GB",
+            "choose more than the WAL written in your longest outage, but at most half the free disk space",
+        ),
         evidence={
             "retained": facts.retained,
             "wal_status": slot.wal_status,
@@ -127,9 +130,15 @@ def unexplained_wal(facts: Facts) -> Finding | None:
             else "the cause may be a base backup, slow archiving, or an idle server "
             "that will not free its WAL until a transaction runs"
         ),
-        psql("SELECT * FROM pg_stat_archiver")
+        NextStep(
+            "repair archive_command; the server's log says why it fails",
+            (psql("SELECT * FROM pg_stat_archiver"),),
+        )
         if failing
-        else psql("SELECT pg_current_xact_id()") + " -c CHECKPOINT",
+        else NextStep(
+            "let the server free the WAL that it no longer needs",
+            (psql("SELECT pg_current_xact_id()", "CHECKPOINT"),),
+        ),
         evidence={"wal_dir_bytes": found, "excess": excess, "archive_failing": failing},
     )
 
@@ -170,7 +179,7 @@ def outbox_not_vacuumable(facts: Facts) -> Finding | None:
     )
 
 
-def _vacuum_holder(facts: Facts, postgres: PostgresSample) -> tuple[str, str, dict[str, object]] | None:
+def _vacuum_holder(facts: Facts, postgres: PostgresSample) -> tuple[str, NextStep, dict[str, object]] | None:
     """Find the oldest transaction or slot that prevents vacuum from removing the outbox's dead rows.
 
     Returns (description, next step, evidence), or None if nothing prevents it.
@@ -191,7 +200,7 @@ def _vacuum_holder(facts: Facts, postgres: PostgresSample) -> tuple[str, str, di
     age, oldest = max(found, key=lambda pair: pair[0])
     if isinstance(oldest, Slot):
         title = f"a query on the standby that uses slot {oldest.name} (hot_standby_feedback)"
-        step = "end the long query on that standby, or drop the slot if the standby is gone"
+        step = NextStep("end the long query on that standby, or drop the slot if the standby is gone")
         return title, step, {"slot": oldest.name, "xmin_age": age}
     title = oldest.title + (f", open for {duration(oldest.seconds)}," if oldest.seconds is not None else "")
     evidence: dict[str, object] = {"gid": oldest.gid} if oldest.gid else {"pid": oldest.pid, "xmin_age": age}
@@ -215,7 +224,7 @@ def catalog_xmin_old(facts: Facts) -> Finding | None:
         Severity.CRITICAL if age >= limits.catalog_xmin_critical else Severity.WARNING,
         f"the catalog_xmin of slot {slot.name} is {number(age / 1e6)} million transactions old: the system "
         "catalogs bloat, query plans get worse, and in the end PostgreSQL stops to avoid wraparound",
-        "outboxctl connectors status  # catalog_xmin is released when the slot is consumed or dropped",
+        look_at_connector("catalog_xmin is released when the slot is consumed or dropped"),
         evidence={"catalog_xmin_age": age},
     )
 
@@ -235,7 +244,10 @@ def slots_nearly_full(facts: Facts) -> Finding | None:
         VerdictKey.SLOTS_NEARLY_FULL,
         Severity.WARNING,
         f"{used} of {limit} replication slots are in use (max_replication_slots){example}",
-        "outboxctl slots  # drop an unused one only after its owner says that it is not needed any more",
+        NextStep(
+            "drop an unused one only after its owner says that it is not needed any more",
+            ("outboxctl slots",),
+        ),
         evidence={"used": used, "max_replication_slots": limit},
     )
 
@@ -261,7 +273,7 @@ def failover_not_ready(facts: Facts) -> Finding | None:
             urgency(facts, Severity.WARNING, facts.confirmed_still),
             f"synchronized_standby_slots lists {', '.join(absent)}, which no standby uses: all failover "
             f"slots, including {slot.name}, send nothing until that standby connects{time_left(facts)}",
-            "start the standby, or take it out of synchronized_standby_slots and reload",
+            NextStep("start the standby, or take it out of synchronized_standby_slots and reload"),
             evidence={"waits_for": absent},
         )
     if facts.names.failover and not slot.failover:
@@ -270,7 +282,7 @@ def failover_not_ready(facts: Facts) -> Finding | None:
             Severity.WARNING,
             f"slot {slot.name} was created without failover, so no standby keeps a copy: after a failover "
             f"it is gone",
-            "outboxctl plan",
+            NextStep("see how the slot becomes a failover slot", ("outboxctl plan",)),
             evidence={"failover": slot.failover},
         )
     return None
@@ -289,14 +301,12 @@ def _standby(facts: Facts, slot: Slot | None) -> Finding | None:
         )
     else:
         problem = f"this standby's slot {slot.name} is not synced: a slot with that name already existed"
-    step = (
+    step = NextStep(
         "set sync_replication_slots, hot_standby_feedback, primary_slot_name, and dbname in primary_conninfo"
     )
     if slot is not None:
-        step = (
-            psql(f"SELECT pg_drop_replication_slot({quoted(slot.name)}) WHERE pg_is_in_recovery()")
-            + "  # run it on the standby; the slot is then copied again"
-        )
+        drop = psql(f"SELECT pg_drop_replication_slot({quoted(slot.name)}) WHERE pg_is_in_recovery()")
+        step = NextStep("drop the slot on the standby; it is then copied again", (drop,))
     return Finding(
         VerdictKey.FAILOVER_NOT_READY,
         Severity.WARNING,

@@ -2,18 +2,20 @@
 
 from __future__ import annotations
 
-from outbox_connectors.findings import Finding, Severity
+from outbox_connectors.findings import Finding, NextStep, Severity
 from outbox_pipeline.servers import lsn
-from outbox_pipeline.servers.positions import APPLY, RECOVER, PositionCode
+from outbox_pipeline.servers.positions import APPLY, RECOVER, SET_UP, PositionCode
 from outbox_pipeline.servers.shell_commands import psql
 from outbox_pipeline.watch.estimates import checkpoints
 from outbox_pipeline.watch.facts import Facts
 from outbox_pipeline.watch.rules.formatting import duration, size
+from outbox_pipeline.watch.rules.next_steps import change_setting
 from outbox_pipeline.watch.rules.quoting import add_table, identifier, quoted, table
 from outbox_pipeline.watch.rules.slot_and_offset import confirmed_before, position, seen_before
-from outbox_pipeline.watch.sources.sample import ServerSettings, Slot
+from outbox_pipeline.watch.sources.sample import PostgresSample, ServerSettings, Slot, WatchedNames
 from outbox_pipeline.watch.verdict import VerdictKey
 
+_TABLES_WITH_COLUMN = "SELECT table_schema, table_name FROM information_schema.columns WHERE column_name = $1"
 _REASONS = {
     "wal_removed": "it kept more WAL than max_slot_wal_keep_size allows, and a checkpoint removed that WAL",
     "rows_removed": "a standby's recovery removed catalog rows it needed",
@@ -89,16 +91,18 @@ def rescue_window(facts: Facts) -> Finding | None:
     settings = postgres.server.settings
     due = checkpoints.next_start(postgres.server, facts.wal_rate)
     needed = (facts.retained or 0) * 2
-    cap = quoted(f"{max(1, -(-needed // (1024 * 1024)))}MB")
-    raise_cap = psql(f"ALTER SYSTEM SET max_slot_wal_keep_size = {cap}")
+    cap = f"{max(1, -(-needed // (1024 * 1024)))}MB"
     limit, allowed = _limit(settings)
     return Finding(
         VerdictKey.RESCUE_WINDOW,
         Severity.CRITICAL,
         f"slot {slot.name} is {_beyond(slot)}past what {limit} ({size(allowed)}) allows; it can still be "
         f"saved, but it will be lost at the end of the next checkpoint, {_due(due)}",
-        f"{raise_cap} -c 'SELECT pg_reload_conf()'  # look at the free disk space first, and do not run "
-        f"CHECKPOINT",
+        change_setting(
+            "max_slot_wal_keep_size",
+            cap,
+            "look at the free disk space first, then raise the limit; do not run CHECKPOINT",
+        ),
         evidence={
             "safe_wal_size": slot.safe_wal_bytes,
             "retained": facts.retained,
@@ -148,7 +152,7 @@ def publication_missing(facts: Facts) -> Finding | None:
         VerdictKey.PUBLICATION_MISSING,
         Severity.CRITICAL,
         f"publication {names.publication} does not exist in database {names.database}: {effect}",
-        f"{APPLY} && {RECOVER}",  # no slot sends the rows that were skipped meanwhile
+        NextStep("create it again, then publish the rows that were skipped meanwhile", (APPLY, RECOVER)),
         evidence={"server_version": postgres.server.version},
     )
 
@@ -162,7 +166,21 @@ def table_missing(facts: Facts) -> Finding | None:
         VerdictKey.TABLE_MISSING,
         Severity.CRITICAL,
         f"table {names.table} does not exist in database {names.database}, or was renamed",
-        "outboxctl apply",
+        _find_table(names) if _was_set_up(facts, postgres) else SET_UP,
+    )
+
+
+def _was_set_up(facts: Facts, postgres: PostgresSample) -> bool:
+    relay = postgres.relay
+    return bool(facts.slot or postgres.publication or (relay and (relay.set_up or relay.stored)))
+
+
+def _find_table(names: WatchedNames) -> NextStep:
+    """Return the step for an outbox that has disappeared. An empty one in its place would hide the fault."""
+    return NextStep(
+        "look for the outbox among the tables that have its key column. If it was renamed, rename it back, "
+        "or write the new name into outbox.table. If it was dropped, restore it",
+        (psql(_TABLES_WITH_COLUMN.replace("$1", quoted(names.key_column))),),
     )
 
 
@@ -194,7 +212,7 @@ def table_not_published(facts: Facts) -> Finding | None:
         VerdictKey.TABLE_NOT_PUBLISHED,
         Severity.CRITICAL,
         f"{problem}; rows written meanwhile are skipped without any error and never reach Kafka",
-        psql(mend, names.database),
+        NextStep("repair the publication, then publish the rows that were skipped", (psql(mend), RECOVER)),
     )
 
 

@@ -13,7 +13,8 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from enum import StrEnum
 
-from outbox_pipeline.servers.positions import APPLY, RECOVER
+from outbox_connectors.findings import NextStep
+from outbox_pipeline.servers.positions import APPLY, RECOVER, RECOVERY
 from outbox_pipeline.servers.shell_commands import psql, shell_word
 from outbox_pipeline.watch.rules.quoting import add_table, identifier, table
 from outbox_pipeline.watch.sources.sample import WatchedNames
@@ -124,7 +125,7 @@ class ExplainedFailure:
 
     cause: FailureCause
     meaning: str
-    next_step: str
+    next_step: NextStep
 
 
 def cause_of(exceptions: Sequence[str]) -> FailureCause:
@@ -143,7 +144,7 @@ def explain(exceptions: Sequence[str], context: FailureContext) -> ExplainedFail
     If the cause is unknown, the suggestion is to restart the failed task.
     """
     cause = cause_of(exceptions)
-    meaning, step = _MEANINGS.get(cause, ("", RESTART))
+    meaning, step = _MEANINGS.get(cause, ("", NextStep("restart the task", (RESTART,))))
     if cause is FailureCause.COLUMN_MISSING and context.column_list:
         meaning, step = _column_list(context.names)
     elif cause is FailureCause.LOGIN and not context.names.sets_password:
@@ -153,69 +154,77 @@ def explain(exceptions: Sequence[str], context: FailureContext) -> ExplainedFail
     elif cause is FailureCause.CLUSTER_RIGHT:
         step = _grant(context, "--operation IdempotentWrite --operation Create --cluster")
     elif cause is FailureCause.REQUEST_TOO_LARGE and not _limit_was_lowered(exceptions):
-        meaning, step = "", RECOVER
+        meaning, step = "", RECOVERY
     elif cause is FailureCause.KAFKA_LOGIN and not _overridden(context):
-        step = f"{RESTART}  # after correcting producer.sasl.* and producer.ssl.* of the worker"
-    if context.foreign and step.startswith(APPLY):
-        step = (
-            "outboxctl plan  # review the changes first: outboxctl apply would replace the configuration of "
-            "this connector, which was created some other way"
+        step = NextStep("first correct producer.sasl.* and producer.ssl.* of the worker", (RESTART,))
+    if context.foreign and APPLY in step.commands:
+        step = NextStep(
+            "review the changes first: apply would replace the configuration of this connector, which was "
+            "created some other way",
+            ("outboxctl plan",),
         )
     return ExplainedFailure(cause, meaning, step)
 
 
+_REAPPLY = NextStep("restore what the definition asks for; this also restarts the task", (APPLY,))
 _CONFIGURATION = (
     "its configuration is not what the definition asks for, or a row breaks the rules of outbox.add"
 )
-_MEANINGS: Mapping[FailureCause, tuple[str, str]] = {
-    FailureCause.LOGIN: ("PostgreSQL refuses the connector's login", APPLY),
+_MEANINGS: Mapping[FailureCause, tuple[str, NextStep]] = {
+    FailureCause.LOGIN: ("PostgreSQL refuses the connector's login", _REAPPLY),
     FailureCause.DATABASE_OUT_OF_REACH: (
         "the worker could not reach PostgreSQL and has stopped retrying",
-        f"{RESTART}  # once the worker reaches database.hostname and database.port",
+        NextStep("first make sure that the worker reaches database.hostname and database.port", (RESTART,)),
     ),
-    FailureCause.PUBLICATION_MISSING: ("the publication was missing", APPLY),
-    FailureCause.OFFSET_GONE: ("the slot no longer has the WAL at the stored offset", RECOVER),
-    FailureCause.OFFSET_UNREADABLE: ("the stored offset holds no numeric WAL position", RECOVER),
-    FailureCause.COLUMN_MISSING: ("the connector asks for a column that the rows do not have", APPLY),
-    FailureCause.RECORD_REFUSED: (f"a converter or transformation refuses a record: {_CONFIGURATION}", APPLY),
-    FailureCause.CONFIGURATION: (_CONFIGURATION, APPLY),
+    FailureCause.PUBLICATION_MISSING: ("the publication was missing", _REAPPLY),
+    FailureCause.OFFSET_GONE: ("the slot no longer has the WAL at the stored offset", RECOVERY),
+    FailureCause.OFFSET_UNREADABLE: ("the stored offset holds no numeric WAL position", RECOVERY),
+    FailureCause.COLUMN_MISSING: ("the connector asks for a column that the rows do not have", _REAPPLY),
+    FailureCause.RECORD_REFUSED: (
+        f"a converter or transformation refuses a record: {_CONFIGURATION}",
+        _REAPPLY,
+    ),
+    FailureCause.CONFIGURATION: (_CONFIGURATION, _REAPPLY),
     FailureCause.REQUEST_TOO_LARGE: (
         "producer.override.max.request.size is below the largest record that the outbox allows",
-        APPLY,
+        _REAPPLY,
     ),
     FailureCause.RECORD_TOO_LARGE: (
         "max.message.bytes of its topic is below the largest record that the outbox allows",
-        APPLY,
+        _REAPPLY,
     ),
-    FailureCause.OUT_OF_MEMORY: ("", RECOVER),
+    FailureCause.OUT_OF_MEMORY: ("", RECOVERY),
     FailureCause.KAFKA_LOGIN: (
         "Kafka refuses the login of the connector's producer",
-        f"{APPLY}  # first correct producer.override.* in connect.config, if the definition sets it",
+        NextStep("first correct producer.override.* in connect.config, if the definition sets it", (APPLY,)),
     ),
-    FailureCause.TOPIC_MISSING: ("its topic does not exist", APPLY),
-    FailureCause.TOPIC_CREATION: ("Connect could not create the topic", APPLY),
-    FailureCause.CLUSTER_RIGHT: ("the user of the connector's producer lacks an ACL on the cluster", ""),
+    FailureCause.TOPIC_MISSING: ("its topic does not exist", _REAPPLY),
+    FailureCause.TOPIC_CREATION: ("Connect could not create the topic", _REAPPLY),
+    FailureCause.CLUSTER_RIGHT: (
+        "the user of the connector's producer lacks an ACL on the cluster",
+        NextStep(),
+    ),
 }
 
 
-def _column_list(names: WatchedNames) -> tuple[str, str]:
+def _column_list(names: WatchedNames) -> tuple[str, NextStep]:
     drop = f"ALTER PUBLICATION {identifier(names.publication)} DROP TABLE {table(names.table)}"
     both = f"{drop}; {add_table(names)}"  # one -c, so one transaction
     return (
         f"publication {names.publication} leaves out columns of the outbox (it has a column list)",
-        # Rows written before still arrive without these columns: recover publishes them again from the table.
-        f"{psql(both, names.database)} && {RECOVER}",
+        NextStep(
+            "remove the list, then publish from the table the rows that were written under it",
+            (psql(both), RECOVER),
+        ),
     )
 
 
-def _set_password(context: FailureContext) -> str:
-    return (
-        psql(rf"\password {identifier(context.names.connector_user)}")
-        + f" && {APPLY}  # type the password that the worker reads for database.password"
-    )
+def _set_password(context: FailureContext) -> NextStep:
+    ask = psql(rf"\password {identifier(context.names.connector_user)}")
+    return NextStep("type the password that the worker reads for database.password", (ask, APPLY))
 
 
-def _topic_right(exceptions: Sequence[str], context: FailureContext) -> tuple[str, str]:
+def _topic_right(exceptions: Sequence[str], context: FailureContext) -> tuple[str, NextStep]:
     """Return the explanation and the ACL command for a TopicAuthorizationException.
 
     If the trace does not identify the topic, the command lists all of the pipeline's topics. It never uses a
@@ -234,16 +243,17 @@ def _topic_right(exceptions: Sequence[str], context: FailureContext) -> tuple[st
     )
 
 
-def _grant(context: FailureContext, right: str) -> str:
+def _grant(context: FailureContext, right: str) -> NextStep:
     """Return the command that grants an ACL to the connector's producer and restarts the task.
 
     The principal is left as a shell variable, because only the broker knows its name.
     """
-    user = (
-        '"User:${CONNECT_USER:?set it to the user that the producer logs in as, see the log of the broker}"'
-    )
+    user = '"User:${CONNECT_USER:?}"'
     servers = shell_word(context.names.kafka_servers or "localhost:9092")
-    return f"kafka-acls.sh --bootstrap-server {servers} --add --allow-principal {user} {right} && {RESTART}"
+    return NextStep(
+        "first set CONNECT_USER to the user that the producer logs in as; the broker's log names it",
+        (f"kafka-acls.sh --bootstrap-server {servers} --add --allow-principal {user} {right}", RESTART),
+    )
 
 
 def _limit_was_lowered(exceptions: Sequence[str]) -> bool:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from outbox_connectors.findings import Finding, Severity
+from outbox_connectors.findings import Finding, NextStep, Severity
 from outbox_connectors.text.escaping import excerpt
 from outbox_pipeline.servers.shell_commands import shell_word
 from outbox_pipeline.watch.facts import Facts
@@ -29,10 +29,12 @@ def webhook_failing(facts: Facts) -> Finding | None:
         return None
     if found := [one for one in sample.endpoints if one.state in _STOPPED]:
         problem = f"{_STOPPED[found[0].state]}; {_waiting(found[0])}"
-        step = f"when its receiver works again, run {_command(sample, 'resume', found[0])}"
+        step = NextStep("once its receiver works again, resume it", (_command(sample, "resume", found[0]),))
     elif found := [one for one in sample.endpoints if one.dead]:
         problem = f"has {count(found[0].dead, 'dead letter')}"
-        step = f"when the cause is fixed, run {_command(sample, 'redeliver', found[0])}"
+        step = NextStep(
+            "once the cause is fixed, deliver them again", (_command(sample, "redeliver", found[0]),)
+        )
     else:
         return None
     return _finding(VerdictKey.WEBHOOK_FAILING, found, problem, step)
@@ -50,17 +52,17 @@ def webhook_lagging(facts: Facts) -> Finding | None:
     found.sort(key=lambda one: (one.state == "paused", -one.oldest_waiting_seconds))
     worst = found[0]
     if worst.state == "paused":
-        problem, step = (
-            "is paused",
-            f"to resume deliveries to it, run {_command(sample, 'resume', worst)}",
-        )
+        problem = "is paused"
+        step = NextStep("unless it should stay paused, resume it", (_command(sample, "resume", worst),))
     else:
         problem = "lags"
-        step = f"check that the workers run, and see their attempts: {_command(sample, 'deliveries', worst)}"
+        step = NextStep(
+            "check that the workers run, and see their attempts", (_command(sample, "deliveries", worst),)
+        )
     return _finding(VerdictKey.WEBHOOK_LAGGING, found, f"{problem}: {_waiting(worst)}", step)
 
 
-def _finding(key: VerdictKey, found: Sequence[EndpointSample], problem: str, step: str) -> Finding:
+def _finding(key: VerdictKey, found: Sequence[EndpointSample], problem: str, step: NextStep) -> Finding:
     first, *others = found
     cause = f"webhook endpoint {first.name} {problem}"
     if first.last_error:

@@ -13,6 +13,7 @@ from outbox_connectors.connector.drift import Drift
 from outbox_connectors.definition import CaptureShard
 from outbox_pipeline.ids.gaps import Gap
 from outbox_pipeline.servers.shard_layout import ShardLayout
+from outbox_pipeline.servers.shell_commands import CommandTarget
 from outbox_pipeline.watch.sources.rabbitmq_sample import RabbitMQSample
 from outbox_pipeline.watch.sources.recent import RecentEvents
 from outbox_pipeline.watch.sources.relay_sample import RelaySample
@@ -39,6 +40,7 @@ class WatchedNames:
     sets_password: bool = True  # the definition holds the password of the connector's role
     shard: CaptureShard | None = None  # None: the pipeline has one slot
     key_column: str = "aggregate_id"
+    target: CommandTarget = field(default_factory=CommandTarget)
 
     @property
     def shard_count(self) -> int:

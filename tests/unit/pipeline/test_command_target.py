@@ -1,0 +1,68 @@
+"""Suggested commands act on the pipeline that was asked about, and show no secret."""
+
+from __future__ import annotations
+
+import shlex
+from pathlib import Path
+
+import pytest
+from psycopg.conninfo import conninfo_to_dict
+
+from outbox_connectors import loading
+from outbox_connectors.findings import NextStep
+from outbox_pipeline.servers.shell_commands import CommandTarget, psql
+
+DEFINITION = """
+pipeline: shop
+postgres:
+  admin: ${ADMIN}
+  connector: {host: db, database: "host=evil.example", user: cdc, password: "${env:CDC}"}
+kafka:
+  client: {bootstrap.servers: "kafka:9092"}
+connect: {url: "http://connect:8083"}
+"""
+REPAIR = NextStep("repair", (psql("SELECT 1"), "outboxctl connectors resume", "outboxctl recover"))
+
+
+def target_of(file: str, **environ: str) -> CommandTarget:
+    Path(file).write_text(DEFINITION)
+    return CommandTarget.of(loading.load(Path(file), {"ADMIN": "", **environ}))
+
+
+@pytest.fixture(autouse=True)
+def _in_empty_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+
+
+@pytest.mark.parametrize(
+    ("file", "environ", "printed"),
+    [
+        ("outbox.yaml", {}, "outboxctl recover"),
+        ("outbox.yaml", {"OUTBOX_FILE": "other.yaml"}, "outboxctl -f outbox.yaml recover"),
+        ("my shop.yaml", {}, "outboxctl -f 'my shop.yaml' recover"),
+    ],
+)
+def test_outboxctl_gets_the_file(file: str, environ: dict[str, str], printed: str) -> None:
+    assert target_of(file, **environ).address(REPAIR).commands[-1] == printed
+
+
+@pytest.mark.parametrize(
+    "admin",
+    ["postgresql://boss:hunter2@db:6543/other", "host=db port=6543 user=boss password=hunter2 sslpassword=x"],
+)
+def test_psql_gets_the_server_and_no_secret(admin: str) -> None:
+    words = shlex.split(target_of("shop.yaml", ADMIN=admin).address(REPAIR).commands[0])
+    assert conninfo_to_dict(words[2]) == {
+        "host": "db",
+        "port": "6543",
+        "user": "boss",
+        "dbname": "host=evil.example",
+    }
+
+
+def test_without_a_file_a_repair_that_needs_one_begins_with_adopt() -> None:
+    target = CommandTarget(("--connector", "orders", "--url", "http://connect:8083"))
+    assert target.address(REPAIR).commands[1:] == (
+        "outboxctl --connector orders --url http://connect:8083 connectors resume",
+        "outboxctl -f orders.yaml adopt --connector orders --url http://connect:8083",
+    )
