@@ -46,9 +46,10 @@ from outbox_consumers.loop import trial
 from outbox_consumers.loop.batches import Batches
 from outbox_consumers.loop.event_reader import EventReader
 from outbox_consumers.loop.group_member import OPEN_SECONDS, GroupMember
-from outbox_consumers.loop.kafka_settings import Start, checked, connection_settings, poll_budget
+from outbox_consumers.loop.kafka_settings import checked, connection_settings, poll_budget
 from outbox_consumers.loop.loop import Loop, LoopSettings
 from outbox_consumers.loop.mapped_reader import MappedReader
+from outbox_consumers.loop.offsets import Expired, OffsetRules, Offsets, Start
 from outbox_consumers.loop.outage import Clock
 from outbox_consumers.loop.topic_listing import TopicListing
 from outbox_consumers.loop.topic_retention import retentions
@@ -96,7 +97,9 @@ class Consumer:
     - `kafka` takes librdkafka properties. Values that would lose events are refused.
     - `topics` lists names, or regular expressions that begin with `^`, such as `^outbox[.]event[.]`. New
       topics that match are found within seconds.
-    - `start` sets where a new consumer group starts reading.
+    - `start` sets where a new consumer group starts reading, once. Partitions and topics that come later,
+      and recreated topics, are read from their beginning.
+    - `expired` applies when Kafka has deleted records that the group has not read: "stop" or "continue".
     - `dsn` is a libpq connection string. If it is empty, the PG* environment variables apply.
     - Set `pooler` if `dsn` points to a transaction pooler, such as PgBouncer with pool_mode=transaction. The
       consumer then keeps no state in the session. As a result, it cannot identify an event that crashes its
@@ -141,6 +144,7 @@ class Consumer:
         batch_size: int = 1000,
         table: str = DEFAULT_TABLE,
         start: Start = "earliest",
+        expired: Expired = "stop",
         unknown: Unknown = "skip",
         stale: Stale = "dead_letter",
         untyped: Untyped = "stop",
@@ -165,7 +169,8 @@ class Consumer:
         self.topics = tuple(topics)
         self.counters = ConsumerCounters()
         patterns = any(topic.startswith("^") for topic in topics)
-        self._settings = checked(kafka, name=name, batch_size=batch_size, start=start, patterns=patterns)
+        self._settings = checked(kafka, name=name, batch_size=batch_size, patterns=patterns)
+        self._offset_rules = OffsetRules(start, expired)
         self._database = Database(Secret(dsn), name, table, lock_timeout, idle_timeout, pooler=pooler)
         self._loop_settings = LoopSettings(batch_size, poll_budget(self._settings), retry or RetryStrategy())
         self._routes = Routes(unknown, stale, untyped)
@@ -305,7 +310,7 @@ class Consumer:
         )
         session = ConsumerSession(database, crashes.join)
         session.open()
-        source = self._source()
+        source = self._source(database, session)
         loop = self._loop(source, session, crashes, database)
         with Stopping(self.stop), rare_collections(20 * self._loop_settings.batch_size):
             try:
@@ -340,7 +345,7 @@ class Consumer:
         self._stop.clear()
         database = located(self._database)
         session = ConsumerSession(database)
-        source, reader = self._source(), self._reader(self._routes)
+        source, reader = self._source(database, session), self._reader(self._routes)
         try:
             session.open()
             source.open()
@@ -360,8 +365,11 @@ class Consumer:
             source.close()
             session.close()
 
-    def _source(self) -> GroupMember:
-        return GroupMember(self._settings, self.topics, self.counters, self._commit_timeout, self._clock.now)
+    def _source(self, database: Database, session: ConsumerSession) -> GroupMember:
+        offsets = Offsets(self._offset_rules, database, session, self.counters, self._naming.topic_ids)
+        return GroupMember(
+            self._settings, self.topics, self.counters, offsets, self._commit_timeout, self._clock.now
+        )
 
     def _reader(self, routes: Routes) -> EventReader:
         if self._layout is not None:

@@ -139,7 +139,7 @@ class Event:
     @property
     def has_own_id(self) -> bool:
         """Whether the record carries an id. If not, `id` is derived from topic, partition and offset."""
-        return self.packed_id != position_id(*self.position)
+        return self.packed_id[6:] != position_id(*self.position)[6:]
 
     @property
     def attempt(self) -> int:

@@ -47,6 +47,7 @@ class IdentityRules:
     id_header: str = ID_HEADER
     type_header: str = TYPE_HEADER
     scope: str | Mapping[str, str] = field(default_factory=dict)
+    topic_ids: dict[str, str] = field(default_factory=dict, compare=False)  # set by a running consumer
 
     def __post_init__(self) -> None:
         for name, value in (("id_header", self.id_header), ("type_header", self.type_header)):
@@ -103,10 +104,12 @@ def identify(headers: Headers, position: tuple[str, int, int], naming: IdentityR
     `position` is the record's (topic, partition, offset). Never raises, whatever the headers contain.
     """
     text = header_value(headers, naming.id_header, 0)
-    return identity_of(text, naming.scope_of(position[0]), headers, position)
+    return identity_of(text, naming.scope_of(position[0]), headers, position, naming)
 
 
-def identity_of(text: bytes | None, scope: str, headers: Headers, position: tuple[str, int, int]) -> Identity:
+def identity_of(
+    text: bytes | None, scope: str, headers: Headers, position: tuple[str, int, int], naming: IdentityRules
+) -> Identity:
     """Derive a record's inbox id from `text`, the raw value of its id field. Never raises.
 
     The first rule that applies gives the id:
@@ -121,7 +124,8 @@ def identity_of(text: bytes | None, scope: str, headers: Headers, position: tupl
     if packed and packed != NIL:
         return Identity(packed, own=True)
     if text is None or says_nothing(text):
-        return Identity(_dead_letter_id(headers) or position_id(*position), own=False)
+        derived = position_id(*position, naming.topic_ids.get(position[0], ""))
+        return Identity(_dead_letter_id(headers) or derived, own=False)
     return Identity(_dead_letter_id(headers) or scoped_id(scope, text), own=True, text=text)
 
 
@@ -178,12 +182,15 @@ def unscoped_id(text: bytes) -> bytes:
     return packed if len(packed) == 16 else uuid5(_TEXT_IDS, text.decode("utf-8", "backslashreplace")).bytes
 
 
-def position_id(topic: str, partition: int, offset: int) -> bytes:
+def position_id(topic: str, partition: int, offset: int, topic_id: str = "") -> bytes:
     """Derive an id from the topic, partition and offset of a record that has no id.
 
     Such an id detects a redelivery of the same record, but not an event that was published twice.
+    `topic_id` tells a recreated topic from its predecessor. It changes only the first six bytes, so that such
+    an id can be recognised without knowing it.
     """
-    return uuid5(_POSITION_IDS, f"{topic}/{partition}/{offset}").bytes
+    plain = uuid5(_POSITION_IDS, f"{topic}/{partition}/{offset}")
+    return uuid5(plain, topic_id).bytes[:6] + plain.bytes[6:] if topic_id else plain.bytes
 
 
 def _dead_letter_id(headers: Headers) -> bytes:

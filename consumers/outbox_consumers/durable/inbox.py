@@ -41,7 +41,7 @@ from outbox_consumers.handlers.session import Database, located
 from outbox_consumers.identity import ID_HEADER, TYPE_HEADER
 from outbox_consumers.inbox import job_tables
 from outbox_consumers.inbox.claims import DEFAULT_TABLE, OnStale, claimed, cursor_of
-from outbox_consumers.loop.kafka_settings import Start
+from outbox_consumers.loop.offsets import Expired, Start
 from outbox_consumers.records.record_layout import RecordLayout, foreign_layout
 
 H = TypeVar("H", bound=Handler | AsyncHandler)
@@ -74,8 +74,8 @@ class DurableInbox(JobApplication):
     `put` notifies the workers with NOTIFY. PostgreSQL serializes commits that contain a NOTIFY, so on a busy
     database `notify=False` may be better. A job then waits up to a second before a worker finds it.
 
-    `record`, `untyped`, `type_header`, `id_header` and `id_scope` apply to events from Kafka,
-    as for `Consumer`. Without `kafka` and `topics` the inbox is a job queue: see `put`.
+    `start`, `expired`, `record`, `untyped`, `type_header`, `id_header` and `id_scope` apply to events from
+    Kafka, as for `Consumer`. Without `kafka` and `topics` the inbox is a job queue: see `put`.
     """
 
     def __init__(
@@ -89,6 +89,7 @@ class DurableInbox(JobApplication):
         table: str = DEFAULT_TABLE,
         batch_size: int = 1000,
         start: Start = "earliest",
+        expired: Expired = "stop",
         unknown: Unknown = "skip",
         stale: Stale = "dead_letter",
         untyped: Untyped = "stop",
@@ -121,8 +122,8 @@ class DurableInbox(JobApplication):
         if kafka is not None or topics:
             self._receiver = Consumer(
                 name, kafka=kafka or {}, topics=topics, dsn=dsn, table=table, batch_size=batch_size,
-                start=start, unknown=unknown, stale=stale, untyped=untyped, type_header=type_header,
-                id_header=id_header, id_scope=id_scope, lock_timeout=lock_timeout,
+                start=start, expired=expired, unknown=unknown, stale=stale, untyped=untyped,
+                type_header=type_header, id_header=id_header, id_scope=id_scope, lock_timeout=lock_timeout,
                 record=record,
             )  # fmt: skip
 

@@ -119,9 +119,10 @@ def claim(
 
     To claim Kafka records instead of ids, pass them as `ids` and give their format as `record` (a
     RecordLayout or its name). Records of confluent-kafka and aiokafka are accepted. The result is then a list
-    of the new events, in order, with the ids that `Consumer` would give them. A malformed record is returned
-    as an event whose `data` raises Reject. If decoding fails for another reason, such as an unreachable
-    schema registry, the error is raised and nothing is claimed.
+    of the new events, in order, with the ids that `Consumer` would give them. Only a record without an id
+    gets another one, since the id of its topic is not known here. A malformed record is returned as an event
+    whose `data` raises Reject. If decoding fails for another reason, such as an unreachable schema registry,
+    the error is raised and nothing is claimed.
 
     Raises UsageError if no transaction is open on an autocommit connection, if `conn` is not a psycopg 3
     connection, or if an id is a placeholder (empty, blank, `null`, the nil UUID). Raises TypeError for an id

@@ -21,7 +21,7 @@ from outbox_consumers.errors import InboxUnusable, UsageError
 from outbox_consumers.inbox.claims import claim, cursor_of
 from outbox_consumers.inbox.schema import Step
 
-_SUFFIXES: Final = ("", "_dead_letter", "_parked", "_journal", "_member", "_attempt")
+_SUFFIXES: Final = ("", "_dead_letter", "_parked", "_journal", "_member", "_attempt", "_group")
 _JOB_SUFFIXES: Final = ("_job", "_worker")
 
 

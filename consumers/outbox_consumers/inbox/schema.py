@@ -50,6 +50,7 @@ def steps(
         Step("column", f"{table}_journal.consumer", _filled("add_journal_consumer", parts)),
         Step("table", f"{table}_member", _filled("create_member", parts)),
         Step("table", f"{table}_attempt", _filled("create_attempt", parts)),
+        Step("table", f"{table}_group", _filled("create_group", parts)),
         *(
             Step("rights", f"of {role} on {table}", _filled("grant_inbox", parts | {"role": sql.role(role)}))
             for role in roles

@@ -3,9 +3,11 @@
 Only one thread uses the Kafka client. The exception is closing the client, which happens in a
 separate thread.
 
-The client runs this module's callbacks inside `poll`, `consume` and `close`. The callbacks only set
-attributes and never raise. If a callback raised, the client would lose the records that it had
-already taken from its queue.
+The client runs this module's callbacks inside `poll`, `consume` and `close`. The callbacks never
+raise. If a callback raised, the client would lose the records that it had already taken from its queue.
+
+Where a partition is read is decided when it is assigned (see `offsets`). To change that later, the member
+leaves the group and joins it again.
 """
 
 from __future__ import annotations
@@ -14,15 +16,20 @@ import logging
 import math
 import time
 from collections.abc import Callable, Collection, Iterable, Sequence
+from contextlib import suppress
 from threading import Thread
 from typing import Any, Final, TypeAlias
 
+import psycopg
 from confluent_kafka import Consumer, KafkaError, KafkaException, Message, TopicPartition
 
 from outbox_connectors.clients.kafka_refusals import missing_acl
 from outbox_consumers.errors import Failed, FencedConsumer, Unreachable
+from outbox_consumers.failures.dead_letter import describe
+from outbox_consumers.loop.offsets import Offsets
 from outbox_consumers.loop.topic_listing import TopicListing, refused_client
 from outbox_consumers.processes.counters import ConsumerCounters
+from outbox_consumers.records.subscription import includes_topic
 
 log = logging.getLogger("outbox_consumers")
 
@@ -32,6 +39,10 @@ POLL_SECONDS: Final = 0.25  # how long a fetch waits for a record
 OPEN_SECONDS: Final = 10.0
 COMMIT_REQUEST_SECONDS: Final = 5.0
 LEAVE_SECONDS: Final = 10.0
+RETRY_SECONDS: Final = 5.0  # after a failed request about topics or offsets
+# How often topic ids are checked. The client waits as long after a fetch from a deleted topic has failed
+# (fetch.error.backoff.ms), so that the check comes before the first record of its successor.
+CHECK_SECONDS: Final = 0.5
 
 # Error codes of librdkafka that mean missing rights. Other errors are only logged.
 _DENIED: Final = (
@@ -89,6 +100,7 @@ class GroupMember:
         settings: dict[str, Any],
         topics: Sequence[str],
         counters: ConsumerCounters,
+        offsets: Offsets,
         commit_timeout: float = 45.0,
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
@@ -108,43 +120,125 @@ class GroupMember:
         self._paused: set[Partition] = set()
         self._paused_before: set[Partition] = set()  # every partition that was ever paused
         self._to_resume: set[Partition] = set()
+        self._offsets = offsets
+        self._listing: TopicListing  # set by `open`
+        self._incremental = self._without_timer or "cooperative" in settings.get(
+            "partition.assignment.strategy", ""
+        )
+        self._fetching = False  # stays true after an exception, which may have lost records
+        self._check_at = 0.0
+        self._rejoin_at = math.inf
+        self._next: dict[Partition, int] = {}  # the stored offset, or -1, of each partition that may be read
+        self._unstored: dict[Partition, Message] = {}  # the last record returned, until it is stored
+        self._suspects: dict[Partition, int | None] = {}  # maybe out of range; the offset that Kafka refused
 
     def open(self) -> None:
         """Join the group. Raises Unreachable when no broker answers, Failed for a missing topic."""
-        self._check_topics()
+        self._listing = TopicListing(self._settings, OPEN_SECONDS)
+        known = self._listing.names(self._topics)
+        if missing := [t for t in self._topics if not t.startswith("^") and t not in known]:
+            raise Failed(
+                f"no such topic: {', '.join(missing)}",
+                where=self._where,
+                remedy="create it (outboxctl apply), or correct topics=[...]",
+            )
+        self._join([topic for topic in known if includes_topic(self._topics, topic)])
+
+    def _join(self, topics: Sequence[str] | None = None) -> None:
         try:
-            client = Consumer(self._settings)
+            client = self._client = Consumer(self._settings)
         except (KafkaException, ValueError, TypeError, SystemError) as error:
             raise refused_client(error, self._where) from None
         try:
+            if topics is not None:
+                self._offsets.open(client, self._listing, self._settings["group.id"], topics)
             client.subscribe(self._topics, self._assigned, self._revoked, self._revoked)
-        except BaseException:
-            client.close()
-            raise
-        self._client = client
+        except BaseException as error:
+            self.close()
+            if isinstance(error, psycopg.OperationalError):
+                raise Unreachable(describe(error), where="PostgreSQL") from None
+            if not isinstance(error, KafkaException):
+                raise
+            reason = error.args[0]
+            if reason.code() in _DENIED:
+                raise self._denied(reason, None) from None
+            raise self._listing.unreachable(reason) from None
+
+    def _rejoin(self) -> None:
+        """Replace the client: it cannot seek in a partition whose offset it has given up."""
+        self._forget([*self._next])
+        self.close()
+        self._rejoin_at, self._paused, self._paused_before = math.inf, set(), set()
+        self._to_resume.clear()
+        self._join()
 
     def fetch(self, limit: int, timeout: float) -> list[Message]:
         """Return up to `limit` records, waiting at most `timeout` seconds for the first.
 
         After the first record, it adds only those that the client has already received, and does not wait for
-        more. Raises FencedConsumer or Unreachable for permanent errors.
+        more. Raises FencedConsumer or Unreachable for permanent errors, and Stopped for records that expired
+        unread. Call it between transactions.
         """
+        if self._clock() >= self._rejoin_at:
+            self._rejoin()
         client = self._required()
         self._pause_while_commits_stall(client)
+        self._fetching = True
         first = client.poll(timeout)
         self._resume_assigned()
-        if first is None:
-            return []
         before = len(self._changed)
-        rest = client.consume(limit - 1, 0) if limit > 1 else []
+        messages = client.consume(limit - 1, 0) if first is not None and limit > 1 else []
         # consume() leaves out records of revoked partitions; the record of poll() has to be checked here.
-        if len(self._changed) > before and partition_of(first) in self._changed[before:]:
-            messages = rest
-        else:
-            messages = [first, *rest]
-        if [message for message in messages if message.error() is not None]:
+        if first is not None and partition_of(first) not in self._changed[before:]:
+            messages.insert(0, first)
+        if [error for error in map(Message.error, messages) if error is not None]:
             messages = [message for message in messages if not self._failed(message)]
-        return messages
+        places: Any = zip(map(Message.topic, messages), map(Message.partition, messages), strict=True)
+        last = dict(zip(places, messages, strict=True))
+        self._unstored |= last
+        self._fetching = False
+        if self._clock() >= self._check_at:
+            self._check(client)
+        if last.keys() <= self._next.keys():
+            return messages
+        return [message for message in messages if partition_of(message) in self._next]
+
+    def _check(self, client: Consumer) -> None:
+        """Look for recreated topics, and settle the offsets of the partitions without unfinished records."""
+        self._check_at = self._clock() + CHECK_SECONDS
+        try:
+            self._store_positions(client)
+            topics = self._listing.described({topic for topic, _ in self._next}, CHECK_SECONDS * 2)
+            changed = {name for name, (found, _) in topics.items() if found != self._offsets.topic_ids[name]}
+            self._give_up([p for p in self._next if p[0] in changed])
+            for partition in [p for p in self._suspects if p[0] in topics and p not in self._unstored]:
+                refused = self._suspects[partition]
+                place = TopicPartition(*partition, self._next[partition] if refused is None else refused)
+                if self._offsets.reset(client, place, refused=refused is not None):
+                    self._give_up([partition])
+                self._suspects.pop(partition, None)
+        except KafkaException as error:
+            log.info("cannot check topics and offsets now: %s", error.args[0].str())
+            self._check_at = self._clock() + RETRY_SECONDS
+
+    def _store_positions(self, client: Consumer) -> None:
+        """Store offsets past transaction markers and aborted records, which the client never returns."""
+        idle = [TopicPartition(*p) for p in self._next if p not in self._unstored]
+        for place in client.position(idle) if idle else ():
+            if place.offset > self._next[place.topic, place.partition]:
+                self._store((place.topic, place.partition), place.offset, place.leader_epoch)
+
+    def _give_up(self, partitions: list[Partition], delay: float = 0.0) -> None:
+        """Return no more records of these partitions, and join the group again after `delay` seconds."""
+        if partitions:
+            self._forget(partitions)
+            self._rejoin_at = min(self._rejoin_at, self._clock() + delay)
+
+    def _forget(self, partitions: list[Partition]) -> None:
+        self._changed.extend(partitions)
+        for partition in partitions:
+            for state in (self._next, self._unstored, self._suspects):
+                state.pop(partition, None)
 
     def changed_partitions(self) -> list[Partition]:
         """Return the partitions that were revoked or assigned since the last call."""
@@ -160,15 +254,23 @@ class GroupMember:
         counter is incremented. The partition's new owner receives the events again and skips them as
         duplicates.
         """
-        client = self._required()
         for message in messages:
-            try:
-                client.store_offsets(message)
-                self._watch.stored()
-            except KafkaException as error:
-                if error.args[0].code() != KafkaError._STATE:
-                    raise
+            partition, offset = partition_of(message), message.offset() or 0
+            if (last := self._unstored.get(partition)) is not None and last.offset() == offset:
+                del self._unstored[partition]
+            if partition not in self._next or not self._store(partition, offset + 1, message.leader_epoch()):
                 self._counters.fenced += 1
+
+    def _store(self, partition: Partition, offset: int, epoch: int | None) -> bool:
+        try:
+            self._required().store_offsets(offsets=[self._offsets.marked(*partition, offset, epoch)])
+        except KafkaException as error:
+            if error.args[0].code() != KafkaError._STATE:
+                raise
+            return False
+        self._next[partition] = offset
+        self._watch.stored()
+        return True
 
     def pause(self, wanted: Collection[Partition]) -> None:
         """Pause these partitions and resume all others. Resuming takes up to a second."""
@@ -178,7 +280,7 @@ class GroupMember:
         if fresh:
             client.pause([TopicPartition(*p) for p in fresh])
         if over:
-            client.resume([TopicPartition(*p) for p in over])
+            self._resume(over)
         self._paused = set(wanted)
         self._paused_before |= self._paused
 
@@ -210,6 +312,9 @@ class GroupMember:
         """
         if self._client is None:
             return
+        if not self._fetching:
+            with suppress(KafkaException):
+                self._store_positions(self._client)
         client, self._client = self._client, None
         leaving = Thread(target=client.close, name="leave the group", daemon=True)
         leaving.start()
@@ -221,16 +326,6 @@ class GroupMember:
         if self._client is None:
             raise Failed("the consumer is not connected to Kafka")
         return self._client
-
-    def _check_topics(self) -> None:
-        known = TopicListing(self._settings, OPEN_SECONDS).names(self._topics)
-        missing = [t for t in self._topics if not t.startswith("^") and t not in known]
-        if missing:
-            raise Failed(
-                f"no such topic: {', '.join(missing)}",
-                where=self._where,
-                remedy="create it (outboxctl apply), or correct topics=[...]",
-            )
 
     def _failed(self, message: Message) -> bool:
         error = message.error()
@@ -244,6 +339,11 @@ class GroupMember:
             )
         if code in _DENIED:
             raise self._denied(error, message.topic())
+        if code in (KafkaError._AUTO_OFFSET_RESET, KafkaError._LOG_TRUNCATION):
+            if partition_of(message) in self._next:
+                offset = message.offset()
+                self._suspects[partition_of(message)] = -1 if offset is None else offset
+            return True
         if code == KafkaError._MAX_POLL_EXCEEDED:
             self._counters.evictions += 1
         if code != KafkaError._PARTITION_EOF:
@@ -259,18 +359,38 @@ class GroupMember:
             f"Kafka denies access: {error.str()}", where=self._where, remedy="check the login in kafka={...}"
         )
 
-    def _assigned(self, _: object, partitions: list[TopicPartition]) -> None:
+    def _assigned(self, client: Consumer, partitions: list[TopicPartition]) -> None:
         # A partition that was paused when it was revoked is assigned paused (librdkafka), so it is resumed
         # once the client has finished assigning it.
         names = [(p.topic, p.partition) for p in partitions]
-        self._changed.extend(names)
         self._to_resume.update(name for name in names if name in self._paused_before)
+        if not names or client is not self._client:
+            return
+        try:
+            self._position(client, partitions)
+        except Exception as error:
+            log.warning("cannot tell where to read %s; joining the group again: %s", names, describe(error))
+            self._give_up(names, RETRY_SECONDS)
         log.info("assigned %s", names)
 
-    def _revoked(self, _: object, partitions: list[TopicPartition]) -> None:
+    def _position(self, client: Consumer, partitions: list[TopicPartition]) -> None:
+        """Take the assigned partitions, and commit the start of those without a valid offset."""
+        self._forget([(p.topic, p.partition) for p in partitions])
+        moves = self._offsets.moves(client, self._listing, partitions)
+        places = {(p.topic, p.partition): p for p in (*partitions, *moves)}
+        self._next |= {name: max(-1, place.offset) for name, place in places.items()}
+        if moves:
+            (client.incremental_assign if self._incremental else client.assign)([*places.values()])
+            client.store_offsets(offsets=moves)  # committed later if the group is rebalancing now
+            with suppress(KafkaException):
+                client.commit(offsets=moves, asynchronous=False)  # the client's own commits never go back
+
+    def _revoked(self, client: Consumer, partitions: list[TopicPartition]) -> None:
         # Also called for lost partitions, because neither callback reliably indicates the current owner.
         names = [(p.topic, p.partition) for p in partitions]
-        self._changed.extend(names)
+        if self._client not in (None, client):
+            return  # a replaced client that took long to close
+        self._forget(names)
         self._counters.revoked += len(names)
         self._watch.committed()  # stored offsets are committed while revoking, or their partition is lost
         log.info("revoked %s", names)
@@ -291,8 +411,12 @@ class GroupMember:
             log.warning("Kafka is not accepting offset commits; fetching is paused until it does")
             client.pause(client.assignment())
         else:
-            names = [p for p in client.assignment() if (p.topic, p.partition) not in self._paused]
-            client.resume(names)
+            self._resume({(p.topic, p.partition) for p in client.assignment()} - self._paused)
+
+    def _resume(self, partitions: Collection[Partition]) -> None:
+        self._required().resume([TopicPartition(*p) for p in partitions])
+        # Pausing empties a partition's queue, which may have held the error about its offset.
+        self._suspects = {**{p: None for p in partitions if p in self._next}, **self._suspects}
 
     def _request_commit(self, client: Consumer) -> None:
         """Start an asynchronous offset commit to test whether this consumer is still in its group.
@@ -311,7 +435,7 @@ class GroupMember:
 
     def _resume_assigned(self) -> None:
         if self._to_resume:
-            self._required().resume([TopicPartition(*p) for p in self._to_resume])
+            self._resume(self._to_resume)
             self._paused -= self._to_resume
             self._to_resume.clear()
 

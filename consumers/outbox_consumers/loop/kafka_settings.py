@@ -4,14 +4,12 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Mapping
-from typing import Any, Final, Literal, TypeAlias
+from typing import Any, Final
 
 from outbox_connectors.clients import client_properties
 from outbox_consumers.errors import RefusedSetting, UsageError
 
 log = logging.getLogger("outbox_consumers")
-
-Start: TypeAlias = Literal["earliest", "latest"]
 
 MAX_POLL_INTERVAL_MS: Final = 300_000  # librdkafka's default
 
@@ -84,13 +82,12 @@ def defaults(batch_size: int) -> dict[str, Any]:
 
 
 def checked(
-    kafka: Mapping[str, Any], *, name: str, batch_size: int, start: Start, patterns: bool = False
+    kafka: Mapping[str, Any], *, name: str, batch_size: int, patterns: bool = False
 ) -> dict[str, Any]:
     """Validate the caller's Kafka properties and return them merged with the default and fixed values.
 
-    `name` is the default group.id, and `start` the default auto.offset.reset. `batch_size` sizes the prefetch
-    queue. Set `patterns` if topics are given as regular expressions: the client then looks for new topics
-    every few seconds.
+    `name` is the default group.id. `batch_size` sizes the prefetch queue. Set `patterns` if topics are given
+    as regular expressions: the client then looks for new topics every few seconds.
 
     Raises RefusedSetting for a value that would lose, skip or repeat events, UsageError for one that cannot
     work.
@@ -112,12 +109,13 @@ def checked(
     base = defaults(batch_size) | {"group.id": name}
     if patterns:
         base["topic.metadata.refresh.interval.ms"] = PATTERN_REFRESH_MS
+    if patterns or "topic.metadata.refresh.interval.ms" in given:
+        del base["metadata.max.age.ms"]  # librdkafka then takes three refresh intervals
     if given.get("group.protocol") == "consumer":
         del base["partition.assignment.strategy"]
     fixed = {key: value for key, (value, _) in _FIXED.items()}
     wrapped = {key: quiet(key, given[key]) for key in _CALLBACKS if given.get(key)}
-    offset_reset = given.get("auto.offset.reset", start)
-    return base | given | fixed | {"auto.offset.reset": offset_reset} | wrapped
+    return base | given | fixed | {"auto.offset.reset": "error"} | wrapped  # see the module `offsets`
 
 
 def connection_settings(kafka: Mapping[str, Any]) -> dict[str, Any]:

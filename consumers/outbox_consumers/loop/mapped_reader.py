@@ -78,7 +78,7 @@ class MappedReader(EventReader):
                 event.identify(self._naming)
                 error = None if isinstance(event.error, Reject) else event.error
             else:
-                event.fail(error)
+                event.fail(error, self._naming)
         return events
 
     def _route(self, event: MappedEvent) -> Route | None:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from typing import Any, Final
 
 from confluent_kafka import KafkaError, KafkaException, TopicCollection
@@ -27,6 +27,7 @@ class TopicListing:
     def __init__(self, kafka: Mapping[str, Any], seconds: float) -> None:
         """Create the admin client with a request time-out of `seconds`. Raises Failed or LoginFailed."""
         self.where = f"Kafka at {kafka.get('bootstrap.servers')}"
+        self.cluster_id = ""  # known after `names`
         self._seconds = seconds
         self._reasons: list[KafkaError] = []
         try:
@@ -49,6 +50,23 @@ class TopicListing:
                 raise missing_acl("READ", f"topic {name}", self.where)
         return known
 
+    def described(self, names: Collection[str], seconds: float) -> dict[str, tuple[str, int]]:
+        """Return the id and the number of partitions of each topic that exists. Raises KafkaException."""
+        if not names:
+            return {}
+        self.admin.poll(0)  # or the client's errors would pile up
+        self._reasons.clear()
+        found = {}
+        for name, answer in self.admin.describe_topics(
+            TopicCollection([*names]), request_timeout=seconds
+        ).items():
+            try:
+                found[name] = str(answer.result().topic_id), len(answer.result().partitions)
+            except KafkaException as error:
+                if error.args[0].code() != KafkaError.UNKNOWN_TOPIC_OR_PART:
+                    raise
+        return found
+
     def require_dead_letter_topic(self, name: str) -> None:
         """Raise Failed if the dead letter topic does not exist.
 
@@ -67,7 +85,9 @@ class TopicListing:
     def _listed(self) -> set[str]:
         for seconds in (FIRST_SECONDS, self._seconds):
             try:
-                return set(self.admin.list_topics(timeout=seconds).topics)
+                found = self.admin.list_topics(timeout=seconds)
+                self.cluster_id = found.cluster_id or ""
+                return set(found.topics)
             except KafkaException as error:
                 failure = error.args[0]
             self.admin.poll(0)  # runs the error callback

@@ -26,6 +26,7 @@ class ConsumerCounters:
     singles: int = 0  # transactions for one event, after a batch failed
     without_id: int = 0  # records without an id, or with a placeholder such as "null"
     falling_ids: int = 0  # numeric ids that are lower than an earlier one of their partition
+    expired: int = 0  # offsets that Kafka deleted before they were read
     revoked: int = 0  # partitions revoked or lost
     fenced: int = 0  # offsets not stored, since the partition was not assigned any more
     commit_errors: int = 0  # offset commits that Kafka refused

@@ -29,6 +29,7 @@ _HELP = {
     "singles": "Transactions for one event, after a batch failed",
     "without_id": "Records without a usable id",
     "falling_ids": "Numeric ids that are lower than an earlier id in the same partition",
+    "expired": "Offsets that Kafka deleted before the group had read them",
     "revoked": "Partitions revoked or lost",
     "fenced": "Offsets not stored because the partition was no longer assigned",
     "commit_errors": "Offset commits that Kafka refused",
@@ -57,6 +58,7 @@ class Health:
     held: int
     database: bool
     lag: int
+    expired: int  # offsets that Kafka deleted before they were read
 
 
 class MonitoredConsumer:
@@ -89,7 +91,13 @@ class MonitoredConsumer:
         silent = self._clock() - state.polled_at if state.polled_at else 0.0
         healthy = bool(state.polled_at) and silent <= self._limit and state.database
         return Health(
-            self.name, healthy, round(silent, 3), state.held, state.database, sum(state.lag.values())
+            self.name,
+            healthy,
+            round(silent, 3),
+            state.held,
+            state.database,
+            sum(state.lag.values()),
+            self.counters.expired,
         )
 
     def collect(self) -> Iterator[Metric]:

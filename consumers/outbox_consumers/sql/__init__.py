@@ -73,4 +73,5 @@ def tables(inbox: str) -> dict[str, sql.Identifier]:
         "journal": journal(inbox),
         "member": member(inbox),
         "attempt": attempt(inbox),
+        "group": table(f"{inbox}_group"),
     }

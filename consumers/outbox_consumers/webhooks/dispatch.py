@@ -22,7 +22,7 @@ from outbox_consumers.errors import UnreadablePayload, UsageError
 from outbox_consumers.handlers.routes import Route
 from outbox_consumers.handlers.session import Database, Status, located
 from outbox_consumers.inbox.claims import DEFAULT_TABLE, claimed
-from outbox_consumers.loop.kafka_settings import Start
+from outbox_consumers.loop.offsets import Expired, Start
 from outbox_consumers.records.record_layout import RecordLayout
 from outbox_consumers.webhooks.addresses import Resolve, resolve_host
 from outbox_consumers.webhooks.delivery_metrics import DeliveryCounts, MonitoredDeliveries
@@ -69,6 +69,7 @@ class Webhooks(JobApplication):
         policy: DeliveryPolicy | None = None,
         table: str = DEFAULT_TABLE,
         start: Start = "earliest",
+        expired: Expired = "stop",
         record: RecordLayout | str = "outbox",
         lease: float = 30.0,
         keep: float = 3 * 86_400.0,
@@ -92,7 +93,14 @@ class Webhooks(JobApplication):
         self._fan_out = FanOut(table, notify)
         if kafka is not None or topics:
             self._receiver = Consumer(
-                name, kafka=kafka or {}, topics=topics, dsn=dsn, table=table, start=start, record=record
+                name,
+                kafka=kafka or {},
+                topics=topics,
+                dsn=dsn,
+                table=table,
+                start=start,
+                expired=expired,
+                record=record,
             )
             self._receiver._routes.add_fallback(Route(ALL_EVENTS, self._fan_out.enqueue, EVENTS_AT_ONCE))
 

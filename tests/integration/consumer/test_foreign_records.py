@@ -5,7 +5,6 @@ from __future__ import annotations
 import logging
 import random
 from typing import Any
-from uuid import UUID
 
 import psycopg
 import pytest
@@ -77,7 +76,7 @@ def test_a_header_name_that_is_not_utf_8_makes_a_dead_letter(
     assert bench.effects() == [1, 3]
     assert committed(bench) == 3
     (letter,) = letters(bench)
-    assert letter["event_id"] == UUID(bytes=position_id(bench.topic, 0, 1))
+    assert letter["event_id"].bytes[6:] == position_id(bench.topic, 0, 1)[6:]
     assert (letter["error"], letter["headers"], letter["payload"]) == (UNREADABLE, [], b'{"n": 2}')
     assert "dead letter <Event" in json_lines.text
 
@@ -151,7 +150,7 @@ def test_one_behind_a_parked_event_of_its_key_is_parked_too(bench: Bench) -> Non
         mended.append(True)
         until(lambda: app.counters.dead_letters == 1)
     assert bench.effects() == [3, 1]
-    assert letters(bench)[0]["event_id"] == UUID(bytes=position_id(bench.topic, 0, 1))
+    assert letters(bench)[0]["event_id"].bytes[6:] == position_id(bench.topic, 0, 1)[6:]
 
 
 def test_a_durable_inbox_continues_behind_it(bench: Bench) -> None:

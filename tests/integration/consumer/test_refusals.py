@@ -44,7 +44,7 @@ def test_an_inbox_without_rights(bench: Bench) -> None:
         text = refusal(bench.applying(dsn=dsn), InboxUnusable)
         assert text == (
             "missing rights on inbox, inbox_dead_letter, inbox_parked, inbox_journal, inbox_member, "
-            "inbox_attempt: SELECT, INSERT, UPDATE and DELETE are needed "
+            "inbox_attempt, inbox_group: SELECT, INSERT, UPDATE and DELETE are needed "
             "(the journal table needs only SELECT and INSERT); "
             "run outboxctl inbox init --grant <this role>"
         )

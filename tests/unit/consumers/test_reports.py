@@ -39,7 +39,7 @@ REPORTS: dict[str, tuple[str, ...]] = {
     ),
     "auto.offset.reset=latest skips what came before the assignment (confluent-kafka-python #1329)": (
         "unit/consumers/test_settings::test_refused_with_the_reason",
-        "unit/consumers/test_settings::test_latest_is_allowed_as_an_argument",
+        "integration/consumer/test_offsets::test_start_applies_once",
     ),
     "stuck for ever after max.poll.interval.ms (confluent-kafka-python #629, #552)": (
         "integration/consumer/test_group::test_a_handler_longer_than_the_poll_interval_costs_the_partition_but_no_event",

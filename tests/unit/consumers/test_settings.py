@@ -12,9 +12,9 @@ from outbox_consumers.loop.kafka_settings import checked, poll_budget, quiet
 BROKER = {"bootstrap.servers": "h:1"}
 
 
-def complete(start: Any = "earliest", **given: Any) -> dict[str, Any]:
+def complete(**given: Any) -> dict[str, Any]:
     properties = {name.replace("_", "."): value for name, value in given.items()}
-    return checked(BROKER | properties, name="billing", batch_size=100, start=start)
+    return checked(BROKER | properties, name="billing", batch_size=100)
 
 
 def test_defaults() -> None:
@@ -22,7 +22,7 @@ def test_defaults() -> None:
     assert settings["group.id"] == "billing"
     assert settings["enable.auto.commit"] == "true"
     assert settings["enable.auto.offset.store"] == "false"
-    assert settings["auto.offset.reset"] == "earliest"
+    assert settings["auto.offset.reset"] == "error"
     assert settings["isolation.level"] == "read_committed"
     assert settings["partition.assignment.strategy"] == "cooperative-sticky"
     # A queue of this size stalls without the short back-off.
@@ -30,7 +30,9 @@ def test_defaults() -> None:
 
 
 def test_the_caller_overrides_the_defaults() -> None:
-    settings = complete(group_id="g", fetch_wait_max_ms=5, auto_offset_reset="error", enable_auto_commit=True)
+    settings = complete(
+        group_id="g", fetch_wait_max_ms=5, auto_offset_reset="earliest", enable_auto_commit=True
+    )
     assert (settings["group.id"], settings["fetch.wait.max.ms"]) == ("g", 5)
     assert settings["auto.offset.reset"] == "error"
 
@@ -51,13 +53,15 @@ def test_the_caller_overrides_the_defaults() -> None:
 )
 def test_refused_with_the_reason(given: dict[str, Any], reason: str) -> None:
     with pytest.raises(RefusedSetting) as caught:
-        checked(BROKER | given, name="billing", batch_size=100, start="earliest")
+        checked(BROKER | given, name="billing", batch_size=100)
     assert reason in str(caught.value)
     assert str(caught.value).startswith("Consumer('billing'): ")
 
 
-def test_latest_is_allowed_as_an_argument() -> None:
-    assert complete(start="latest")["auto.offset.reset"] == "latest"
+def test_the_age_of_metadata_follows_a_refresh_interval_other_than_the_default() -> None:
+    assert complete()["metadata.max.age.ms"] == 900_000
+    assert "metadata.max.age.ms" not in complete(topic_metadata_refresh_interval_ms=1000)
+    assert "metadata.max.age.ms" not in checked(BROKER, name="billing", batch_size=1, patterns=True)
 
 
 def test_the_consumer_protocol_gets_no_classic_property() -> None:
@@ -66,14 +70,14 @@ def test_the_consumer_protocol_gets_no_classic_property() -> None:
 
 def test_no_brokers() -> None:
     with pytest.raises(UsageError, match=r"bootstrap\.servers"):
-        checked({}, name="billing", batch_size=1, start="earliest")
+        checked({}, name="billing", batch_size=1)
 
 
 def test_callbacks_never_raise_into_the_client(caplog: pytest.LogCaptureFixture) -> None:
     def broken(_: object) -> None:
         raise RuntimeError("mine")
 
-    settings = checked(BROKER | {"stats_cb": broken}, name="billing", batch_size=1, start="earliest")
+    settings = checked(BROKER | {"stats_cb": broken}, name="billing", batch_size=1)
     settings["stats_cb"]("{}")
     quiet("error_cb", broken)("x")
     assert "stats_cb raised" in caplog.text

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from typing import Any
 
 import pytest
 from confluent_kafka import KafkaError
@@ -49,6 +50,7 @@ def test_an_offset_commit_that_kafka_refuses_is_counted_and_raises_nothing(code:
     """The next owner finds the events in the inbox, so a refused commit loses and repeats nothing."""
     told: list[int] = []
     counters = ConsumerCounters()
-    source = GroupMember({"on_commit": lambda error, _: told.append(error.code())}, ["t"], counters)
+    offsets: Any = None  # not used before the group is joined
+    source = GroupMember({"on_commit": lambda error, _: told.append(error.code())}, ["t"], counters, offsets)
     source._settings["on_commit"](KafkaError(code), [])
     assert (counters.commit_errors, told) == (1, [code])

@@ -1,0 +1,170 @@
+"""Decide where a group member reads each partition, so that its offset never jumps unnoticed.
+
+The Kafka client never resets an offset (auto.offset.reset=error), and it does not notice that a topic was
+recreated (librdkafka#3255). Two records make up for that. Each committed offset has the id of its topic as
+metadata. The table `<inbox>_group` says where the group began, which counts if Kafka has no offset.
+"""
+
+from __future__ import annotations
+
+import logging
+import time
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass, field
+from typing import Any, Final, Literal, TypeAlias, get_args
+
+from confluent_kafka import Consumer, KafkaError, KafkaException, TopicPartition
+from psycopg.types.json import Jsonb
+
+from outbox_consumers import sql
+from outbox_consumers.errors import Stopped, UsageError
+from outbox_consumers.handlers.session import ConsumerSession, Database
+from outbox_consumers.inbox.claims import cursor_of
+from outbox_consumers.loop.topic_listing import TopicListing
+from outbox_consumers.processes.counters import ConsumerCounters
+
+log = logging.getLogger("outbox_consumers")
+
+Start: TypeAlias = Literal["earliest", "latest"]
+Expired: TypeAlias = Literal["stop", "continue"]
+
+REQUEST_SECONDS: Final = 10.0
+_RETRY_SECONDS: Final = 0.1
+_MARK: Final = "topic_id="
+
+
+@dataclass(frozen=True, slots=True)
+class OffsetRules:
+    """Where a new group starts, and what happens when records have expired unread."""
+
+    start: Start = "earliest"
+    expired: Expired = "stop"
+
+    def __post_init__(self) -> None:
+        for name, value, kind in (("start", self.start, Start), ("expired", self.expired, Expired)):
+            if value not in get_args(kind):
+                raise UsageError(
+                    f"{name}={value!r} is not valid", remedy=f"use {' or '.join(get_args(kind))}"
+                )
+
+
+@dataclass(slots=True)
+class Offsets:
+    """The offsets of one group member. `topic_ids` is kept current with the id of each assigned topic."""
+
+    rules: OffsetRules
+    database: Database
+    session: ConsumerSession
+    counters: ConsumerCounters
+    topic_ids: dict[str, str]
+    _key: dict[str, str] = field(default_factory=dict)
+    _starts: dict[str, Any] = field(default_factory=dict)  # topic: [its id, the offset in each partition]
+
+    def open(self, client: Consumer, listing: TopicListing, group: str, topics: Iterable[str]) -> None:
+        """Record where the group begins in the topics that are new to it. `start` applies to a new group."""
+        self._key = {"consumer": self.database.consumer, "cluster": listing.cluster_id, "group": group}
+        known = self._query("read_group")
+        self._starts = known or {}
+        new = listing.described([topic for topic in topics if topic not in self._starts], REQUEST_SECONDS)
+        latest = known is None and self.rules.start == "latest"
+        if latest and new:
+            places = [TopicPartition(name, n) for name, (_, count) in new.items() for n in range(count)]
+            latest = all(place.offset < 0 for place in _committed(client, places))
+        if new or known is None:
+            self._add(client, new, latest=latest)
+
+    def moves(
+        self, client: Consumer, listing: TopicListing, assigned: list[TopicPartition]
+    ) -> list[TopicPartition]:
+        """Return the start of each assigned partition that has no committed offset in its present topic."""
+        topics = listing.described({place.topic for place in assigned}, REQUEST_SECONDS)
+        self.topic_ids.update({name: topic_id for name, (topic_id, _) in topics.items()})
+        if new := {name: topic for name, topic in topics.items() if name not in self._starts}:
+            self._add(client, new, latest=False)
+        moves, recreated = [], set()
+        for place in _committed(client, assigned):
+            if place.topic not in topics:
+                raise KafkaException(KafkaError(KafkaError.UNKNOWN_TOPIC_OR_PART))
+            topic_id, (first_id, starts) = topics[place.topic][0], self._starts[place.topic]
+            mark = place.metadata or ""  # other tools set an offset without it
+            if place.offset >= 0 and (mark == _MARK + topic_id or not mark.startswith(_MARK)):
+                continue
+            if place.offset >= 0 or topic_id != first_id:
+                recreated.add(place.topic)
+            start = starts[place.partition] if topic_id == first_id and place.partition < len(starts) else 0
+            moves.append(self.marked(place.topic, place.partition, start))
+        for topic in recreated:
+            log.warning(
+                "topic %s was recreated: reading it from its beginning; unread old records are lost", topic
+            )
+        return moves
+
+    def marked(self, topic: str, partition: int, offset: int, epoch: int | None = None) -> TopicPartition:
+        """Return an offset to commit, with the id of its topic."""
+        mark = _MARK + self.topic_ids.get(topic, "")
+        return TopicPartition(topic, partition, offset, mark, -1 if epoch is None else epoch)
+
+    def reset(self, client: Consumer, place: TopicPartition, *, refused: bool) -> bool:
+        """Commit the first offset of a partition if `place` is not in its log; return whether it was done.
+
+        `refused` says that the client has given up this offset. Raises Stopped for records that expired
+        unread, unless the rules say to continue.
+        """
+        low, _ = _watermarks(client, place.topic, place.partition)
+        name, lost = f"{place.topic}/{place.partition}", low - place.offset if place.offset >= 0 else 0
+        if lost <= 0 and not refused:
+            return False
+        problem = (
+            f"Kafka has deleted offsets {place.offset} to {low - 1} of {name}, "
+            "which this group has not committed"
+        )
+        if lost > 0 and self.rules.expired == "stop":
+            raise Stopped(
+                problem,
+                remedy='set expired="continue" to go on without these records, '
+                "then publish their events again with outboxctl replay",
+            )
+        first = [self.marked(place.topic, place.partition, low)]
+        client.store_offsets(offsets=first)
+        _checked(client.commit(offsets=first, asynchronous=False))
+        if lost > 0:
+            self.counters.expired += lost
+            log.error("%s; going on without these records", problem)
+        else:
+            log.warning("%s no longer has the offset of this group: reading it from its beginning", name)
+        return True
+
+    def _add(self, client: Consumer, topics: dict[str, tuple[str, int]], *, latest: bool) -> None:
+        starts = {
+            name: [topic_id, [_watermarks(client, name, number)[latest] for number in range(count)]]
+            for name, (topic_id, count) in topics.items()
+        }
+        self._starts = self._query("add_group_starts", starts=Jsonb(starts))
+
+    def _query(self, name: str, **values: object) -> Any:
+        statement = sql.compose(name, **sql.tables(self.database.table))
+        row = cursor_of(self.session.connection()).execute(statement, self._key | values).fetchone()
+        return row[0] if row else None
+
+
+def _committed(client: Consumer, places: list[TopicPartition]) -> Sequence[TopicPartition]:
+    return _checked(client.committed(places, REQUEST_SECONDS))
+
+
+def _checked(places: Sequence[TopicPartition]) -> Sequence[TopicPartition]:
+    for place in places:
+        if place.error is not None:
+            raise KafkaException(place.error)
+    return places
+
+
+def _watermarks(client: Consumer, topic: str, partition: int) -> tuple[int, int]:
+    """Return the first offset and the end of a partition. A new partition has no leader for a moment."""
+    end = time.monotonic() + REQUEST_SECONDS
+    while True:
+        try:
+            return client.get_watermark_offsets(TopicPartition(topic, partition), REQUEST_SECONDS)
+        except KafkaException:
+            if time.monotonic() > end:
+                raise
+            time.sleep(_RETRY_SECONDS)

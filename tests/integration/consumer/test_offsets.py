@@ -1,0 +1,216 @@
+"""Offsets never jump unnoticed: a new group or partition, a recreated topic, expired records, markers."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import closing
+from typing import Any
+
+import pytest
+from confluent_kafka import Consumer as KafkaConsumer
+from confluent_kafka import Producer, TopicPartition
+from confluent_kafka.admin import AdminClient, NewPartitions
+
+from fixtures.consumer import Bench, create_topic, make_bench, running, write_effect
+from fixtures.stack import Database, Stack
+from outbox_consumers import Consumer, DurableInbox, durable
+from outbox_consumers.errors import Stopped, UsageError
+from outbox_consumers.inbox import schema
+from outbox_consumers.webhooks import Webhooks
+from support.kafka_admin import administrator
+from support.waiting import PATIENCE_SECONDS, until
+
+PROTOCOLS = [
+    pytest.param({}, id="cooperative"),
+    pytest.param({"partition.assignment.strategy": "range"}, id="eager", marks=pytest.mark.slow),
+    pytest.param({"group.protocol": "consumer"}, id="consumer", marks=pytest.mark.slow),
+]
+
+
+@pytest.fixture
+def bench(broker: Stack, database: Database, pipeline_name: str) -> Bench:
+    return make_bench(broker, database, pipeline_name, partitions=2)
+
+
+@pytest.fixture
+def admin(bench: Bench) -> AdminClient:
+    return administrator({"bootstrap.servers": bench.server.kafka})
+
+
+def done(futures: dict[Any, Any]) -> None:
+    for future in futures.values():
+        future.result(PATIENCE_SECONDS)
+
+
+def send(bench: Bench, numbers: range, partition: int = 0, *, ids: bool = True) -> None:
+    bench.producer = Producer({"bootstrap.servers": bench.server.kafka})  # it knows the present partitions
+    for n in numbers:
+        bench.send({"n": n}, partition=partition, headers=None if ids else [("event_type", b"Placed")])
+    bench.flush()
+
+
+def committed(bench: Bench) -> list[int]:
+    settings = {"bootstrap.servers": bench.server.kafka, "group.id": f"{bench.topic}.billing"}
+    with closing(KafkaConsumer(settings)) as client:
+        places = client.committed([TopicPartition(bench.topic, n) for n in (0, 1)], PATIENCE_SECONDS)
+    return [place.offset for place in places]
+
+
+def consume(bench: Bench, last: int, **settings: Any) -> Consumer:
+    with running(bench.applying(**settings)) as app:
+        until(lambda: last in bench.effects())
+    return app
+
+
+def recreate(bench: Bench, admin: AdminClient) -> None:
+    done(admin.delete_topics([bench.topic]))
+    until(lambda: bench.topic not in admin.list_topics(timeout=PATIENCE_SECONDS).topics)
+    create_topic(bench.server, bench.topic, 2)
+
+
+def expire(bench: Bench, admin: AdminClient, below: int) -> None:
+    done(admin.delete_records([TopicPartition(bench.topic, 0, below)]))
+
+
+@pytest.mark.parametrize("kafka", PROTOCOLS)
+def test_start_applies_once(bench: Bench, admin: AdminClient, kafka: dict[str, str]) -> None:
+    send(bench, range(100, 103))
+    with running(bench.applying(start="latest", kafka=kafka)):
+        until(lambda: committed(bench) == [3, 0])
+    done(admin.create_partitions([NewPartitions(bench.topic, 3)]))
+    until(lambda: len(admin.list_topics(bench.topic, PATIENCE_SECONDS).topics[bench.topic].partitions) == 3)
+    for partition in range(3):
+        send(bench, range(partition, partition + 1), partition)
+    with running(bench.applying(start="latest", kafka=kafka)) as app:
+        until(lambda: app.counters.processed == 3)
+    assert sorted(bench.effects()) == [0, 1, 2]
+
+
+@pytest.mark.parametrize("kafka", PROTOCOLS)
+def test_a_topic_recreated_under_a_consumer_is_read_from_its_beginning(
+    bench: Bench, admin: AdminClient, caplog: pytest.LogCaptureFixture, kafka: dict[str, str]
+) -> None:
+    send(bench, range(5), ids=False)
+    with running(bench.applying(kafka=kafka)):
+        until(lambda: 4 in bench.effects())
+        recreate(bench, admin)
+        send(bench, range(5, 13), ids=False)
+        until(lambda: 12 in bench.effects() and committed(bench)[0] == 8)
+    assert bench.effects() == list(range(13))
+    assert f"topic {bench.topic} was recreated" in caplog.text
+
+
+@pytest.mark.slow
+def test_a_group_whose_offsets_kafka_has_lost_is_not_new(
+    bench: Bench, admin: AdminClient, caplog: pytest.LogCaptureFixture
+) -> None:
+    with running(bench.applying(start="latest")):
+        until(lambda: committed(bench) == [0, 0])
+    recreate(bench, admin)
+    send(bench, range(3))
+    consume(bench, 2, start="latest")
+    assert bench.effects() == [0, 1, 2]
+    assert f"topic {bench.topic} was recreated" in caplog.text
+    done(admin.delete_consumer_groups([f"{bench.topic}.billing"]))
+    send(bench, range(3, 6))
+    expire(bench, admin, 4)
+    with pytest.raises(Stopped, match="offsets 0 to 3 "):
+        bench.applying(start="latest").run()
+
+
+def test_expired_records_stop_the_consumer_until_it_may_continue(bench: Bench, admin: AdminClient) -> None:
+    send(bench, range(4))
+    expire(bench, admin, 1)  # before the group's time
+    consume(bench, 3)
+    send(bench, range(4, 10))
+    expire(bench, admin, 8)
+    with pytest.raises(Stopped, match=f'offsets 4 to 7 of {bench.topic}/0, .*expired="continue"'):
+        bench.applying().run()
+    app = consume(bench, 9, expired="continue")
+    assert bench.effects() == [1, 2, 3, 8, 9]
+    assert app.health().expired == 4
+    metrics = {sample.name: sample.value for family in app.watched.collect() for sample in family.samples}
+    assert metrics["outbox_consumer_expired_total"] == 4
+
+
+@pytest.mark.slow
+def test_every_reader_stops_at_expired_records(bench: Bench, admin: AdminClient) -> None:
+    send(bench, range(1))
+    consume(bench, 0)
+    send(bench, range(1, 3))
+    expire(bench, admin, 3)
+    with bench.database.connect() as conn:
+        schema.apply(conn, durable.steps())
+    kafka = {"bootstrap.servers": bench.server.kafka, "group.id": f"{bench.topic}.billing"}
+    settings: dict[str, Any] = {"kafka": kafka, "topics": [bench.topic], "dsn": bench.dsn}
+    jobs = DurableInbox("billing", **settings)
+    jobs.handler("Placed")(lambda conn, event: None)
+
+    def own_loop() -> None:
+        with bench.app().batches() as batches:
+            next(iter(batches))
+
+    readers: list[Callable[[], None]] = [own_loop, jobs.receive, Webhooks("billing", **settings).receive]
+    for read in readers:
+        with pytest.raises(Stopped, match="offsets 1 to 2 "):
+            read()
+
+
+@pytest.mark.slow
+def test_records_that_expire_behind_a_failing_event(bench: Bench, admin: AdminClient) -> None:
+    """Those that the consumer holds are handled, and all others are counted."""
+    app, broken = bench.app(expired="continue", batch_size=2), [True]
+
+    @app.handler("Placed")
+    def placed(conn: Any, event: Any) -> None:
+        if broken:
+            raise RuntimeError
+        write_effect(conn, event)
+
+    send(bench, range(20))
+    with running(app):
+        until(lambda: app.health().held > 2)
+        expire(bench, admin, 19)
+        broken.clear()
+        until(lambda: 19 in bench.effects())
+    assert bench.effects() == [*range(19 - app.counters.expired), 19]
+
+
+@pytest.mark.slow
+def test_an_offset_beyond_the_end_starts_the_partition_again(bench: Bench) -> None:
+    send(bench, range(3))
+    settings = {"bootstrap.servers": bench.server.kafka, "group.id": f"{bench.topic}.billing"}
+    with closing(KafkaConsumer(settings)) as client:
+        client.commit(offsets=[TopicPartition(bench.topic, 0, 50)], asynchronous=False)
+    consume(bench, 2, start="latest")
+    assert (bench.effects(), committed(bench)[0]) == ([0, 1, 2], 3)
+
+
+def test_the_offset_passes_markers_and_aborted_records_but_no_failing_event(bench: Bench) -> None:
+    app, broken = bench.app(), [True]
+
+    @app.handler("Placed")
+    def placed(conn: Any, event: Any) -> None:
+        if broken and event.data["n"] == 1:
+            raise RuntimeError
+
+    bench.producer = Producer({"bootstrap.servers": bench.server.kafka, "transactional.id": bench.topic})
+    bench.producer.init_transactions(PATIENCE_SECONDS)
+    for end in (bench.producer.commit_transaction, bench.producer.abort_transaction):
+        bench.producer.begin_transaction()
+        for partition in (0, 1):
+            bench.send({"n": partition}, partition=partition)
+        bench.flush()
+        end(PATIENCE_SECONDS)
+    with running(app):
+        until(lambda: committed(bench)[0] == 4 and app.counters.failures)
+        assert committed(bench) == [4, 0]
+        broken.clear()
+        until(lambda: committed(bench) == [4, 4])
+    assert app.counters.processed == 2
+
+
+@pytest.mark.parametrize("wrong", [{"start": "end"}, {"expired": "skip"}])
+def test_unknown_values_are_refused(wrong: dict[str, Any]) -> None:
+    with pytest.raises(UsageError, match="is not valid"):
+        Consumer("billing", kafka={"bootstrap.servers": "x"}, topics=["orders"], **wrong)
