@@ -13,6 +13,7 @@ from enum import StrEnum
 from typing import Final, Self
 
 MAX_SHARDS: Final = 64
+HEARTBEAT_SUFFIX: Final = "_heartbeat"
 
 
 @dataclass(frozen=True, slots=True)
@@ -301,7 +302,7 @@ class WatchSection:
     """
 
     ticker: timedelta | None
-    # The roles that send the heartbeat, besides the administrator. If empty, the outbox's writers do.
+    # The roles that send ticks, besides the administrator. If empty, the outbox's writers do.
     roles: tuple[str, ...]
     warn_left: timedelta
     critical_left: timedelta
@@ -377,16 +378,16 @@ class Definition:
         return self.outbox.columns is None and self.record == RecordFormat()
 
     @property
-    def heartbeat_prefix(self) -> str:
-        """Return the prefix of the logical messages that advance an idle slot."""
-        return f"{self.capture_name}.heartbeat"
+    def heartbeat_table(self) -> TableName:
+        """The table whose rows advance an idle slot (ticks) and prove delivery (canaries)."""
+        return TableName(self.outbox.table.schema, self.outbox.table.name + HEARTBEAT_SUFFIX)
 
     @property
-    def canary_prefix(self) -> str:
-        """Return the prefix of the logical messages that prove delivery from PostgreSQL to Kafka."""
-        return f"{self.capture_name}.canary"
+    def heartbeat_shard(self) -> str:
+        """The heartbeat table's column `shard` in the rows for this connector, such as `1of4`."""
+        return (self.shard or CaptureShard(1, 1)).suffix
 
     @property
-    def message_topic(self) -> str:
-        """Return the topic to which Debezium writes logical messages: heartbeats and canaries."""
-        return f"{self.topic_prefix}.message"
+    def heartbeat_topic(self) -> str:
+        """The topic of the heartbeat table's rows. Debezium replaces what Kafka does not allow in a name."""
+        return re.sub(r"[^A-Za-z0-9._-]", "_", f"{self.topic_prefix}.{self.heartbeat_table}")

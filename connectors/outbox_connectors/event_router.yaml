@@ -23,7 +23,7 @@
 # -- the database --
 - {key: database.hostname, value: "{host}", set_by: postgres.connector.host, why: "The database's host, as Connect's workers reach it."}
 - {key: database.port, value: "{port}", set_by: postgres.connector.port, why: "The database's port, as Connect's workers reach it."}
-- {key: database.user, value: "{user}", set_by: postgres.connector.user, why: "The connector's role. It needs only REPLICATION, and SELECT on the outbox."}
+- {key: database.user, value: "{user}", set_by: postgres.connector.user, why: "The connector's role. It needs only REPLICATION, and SELECT on the outbox and its heartbeat table."}
 - {key: database.password, value: "{password}", set_by: postgres.connector.password, why: "A reference that the worker resolves, because Connect's REST API would show a plaintext password."}
 - {key: database.dbname, value: "{database}", set_by: postgres.connector.database, why: A slot belongs to one database.}
 - {key: database.sslmode, value: "{sslmode}", set_by: postgres.connector.sslmode, why: "Debezium's default, prefer, falls back to an unencrypted connection and does not verify the server."}
@@ -72,17 +72,17 @@
   protects: true
   why: The default publishes all tables, needs a superuser and breaks UPDATE on every table without a key.
 - key: table.include.list
-  value: "{table_pattern}"
+  value: "{table_patterns}"
   set_by: outbox.table
   protects: true
   routes: true
-  why: The value is a regular expression, so the dot is escaped. With a wrong name, no rows are captured and no error is reported.
+  why: The outbox and its heartbeat table. The entries are regular expressions, so the dots are escaped. With a wrong name, no rows are captured and no error is reported.
 - key: skipped.operations
   value: u,d,t
   why: Only inserts reach the router, even if the publication includes other operations.
 - key: guardrail.collections.max
-  value: "1"
-  why: If the include list matches more than one table by mistake, the connector fails instead of publishing them all.
+  value: "2"
+  why: If the include list matches a third table by mistake, the connector fails instead of publishing them all.
 - key: guardrail.collections.limit.action
   value: fail
   why: By default, Debezium only logs a warning when guardrail.collections.max is exceeded.
@@ -110,18 +110,13 @@
   value: "0"
   form: ticker
   protects: true
-  why: The connector's own heartbeat is off, because it stores offsets from which a restart can lose rows (dbz#76). outboxctl watch sends the heartbeat instead.
-- key: message.prefix.include.list
-  value: "{tick_pattern},{canary_pattern}"
-  form: ticker
-  protects: true
-  why: Heartbeats and canaries must be captured, or they do not advance the stored offset. Logical messages of other tools are left out.
+  why: The connector's own heartbeat is off, because it stores offsets from which a restart can lose rows (dbz#76). outboxctl watch writes to the heartbeat table instead.
 - key: heartbeat.interval.ms
   value: "1000"
   form: heartbeat
   until: "3.7"
   protects: true
-  why: On Debezium 3.6, a crash between a commit and the next heartbeat can lose rows. A short interval keeps that window small.
+  why: On Debezium 3.6, a restart can lose rows of a transaction that wrote directly after the last stored commit. A short interval soon stores a later one.
 - key: heartbeat.interval.ms
   value: "10000"
   form: heartbeat
@@ -129,15 +124,14 @@
   protects: true
   why: A crash can lose rows if the last heartbeat fell between a transaction's BEGIN and its first row. A long interval makes that rare.
 - key: heartbeat.action.query
-  value: SELECT pg_logical_emit_message(false, '{tick_prefix}', '')
+  value: WITH older AS (DELETE FROM {heartbeat_table} WHERE shard = '{shard}') INSERT INTO {heartbeat_table} (id, shard) VALUES (gen_random_uuid(), '{shard}')
   form: heartbeat
   protects: true
-  why: Since PostgreSQL 15, the connector receives nothing while only other tables change, so the slot stalls. This logical message advances it, and needs no table or grant.
-- key: message.prefix.include.list
-  value: "{canary_pattern}"
-  form: heartbeat
+  why: Since PostgreSQL 15, the connector receives nothing while only other tables change, so the slot stalls. A row in the heartbeat table advances it.
+- key: message.prefix.exclude.list
+  value: (?s).*
   protects: true
-  why: Only canaries, the logical messages that test delivery, need to be captured. Heartbeats and the messages of other tools are left out.
+  why: By default, the connector publishes every logical message that any tool writes to this database, and stops at one that Kafka refuses.
 
 # -- errors stop the connector instead of losing events --
 - key: errors.tolerance
@@ -214,11 +208,11 @@
   value: org.apache.kafka.connect.json.JsonConverter
   payload: bytea
   protects: true
-  why: This converter writes the records of heartbeats and logical messages. Without it, the task fails on the first such record.
+  why: This converter writes the records of heartbeats. Without it, the task fails on the first such record.
 - key: value.converter.delegate.converter.type.schemas.enable
   value: "false"
   payload: bytea
-  why: The records of heartbeats and logical messages do not need an embedded schema.
+  why: The records of heartbeats do not need an embedded schema.
 - key: binary.handling.mode
   value: bytes
   payload: bytea
@@ -266,7 +260,7 @@
   value: isOutbox
   protects: true
   routes: true
-  why: Without the predicate, the router also receives heartbeats, logical messages and the rows of other tables. It fails on those rows.
+  why: Without the predicate, the router also receives the rows of the heartbeat table, and fails on them.
 - key: transforms.outbox.table.field.event.key
   value: aggregate_id
   protects: true

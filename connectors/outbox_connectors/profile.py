@@ -36,7 +36,8 @@ _SOURCE: Final = (
     "table.include.list",
 )
 
-MESSAGE_TOPIC_RETENTION_MS: Final = 86_400_000
+HEARTBEAT_TOPIC_RETENTION_MS: Final = 86_400_000
+ALL_PREFIXES: Final = "(?s).*"  # of logical messages, also those with a line break
 
 
 @dataclass(frozen=True, slots=True, order=True)
@@ -98,7 +99,7 @@ class Property:
         """Return whether a connector with the given settings and Debezium version needs this property.
 
         `form` says how the replication slot is advanced while the outbox is idle. "ticker" means that
-        `outboxctl watch` sends periodic messages. "heartbeat" means that Debezium uses its own heartbeats.
+        `outboxctl watch` sends ticks. "heartbeat" means that Debezium uses its own heartbeats.
         `payload` is the type of the payload column.
         """
         if self.form not in ("", form) or self.payload not in ("", payload):
@@ -170,6 +171,9 @@ def _filled(value: str, values: Mapping[str, str]) -> str:
 
 def _values(definition: Definition, postgres_major: int) -> dict[str, str]:
     login, table = definition.postgres.connector, definition.outbox.table
+    heartbeat = definition.heartbeat_table
+    # For an adopted connector, connect.config adds the heartbeat table, together with the router's predicate.
+    captured = (table,) if definition.connect.adopted else (table, heartbeat)
     ssl = {key: login.ssl.get(key, "") for key in ("sslrootcert", "sslcert", "sslkey", "sslpassword")}
     return ssl | {
         "host": login.host,
@@ -182,11 +186,10 @@ def _values(definition: Definition, postgres_major: int) -> dict[str, str]:
         "slot": definition.postgres.slot,
         "failover": _flag(definition.postgres.failover and postgres_major >= 17),
         "publication": definition.postgres.publication,
-        "table_pattern": pattern(str(table)),
+        "table_patterns": ",".join(pattern(str(name)) for name in captured),
         "topic_pattern": pattern(f"{definition.topic_prefix}.{table}"),
-        "tick_prefix": definition.heartbeat_prefix,
-        "tick_pattern": pattern(definition.heartbeat_prefix),
-        "canary_pattern": pattern(definition.canary_prefix),
+        "heartbeat_table": f"{_quoted(heartbeat.schema)}.{_quoted(heartbeat.name)}",
+        "shard": definition.heartbeat_shard,
         "partitions": str(definition.kafka.defaults.partitions),
         "replication_factor": str(definition.kafka.defaults.replication_factor),
         "topic_replacement": definition.kafka.topic_of("${routedByValue}"),
@@ -202,6 +205,10 @@ def _flag(value: bool) -> str:
     return "true" if value else "false"
 
 
+def _quoted(identifier: str) -> str:
+    return '"' + identifier.replace('"', '""') + '"'
+
+
 def pattern(name: str) -> str:
     """Return a Java regular expression that matches exactly this name.
 
@@ -215,7 +222,7 @@ def _topic_creation(definition: Definition) -> dict[str, str]:
     """Render the `topic.creation.*` properties, which tell Kafka Connect how to create missing topics.
 
     The properties define default topic settings, and groups of topics that override the defaults. One
-    group is for the pipeline's internal messages, such as heartbeats. There is also a group for each
+    group is for the topics of heartbeats. There is also a group for each
     aggregate type that has its own topic settings.
 
     Returns an empty dict for a connector that was taken over with `outboxctl adopt`.
@@ -224,12 +231,12 @@ def _topic_creation(definition: Definition) -> dict[str, str]:
         return {}
     defaults = definition.kafka.defaults
     config = {f"topic.creation.default.{key}": value for key, value in defaults.config.items()}
-    messages = [pattern(definition.message_topic)]
+    heartbeats = [pattern(definition.heartbeat_topic)]
     if definition.watch.ticker is None:
-        messages.append(pattern(f"__debezium-heartbeat.{definition.topic_prefix}"))
-    retention = {"retention.ms": str(MESSAGE_TOPIC_RETENTION_MS)}
+        heartbeats.append(pattern(f"__debezium-heartbeat.{definition.topic_prefix}"))
+    retention = {"retention.ms": str(HEARTBEAT_TOPIC_RETENTION_MS)}
     spec = TopicSpec("", 1, defaults.replication_factor, retention)
-    groups = {"messages": _group("messages", ",".join(messages), spec)}
+    groups = {"heartbeats": _group("heartbeats", ",".join(heartbeats), spec)}
     for name, own in definition.kafka.aggregates.items():
         if own != TopicSpec(own.name, defaults.partitions, defaults.replication_factor, defaults.config):
             alias = "aggregate_" + name.replace(".", "_")
@@ -316,8 +323,8 @@ def known_losses(definition: Definition, *, debezium: Version) -> tuple[Finding,
     remedy = "set watch.ticker (10s) and run `outboxctl watch`: that setup is not known to lose events"
     if debezium < FIXES_COMMIT_OFFSETS:
         cause = (
-            f"Debezium {debezium} sends its own heartbeat: a crash between a commit and the next heartbeat "
-            "can lose rows of another transaction that was open during that commit"
+            f"Debezium {debezium} sends its own heartbeat: a restart can lose rows of a transaction "
+            "that was open during the last commit that the connector stored"
         )
         return (Finding("heartbeat-loss", Severity.WARNING, cause, NextStep(remedy), "Debezium dbz#76"),)
     cause = (

@@ -9,6 +9,7 @@ from outbox_connectors.definition import Definition, Encoding, Payload, Placemen
 from outbox_connectors.record import HEADERS
 
 DEBEZIUM_POSTGRES: Final = "io.debezium.connector.postgresql.PostgresConnector"
+TOPIC_MATCHES: Final = "org.apache.kafka.connect.transforms.predicates.TopicNameMatches"
 ROUTER: Final = "io.debezium.transforms.outbox.EventRouter"
 STRING_CONVERTER: Final = "org.apache.kafka.connect.storage.StringConverter"
 JSON_CONVERTER: Final = "org.apache.kafka.connect.json.JsonConverter"

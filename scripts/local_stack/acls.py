@@ -36,7 +36,7 @@ WORKER_ACLS = frozenset(
         Acl("READ", "GROUP", "outbox-connect"),
         *(Acl(one, "TOPIC", "connect-*") for one in ("CREATE", "READ", "WRITE", "DESCRIBE_CONFIGS")),
         *(Acl(one, "TOPIC", "shop.event.*") for one in ("CREATE", "WRITE")),
-        Acl("WRITE", "TOPIC", "shop.message"),
+        Acl("WRITE", "TOPIC", "shop.public.outbox_heartbeat"),
     }
 )
 

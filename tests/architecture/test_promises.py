@@ -433,10 +433,6 @@ def test_tables_beside_the_outbox() -> None:
 def test_topics() -> None:
     names = relay_names(DEFINITION)
     assert DEFINITION.kafka.topic_of("order") == "outbox.event.order"
-    assert DEFINITION.message_topic == "shop.message"
+    assert DEFINITION.heartbeat_topic == "shop.public.outbox_heartbeat"
     assert names.progress_topic == "shop.relay"
     assert names.transactional_id(3) == "shop.relay.3"
-
-
-def test_logical_messages() -> None:
-    assert (DEFINITION.heartbeat_prefix, DEFINITION.canary_prefix) == ("shop.heartbeat", "shop.canary")

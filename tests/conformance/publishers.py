@@ -136,7 +136,7 @@ def connected_pipeline(
     found = definition(stack, database, name, extra)
     conn = postgres.connect(Secret(database.conninfo), application_name=name)
     with conn, ConnectClient(found.connect) as client:
-        made = ConnectedPipeline(found, conn, client, {found.message_topic})
+        made = ConnectedPipeline(found, conn, client, {found.heartbeat_topic})
         try:
             provision.apply(conn, client, found, say=print)
             canary.send_and_wait(conn, found, timeout_seconds=PATIENCE_SECONDS)

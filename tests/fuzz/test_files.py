@@ -79,7 +79,7 @@ def test_connector_configurations(tmp_path: Path, monkeypatch: pytest.MonkeyPatc
         if isinstance(change, dict):
             drift.drift(DEFINITION, config | change, 18)
             wire_form.deviations(config | change, DEFINITION)
-            ownership.why_no_message(DEFINITION, config | change, DEFINITION.heartbeat_prefix, True)
+            ownership.why_no_heartbeat(DEFINITION, config | change, True)
 
     values = st.dictionaries(
         st.sampled_from(sorted(CONFIG)) | st.sampled_from(PATTERN_KEYS), TEXTS, max_size=4

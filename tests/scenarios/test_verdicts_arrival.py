@@ -76,14 +76,14 @@ def nothing_missing(scene: Scene) -> bool:
     ("key", "value"),
     [
         ("table.include.list", r"public\.another"),
-        ("transforms.outbox.route.topic.replacement", "{message_topic}"),
+        ("transforms.outbox.route.topic.replacement", "{heartbeat_topic}"),
         ("predicates.isOutbox.pattern", "nothing"),
     ],
 )
 def test_a_connector_changed_by_hand(scene: Scene, key: str, value: str) -> None:
     with scene.load():
         scene.expect(VerdictKey.HEALTHY, steady=3)
-        change(scene, **{key: value.format(message_topic=scene.definition.message_topic)})
+        change(scene, **{key: value.format(heartbeat_topic=scene.definition.heartbeat_topic)})
         verdict = scene.expect(
             VerdictKey.CONFIGURATION_DRIFT, VerdictKey.EVENTS_NOT_ARRIVING, seconds=ALARM_SECONDS
         )

@@ -12,7 +12,7 @@ import pytest
 
 from fixtures.pipeline_under_watch import Scene
 from outbox_connectors.findings import Severity
-from outbox_pipeline.servers import logical_messages, lsn
+from outbox_pipeline.servers import heartbeats, lsn
 from outbox_pipeline.watch.sampling import TICKER_NAME
 from outbox_pipeline.watch.sources.sample import ConnectSample, KafkaSample, PostgresSample
 from outbox_pipeline.watch.verdict import Verdict, VerdictKey
@@ -38,7 +38,7 @@ def ticking(scene: Scene) -> Iterator[None]:
     def go() -> None:
         with scene.connect(TICKER_NAME) as conn:
             while not stop.wait(0.2):
-                logical_messages.emit(conn, scene.definition.heartbeat_prefix)
+                heartbeats.write(conn, scene.definition)
 
     thread = threading.Thread(target=go, daemon=True)
     thread.start()

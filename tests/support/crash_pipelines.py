@@ -17,6 +17,7 @@ from uuid import UUID
 
 import psycopg
 from confluent_kafka import OFFSET_BEGINNING, Consumer, Message, TopicPartition
+from psycopg import sql
 
 from fixtures.stack import Database
 from outbox_connectors import profile
@@ -24,7 +25,7 @@ from outbox_connectors.definition import Definition, TopicSpec
 from outbox_connectors.loading import loads
 from outbox_pipeline import outbox, provision
 from outbox_pipeline.connect.client import ConnectClient, SourceOffset
-from outbox_pipeline.servers import logical_messages, topics
+from outbox_pipeline.servers import heartbeats, shard_filter, topics
 from support.waiting import PATIENCE_SECONDS, until
 
 SMALL_MESSAGES = {"max.message.bytes": "10000"}
@@ -75,6 +76,7 @@ class ProvisionedPipeline:
     open: psycopg.Connection | None = None  # a transaction that outlives the crash
     long: list[UUID] = field(default_factory=list)  # its events
     first_refused: int = 0  # number (from 1) of the first event that the topic refuses
+    ticked_at: int = 0  # WAL position of the last tick
 
     @property
     def topic(self) -> str:
@@ -117,7 +119,7 @@ class ProvisionedPipeline:
 
     def tick(self) -> None:
         """Send what the ticker sends."""
-        logical_messages.emit(self.conn, self.definition.heartbeat_prefix)
+        self.ticked_at = heartbeats.write(self.conn, self.definition).position
 
     def commit_open(self) -> None:
         """End the transaction that outlived the crash."""
@@ -162,6 +164,12 @@ def interleave(
     raise AssertionError("row 6 never followed the COMMIT directly: something writes to this server")
 
 
+def _gets_the_events(conn: psycopg.Connection, shard: Definition) -> bool:
+    row_filter = shard_filter.where(shard.shard, shard_filter.key_of(shard))
+    query = sql.SQL("SELECT FROM (SELECT text '1' AS aggregate_id) AS event") + row_filter
+    return conn.execute(query).rowcount == 1
+
+
 def _value(conn: psycopg.Connection, query: str) -> Any:
     row = conn.execute(query.encode()).fetchone()
     assert row is not None
@@ -178,13 +186,17 @@ class CrashPipelines:
     def build(
         self, case: str, definition: Definition, conn: psycopg.Connection, overrides: Mapping[str, str]
     ) -> ProvisionedPipeline:
-        """Provision one pipeline and start its connector with the profile, `overrides` on top."""
+        """Provision one pipeline and start its connector with the profile, `overrides` on top.
+
+        Of several shards, only the one that gets the events is started.
+        """
         conn.execute("CREATE EXTENSION pg_walinspect")
         conn.execute("CREATE TABLE unpublished (n int)")
         provision.apply_postgres(conn, definition)
+        definition = next(shard for shard in definition.shards if _gets_the_events(conn, shard))
         pipeline = ProvisionedPipeline(definition, conn)
-        messages_topic = TopicSpec(definition.message_topic, 1, 1, {})
-        topics.create(definition.kafka, [TopicSpec(pipeline.topic, 1, 1, SMALL_MESSAGES), messages_topic])
+        ticks_topic = TopicSpec(definition.heartbeat_topic, 1, 1, {})
+        topics.create(definition.kafka, [TopicSpec(pipeline.topic, 1, 1, SMALL_MESSAGES), ticks_topic])
         version = self.client.debezium_version()
         assert version is not None
         changed = replace(definition, connect=replace(definition.connect, config=overrides))

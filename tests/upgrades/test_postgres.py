@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 from collections.abc import Iterator
 from pathlib import Path
+from typing import LiteralString
 
 import pytest
 
@@ -14,6 +15,9 @@ from outbox_connectors.findings import NextStep
 from upgrades.deployment import Deployment
 from upgrades.pg_upgrade import TARGET, programs, upgrade
 
+RESTRICT_MESSAGES: LiteralString = (
+    "REVOKE EXECUTE ON FUNCTION pg_logical_emit_message(boolean, text, text) FROM PUBLIC"
+)
 CHECK = f"outboxctl upgrade-check --to {TARGET}"
 
 
@@ -99,6 +103,7 @@ def test_the_slot_is_dropped(shop: Deployment, old_server: Stack) -> None:
     shop.set_up(relay=False)
     with shop.consuming():
         leave_events_in_the_slot(shop)
+        shop.pipeline.sql(RESTRICT_MESSAGES)
         assert "pg_logical_emit_message(boolean, text, " in upgrade(old_server)
         assert follow(shop) == {"message-rights", "events-in-slot", "connector-not-stopped"}
         assert upgrade(old_server) == ""
@@ -135,7 +140,7 @@ def test_a_relay_continues_with_its_backlog(shop: Deployment, old_server: Stack)
     shop.shell(f"psql -d billing -c '{grant}'")
     assert "message-rights-elsewhere" in steps(shop)
     shop.shell("dropdb billing")
-    assert follow(shop) == {"message-rights"}
+    assert follow(shop) == set()
     assert upgrade(old_server) == ""
     assert follow(shop) == set()
     shop.write(500)

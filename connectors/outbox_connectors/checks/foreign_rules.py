@@ -133,14 +133,14 @@ FOREIGN_REMEDIES: Final[dict[str, tuple[Severity | None, str]]] = {
     ),
     "unchecked-option": (None, "find out what it is for before you change it"),
     "no-tls": (None, "find out whether the server offers TLS (SHOW ssl) before setting verify-full"),
-    "bare-heartbeat": (None, _HEARTBEAT.format("<topic.prefix>.message")),
+    "bare-heartbeat": (None, _HEARTBEAT.format("<topic.prefix>.<schema>.<table>")),
     "heartbeat-query": (
         None,
         "find out whether the connector captures the query's writes; nothing to do if so",
     ),
     "heartbeat-query-unused": (None, _HEARTBEAT.format("__debezium-heartbeat.<topic.prefix>")),
     "excluded-ticks": (Severity.WARNING, _HEARTBEAT.format("<topic.prefix>.message")),
-    "no-heartbeat": (None, _HEARTBEAT.format("<topic.prefix>.message")),
+    "no-heartbeat": (None, _HEARTBEAT.format("<topic.prefix>.<schema>.<table>")),
     "foreign-messages": (
         None,
         "find out which message prefixes your consumers need, and list them in message.prefix.include.list",

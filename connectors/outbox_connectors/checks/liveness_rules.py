@@ -1,7 +1,7 @@
 """Check the settings that keep a slot advancing while no events are written.
 
-An idle slot is advanced by Debezium's heartbeats or by logical messages. The checks report a connector that
-has neither, and heartbeat settings that can lose rows.
+An idle slot is advanced by Debezium's heartbeats, by the rows of a heartbeat table or by logical messages.
+The checks report a connector that has none of them, and heartbeat settings that can lose rows.
 """
 
 from __future__ import annotations
@@ -12,12 +12,13 @@ from typing import Final
 
 from outbox_connectors.checks.value_rules import MEASURED, C, W
 from outbox_connectors.connector.config_view import View
+from outbox_connectors.definition import HEARTBEAT_SUFFIX
 from outbox_connectors.findings import Finding, NextStep
-from outbox_connectors.profile import FIXES_COMMIT_OFFSETS
+from outbox_connectors.profile import ALL_PREFIXES, FIXES_COMMIT_OFFSETS
 
 _QUERY: Final = "heartbeat.action.query"
 _INTERVAL: Final = "heartbeat.interval.ms"
-_MESSAGE: Final = "SELECT pg_logical_emit_message(false, 'prefix', '')"
+_TABLE: Final = "capture a heartbeat table, as outboxctl apply and outboxctl adopt set it up"
 _EMITS: Final = re.compile(r"pg_logical_emit_message\s*\(\s*(\w+)", re.IGNORECASE)
 
 
@@ -42,7 +43,7 @@ def _bare_heartbeat(view: View) -> Iterator[Finding]:
         yield Finding("bare-heartbeat", C, cause, NextStep(remedy), "Debezium dbz#76")
         return
     cause = f"{_INTERVAL} without {_QUERY} does not advance the slot while only other tables change"
-    yield Finding("bare-heartbeat", W, cause, NextStep(f"set {_QUERY}={_MESSAGE}"), MEASURED)
+    yield Finding("bare-heartbeat", W, cause, NextStep(_TABLE), MEASURED)
 
 
 def _unused_query(view: View) -> Iterator[Finding]:
@@ -64,17 +65,19 @@ def _query(view: View) -> Iterator[Finding]:
         return
     message = _EMITS.search(query)
     if message is None:
+        if view.names_heartbeat_table and HEARTBEAT_SUFFIX in query:
+            return
         cause = (
             f"{_QUERY} writes to a table; that advances the slot only if the table is published and the "
             "connector's role may write to it"
         )
-        yield Finding("heartbeat-query", W, cause, NextStep(f"use {_MESSAGE}"), MEASURED)
+        yield Finding("heartbeat-query", W, cause, NextStep(_TABLE), MEASURED)
     elif message[1].lower() not in ("false", "f"):
         cause = (
             f"{_QUERY} sends transactional messages; the connector then stores offsets at a COMMIT, and a "
             "restart from there can lose rows"
         )
-        yield Finding("heartbeat-query", W, cause, NextStep(f"use {_MESSAGE}"), "Debezium dbz#76")
+        yield Finding("heartbeat-query", W, cause, NextStep(_TABLE), "Debezium dbz#76")
 
 
 def _often(view: View) -> Iterator[Finding]:
@@ -90,12 +93,12 @@ def _often(view: View) -> Iterator[Finding]:
 def _nothing_moves(view: View) -> Iterator[Finding]:
     """Yield a finding if nothing can advance the replication slot while the outbox is idle.
 
-    To advance an idle slot, the connector must either send heartbeats or capture logical messages
-    (written with `pg_logical_emit_message`).
+    To advance an idle slot, the connector must send heartbeats, or capture a heartbeat table or
+    logical messages (written with `pg_logical_emit_message`).
     """
-    if view.heartbeats:
+    if view.heartbeats or view.names_heartbeat_table:
         return
-    if view.get("message.prefix.exclude.list"):
+    if view.get("message.prefix.exclude.list") not in ("", ALL_PREFIXES):
         cause = (
             f"message.prefix.exclude.list is set and {_INTERVAL} is not: a heartbeat message that the list "
             "excludes does not advance the slot"
@@ -104,11 +107,10 @@ def _nothing_moves(view: View) -> Iterator[Finding]:
         yield Finding("excluded-ticks", C, cause, NextStep(remedy), MEASURED)
     elif not view.get("message.prefix.include.list"):
         cause = (
-            "the connector neither sends heartbeats nor lists a prefix for heartbeat messages: WAL "
+            "the connector neither sends heartbeats nor captures a heartbeat table: WAL "
             "accumulates while only other tables change"
         )
-        remedy = "set message.prefix.include.list and run outboxctl watch, or set a heartbeat"
-        yield Finding("no-heartbeat", W, cause, NextStep(remedy), MEASURED)
+        yield Finding("no-heartbeat", W, cause, NextStep(f"{_TABLE}, and run outboxctl watch"), MEASURED)
 
 
 def _prefixes(view: View) -> Iterator[Finding]:
@@ -118,7 +120,13 @@ def _prefixes(view: View) -> Iterator[Finding]:
         yield Finding("message-prefixes", C, cause, NextStep("keep the include list"), MEASURED)
     elif not include and not exclude:
         cause = "the connector also publishes the logical messages that other tools write to this database"
-        yield Finding("foreign-messages", W, cause, NextStep("set message.prefix.include.list"), MEASURED)
+        yield Finding(
+            "foreign-messages",
+            W,
+            cause,
+            NextStep(f"set message.prefix.exclude.list={ALL_PREFIXES}"),
+            MEASURED,
+        )
 
 
 RULES: Final[tuple[Callable[[View], Iterator[Finding]], ...]] = (

@@ -144,7 +144,7 @@ def _predicate(view: View) -> Iterator[Finding]:
 
 def _pattern(view: View, alias: str, name: str) -> Iterator[Finding]:
     negated = view.get(f"transforms.{alias}.negate").lower() == "true"
-    pattern, tables = view.get(f"predicates.{name}.pattern"), view.names("table.include.list")
+    pattern, tables = view.get(f"predicates.{name}.pattern"), view.tables
     if not pattern or len(tables) != 1:
         return
     topic = f"{view.get('topic.prefix')}.{_ESCAPED.sub(_PLAIN, tables[0])}"

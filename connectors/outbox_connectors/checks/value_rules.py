@@ -287,7 +287,7 @@ def _limits(view: View) -> Iterator[Finding]:
     key = "guardrail.collections.max"
     if view.number(key, 0) <= 0:
         cause = f"{key} is off: a wrong include list would publish more than the outbox"
-        yield Finding("guardrail", W, cause, NextStep(f"set {key}=1"), MEASURED, assumes=(key,))
+        yield Finding("guardrail", W, cause, NextStep(f"set {key}=2"), MEASURED, assumes=(key,))
     if view.number("status.update.interval.ms", 10_000) >= 60_000:
         cause = "status.update.interval.ms is not below PostgreSQL's wal_sender_timeout (60 s by default)"
         yield Finding("status-interval", W, cause, NextStep("set it to 10000"), "Debezium documentation")

@@ -7,6 +7,7 @@ from dataclasses import dataclass, field
 from functools import lru_cache
 
 from outbox_connectors.connector.java_patterns import matches
+from outbox_connectors.definition import HEARTBEAT_SUFFIX
 from outbox_connectors.profile import Version
 from outbox_connectors.record_format import ROUTER
 from outbox_connectors.text.masking import holds_reference, is_secret
@@ -97,6 +98,17 @@ class View:
     def heartbeats(self) -> bool:
         """Return whether the connector sends heartbeats of its own."""
         return self.number("heartbeat.interval.ms", 0) > 0
+
+    @property
+    def tables(self) -> tuple[str, ...]:
+        """The entries of table.include.list, except the one for an outbox's heartbeat table."""
+        return tuple(name for name in self.names("table.include.list") if not name.endswith(HEARTBEAT_SUFFIX))
+
+    @property
+    def names_heartbeat_table(self) -> bool:
+        """Whether the include list or a predicate names a heartbeat table, as `apply` and `adopt` do."""
+        predicates = (self.get(f"predicates.{name}.pattern") for name in self.names("predicates"))
+        return any(HEARTBEAT_SUFFIX in text for text in (self.get("table.include.list"), *predicates))
 
 
 @lru_cache(maxsize=16)  # the checks ask for one list while they iterate over another

@@ -24,6 +24,7 @@ from outbox_connectors.record_format import (
     DEBEZIUM_POSTGRES,
     DEFAULT_ROUTE,
     STRING_CONVERTER,
+    TOPIC_MATCHES,
     encoding_of,
     headers_of,
     parse_placement,
@@ -31,7 +32,6 @@ from outbox_connectors.record_format import (
 from outbox_connectors.text.masking import holds_reference, shown
 
 _SIMPLE_HEADERS: Final = "org.apache.kafka.connect.storage.SimpleHeaderConverter"
-_MATCHES: Final = "org.apache.kafka.connect.transforms.predicates.TopicNameMatches"
 _EVERY_TYPE: Final = re.compile(r"\^?\((?:\?<(\w+)>)?\.[*+]\)\$?")  # one group that matches everything
 _UTF_8: Final = ("UTF-8", "UTF8")
 
@@ -191,7 +191,7 @@ def _predicate(view: View, definition: Definition) -> _Found:
             yield f"transforms.{alias}.negate", "rows of the outbox are not routed"
         key = f"predicates.{name}.pattern"
         topic = f"{view.get('topic.prefix')}.{definition.outbox.table}"
-        if name not in view.names("predicates") or view.get(f"predicates.{name}.type") != _MATCHES:
+        if name not in view.names("predicates") or view.get(f"predicates.{name}.type") != TOPIC_MATCHES:
             yield f"transforms.{alias}.predicate", "it is not known which rows are routed"
         elif matches(view.get(key), topic) is not True:
             yield key, f"does not match {topic}, so rows of the outbox are not routed"

@@ -112,8 +112,8 @@ KEYS: Final = (
         "Number of slots and connectors among which the aggregates are divided. More than one needs "
         "PostgreSQL 15 or later. `outboxctl reshard` changes it for a live outbox."),
     Key("postgres.failover", types.FLAG, "true", "Create a failover slot on PostgreSQL 17 and later."),
-    Key("postgres.restrict_messages", types.FLAG, "true",
-        "Revoke pg_logical_emit_message from PUBLIC and grant it to the roles that send the heartbeat."),
+    Key("postgres.restrict_messages", types.FLAG, "false",
+        "Revoke pg_logical_emit_message from PUBLIC in this database, also for other tools."),
 
     Key("outbox", types.SECTION, "", "The outbox table."),
     Key("outbox.table", types.TABLE, "public.outbox", "The table, as schema.table."),
@@ -221,7 +221,7 @@ KEYS: Final = (
         "Interval of the heartbeats that `outboxctl watch` sends, 1s to 1h. With off, the connector sends "
         "its own heartbeats."),
     Key("watch.roles", types.IDENTIFIERS, "",
-        "Non-administrator roles that run `outboxctl watch` and are allowed to write logical messages. "
+        "Non-administrator roles that run `outboxctl watch` and may write to the heartbeat table. "
         "If empty, the roles in outbox.writers are used."),
     Key("watch.warn", types.SECTION, "", "Warning threshold."),
     Key("watch.warn.seconds_left", types.DURATION, "4h", _LEFT),

@@ -13,7 +13,7 @@ _PER_SHARD: Final = (
     "slot.name",
     "publication.name",
     "topic.prefix",
-    "message.prefix.include.list",
+    "heartbeat.action.query",
     "predicates.isOutbox.pattern",
 )
 

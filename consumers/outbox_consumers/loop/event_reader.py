@@ -265,11 +265,12 @@ def is_internal(message: Message, headers: Headers) -> bool:
     There are three kinds:
 
     - records of topics that begin with `__`, such as Debezium's heartbeats;
-    - logical messages that Debezium forwards to the topic `<prefix>.message`, without headers;
+    - logical messages (topic `<prefix>.message`) and rows of a heartbeat table, without headers;
     - tombstones without headers, which only delete a key from a compacted topic.
     """
     topic = message.topic() or ""
-    return topic.startswith("__") or (not headers and (message.value() is None or topic.endswith(".message")))
+    housekeeping = topic.endswith((".message", "_heartbeat"))
+    return topic.startswith("__") or (not headers and (message.value() is None or housekeeping))
 
 
 def _may_be_type(name: str) -> bool:

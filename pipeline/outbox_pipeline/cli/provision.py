@@ -137,7 +137,7 @@ def apply(invocation: Invocation, dry_run: bool, no_wait: bool, add_partitions: 
     messages.
 
     To check delivery, the command waits until the connector's task has run for 15 s without interruption. It
-    then writes a test message (the canary) to the WAL and waits for it to arrive in Kafka.
+    then writes a test row (the canary) to the heartbeat table and waits for it to arrive in Kafka.
 
     For a RabbitMQ pipeline, the command creates the outbox, the relay's tables and the exchange.
     """

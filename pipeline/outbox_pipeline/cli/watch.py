@@ -22,8 +22,8 @@ from outbox_connectors.service import background_thread
 from outbox_pipeline.cli import Invocation, output, pass_invocation
 from outbox_pipeline.cli.finite_range import FiniteRange
 from outbox_pipeline.cli.secret_options import notify_option
-from outbox_pipeline.connect.message_check import MessageCheck
-from outbox_pipeline.servers import postgres
+from outbox_pipeline.connect.heartbeat_check import HeartbeatCheck
+from outbox_pipeline.servers import heartbeats, lsn, postgres
 from outbox_pipeline.watch.actions import ticker as heartbeat
 
 STOP_SECONDS = 2.0  # how long to wait for the tickers to close their sessions
@@ -108,9 +108,9 @@ def watch(
     Reports each change of verdict, as a live view on a terminal and as log lines otherwise. Waits for
     unavailable servers. Given a folder or several -f options, watches all of those pipelines.
 
-    Sends a tick every `watch.ticker`. A tick is a logical message that advances an idle slot and measures the
-    latency from commit to Kafka. Ticks are sent only if the connector captures this pipeline's logical
-    messages and no others. Ticks need the topic <topic.prefix>.message; without it the connector would hang.
+    Sends a tick every `watch.ticker`. A tick is a row in the table <outbox>_heartbeat that advances an idle
+    slot and measures the latency from commit to Kafka. Ticks are sent only if the connector captures that
+    table and its topic exists; without the topic the connector would hang.
 
     Runs maintenance at the --tidy-every interval: creates the coming week's partitions if the outbox is
     partitioned by day, and prunes rows older than outbox.keep. Maintenance failures are only logged.
@@ -196,12 +196,12 @@ def _connect(definition: Definition) -> psycopg.Connection[TupleRow]:
 
 def _tick_once(definition: Definition, ticks: heartbeat.Ticks, observe: bool | None) -> None:
     with _connect(definition) as conn:
-        with closing(MessageCheck(definition)) as check:
-            reason = check.why_not(definition.heartbeat_prefix, only_ours=observe is None)
+        with closing(HeartbeatCheck(definition)) as check:
+            reason = check.why_not(only_ours=observe is None)
         if reason:
             raise Refused(f"no tick is sent: {reason}", remedy="see outboxctl plan")
         try:
-            ticks.last_lsn = heartbeat.tick(conn, definition.heartbeat_prefix)
+            ticks.last_lsn = lsn.text(heartbeats.write(conn, definition).position)
         except psycopg.Error as error:
             raise Failed(
                 f"no tick: {' '.join(str(error).split())}",
@@ -213,7 +213,7 @@ def _tick_once(definition: Definition, ticks: heartbeat.Ticks, observe: bool | N
 def _tick_until_stopped(
     shards: list[tuple[Definition, heartbeat.Ticks]], interval_seconds: float, observe: bool | None
 ) -> None:
-    # A tick is one statement, so a signal that stops the process cannot leave it half sent.
+    # Each statement of a tick commits by itself, so a signal that stops the process leaves nothing open.
     before, stopped = signal.signal(signal.SIGTERM, _interrupt), threading.Event()
     tickers = []
     try:
@@ -237,18 +237,18 @@ def _tick(
     observe: bool | None,
     stopped: threading.Event,
 ) -> None:
-    output.progress(f"ticking every {interval_seconds:g} s with the prefix {shard.heartbeat_prefix}")
-    with closing(MessageCheck(shard)) as check:
+    output.progress(f"ticking every {interval_seconds:g} s for connector {shard.connect.connector}")
+    with closing(HeartbeatCheck(shard)) as check:
         heartbeat.run(
             lambda: _connect(shard),
-            shard.heartbeat_prefix,
+            shard,
             interval_seconds=interval_seconds,
             stopped=stopped.is_set,
             sleep=stopped.wait,
             clock=time.monotonic,
             report=output.progress,
             ticks=ticks,
-            why_not=lambda: check.why_not(shard.heartbeat_prefix, only_ours=observe is None),
+            why_not=lambda: check.why_not(only_ours=observe is None),
         )
 
 

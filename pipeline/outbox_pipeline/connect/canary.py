@@ -1,4 +1,4 @@
-"""Test delivery by writing a logical message (the "canary") and waiting for it in Kafka.
+"""Test delivery by writing a row to the heartbeat table (the "canary") and waiting for it in Kafka.
 
 The status RUNNING does not prove that a connector delivers. Kafka Connect reports RUNNING even if
 the slot is lost, the publication is wrong or the producer is blocked (observed with Debezium
@@ -18,15 +18,14 @@ from psycopg.rows import TupleRow
 
 from outbox_connectors.definition import Definition
 from outbox_connectors.findings import Severity
-from outbox_pipeline.connect import message_check, offsets
+from outbox_pipeline.connect import heartbeat_check, offsets
 from outbox_pipeline.connect.client import ConnectClient, ConnectorStatus, SourceOffset
 from outbox_pipeline.connect.offsets import Positions
 from outbox_pipeline.errors import Failed, OutboxError, Refused
-from outbox_pipeline.servers import logical_messages, lsn, slots, time_limits
+from outbox_pipeline.servers import heartbeats, lsn, slots, time_limits
 from outbox_pipeline.servers.slots import LiveSlot
 from outbox_pipeline.servers.topic_reader import Reader
 
-_LSN = re.compile(rb'\blsn"?\s*[=:]\s*(\d{1,20})\b')
 READ_SECONDS = 0.1
 
 
@@ -63,39 +62,49 @@ def send_and_wait(
     diverged: Collection[int] = (),
     clock: Callable[[], float] = time.monotonic,
 ) -> CanaryArrival:
-    """Send a canary and wait up to `timeout_seconds` for it to arrive in `definition.message_topic`.
+    """Send a canary and wait up to `timeout_seconds` for it to arrive in `definition.heartbeat_topic`.
 
-    Only this call's canary counts: it is recognized by its WAL position. On an autocommit connection, no
-    transaction is left open.
+    Only this call's canary counts: it is recognized by its id. `conn` must be in autocommit mode.
 
     Raises:
 
     - Refused, without sending, if a canary could block the connector, for example because the topic is
       missing.
-    - Failed if the canary does not arrive. The error says where delivery stopped.
+    - Failed if the canary cannot be written or does not arrive. The error says where delivery stopped.
     - Unreachable if Kafka cannot be read.
 
     `diverged` lists stored offsets that a restore or failover made invalid. It only helps to explain a
     failure.
     """
-    topic = definition.message_topic
+    topic = definition.heartbeat_topic
     pattern = re.compile(re.escape(topic))
     _refuse_harmful(conn, definition, diverged)
     with Reader(definition.kafka) as reader:
         found = reader.follow(pattern, from_end=True)
         began = clock()
-        position = logical_messages.emit(conn, definition.canary_prefix)
+        sent = _send(conn, definition)
         while clock() - began < timeout_seconds:
-            if any(is_message_at(position, arrived.value) for arrived in reader.read(READ_SECONDS)):
-                return CanaryArrival(clock() - began, lsn.text(position))
+            if any(sent.is_in(arrived.value) for arrived in reader.read(READ_SECONDS)):
+                return CanaryArrival(clock() - began, lsn.text(sent.position))
             found = found or reader.follow(pattern)
     path = read_path(conn, definition, diverged, topic_exists=bool(found))
-    problem, remedy = explain_failure(path, definition, position)
+    problem, remedy = explain_failure(path, definition, sent.position)
     raise Failed(
         f"no canary arrived in {topic} within {timeout_seconds:g} s: {problem}",
         where=f"pipeline {definition.pipeline}",
         remedy=remedy,
     )
+
+
+def _send(conn: psycopg.Connection[TupleRow], definition: Definition) -> heartbeats.Heartbeat:
+    try:
+        return heartbeats.write(conn, definition)
+    except psycopg.ProgrammingError as error:  # the table or a right on it is missing
+        raise Failed(
+            f"no canary was sent: {error.diag.message_primary}",
+            where=f"table {definition.heartbeat_table}",
+            remedy="run outboxctl apply, as the owner of that table if it exists",
+        ) from error
 
 
 def _refuse_harmful(
@@ -106,7 +115,7 @@ def _refuse_harmful(
     The exception is `Failed` if the slot or the connector is known to be broken. If sending is unsafe
     for any other reason, the exception is `Refused`.
     """
-    reason = message_check.why_not(definition, definition.canary_prefix)
+    reason = heartbeat_check.why_not(definition)
     if not reason:
         return
     seen = read_path(conn, definition, diverged, topic_exists=True)
@@ -116,17 +125,6 @@ def _refuse_harmful(
         raise Failed(f"no canary was sent: {broken[0]}", where=where, remedy=broken[1])
     remedy = "see outboxctl plan: a canary could block a connector that differs from the definition"
     raise Refused(f"no canary was sent: {reason}", where=where, remedy=remedy)
-
-
-def is_message_at(position: int, value: bytes | None) -> bool:
-    """Return whether the Kafka record `value` is the logical message written at WAL position `position`.
-
-    `position` is the result of pg_logical_emit_message. Debezium puts the same number into the record, as
-    `lsn=123` or `"lsn":123` (measured on PostgreSQL 14 to 18).
-
-    Comparing the message's text would not work, because Connect's StringConverter does not preserve it.
-    """
-    return value is not None and any(int(found) == position for found in _LSN.findall(value))
 
 
 def read_path(
@@ -206,7 +204,7 @@ def _connector_failure(seen: PathState, name: str) -> tuple[str, str] | None:
 def _delivery_failure(
     slot: LiveSlot, topic_exists: bool, definition: Definition, position: int
 ) -> tuple[str, str]:
-    name, topic = definition.postgres.slot, definition.message_topic
+    name, topic = definition.postgres.slot, definition.heartbeat_topic
     if not slot.active:
         return (
             f"connector {definition.connect.connector} is RUNNING, but no process reads slot {name}",
@@ -216,7 +214,7 @@ def _delivery_failure(
     if lsn.parse(confirmed) > position:
         return (
             f"Debezium has read past the canary at {lsn.text(position)} without delivering it",
-            "check message.prefix.include.list and topic.prefix with outboxctl plan",
+            "check the publication, table.include.list and topic.prefix with outboxctl plan",
         )
     if not topic_exists:
         return (

@@ -13,7 +13,7 @@ from typing import Final
 
 from outbox_connectors import checks
 from outbox_connectors.checks import CapturedTable
-from outbox_connectors.connector.config_view import passes_filters
+from outbox_connectors.connector.config_view import View, passes_filters
 from outbox_connectors.connector.wire_form import deviations
 from outbox_connectors.definition import Definition
 from outbox_connectors.findings import Finding, Severity
@@ -145,8 +145,12 @@ def foreign(
     form = [one.key for one in deviations(live, definition)] if definition is not None else []
     source = list(_SOURCE)
     adopted_table = str(definition.outbox.table) if definition and definition.connect.adopted else ""
-    if adopted_table and passes_filters(live, adopted_table):
-        source.remove("table.include.list")  # `adopt` narrows a list that would match our own tables
+    same_tables = View(live, None, None, None).tables == View(wanted, None, None, None).tables
+    # `adopt` narrows a list that would match our own tables; adding the heartbeat table changes no event.
+    if (adopted_table and passes_filters(live, adopted_table)) or (
+        same_tables and live.get("table.include.list")
+    ):
+        source.remove("table.include.list")
     return tuple(dict.fromkeys(key for key in (*source, *form) if live.get(key) != wanted.get(key)))
 
 

@@ -275,9 +275,10 @@ class Topics:
 
 
 def internal_topics(definition: Definition) -> set[str]:
-    """Return the names of the logical message topics and the relay progress topic.
+    """Return the names of the topics of heartbeats and logical messages, and the relay progress topic.
 
     These topics hold no events, even if their names match the `kafka.topic` template.
     """
-    messages = {shard.message_topic for shard in definition.whole.shards}
-    return messages | {relay_names(definition).progress_topic}
+    shards = definition.whole.shards
+    messages = {f"{shard.topic_prefix}.message" for shard in shards}  # an adopted connector may write it
+    return messages | {shard.heartbeat_topic for shard in shards} | {relay_names(definition).progress_topic}

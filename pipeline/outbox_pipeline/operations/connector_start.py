@@ -10,7 +10,7 @@ from collections.abc import Callable
 import psycopg
 from psycopg.rows import TupleRow
 
-from outbox_connectors.connector.ownership import takes_canaries
+from outbox_connectors.connector.ownership import has_heartbeat_table
 from outbox_connectors.definition import Definition, ManagedBy
 from outbox_pipeline import provision
 from outbox_pipeline.connect import canary
@@ -97,7 +97,7 @@ def wait_for_canary(
     Waits up to `time_limits.CANARY_AFTER_START` seconds per shard. See `canary.send_and_wait` for the
     errors raised. If the connector is not set up for canaries, this only checks that it is running.
     """
-    if not takes_canaries(definition):
+    if not has_heartbeat_table(definition):
         delivery_check.check_delivery(conn, client, definition)
         name = definition.connect.connector
         say(f"connector {name} is running; it is not set up for canaries, so none was sent")

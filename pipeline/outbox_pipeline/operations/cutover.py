@@ -17,7 +17,7 @@ from outbox_connectors.definition import Definition
 from outbox_pipeline import sql as statements
 from outbox_pipeline.errors import Refused
 from outbox_pipeline.provision import tables
-from outbox_pipeline.servers import logical_messages, outbox_shape, postgres
+from outbox_pipeline.servers import outbox_shape, postgres
 
 
 def establish(
@@ -46,7 +46,7 @@ def establish(
         ends = shape.statement("cutover_read_positions")
         until, end = conn.execute(ends, {}).fetchone() or (0, "0/0")
         # A separate commit flushes the WAL up to here; a slot cannot be advanced beyond the flushed WAL.
-        logical_messages.emit(other, definition.heartbeat_prefix, "fence", transactional=True)
+        other.execute(statements.get("cutover_flush_log"))
         for shard in definition.shards:
             conn.execute(statements.get("cutover_advance_slot"), {"slot": shard.postgres.slot, "lsn": end})
         note(until)

@@ -20,9 +20,10 @@ from psycopg import sql
 from psycopg.rows import TupleRow, dict_row
 
 from outbox_connectors.clients import table_locks
+from outbox_connectors.connector.ownership import has_heartbeat_table
 from outbox_connectors.definition import Definition
 from outbox_pipeline import sql as statements
-from outbox_pipeline.connect import message_check
+from outbox_pipeline.connect import heartbeat_check
 from outbox_pipeline.errors import Refused
 from outbox_pipeline.ids import own_topics, publisher
 from outbox_pipeline.ids.comparison import missing_in_topics
@@ -31,7 +32,7 @@ from outbox_pipeline.ids.publisher import Publisher
 from outbox_pipeline.provision import preflight
 from outbox_pipeline.relay import relay_objects
 from outbox_pipeline.relay.names import RelayNames, relay_names
-from outbox_pipeline.servers import logical_messages, lsn, outbox_shape, shard_layout, slots
+from outbox_pipeline.servers import heartbeats, lsn, outbox_shape, shard_layout, slots
 from outbox_pipeline.servers.outbox_shape import OutboxShape
 
 Connection = psycopg.Connection[TupleRow]
@@ -206,8 +207,8 @@ def _check_slots(run: _Run) -> None:
 def _ask_to_confirm(run: _Run, shard: Definition) -> int:
     """Return the current end position of the WAL, and prompt the slot to advance past it.
 
-    An idle slot advances only if there is something to read, so this writes a logical message. The
-    message is not written if it could harm the connector. A dry run writes nothing and returns 0.
+    An idle slot advances only if there is something to read, so this writes a tick. The
+    tick is not written if it could harm the connector. A dry run writes nothing and returns 0.
 
     Raises Refused if the slot is missing or lost.
     """
@@ -224,9 +225,9 @@ def _ask_to_confirm(run: _Run, shard: Definition) -> int:
     values = {"slot": name}
     row = run.conn.execute(statements.get("prune_read_log_end"), values).fetchone()
     end = lsn.parse(row[0]) if row else 0
-    if not message_check.why_harmful(shard, shard.heartbeat_prefix):
+    if has_heartbeat_table(shard) and not heartbeat_check.why_not(shard):
         # The tick is written after `end`, so that even an idle slot advances past that position.
-        logical_messages.emit(run.conn, shard.heartbeat_prefix)
+        heartbeats.write(run.conn, shard)
     return end
 
 

@@ -23,14 +23,13 @@ import psycopg
 from psycopg import sql
 from psycopg.rows import TupleRow
 
-from outbox_connectors.connector.ownership import takes_canaries
+from outbox_connectors.connector.ownership import why_no_heartbeat
 from outbox_connectors.definition import Definition
 from outbox_connectors.errors import ExitCode
 from outbox_connectors.findings import Finding, Severity
 from outbox_pipeline import provision
 from outbox_pipeline import sql as statements
 from outbox_pipeline.connect import (
-    message_check,
     narrowed_rows,
     offsets,
     restart_guard,
@@ -177,8 +176,6 @@ def diagnose(conn: Connection, client: ConnectClient, definition: Definition) ->
         worst, broken = stopped, True
     if broken:
         connector_start.refuse_operator(definition)
-        if not (_is_corrected(definition, config) and takes_canaries(definition)):
-            message_check.refuse(definition, definition.heartbeat_prefix, "the cutover")
     steps = _steps(definition, positions, broken, status is not None)
     if gaps and not broken:
         return RecoveryPlan(EVENTS_MISSING, described(gaps), broken, steps, gaps)
@@ -207,9 +204,13 @@ def _is_corrected(definition: Definition, config: Mapping[str, str] | None) -> b
 
     `config` is the current configuration, or None if the connector does not exist. An update is needed if the
     connector was taken over with `outboxctl adopt`. It is also needed if `slot.drop.on.stop` is true, because
-    the connector would drop the repaired slot the next time its task stops.
+    the connector would drop the repaired slot the next time its task stops, and if the connector
+    could not take the canary that ends the recovery.
     """
-    return config is not None and (definition.connect.adopted or restart_guard.drops_slot(config))
+    if config is None:
+        return False
+    no_canary = bool(why_no_heartbeat(definition, config, topic_exists=True))
+    return definition.connect.adopted or restart_guard.drops_slot(config) or no_canary
 
 
 def _preflight(conn: Connection, client: ConnectClient, definition: Definition, *, broken: bool) -> None:

@@ -1,6 +1,6 @@
 """Change the number of shards of a live outbox without losing events or reordering an aggregate's events.
 
-1. Prepare: create an empty publication and a slot for each new shard.
+1. Prepare: create a publication without the outbox, and a slot for each new shard.
 2. Cut over: block writers, and move the table from the old publications to the new ones in one transaction.
    Rows written before that commit go to the old slots, and later rows go to the new slots. This holds because
    PostgreSQL decodes each row with the publications as they were when the row was written.
@@ -39,6 +39,7 @@ from outbox_pipeline.operations import connector_start, cutover, recover
 from outbox_pipeline.provision import (
     debezium_connector,
     destroy,
+    heartbeat_table,
     known_gaps,
     pipeline_lock,
     preflight,
@@ -60,7 +61,7 @@ Say = Callable[[str], None]
 LOCK_SECONDS = 3.0  # time allowed for the session of a killed command to close
 OFFSET_SECONDS = 60.0  # time allowed for a stopped task to store its last offset
 POLL_SECONDS = 0.1
-_CAPTURE_KINDS = (publications.KIND, slots.KIND, debezium_connector.KIND)
+_CAPTURE_KINDS = (publications.KIND, heartbeat_table.KIND, slots.KIND, debezium_connector.KIND)
 
 
 @dataclass(frozen=True, slots=True)
@@ -97,11 +98,11 @@ class ReshardPlan:
         if self.abandoned:
             yield f"remove the objects that an earlier reshard prepared for {_connectors(self.abandoned)}"
         if self.cuts_over:
-            yield f"create publication, slot and message topic for {_connectors(self.wanted.shards)}"
+            yield f"create publication, slot and heartbeat topic for {_connectors(self.wanted.shards)}"
             yield f"lock {self.live.outbox.table} for a moment and move it to the new publications"
         if old := self.live.shards if self.cuts_over else self.retired:
             yield f"let {_connectors(old)} deliver the remaining rows; new rows are delivered afterwards"
-            yield "remove the old connectors, slots, publications and message topics"
+            yield "remove the old connectors, slots, publications and heartbeat topics"
         yield f"start {_connectors(self.wanted.shards)} if necessary, and wait for a canary through each"
 
     def document(self) -> dict[str, Any]:
@@ -242,7 +243,7 @@ def reshard(
 
 
 def prepare(conn: Connection, wanted: Definition, say: Say) -> None:
-    """Create the empty publications, the slots and the topics of new shards. Idempotent."""
+    """Create the publications (without the outbox), the slots and the topics of new shards. Idempotent."""
     via_root = sql.Literal(wanted.outbox.partition is Partitioning.DAILY)
     for shard in wanted.shards:
         if publications.read(conn, shard.postgres.publication) is None:

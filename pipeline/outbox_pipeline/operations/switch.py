@@ -36,7 +36,7 @@ from psycopg.rows import TupleRow
 from outbox_connectors.definition import Definition
 from outbox_pipeline import provision
 from outbox_pipeline import sql as statements
-from outbox_pipeline.connect import message_check, wire_guard
+from outbox_pipeline.connect import wire_guard
 from outbox_pipeline.connect.client import ConnectClient
 from outbox_pipeline.connect.detaching import detach
 from outbox_pipeline.errors import Failed, Refused
@@ -145,14 +145,13 @@ def check_to_relay(conn: Connection, client: ConnectClient, definition: Definiti
     _check_history(relayed)
     wire_guard.refuse_other_form(definition, client)
     preflight.require(_preflight_checks(relayed))
-    if definition.connect.adopted and publisher.read_current(conn, definition) is not Publisher.RELAY:
-        if reason := slot_contents.why_table_is_not_enough(conn, client, definition):
-            problem, where = (
-                f"a relay cannot replace this connector: {reason}",
-                f"connector {definition.connect.connector}",
-            )
-            raise Refused(problem, where=where, remedy="nothing was changed; keep the connector")
-        message_check.refuse(definition, definition.heartbeat_prefix, "a later switch back to the connector")
+    replaces = definition.connect.adopted and publisher.read_current(conn, definition) is not Publisher.RELAY
+    if replaces and (reason := slot_contents.why_table_is_not_enough(conn, client, definition)):
+        raise Refused(
+            f"a relay cannot replace this connector: {reason}",
+            where=f"connector {definition.connect.connector}",
+            remedy="nothing was changed; keep the connector",
+        )
     return relayed
 
 
@@ -171,7 +170,6 @@ def check_to_cdc(conn: Connection, client: ConnectClient, definition: Definition
     relayed = _relayed_outbox(conn, definition)
     _check_history(relayed)
     wire_guard.refuse_other_form(definition, client)
-    message_check.refuse(definition, definition.heartbeat_prefix, "the cutover")
     provision.check(conn, client, definition, error=Refused)
     if publisher.read_current(conn, definition) is Publisher.RELAY:
         _refuse_waiting_rows(relayed.run("switch_count_waiting"))

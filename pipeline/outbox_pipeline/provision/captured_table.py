@@ -1,4 +1,4 @@
-"""Find and describe the tables that a connector is configured to capture."""
+"""Find and describe the tables that a connector is configured to capture, heartbeat tables aside."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ import psycopg
 from psycopg.rows import TupleRow
 
 from outbox_connectors.connector.config_view import CapturedTable, TableColumn, passes_filters
-from outbox_connectors.definition import TableName
+from outbox_connectors.definition import HEARTBEAT_SUFFIX, TableName
 from outbox_connectors.text.masking import holds_reference
 from outbox_pipeline import sql as statements
 from outbox_pipeline.provision import publications, tables
@@ -63,4 +63,5 @@ def captured_by(conn: psycopg.Connection[TupleRow], config: Mapping[str, str]) -
 
 def _passing_filters(conn: psycopg.Connection[TupleRow], config: Mapping[str, str]) -> list[TableName]:
     names = [TableName(schema, name) for schema, name in conn.execute(statements.get("list_tables"))]
-    return [name for name in names if passes_filters(config, str(name))]
+    heartbeats = {TableName(name.schema, name.name + HEARTBEAT_SUFFIX) for name in names}
+    return [name for name in names if name not in heartbeats and passes_filters(config, str(name))]

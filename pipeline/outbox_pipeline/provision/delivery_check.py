@@ -17,7 +17,7 @@ from dataclasses import dataclass
 import psycopg
 from psycopg.rows import TupleRow
 
-from outbox_connectors.connector.ownership import takes_canaries
+from outbox_connectors.connector.ownership import has_heartbeat_table
 from outbox_connectors.definition import Definition
 from outbox_pipeline.connect import canary
 from outbox_pipeline.connect.client import ConnectClient, ConnectorStatus
@@ -82,7 +82,7 @@ def check_delivery(
             break
         sleep(POLL_SECONDS)
     seconds = clock() - started
-    if not takes_canaries(definition):
+    if not has_heartbeat_table(definition):
         return DeliveryCheck(seconds, None)
     return DeliveryCheck(seconds, max(_canary_seconds(conn, client, *shard) for shard in shards))
 

@@ -16,14 +16,16 @@ from psycopg import sql
 from psycopg.rows import TupleRow
 
 from outbox_connectors.clients import table_locks
-from outbox_connectors.definition import Definition
+from outbox_connectors.definition import Definition, TableName
 from outbox_pipeline import sql as statements
 from outbox_pipeline.connect.client import ConnectClient
 from outbox_pipeline.errors import Failed, OutboxError, Refused, Unreachable
 from outbox_pipeline.ids import gap_table, publisher
+from outbox_pipeline.ids.relay_names import relay_names
 from outbox_pipeline.provision import (
     debezium_connector,
     event_topics,
+    heartbeat_table,
     pipeline_lock,
     preflight,
     publications,
@@ -32,7 +34,6 @@ from outbox_pipeline.provision import (
 )
 from outbox_pipeline.servers import admin_rights, shard_layout, slots, topics
 from outbox_pipeline.servers.positions import PLUGIN
-from outbox_pipeline.servers.postgres import server_major
 
 CONNECT, KAFKA = "connect", "kafka"  # the systems that can be skipped
 HOLDS_EVENTS = "it holds events; --data removes it"
@@ -103,9 +104,12 @@ def check(conn: psycopg.Connection[TupleRow], definition: Definition, removals: 
         preflight.slot_rights(conn, definition)
     named = (shard.postgres.publication for shard in _all_shards(conn, definition))
     published = {name: publications.read(conn, name) for name in named}
-    table = tables.read(conn, definition.outbox.table)
+    table, heartbeat = (
+        tables.read(conn, one) for one in (definition.outbox.table, definition.heartbeat_table)
+    )
     for kind, name, allowed in (
         *((publications.KIND, name, live is None or live.ours) for name, live in published.items()),
+        (heartbeat_table.KIND, str(definition.heartbeat_table), heartbeat is None or heartbeat.ours),
         (roles.KIND, definition.postgres.connector.user, rights.superuser or rights.createrole),
         (tables.KIND, str(definition.outbox.table), table is None or table.ours),
     ):
@@ -140,13 +144,13 @@ def destroy(
 def remove_shard(
     conn: psycopg.Connection[TupleRow], client: ConnectClient, shard: Definition, say: Say
 ) -> None:
-    """Remove a shard's connector, slot and publication, and its topics for logical messages.
+    """Remove a shard's connector, slot and publication, and its topics for heartbeats.
 
     The shard must have delivered all its events, and the caller must hold the pipeline's lock. The
     publication is dropped last, because its SQL comment records the progress that an interrupted reshard
     needs to resume.
     """
-    for name in event_topics.message_topics(shard):
+    for name in event_topics.heartbeat_topics(shard):
         try:
             event_topics.remove(shard, name)
         except OutboxError as error:
@@ -183,6 +187,9 @@ def _steps(
     shards = _all_shards(conn, definition)
     for shard in shards:
         yield from _capture_steps(conn, client, shard, skip)
+    yield RemovalStep(
+        partial(_plan_heartbeat, conn, definition), partial(heartbeat_table.drop, conn, definition)
+    )
     yield RemovalStep(partial(_plan_role, conn, definition), partial(_remove_role, conn, definition))
     for name in dict.fromkeys(spec.name for shard in shards for spec in event_topics.specs(shard)):
         yield _unless_skipped(_topic_step(definition, name, data), skip, KAFKA, event_topics.KIND, name)
@@ -287,6 +294,15 @@ def _remove_publication(conn: psycopg.Connection[TupleRow], definition: Definiti
     conn.execute(sql.SQL(statements.get("drop_publication")).format(publication=name))
 
 
+def _plan_heartbeat(conn: psycopg.Connection[TupleRow], definition: Definition) -> Removal:
+    live = heartbeat_table.read(conn, definition)
+    own = {shard.postgres.publication for shard in _all_shards(conn, definition)}
+    others = [name for name in live.named_by if name not in own]
+    keep = f"publication {others[0]} publishes it too" if others else ""
+    keep = "apply did not create it" if live.is_foreign else keep
+    return _removal(heartbeat_table.KIND, str(definition.heartbeat_table), live.table is not None, keep)
+
+
 def _plan_role(conn: psycopg.Connection[TupleRow], definition: Definition) -> Removal:
     name = definition.postgres.connector.user
     live = roles.read_role(conn, name)
@@ -315,9 +331,6 @@ def _remove_role(conn: psycopg.Connection[TupleRow], definition: Definition) -> 
             conn.execute(sql.SQL(statements.get("revoke_select")).format(**names))
             conn.execute(sql.SQL(statements.get("revoke_usage")).format(**names))
         conn.execute(sql.SQL(statements.get("revoke_connect")).format(**names))
-        if definition.watch.ticker is None:  # apply granted it for the connector's own heartbeat
-            taken = statements.get("revoke_messages_from_role", server_major(conn))
-            conn.execute(sql.SQL(taken).format(**names))
         conn.execute(sql.SQL(statements.get("drop_role")).format(**names))
 
 
@@ -333,8 +346,27 @@ def _plan_table(conn: psycopg.Connection[TupleRow], definition: Definition, data
 
 
 def _remove_table(conn: psycopg.Connection[TupleRow], definition: Definition) -> None:
-    table = tables.identifier(definition.outbox.table)
-    drop = sql.SQL(statements.get("drop_outbox")).format(table=table)
-    table_locks.run(conn, [table], lambda: conn.execute(drop))
+    """Drop the outbox together with the objects that the relay and `replay` have created beside it."""
+    outbox, names = definition.outbox.table, relay_names(definition)
+    own = [tables.identifier(outbox)]
+    # Each is recognized by one of its columns, because an application may have a table of that name.
+    for name, column in (
+        (names.settings, "until_position"),
+        (names.batch, "ids"),
+        (names.dead_letter, "blocks"),
+        (names.history, "relayed_at"),
+        (f"{outbox.name}_replay", "selection"),
+    ):
+        live = tables.read(conn, TableName(outbox.schema, name))
+        if live is not None and any(one["name"] == column for one in live.columns):
+            own.append(names.qualified(name))
+
+    def drop() -> None:
+        conn.execute(sql.SQL(statements.get("drop_outbox")).format(table=sql.SQL(", ").join(own)))
+        conn.execute(
+            sql.SQL(statements.get("relay_drop_notify")).format(notify=names.qualified(names.notify))
+        )
+
+    table_locks.run(conn, own[:1], drop)
     publisher.drop_stored(conn, definition)
     gap_table.forget(conn, definition)

@@ -19,7 +19,7 @@ from outbox_connectors.errors import ExitCode
 from outbox_connectors.findings import NextStep
 from outbox_connectors.profile import Version, known_losses, protected_overrides
 from outbox_pipeline import provision
-from outbox_pipeline.connect import message_check, offsets, registration
+from outbox_pipeline.connect import heartbeat_check, offsets, registration
 from outbox_pipeline.connect.client import ConnectClient, ConnectorStatus
 from outbox_pipeline.errors import OutboxError
 from outbox_pipeline.ids import gap_table
@@ -108,7 +108,7 @@ def examine(conn: psycopg.Connection[TupleRow], client: ConnectClient, definitio
         return Report(tuple(found), ())
     found += server.findings(server.read(conn))
     found += checks.retention(definition)
-    found += message_rights.findings(message_rights.read(conn, definition))
+    found += message_rights.findings(message_rights.read(conn))
     found += role_reach.findings(role_reach.read(conn, definition), definition)
     for shard in definition.shards:
         found += _slot_findings(conn, shard)
@@ -228,7 +228,7 @@ def _heartbeat_findings(
 ) -> Iterator[Finding]:
     """Yield a warning if ticks are configured but no process is sending them.
 
-    Ticks are the messages that advance an idle slot. `client` is None if Kafka Connect is already known
+    Ticks are the rows that advance an idle slot. `client` is None if Kafka Connect is already known
     to be unreachable.
     """
     if definition.watch.ticker is None or slots.has_ticker(conn):
@@ -236,7 +236,7 @@ def _heartbeat_findings(
     reason = (
         "Kafka Connect does not answer"
         if client is None
-        else message_check.why_not(definition, definition.heartbeat_prefix, client=client, only_ours=True)
+        else heartbeat_check.why_not(definition, client=client, only_ours=True)
     )
     cause = "no process sends the heartbeat: the slot of an idle outbox does not advance and WAL accumulates"
     remedy = "run outboxctl watch (or watch --tick-only) as a service"

@@ -1,4 +1,4 @@
-"""The topics of a pipeline: one for each aggregate type in the definition, and one for logical messages.
+"""The topics of a pipeline: one for each aggregate type in the definition, and one for heartbeats.
 
 Connect creates the topics of all other aggregate types (`topic.creation.default.*`).
 """
@@ -10,9 +10,9 @@ from collections.abc import Iterator, Mapping
 
 from confluent_kafka import KafkaError, KafkaException
 
-from outbox_connectors.connector.ownership import takes_canaries
+from outbox_connectors.connector.ownership import has_heartbeat_table
 from outbox_connectors.definition import Definition, Kafka, TopicSpec
-from outbox_connectors.profile import MESSAGE_TOPIC_RETENTION_MS
+from outbox_connectors.profile import HEARTBEAT_TOPIC_RETENTION_MS
 from outbox_connectors.record import DEFAULT_TOPIC_LIMIT_BYTES
 from outbox_pipeline.errors import Failed
 from outbox_pipeline.servers import time_limits, topics
@@ -30,26 +30,20 @@ _NARROWED_BY_CHANGE = frozenset({"cleanup.policy", "delete.retention.ms"})
 def specs(definition: Definition) -> tuple[TopicSpec, ...]:
     """List every topic that the pipeline should have, in the order in which they are created."""
     replicas = definition.kafka.defaults.replication_factor
-    own = {"retention.ms": str(MESSAGE_TOPIC_RETENTION_MS)}
+    own = {"retention.ms": str(HEARTBEAT_TOPIC_RETENTION_MS)}
     found = list(definition.kafka.aggregates.values())
     if definition.connect.adopted:
-        # The broker's retention applies, because the topic may have existed before.
-        messages = TopicSpec(definition.message_topic, 1, replicas, {})
-        return (*found, messages) if takes_canaries(definition) else tuple(found)
-    return (*found, *(TopicSpec(name, 1, replicas, own) for name in message_topics(definition)))
+        heartbeats = TopicSpec(definition.heartbeat_topic, 1, replicas, own)
+        return (*found, heartbeats) if has_heartbeat_table(definition) else tuple(found)
+    return (*found, *(TopicSpec(name, 1, replicas, own) for name in heartbeat_topics(definition)))
 
 
-def message_topics(definition: Definition) -> Iterator[str]:
-    """Yield the names of the topics that hold each connector's logical messages and heartbeats."""
+def heartbeat_topics(definition: Definition) -> Iterator[str]:
+    """Yield each connector's topic for the heartbeat table, and the one for Debezium's own heartbeats."""
     for shard in definition.shards:
-        yield shard.message_topic
+        yield shard.heartbeat_topic
         if shard.watch.ticker is None:
-            yield heartbeat_topic(shard)
-
-
-def heartbeat_topic(definition: Definition) -> str:
-    """Return the name of Debezium's heartbeat topic, assuming the default topic.heartbeat.prefix."""
-    return f"__debezium-heartbeat.{definition.topic_prefix}"
+            yield f"__debezium-heartbeat.{shard.topic_prefix}"  # with the default topic.heartbeat.prefix
 
 
 def plan(live: TopicState | None, spec: TopicSpec, *, add_partitions: bool = False) -> ObjectPlan:

@@ -14,6 +14,7 @@ from psycopg.pq import TransactionStatus
 from psycopg.rows import TupleRow
 
 from outbox_connectors.clients import table_locks
+from outbox_connectors.connector.ownership import has_heartbeat_table
 from outbox_connectors.definition import Definition
 from outbox_connectors.service import background_thread
 from outbox_pipeline import sql as statements
@@ -23,6 +24,7 @@ from outbox_pipeline.ids import publisher
 from outbox_pipeline.provision import (
     debezium_connector,
     event_topics,
+    heartbeat_table,
     indexes,
     known_gaps,
     message_rights,
@@ -105,12 +107,18 @@ def postgres_steps(
     yield table
     yield ProvisioningStep(roles.GRANTS, user, partial(_plan_connector_grants, conn, definition), execute)
     yield from writers
-    yield ProvisioningStep(
-        message_rights.KIND, message_rights.NAME, partial(_plan_message_rights, conn, definition), execute
-    )
+    if definition.postgres.restrict_messages:
+        yield ProvisioningStep(
+            message_rights.KIND, message_rights.NAME, partial(_plan_message_rights, conn, definition), execute
+        )
     for shard in definition.shards:
         name = shard.postgres.publication
         yield ProvisioningStep(publications.KIND, name, partial(_plan_publication, conn, shard), execute)
+    if has_heartbeat_table(definition):
+        name = str(definition.heartbeat_table)
+        yield ProvisioningStep(
+            heartbeat_table.KIND, name, partial(_plan_heartbeat, conn, definition), execute
+        )
     for shard in definition.shards:
         make_slot = partial(_make_slot, conn, shard, say)
         yield ProvisioningStep(slots.KIND, shard.postgres.slot, partial(_plan_slot, conn, shard), make_slot)
@@ -163,7 +171,7 @@ def plan(
     The returned plan lists the differences. It also contains a warning in each of these cases:
 
     - Events may have been lost in some period, and no audit has ruled out the loss yet.
-    - No process is sending the heartbeat messages that advance an idle slot.
+    - No process is sending the ticks that advance an idle slot.
     """
     compared = compare(conn, client, definition, add_partitions=add_partitions)
     found = Plan(tuple(known_gaps.warned(conn, definition, one) for one in compared.objects))
@@ -281,11 +289,12 @@ def apply_while_stopped(
 
 
 def apply_slots_and_topics(conn: psycopg.Connection[TupleRow], definition: Definition, *, say: Say) -> None:
-    """Create the topics and each shard's slot.
+    """Create the topics and each shard's slot, and add the heartbeat table to the publications.
 
     The publications must already exist, and the caller must hold the pipeline's lock.
     """
-    of_slots = (step for step in postgres_steps(conn, definition, say=say) if step.kind == slots.KIND)
+    kinds = (heartbeat_table.KIND, slots.KIND)
+    of_slots = (step for step in postgres_steps(conn, definition, say=say) if step.kind in kinds)
     for step in (*_topic_steps(definition, add_partitions=False), *of_slots):
         _apply_step(step, say)
 
@@ -293,7 +302,7 @@ def apply_slots_and_topics(conn: psycopg.Connection[TupleRow], definition: Defin
 def apply_postgres(
     conn: psycopg.Connection[TupleRow], definition: Definition, *, say: Say = lambda _: None
 ) -> Plan:
-    """Create only the objects in PostgreSQL: role, table, grants, publication, slot.
+    """Create only the objects in PostgreSQL: role, tables, grants, publication, slot.
 
     Apart from that it works like `apply`. `conn` must be in autocommit mode and connected to the connector's
     database.
@@ -521,7 +530,11 @@ def _plan_writer_grants(
 
 
 def _plan_message_rights(conn: psycopg.Connection[TupleRow], definition: Definition) -> ObjectPlan:
-    return message_rights.plan(message_rights.read(conn, definition), definition, _rights(conn, definition))
+    return message_rights.plan(message_rights.read(conn), _rights(conn, definition))
+
+
+def _plan_heartbeat(conn: psycopg.Connection[TupleRow], definition: Definition) -> ObjectPlan:
+    return heartbeat_table.plan(heartbeat_table.read(conn, definition), definition, _rights(conn, definition))
 
 
 def _plan_publication(conn: psycopg.Connection[TupleRow], definition: Definition) -> ObjectPlan:

@@ -235,13 +235,13 @@ def _safe_changes(
 
 
 def other_tables(live: LivePublication, definition: Definition) -> str:
-    """Return the published tables other than the outbox as a comma-separated string, which may be empty."""
+    """Return the published tables other than the outbox and its heartbeat table, separated by commas."""
     if live.all_tables:
         return "all tables"
-    table = str(definition.outbox.table)
+    own = (str(definition.outbox.table), str(definition.heartbeat_table))
     named = [f"{entry['schema']}.{entry['name']}" for entry in live.tables]
     schemas = [f"all tables of schema {schema}" for schema in live.schemas]
-    return ", ".join([*(name for name in named if name != table), *schemas])
+    return ", ".join([*(name for name in named if name not in own), *schemas])
 
 
 def surplus(live: LivePublication, definition: Definition) -> Iterator[str]:

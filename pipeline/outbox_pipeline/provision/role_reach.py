@@ -46,6 +46,7 @@ def read(conn: psycopg.Connection[TupleRow], definition: Definition) -> RoleReac
     """
     table = definition.outbox.table
     values = {"role": definition.postgres.connector.user, "schema": table.schema, "table": table.name}
+    values["heartbeat"] = definition.heartbeat_table.name
     with conn.cursor(row_factory=class_row(RoleReach)) as cursor:
         reach = cursor.execute(statements.get("read_role_reach"), values).fetchone()
     if reach is None or not reach.hba_readable:

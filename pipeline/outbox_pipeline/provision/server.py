@@ -115,7 +115,7 @@ def _wrong_settings(live: LiveServer, new_slots: int, new_senders: int) -> Itera
     if live.major < OLDEST_POSTGRES:
         yield (
             FieldChange("version", str(live.major), f"{OLDEST_POSTGRES} or later"),
-            "upgrade PostgreSQL: pgoutput ignores logical messages before version 14",
+            "upgrade PostgreSQL",
         )
     if live.in_recovery:
         yield FieldChange("role", "standby", "primary"), "point postgres.admin at the primary"

@@ -30,7 +30,7 @@ RESHARD_UNFINISHED: Final = "reshard_unfinished"
 class ShardPhase(StrEnum):
     """The phases that a shard goes through during resharding, in order."""
 
-    PREPARED = "prepared"  # its publication is still empty
+    PREPARED = "prepared"  # its publication does not have the outbox yet
     ACTIVE = "active"
     DRAINING = "draining"  # it gets no new rows, but its slot may hold older ones
     DRAINED = "drained"  # all its rows are in Kafka

@@ -36,8 +36,8 @@ PLAN_ANSWER: Final = 15.0  # for plan; a worker that cannot reach Kafka hangs fo
 PLAN_REBALANCE: Final = 10.0
 REPLAY_ANSWER: Final = 15.0  # for replay, to read the connector's configuration, including retries
 DIAGNOSIS_ANSWER: Final = 10.0  # to find out why a canary did not arrive, including retries
-MESSAGE_CHECK_ANSWER: Final = 5.0  # for the check before each tick; also for Kafka's answer
-MESSAGE_CHECK_REBALANCE: Final = 2.0
+HEARTBEAT_CHECK_ANSWER: Final = 5.0  # for the check before each tick; also for Kafka's answer
+HEARTBEAT_CHECK_REBALANCE: Final = 2.0
 SAMPLE_ANSWER: Final = 3.0  # for a sample of the watch
 SAMPLE_REBALANCE: Final = 1.0  # a longer rebalance makes Connect's part of the sample fail
 

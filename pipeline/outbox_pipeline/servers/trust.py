@@ -27,6 +27,7 @@ SUFFIXES = (
     "default",
     "road",
     "gap",
+    "heartbeat",
     "relay",
     "relay_batch",
     "dead_letter",

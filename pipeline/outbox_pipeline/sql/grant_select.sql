@@ -1,2 +1,2 @@
--- Let the role read the outbox. Needs ownership of the table.
+-- Let the role read a table. Needs ownership of the table.
 GRANT SELECT ON {table} TO {role}

@@ -1,4 +1,4 @@
--- Read what a role can use besides the outbox: other roles, databases, tables and schemas.
+-- Read what a role can use besides the outbox and its heartbeat table: other roles, databases, tables and schemas.
 SELECT
     ARRAY(
         SELECT g.rolname::text FROM pg_roles AS g
@@ -14,7 +14,8 @@ SELECT
         SELECT format('%%I.%%I', n.nspname, c.relname)
         FROM pg_class AS c
         JOIN pg_namespace AS n ON n.oid = c.relnamespace
-        WHERE c.relkind IN ('r', 'p', 'v', 'm', 'f')
+        WHERE (n.nspname, c.relname) <> (%(schema)s, %(heartbeat)s)
+            AND c.relkind IN ('r', 'p', 'v', 'm', 'f')
             AND n.nspname !~ '^pg_' AND n.nspname <> 'information_schema'
             AND has_schema_privilege(r.oid, n.oid, 'USAGE')
             AND NOT EXISTS (

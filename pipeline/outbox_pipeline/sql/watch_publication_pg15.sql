@@ -27,6 +27,11 @@ SELECT jsonb_build_object(
     'covers_table', p.puballtables OR coalesce(
         (SELECT bool_and(covered) FROM tree WHERE relkind = 'r'), (SELECT bool_and(covered) FROM tree), FALSE
     ),
+    'covers_heartbeat', EXISTS (
+        SELECT FROM pg_class AS c JOIN pg_namespace AS n ON n.oid = c.relnamespace
+        WHERE n.nspname = %(schema)s AND c.relname = %(heartbeat)s
+            AND (p.puballtables OR c.oid IN (SELECT oid FROM members))
+    ),
     'row_filter', NOT p.puballtables
         AND EXISTS (SELECT FROM members AS m JOIN tree AS t ON t.oid = m.oid WHERE m.filtered),
     'column_list', NOT p.puballtables

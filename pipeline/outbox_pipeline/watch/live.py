@@ -1,7 +1,7 @@
 """The main loop of `outboxctl watch`.
 
 The loop samples the pipeline's state, serves the status over HTTP, sends notifications and
-maintains the outbox table. It also sends ticks: logical messages that advance the replication slot
+maintains the outbox table. It also sends ticks: heartbeats that advance the replication slot
 while no events are written.
 """
 
@@ -22,7 +22,7 @@ from outbox_connectors.definition import Definition
 from outbox_connectors.service.http_port import listen_address
 from outbox_pipeline.connect import failed_tasks
 from outbox_pipeline.connect.client import ConnectClient
-from outbox_pipeline.connect.message_check import MessageCheck
+from outbox_pipeline.connect.heartbeat_check import HeartbeatCheck
 from outbox_pipeline.errors import OutboxError, Refused, Unreachable
 from outbox_pipeline.ids import gap_table, publisher
 from outbox_pipeline.ids.publisher import Publisher
@@ -73,7 +73,7 @@ class _WatchedShard:
     """The monitor for one shard of a pipeline.
 
     It samples the shard's replication slot and connector, and restarts failed connector tasks. It also
-    sends ticks, which are logical messages that advance the slot while no events are written.
+    sends ticks, which are heartbeats that advance the slot while no events are written.
     """
 
     def __init__(
@@ -89,7 +89,7 @@ class _WatchedShard:
         self._history_file = history.of_shard(options.history_file, definition.shard)
         self._relayed = False  # written by the thread that samples
         self.ticks = heartbeat.Ticks()
-        self.latency = LatencyProbe(definition.message_topic)
+        self.latency = LatencyProbe(definition.heartbeat_topic)
         self.sampler = Sampler.of(definition)
         past = history.load(self._history_file) if self._history_file else None
         memory = GapMemory(None if options.observe else StoredGaps(definition))
@@ -119,26 +119,26 @@ class _WatchedShard:
         self.latency.forget()
         return replace(sample, canary_seconds=None)
 
-    def _why_no_tick(self, check: MessageCheck) -> str:
+    def _why_no_tick(self, check: HeartbeatCheck) -> str:
         if self._relayed:
             return "the relay publishes the outbox, and there is no slot to advance"
-        return check.why_not(self._definition.heartbeat_prefix, only_ours=self._options.observe is None)
+        return check.why_not(only_ours=self._options.observe is None)
 
     def ticks_itself(self) -> bool:
         wanted = self._options.tick and not self._options.observe
         return wanted and self._definition.watch.ticker is not None
 
     def tick(self, interval_seconds: float) -> None:
-        check = MessageCheck(self._definition)
+        check = HeartbeatCheck(self._definition)
         try:
             self._tick_through(check, interval_seconds)
         finally:
             check.close()
 
-    def _tick_through(self, check: MessageCheck, interval_seconds: float) -> None:
+    def _tick_through(self, check: HeartbeatCheck, interval_seconds: float) -> None:
         heartbeat.run(
             self._ticker_session,
-            self._definition.heartbeat_prefix,
+            self._definition,
             interval_seconds=interval_seconds,
             stopped=self._stopped.is_set,
             sleep=self._stopped.wait,
@@ -150,7 +150,7 @@ class _WatchedShard:
         )
 
     def _ticker_session(self) -> psycopg.Connection[TupleRow]:
-        """Open a database connection for the ticker, which sends messages to advance an idle slot.
+        """Open a database connection for the ticker, which writes heartbeats to advance an idle slot.
 
         The ticker retries only after an Unreachable error. A Refused error is therefore re-raised as
         Unreachable. Refused occurs, for example, if the connection goes through a pooler.
@@ -213,7 +213,7 @@ class RunningWatch:
     def counts(self) -> WatchCounts:
         """Return the counts of samples, ticks, connector task restarts and maintenance runs.
 
-        A tick is a logical message that advances an idle replication slot.
+        A tick is a heartbeat that advances an idle replication slot.
         """
         return replace(
             self.state.counts,
@@ -306,8 +306,8 @@ class RunningWatch:
     def _ticking(self, shard: _WatchedShard) -> Iterator[None]:
         """Run two background threads for the duration of the block, if the ticker is enabled.
 
-        The ticker thread periodically writes a logical message to the WAL, so that an idle slot keeps
-        advancing. The latency thread measures how long these messages take to reach Kafka.
+        The ticker thread periodically writes a row to the heartbeat table, so that an idle slot keeps
+        advancing. The latency thread measures how long these rows take to reach Kafka.
         """
         interval = self._definition.watch.ticker
         if not shard.ticks_itself() or interval is None:
@@ -379,7 +379,7 @@ class RunningWatch:
         """
         if self._definition.rabbitmq is not None:
             return ""
-        check = MessageCheck(self._definition.shards[0])
+        check = HeartbeatCheck(self._definition.shards[0])
         try:
             reason = check.why_foreign()
         finally:

@@ -31,7 +31,7 @@ class VerdictChange:
 class WatchCounts:
     """Activity counters of a running `outboxctl watch` process.
 
-    `ticks` counts the messages written to the WAL to keep an idle replication slot advancing.
+    `ticks` counts the heartbeats written to keep an idle replication slot advancing.
     """
 
     pipeline: str = ""

@@ -101,7 +101,7 @@ def names_of(definition: Definition) -> WatchedNames:
 
 
 def _kafka_source(definition: Definition, names: WatchedNames) -> KafkaSource:
-    return KafkaSource(definition.kafka, names.groups, message_topic=definition.message_topic)
+    return KafkaSource(definition.kafka, names.groups, heartbeat_topic=definition.heartbeat_topic)
 
 
 def _rabbitmq_source(definition: Definition) -> SampleSource[RabbitMQSample] | None:
@@ -220,7 +220,7 @@ class Sampler:
             rabbitmq=_seen("rabbitmq", asked["rabbitmq"], deadline, RabbitMQSample),
             disk_free_bytes=free_bytes(self._disk),
             canary_seconds=canary_seconds,
-            no_tick=self._why_no_tick(connect, kafka),
+            no_tick=self._why_no_tick(seen, connect, kafka),
             foreign=self._why_foreign(connect),
             **self._drift(connect, seen),
         )
@@ -281,15 +281,21 @@ class Sampler:
         return prover.proof
 
     def _why_no_tick(
-        self, connect: ConnectSample | Unseen | None, kafka: KafkaSample | Unseen | None
+        self,
+        seen: PostgresSample | Unseen | None,
+        connect: ConnectSample | Unseen | None,
+        kafka: KafkaSample | Unseen | None,
     ) -> str | None:
         definition = self._definition
         if definition is None or definition.watch.ticker is None or not isinstance(connect, ConnectSample):
             return None
         if not isinstance(kafka, KafkaSample):
             return None
-        prefix = definition.heartbeat_prefix
-        return ownership.why_no_message(definition, connect.config, prefix, kafka.message_topic)
+        reason = ownership.why_no_heartbeat(definition, connect.config, kafka.heartbeat_topic)
+        publication = seen.publication if isinstance(seen, PostgresSample) else None
+        if not reason and publication is not None and not publication.covers_heartbeat:
+            return f"table {definition.heartbeat_table} is not in publication {self._names.publication}"
+        return reason
 
     def _why_foreign(self, connect: ConnectSample | Unseen | None) -> str | None:
         if self._definition is None or not isinstance(connect, ConnectSample) or connect.config is None:

@@ -11,11 +11,12 @@ import pytest
 from fixtures.existing_outbox import ExistingOutbox
 from outbox_connectors import loading
 from outbox_connectors.errors import ExitCode
+from outbox_connectors.profile import pattern
 from outbox_connectors.text.masking import holds_reference, shown
 from outbox_pipeline.connect import configuration
 
 CASES = Path(__file__).parent / "cases"
-CORRECTED = {"event.converting.failure.handling.mode", "message.prefix.include.list"}
+CORRECTED = {"event.converting.failure.handling.mode", "message.prefix.exclude.list"}
 
 
 @pytest.mark.parametrize(
@@ -55,7 +56,13 @@ def test_only_what_loses_events_is_changed(
     assert (definition.outbox.column("event_type"), definition.outbox.column("occurred_at")) == type_and_time
     assert limit in report["limits"][0] if limit else report["limits"] == []
     rendered = existing.run("render").document()["config"]
-    assert {key: rendered[key] for key in rendered.keys() - CORRECTED} == {
+    for_heartbeats = {
+        key for key, value in rendered.items() if "heartbeat" in f"{key}={value}".lower()
+    } - config.keys()
+    rendered["table.include.list"] = rendered["table.include.list"].removesuffix(
+        "," + pattern(str(definition.heartbeat_table))
+    )
+    assert {key: rendered[key] for key in rendered.keys() - CORRECTED - for_heartbeats} == {
         key: shown(key, value) for key, value in config.items()
     }
     objects = existing.run("--json", "plan", exits=ExitCode.DIFFERENT).document()["objects"]

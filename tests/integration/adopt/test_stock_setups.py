@@ -80,7 +80,12 @@ def _adopt(existing: ExistingOutbox) -> None:
 
     announced = [change for risk in report["unsafe"] for change in risk["changes"]]
     objects = existing.run("--json", "plan", exits=ExitCode.DIFFERENT).document()["objects"]
-    assert {one["kind"] for one in objects if one["state"] != "present"} == {"table", "topic", "connector"}
+    assert {one["kind"] for one in objects if one["state"] != "present"} == {
+        "table",
+        "heartbeat",
+        "topic",
+        "connector",
+    }
     assert len(announced) == sum(len(one["changes"]) + (one["state"] == "missing") for one in objects)
 
     applied = existing.run("apply")

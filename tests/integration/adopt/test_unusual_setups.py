@@ -95,7 +95,6 @@ def test_the_relay_does_not_replace_a_connector_that_does_more(existing: Existin
     def refusal() -> str:
         return existing.run("switch", "--to", "relay", exits=ExitCode.REFUSED).err
 
-    assert "a later switch back to the connector" in refusal()
     existing.edit("key: plain", "key: json_with_schema")  # a wrong guess about the worker's converter
     assert "the key of the record at offset" in refusal()
     existing.sql("DELETE FROM outboxevent WHERE aggregateid = '1'")

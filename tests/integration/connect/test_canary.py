@@ -11,7 +11,7 @@ import time
 from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path
-from typing import Any
+from uuid import uuid4
 
 import pytest
 
@@ -19,7 +19,7 @@ from conformance.publishers import TEMPLATE, ConnectedPipeline, connected_pipeli
 from fixtures.stack import Database, Stack
 from outbox_pipeline.connect import canary
 from outbox_pipeline.errors import Failed
-from outbox_pipeline.servers import logical_messages, lsn
+from outbox_pipeline.servers import heartbeats, lsn
 from support.kafka_admin import administrator
 from support.waiting import PATIENCE_SECONDS, until
 
@@ -66,13 +66,9 @@ def test_canaries_travel_one_after_the_other_once_the_pipeline_runs(pipeline: Co
 def test_a_tick_is_not_taken_for_a_canary(
     pipeline: ConnectedPipeline, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Nor is another process's canary: only the position decides."""
-    emit = logical_messages.emit
-
-    def misplaced(*arguments: Any, **named: Any) -> int:
-        return emit(*arguments, **named) + 8
-
-    monkeypatch.setattr(logical_messages, "emit", misplaced)
+    """Nor is another process's canary: only the id decides."""
+    write = heartbeats.write
+    monkeypatch.setattr(heartbeats, "write", lambda *arguments: replace(write(*arguments), id=uuid4()))
     assert "no canary arrived" in stopped(pipeline)
 
 
@@ -201,10 +197,10 @@ def test_tail_ends_cleanly_on_ctrl_c(
     pipeline: ConnectedPipeline, stack: Stack, database: Database, tmp_path: Path
 ) -> None:
     control = Control(pipeline, stack, database, tmp_path)
-    child = control.start("tail", "--topic", pipeline.definition.message_topic)
+    child = control.start("tail", "--topic", pipeline.definition.heartbeat_topic)
     assert child.stderr is not None
     assert child.stderr.readline().startswith(
-        f"reading {pipeline.definition.message_topic}, new records only"
+        f"reading {pipeline.definition.heartbeat_topic}, new records only"
     )
     child.send_signal(signal.SIGINT)
     assert child.communicate(timeout=PATIENCE_SECONDS) == ("", "")

@@ -23,7 +23,7 @@ from local_stack.layout import Layout
 from outbox_connectors.definition import Connect, ConnectAuth
 from outbox_pipeline.connect import restart_guard
 from outbox_pipeline.connect.client import ConnectClient, SourceOffset
-from outbox_pipeline.servers import topics
+from outbox_pipeline.servers import slots, topics
 from support.crash_pipelines import (
     ALL_MESSAGES,
     CrashPipelines,
@@ -32,10 +32,12 @@ from support.crash_pipelines import (
     delivered,
     interleave,
 )
+from support.waiting import until
 
 pytestmark = [pytest.mark.postgres, pytest.mark.kafka, pytest.mark.connect, pytest.mark.slow]
 
 STACK = "loss"
+ROOM = ("--set", "max_replication_slots=20", "--set", "max_wal_senders=20")
 
 
 @dataclass(frozen=True, slots=True)
@@ -60,6 +62,8 @@ class Case:
     stuck: bool = False  # the task fails at a row that the topic refuses
     ends_after_restart: bool = False  # the long transaction
     stepped_back: bool = False
+    restart: str = "kill"  # of the worker; or "restart" or "stop" of the connector, through the REST API
+    shards: int = 1
     overrides: Mapping[str, str] = field(default_factory=dict)
 
 
@@ -88,12 +92,28 @@ def untriggered_copy(pipeline: ProvisionedPipeline, _: str) -> None:
 
 
 OURS = {
-    "open across the restart, a tick stored": Case(interleaved_then_tick, "MESSAGE", ends_after_restart=True),
+    "open across the restart, a tick stored": Case(interleaved_then_tick, "INSERT", ends_after_restart=True),
     "commits while down, a row stored": Case(interleave, "INSERT"),
-    "commits while down, a tick right before the row": Case(interleaved_with_tick, "MESSAGE"),
+    "commits while down, a tick right before the row": Case(interleaved_with_tick, "INSERT"),
+    "open across the restart, a tick right before the row": Case(
+        interleaved_with_tick, "INSERT", ends_after_restart=True
+    ),
+    "task restarted, a tick right before the row": Case(
+        interleaved_with_tick, "INSERT", ends_after_restart=True, restart="restart"
+    ),
+    "commits while stopped, a tick right before the row": Case(
+        interleaved_with_tick, "INSERT", restart="stop"
+    ),
+    "a shard, a tick right before the row": Case(interleaved_with_tick, "INSERT", shards=2),
     "BEGIN read last, its first row stuck": Case(interleaved_then_stuck, "INSERT", stuck=True),
     "COPY page, 50 of 79 rows stored": Case(copy_stuck_at(51), "INSERT", stuck=True),
     "COPY page, exactly one row stored": Case(copy_stuck_at(2), "INSERT", stuck=True),
+}
+# With `ticker: off` the connector stores the COMMIT of a tick. Its own query would soon write a later one.
+OWN_HEARTBEAT = {
+    "the COMMIT of a tick stored": Case(
+        interleaved_with_tick, "COMMIT", overrides={"heartbeat.interval.ms": "500"}
+    )
 }
 METADATA = {"provide.transaction.metadata": "true"}
 TRAPS = {
@@ -103,7 +123,7 @@ TRAPS = {
     ),
     "COPY without the trigger": Case(untriggered_copy, "INSERT", stuck=True),
 }
-CASES = {**OURS, **TRAPS}
+CASES = {**OURS, **OWN_HEARTBEAT, **TRAPS}
 
 
 @pytest.fixture(scope="module")
@@ -111,7 +131,7 @@ def crash_stack() -> Iterator[Stack]:
     """A stack of its own, because its Connect is killed."""
     with in_use(STACK):
         run(STACK, "reset")
-        run(STACK, "up", "--set", "max_prepared_transactions=10")
+        run(STACK, "up", "--set", "max_prepared_transactions=10", *ROOM)
         yield Stack(STACK, variables(load(Layout(), STACK)))
     run(STACK, "reset")
 
@@ -127,17 +147,22 @@ def outcomes(crash_stack: Stack) -> Iterator[dict[str, Outcome]]:
         stored = {
             name: _stored(pipelines, pipeline, CASES[name]) for name, pipeline in pipelines.by_case.items()
         }
+        killed = {name: one for name, one in pipelines.by_case.items() if CASES[name].restart == "kill"}
+        found = {
+            name: _restarted(client, pipeline, CASES[name])
+            for name, pipeline in pipelines.by_case.items()
+            if name not in killed
+        }
         crash_stack.kill("connect")
-        for name, pipeline in pipelines.by_case.items():
+        for name, pipeline in killed.items():
             _while_down(pipeline, CASES[name])
         crash_stack.start("connect")
         for name, pipeline in pipelines.by_case.items():
             if CASES[name].stepped_back:
                 _step_back(pipelines, pipeline, stored[name])
-        last = {name: _after_restart(pipeline) for name, pipeline in pipelines.by_case.items()}
-        yield {
-            name: Outcome(r, stored[name], delivered(r, last[name])) for name, r in pipelines.by_case.items()
-        }
+        last = {name: _after_restart(pipeline) for name, pipeline in killed.items()}
+        found |= {name: delivered(pipeline, last[name]) for name, pipeline in killed.items()}
+        yield {name: Outcome(one, stored[name], found[name]) for name, one in pipelines.by_case.items()}
         for pipeline in pipelines.by_case.values():
             pipeline.conn.close()
 
@@ -147,14 +172,35 @@ def _build(pipelines: CrashPipelines, stack: Stack, case: str) -> str:
     with psycopg.connect(stack.conninfo(), autocommit=True) as conn:
         conn.execute(sql.SQL("CREATE DATABASE {}").format(sql.Identifier(name)))
     database = Database(name, stack.conninfo(name), stack)
-    pipelines.build(case, definition_of(name, database), database.connect(), CASES[case].overrides)
+    definition = definition_of(name, database).with_shards(CASES[case].shards)
+    pipelines.build(case, definition, database.connect(), CASES[case].overrides)
     return database.conninfo
 
 
 def _stored(pipelines: CrashPipelines, pipeline: ProvisionedPipeline, case: Case) -> SourceOffset:
     if case.stuck:
         pipelines.wait_for_failure(pipeline)
-    return pipelines.wait_for_offset(pipeline, lambda offset: offset.message_type == case.type)
+    return pipelines.wait_for_offset(
+        pipeline, lambda offset: offset.message_type == case.type and (offset.lsn or 0) >= pipeline.ticked_at
+    )
+
+
+def _restarted(client: ConnectClient, pipeline: ProvisionedPipeline, case: Case) -> list[UUID]:
+    """Restart one connector through the REST API, and return the events that arrive."""
+
+    def reader() -> int | None:
+        slot = slots.read(pipeline.conn, pipeline.definition.postgres.slot)
+        return slot.active_pid if slot else None
+
+    before = reader()
+    if case.restart == "stop":
+        client.stop(pipeline.connector)
+        _while_down(pipeline, case)
+        client.resume(pipeline.connector)
+    else:
+        client.restart(pipeline.connector)
+    until(lambda: reader() not in (None, before))
+    return delivered(pipeline, _after_restart(pipeline))
 
 
 def _while_down(pipeline: ProvisionedPipeline, case: Case) -> None:
@@ -200,14 +246,14 @@ def test_the_restart_guard_sees_a_prepared_transaction(outcomes: dict[str, Outco
     assert restart_guard.open_transactions(pipeline.conn, publication) == ()
 
 
-@pytest.mark.parametrize("case", OURS)
+@pytest.mark.parametrize("case", [*OURS, *OWN_HEARTBEAT])
 def test_nothing_is_lost(outcomes: dict[str, Outcome], case: str) -> None:
     assert outcomes[case].lost == set()
 
 
 @pytest.mark.parametrize("case", OURS)
 def test_a_dangerous_offset_is_never_stored(outcomes: dict[str, Outcome], case: str) -> None:
-    assert outcomes[case].stored.message_type in {"INSERT", "MESSAGE"}
+    assert outcomes[case].stored.message_type == "INSERT"
 
 
 @pytest.mark.parametrize("case", OURS)

@@ -1,4 +1,4 @@
-"""Logical messages: only who ticks writes them, and `recover` gets past one that stops the connector."""
+"""Logical messages: `apply` restricts them only if asked to, and `recover` gets past a large one."""
 
 from __future__ import annotations
 
@@ -14,9 +14,7 @@ from fixtures.stack import Database, Stack
 from outbox_connectors.findings import NextStep
 from outbox_pipeline import outbox, provision
 from outbox_pipeline.provision import message_rights
-from outbox_pipeline.servers import logical_messages, slots
 from outbox_pipeline.servers.plan import ObjectPlan, State
-from outbox_pipeline.watch.actions import ticker as heartbeat
 from support.waiting import until
 
 pytestmark = pytest.mark.matrix
@@ -56,64 +54,41 @@ def changed(site: Site, **sections: object) -> Site:
     return Site(site.database, document)
 
 
-def test_apply_takes_messages_from_public_and_grants_them_to_who_ticks(
+def test_apply_leaves_the_function_alone_and_doctor_reports_it(
     site: Site, outsider: psycopg.Connection
 ) -> None:
-    for statement in EMITS:
-        outsider.execute(statement.encode())
+    with site.admin() as conn:
+        provision.apply_postgres(conn, site.definition)
+        rights = conn.execute(
+            "SELECT DISTINCT proacl FROM pg_proc WHERE proname = %s", (message_rights.NAME,)
+        )
+        assert rights.fetchall() == [(None,)]
+        assert [one.code for one in message_rights.findings(message_rights.read(conn))] == ["messages-public"]
+    outsider.execute(EMITS[0].encode())
+
+
+def test_apply_takes_messages_from_public_if_asked_to(site: Site, outsider: psycopg.Connection) -> None:
+    site = changed(site, postgres={"restrict_messages": True})
     before = planned(site)
     assert before.state is State.DIFFERENT
     assert message_rights.REASON in before.statement
     assert message_rights.AFFECTED in before.statement
     with site.admin() as conn:
         provision.apply_postgres(conn, site.definition)
-        heartbeat.tick(conn, site.definition.heartbeat_prefix)
+        assert list(message_rights.findings(message_rights.read(conn))) == []
     for statement in EMITS:
         with pytest.raises(psycopg.errors.InsufficientPrivilege):
             outsider.execute(statement.encode())
-    with site.connect(site.writer) as conn:
-        logical_messages.emit(conn, site.definition.heartbeat_prefix)
     assert planned(site).state is State.PRESENT
-
-
-def test_drift_is_seen_and_what_is_opted_out_is_left(site: Site) -> None:
-    with site.admin() as conn:
-        provision.apply_postgres(conn, site.definition)
-        signature = conn.execute(
-            "SELECT oid::regprocedure::text FROM pg_proc WHERE proname = 'pg_logical_emit_message' LIMIT 1"
-        ).fetchone()
-        assert signature is not None
-        conn.execute(f"GRANT EXECUTE ON FUNCTION {signature[0]} TO PUBLIC".encode())
-        assert [one.code for one in message_rights.findings(message_rights.read(conn, site.definition))] == [
-            "messages-public"
-        ]
-    assert planned(site).state is State.DIFFERENT
-    assert planned(changed(site, postgres={"restrict_messages": False})).state is State.PRESENT
-
-
-def test_a_role_that_ticks_and_is_not_named_keeps_its_right(site: Site, outsider: psycopg.Connection) -> None:
-    outsider.execute(f"SET application_name = '{slots.TICKER_APPLICATION}'".encode())
-    found = planned(site)
-    assert (found.state, found.sql) == (State.PRESENT, ())
-    assert "watch.roles" in found.warnings[0]
-    with site.admin() as conn:
-        provision.apply_postgres(conn, site.definition)
-    outsider.execute(EMITS[0].encode())
-    named = changed(site, watch={"roles": [outsider.info.user]})
-    with named.admin() as conn:
-        provision.apply_postgres(conn, named.definition)
-    outsider.execute(EMITS[0].encode())
-    assert planned(named).state is State.PRESENT
 
 
 def test_an_administrator_who_does_not_own_the_function_is_warned_and_not_stopped(
     site: Site, outsider: psycopg.Connection
 ) -> None:
     admin = make_conninfo(site.database.conninfo, user=outsider.info.user, password=PASSWORD)
-    found = planned(changed(site, postgres={"admin": admin}))
+    found = planned(changed(site, postgres={"admin": admin, "restrict_messages": True}))
     assert (found.state, found.sql) == (State.PRESENT, ())
-    assert "its owner can: GRANT EXECUTE" in found.warnings[0]
-    assert "REVOKE EXECUTE" in found.warnings[0]
+    assert "its owner can: REVOKE EXECUTE" in found.warnings[0]
 
 
 # -- what a message does to a connector ----------------------------------------------------------------
@@ -142,15 +117,17 @@ def written(pipeline: Pipeline, count: int) -> None:
 def test_recover_gets_past_a_message_that_no_record_can_hold(
     own_pipeline: Pipeline, own_roles: Callable[[Stack, str], None]
 ) -> None:
-    """With the payload as bytea the converter writes the message's content out, as base64."""
-    pipeline = own_pipeline.changed(postgres={"restrict_messages": False}, outbox={"payload": "bytea"})
+    """The connector is told to capture messages. With a bytea payload it writes their content as base64."""
+    pipeline = own_pipeline.changed(
+        connect={"config": {"message.prefix.exclude.list": "other"}}, outbox={"payload": "bytea"}
+    )
     applied = pipeline.run("apply", "--no-wait")
     assert applied.code == 0, applied.err
     written(pipeline, 3)
     name = f"{pipeline.site.definition.pipeline}_stranger"
     own_roles(pipeline.site.database.server, name)
     with stranger(pipeline.site.database, name) as conn:
-        prefix = pipeline.site.definition.heartbeat_prefix
+        prefix = "captured"
         attack = "SELECT pg_logical_emit_message(true, %s, decode(repeat('00', 1600000), 'hex'))"
         conn.execute(attack, (prefix,))
     written(pipeline, 2)

@@ -157,7 +157,7 @@ def test_connect_refuses(
         ("audit", "READ on topic `shop.event.*`"),
         ("replay --since 2026-01-01T00:00:00Z --reason test", "WRITE on topic `shop.event.*`"),
         ("switch --to relay", "READ on topic `shop.event.*`"),
-        ("apply", "DESCRIBE_CONFIGS on topic `shop.message`"),
+        ("apply", "DESCRIBE_CONFIGS on topic `shop.public.outbox_heartbeat`"),
         (MAINTAIN, "DESCRIBE_CONFIGS on topic `shop.event.order`"),
         (CONSUME, "READ on topic `shop.event.order`"),
         (CONSUME, "READ on group `billing`"),
@@ -175,7 +175,10 @@ def test_a_missing_acl_is_named(secured_shop: SecuredShop, command: str, acl: st
     [
         ("READ on topic `shop.event.*`", "access to topic shop.event.order.*grant this user READ on it"),
         ("DESCRIBE on group `billing`", "access to group billing.*grant this user DESCRIBE on it"),
-        ("DESCRIBE on topic `shop.message`", "cannot determine whether topic shop.message exists"),
+        (
+            "DESCRIBE on topic `shop.public.outbox_heartbeat`",
+            "cannot determine whether topic shop.public.outbox_heartbeat exists",
+        ),
     ],
 )
 def test_status_reports_what_it_may_not_see(secured_shop: SecuredShop, acl: str, report: str) -> None:

@@ -15,23 +15,32 @@ from typing import Any
 
 import psycopg
 import pytest
+from psycopg import sql
 
 from fixtures.provision import Pipeline
 from fixtures.stack import Database, Stack, in_use, run
 from local_stack.exports import variables
 from local_stack.instance import load
 from local_stack.layout import Layout
+from outbox_connectors import loading
+from outbox_pipeline import sql as statements
 from outbox_pipeline.servers import lsn
 from outbox_pipeline.watch.actions import ticker as heartbeat
 from support.waiting import PATIENCE_SECONDS, until
 
 ROOT = Path(__file__).parents[3]
+DEFINITION = loading.load(ROOT / "connectors" / "outbox.yaml", {})
 
 
 class Running:
     """A ticker in a thread of its own, with what it reported."""
 
     def __init__(self, conninfo: str, interval_seconds: float = 0.05) -> None:
+        with psycopg.connect(conninfo, autocommit=True) as conn:
+            conn.execute("DROP TABLE IF EXISTS outbox_heartbeat")
+            conn.execute(
+                sql.SQL(statements.get("heartbeat_create")).format(table=sql.Identifier("outbox_heartbeat"))
+            )
         self.ticks = heartbeat.Ticks()
         self.reports: list[str] = []
         self.stop = threading.Event()
@@ -40,7 +49,7 @@ class Running:
     def _run(self, conninfo: str, interval_seconds: float) -> None:
         heartbeat.run(
             lambda: psycopg.connect(conninfo, autocommit=True, connect_timeout=5, application_name="t"),
-            "shop.heartbeat",
+            DEFINITION,
             interval_seconds=interval_seconds,
             stopped=self.stop.is_set,
             sleep=lambda seconds: void(self.stop.wait(seconds)),
@@ -139,14 +148,14 @@ def registered(own_pipeline: Pipeline) -> Pipeline:
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
 def test_watch_ticks_until_it_is_told_to_stop(registered: Pipeline, number: signal.Signals) -> None:
     child = registered.start("--json", "watch", "--tick-only")
-    prefix = registered.site.definition.heartbeat_prefix
+    name = registered.site.definition.connect.connector
     assert child.stderr is not None
-    assert child.stderr.readline() == f"ticking every 10 s with the prefix {prefix}\n"
+    assert child.stderr.readline() == f"ticking every 10 s for connector {name}\n"
     with registered.site.database.connect() as conn:
         idle = (
             "SELECT count(*) FROM pg_stat_activity"
             " WHERE application_name = 'outboxctl watch' AND state = 'idle' AND datname = current_database()"
-            " AND query LIKE '%pg_logical_emit_message%'"
+            " AND query LIKE '%outbox_heartbeat%'"
         )
         until(lambda: conn.execute(idle).fetchone() != (0,))
     child.send_signal(number)

@@ -187,4 +187,4 @@ def test_pipelines_share_a_recent_list_of_topics(stack: Stack, pipeline_name: st
     make_topic(broker, newer, 1)
     produce(stack.kafka, newer, 0, 1)
     assert set(second.look().ends) == {(older, 0)}
-    assert KafkaSource(broker, (), message_topic=newer, clock=lambda: now).look().message_topic
+    assert KafkaSource(broker, (), heartbeat_topic=newer, clock=lambda: now).look().heartbeat_topic

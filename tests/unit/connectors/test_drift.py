@@ -34,7 +34,7 @@ def test_what_apply_renders_for_any_version_is_no_drift(version: Version, ticker
         ("errors.tolerance", "all", True),
         ("snapshot.mode", "initial", False),
         ("plugin.name", "decoderbufs", False),
-        ("message.prefix.include.list", "theirs", False),
+        ("message.prefix.exclude.list", "theirs", False),
         ("transforms.outbox.table.op.invalid.behavior", "warn", False),
         ("table.exclude.list", r"public\.outbox", True),
         ("column.exclude.list", r"public\.outbox\.payload", True),

@@ -1,16 +1,15 @@
-"""Who made a connector, and which of them a message of ours would stop."""
+"""Who made a connector, and which of them a heartbeat would stop."""
 
 from __future__ import annotations
 
 import pytest
 
-from outbox_connectors.connector.ownership import captures, foreign_properties, why_foreign, why_no_message
+from outbox_connectors.connector.ownership import foreign_properties, why_foreign, why_no_heartbeat
 from outbox_connectors.profile import Version, render
 from unit.connectors.definitions import definition
 
 DEFINITION = definition()
 OURS = render(DEFINITION, debezium=Version(3, 7), postgres_major=18)
-TICK = DEFINITION.heartbeat_prefix
 
 
 def test_what_apply_registers_is_ours_and_takes_ticks() -> None:
@@ -19,50 +18,41 @@ def test_what_apply_registers_is_ours_and_takes_ticks() -> None:
             live = render(form, debezium=debezium, postgres_major=14)
             assert foreign_properties(form, live) == ()
             assert why_foreign(form, live) == ""
-            assert why_no_message(form, live, TICK, True) == ""
+            assert why_no_heartbeat(form, live, True) == ""
 
 
 @pytest.mark.parametrize(
     ("key", "value", "why"),
     [
-        ("message.prefix.include.list", "", "captures the messages of all applications"),
-        ("message.prefix.include.list", ".*", "besides this pipeline's own prefixes"),
-        ("message.prefix.include.list", r"shop\.canary", "does not capture messages with the prefix"),
-        ("message.prefix.include.list", "${file:/x:prefixes}", "is a reference"),
-        ("message.prefix.exclude.list", "audit", "except those matching audit"),
+        ("table.include.list", r"public\.outbox", "does not capture table public.outbox_heartbeat"),
+        ("table.include.list", "${file:/x:tables}", "is a reference"),
+        ("predicates.isOutbox.pattern", ".*", "transformation outbox of"),
+        ("transforms.outbox.negate", "true", "transformation outbox of"),
+        ("transforms", "outbox,key", "transformation key of"),
+        ("topic.delimiter", "_", "topic.delimiter of"),
         ("topic.prefix", "theirs", "topic.prefix of connector"),
         ("slot.name", "theirs", "slot.name of connector"),
         ("database.dbname", "theirs", "database.dbname of connector"),
-        ("transforms.outbox.predicate", "", "has no predicate"),
+        ("transforms.outbox.predicate", "", "transformation outbox of"),
         (
             "value.converter",
             "org.apache.kafka.connect.converters.ByteArrayConverter",
-            "cannot write a logical message",
+            "cannot write a heartbeat",
         ),
-        ("value.converter", "io.debezium.converters.BinaryDataConverter", "cannot write a logical message"),
+        ("value.converter", "io.debezium.converters.BinaryDataConverter", "cannot write a heartbeat"),
     ],
 )
 def test_a_connector_that_a_tick_could_stop_gets_none(key: str, value: str, why: str) -> None:
-    assert why in why_no_message(DEFINITION, {**OURS, key: value}, TICK, True)
+    assert why in why_no_heartbeat(DEFINITION, {**OURS, key: value}, True)
 
 
 def test_a_topic_that_is_missing_or_unseen_takes_no_tick() -> None:
-    assert "wait for it forever" in why_no_message(DEFINITION, OURS, TICK, False)
-    assert "cannot determine whether" in why_no_message(DEFINITION, OURS, TICK, None)
-    assert "there is no connector" in why_no_message(DEFINITION, None, TICK, True)
+    assert "wait for it forever" in why_no_heartbeat(DEFINITION, OURS, False)
+    assert "cannot determine whether" in why_no_heartbeat(DEFINITION, OURS, None)
+    assert "there is no connector" in why_no_heartbeat(DEFINITION, None, True)
 
 
 def test_a_foreign_connector_is_named_by_what_differs() -> None:
     live = {**OURS, "slot.name": "debezium", "topic.prefix": "theirs"}
     assert foreign_properties(DEFINITION, live) == ("topic.prefix", "slot.name")
     assert "its topic.prefix is theirs" in why_foreign(DEFINITION, live)
-
-
-@pytest.mark.parametrize(
-    ("included", "captured"),
-    [("", True), ("other", False), (r"shop\.heartbeat", True), ("${file:/x:y}", True), ("(", True)],
-)
-def test_a_message_is_harmless_only_where_it_is_known_not_to_be_captured(
-    included: str, captured: bool
-) -> None:
-    assert captures({"message.prefix.include.list": included}, TICK) is captured

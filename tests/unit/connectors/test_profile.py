@@ -64,7 +64,11 @@ def test_the_router_is_told_of_other_columns() -> None:
     }
     assert {key: theirs.get(key) for key in told} == told
     changed = {key for key in {*ours, *theirs} if ours.get(key) != theirs.get(key)}
-    assert changed - told.keys() == {"table.include.list", "predicates.isOutbox.pattern"}
+    assert changed - told.keys() == {
+        "table.include.list",
+        "predicates.isOutbox.pattern",
+        "topic.creation.heartbeats.include",
+    }
 
 
 def test_a_header_is_made_of_named_columns_only() -> None:
@@ -104,16 +108,18 @@ def test_each_property_is_rendered_once(debezium: Version, payload: str, ticker:
 def test_the_ticker_form_captures_ticks_and_canaries() -> None:
     config = rendered()
     assert config["heartbeat.interval.ms"] == "0"
-    assert config["message.prefix.include.list"] == r"shop\.heartbeat,shop\.canary"
+    assert config["table.include.list"] == r"public\.outbox,public\.outbox_heartbeat"
     assert "heartbeat.action.query" not in config
 
 
-def test_the_heartbeat_form_captures_canaries_only() -> None:
+def test_the_heartbeat_form_writes_the_same_table() -> None:
     config = rendered(OFF)
     assert config["heartbeat.interval.ms"] == "10000"
-    assert config["heartbeat.action.query"] == "SELECT pg_logical_emit_message(false, 'shop.heartbeat', '')"
-    assert config["message.prefix.include.list"] == r"shop\.canary"
-    assert config["topic.creation.messages.include"] == r"shop\.message,__debezium-heartbeat\.shop"
+    assert 'INSERT INTO "public"."outbox_heartbeat"' in config["heartbeat.action.query"]
+    assert (
+        config["topic.creation.heartbeats.include"]
+        == r"shop\.public\.outbox_heartbeat,__debezium-heartbeat\.shop"
+    )
 
 
 def test_heartbeats_are_more_frequent_on_36() -> None:
@@ -125,7 +131,7 @@ def test_losses_are_said() -> None:
     assert known_losses(definition(), debezium=V36) == ()
     (old,) = known_losses(definition(OFF), debezium=V36)
     (new,) = known_losses(definition(OFF), debezium=V371)
-    assert "a crash between a commit and the next heartbeat" in old.cause
+    assert "the last commit that the connector stored" in old.cause
     assert "between a transaction's BEGIN and its first row" in new.cause
 
 
@@ -140,9 +146,9 @@ def test_a_bytea_payload_gets_a_converter_with_a_delegate() -> None:
 
 def test_names_are_escaped_where_they_are_patterns() -> None:
     config = rendered("outbox: {table: my-schema.out_box}\nconnect: {topic_prefix: a.b}\n")
-    assert config["table.include.list"] == r"my-schema\.out_box"
+    assert config["table.include.list"] == r"my-schema\.out_box,my-schema\.out_box_heartbeat"
     assert config["predicates.isOutbox.pattern"] == r"a\.b\.my-schema\.out_box"
-    assert config["topic.creation.messages.include"] == r"a\.b\.message"
+    assert config["topic.creation.heartbeats.include"] == r"a\.b\.my-schema\.out_box_heartbeat"
 
 
 def test_a_pattern_matches_its_name_only() -> None:
@@ -161,7 +167,7 @@ def test_topics_that_differ_get_a_group() -> None:
         "  defaults: {partitions: 4, replication_factor: 3, config: {retention.ms: 1}}\n"
         "  aggregates: {order: {}, a.b: {partitions: 12, config: {cleanup.policy: compact}}}\n"
     )
-    assert config["topic.creation.groups"] == "messages,aggregate_a_b"
+    assert config["topic.creation.groups"] == "heartbeats,aggregate_a_b"
     assert config["topic.creation.default.partitions"] == "4"
     assert config["topic.creation.default.retention.ms"] == "1"
     group = "topic.creation.aggregate_a_b."
@@ -172,7 +178,7 @@ def test_topics_that_differ_get_a_group() -> None:
         f"{group}retention.ms": "1",
         f"{group}cleanup.policy": "compact",
     }
-    assert config["topic.creation.messages.replication.factor"] == "3"
+    assert config["topic.creation.heartbeats.replication.factor"] == "3"
 
 
 def test_the_topic_template_is_the_routers() -> None:

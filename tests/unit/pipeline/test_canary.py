@@ -64,9 +64,13 @@ HEALTHY = PathState(slot=SLOT, connect_problem="", connector=RUNNING, topic_exis
         (
             replace(HEALTHY, slot=replace(SLOT, confirmed_flush_lsn="0/16B3800")),
             "Debezium has read past the canary at 0/16B3748 without delivering it",
-            "message.prefix.include.list",
+            "table.include.list",
         ),
-        (replace(HEALTHY, topic_exists=False), "topic shop.message does not exist", "create the topic"),
+        (
+            replace(HEALTHY, topic_exists=False),
+            "topic shop.public.outbox_heartbeat does not exist",
+            "create the topic",
+        ),
         (HEALTHY, "confirmed only up to 0/16B3740; the canary is at 0/16B3748", "backlog"),
         (
             replace(HEALTHY, slot=replace(SLOT, confirmed_flush_lsn=None)),

@@ -294,7 +294,7 @@ def test_fewer_replicas_than_asked_for_are_a_warning() -> None:
 
 
 def test_topics_of_a_pipeline_in_both_heartbeat_forms() -> None:
-    own = ["outbox.event.order", "shop.message"]
+    own = ["outbox.event.order", "shop.public.outbox_heartbeat"]
     assert [spec.name for spec in event_topics.specs(definition())] == own
     off = definition(watch={"ticker": "off"})
     assert [spec.name for spec in event_topics.specs(off)] == [*own, "__debezium-heartbeat.shop"]

@@ -10,12 +10,14 @@ import urllib.error
 import urllib.request
 from dataclasses import replace
 from html.parser import HTMLParser
+from uuid import UUID
 
 import pytest
 from rich.console import Console
 
 from outbox_connectors.service.http_port import listen_address
 from outbox_pipeline.errors import Failed, UsageError
+from outbox_pipeline.servers.heartbeats import Heartbeat
 from outbox_pipeline.watch.actions.latency import LatencyProbe
 from outbox_pipeline.watch.assess import Assessment, verdict_of
 from outbox_pipeline.watch.facts import facts_of
@@ -275,16 +277,16 @@ def test_each_sample_is_reduced_to_a_point_once(monkeypatch: pytest.MonkeyPatch)
 
 def test_a_tick_that_arrives_is_timed() -> None:
     now = [100.0]
-    pulse = LatencyProbe("shop.message", clock=lambda: now[0])
+    pulse = LatencyProbe("shop.public.outbox_heartbeat", clock=lambda: now[0])
     assert pulse.seconds(30) is None
-    pulse.sent("0/10")
+    pulse.sent(Heartbeat(UUID(int=1), 16))
     now[0] = 100.25
-    pulse.arrived(b'{"lsn":99}')
+    pulse.arrived(f"Struct{{id={UUID(int=9)}}}".encode())
     assert pulse.seconds(30) == pytest.approx(0.25)  # away for as long
-    pulse.arrived(b'{"lsn":16}')
+    pulse.arrived(f"Struct{{id={UUID(int=1)}}}".encode())
     now[0] = 105.0
     assert pulse.seconds(30) == pytest.approx(0.25)
-    pulse.sent("0/20")
+    pulse.sent(Heartbeat(UUID(int=2), 32))
     now[0] = 140.0
     assert pulse.seconds(30) == pytest.approx(35)  # it does not arrive: the number grows
 

@@ -12,15 +12,16 @@ from typing import Final
 
 from outbox_connectors import checks, profile
 from outbox_connectors.checks.value_rules import EXPECTATIONS
-from outbox_connectors.connector.config_view import passes_filters
-from outbox_connectors.connector.ownership import EXCLUDED, INCLUDED
+from outbox_connectors.connector.config_view import View, passes_filters
+from outbox_connectors.connector.ownership import EXCLUDED, why_no_heartbeat
 from outbox_connectors.definition import Definition, Encoding
 from outbox_connectors.findings import Finding, FindingKind
-from outbox_connectors.record_format import BINARY_CONVERTERS, JSON_CONVERTER
+from outbox_connectors.record_format import DELEGATING_CONVERTERS, JSON_CONVERTER, TOPIC_MATCHES
 from outbox_pipeline.operations.adopt.survey import Survey
 from outbox_pipeline.servers.trust import SUFFIXES
 
 _DELEGATE: Final = "value.converter.delegate.converter.type"
+_PREDICATE: Final = "isNoHeartbeat"
 _SKIP_ROWS: Final = ("errors-tolerance", "event-failures", "conversion-failures")
 _NOW_STOPS: Final = (
     "; after the change, a failing row stops the task, so first check the worker's log for such rows"
@@ -70,7 +71,12 @@ def needed(survey: Survey, definition: Definition) -> list[Correction]:
         found.append(Correction("snapshot-mode", cause, _SAFE_VALUES["snapshot-mode"]))
     harmful = set(_harmful(survey, definition))
     found = [one for one in found if one.code not in harmful]
-    return [*found, *_own_tables(survey), *_messages(survey, definition)]
+    return [
+        *found,
+        *_own_tables(survey),
+        *_heartbeat_table(survey, definition),
+        *_foreign_messages(survey, definition),
+    ]
 
 
 def _harmful(survey: Survey, definition: Definition) -> Iterator[str]:
@@ -102,50 +108,72 @@ def has_own_heartbeat(survey: Survey) -> bool:
     return survey.connector.view.heartbeats and "heartbeat.action.query" in survey.connector.config
 
 
-def why_no_messages(survey: Survey, definition: Definition) -> str:
-    """Return why this connector should not capture the pipeline's logical messages, or "" if it can.
+def why_no_heartbeat_table(survey: Survey, definition: Definition) -> str:
+    """Return why this connector should not capture the pipeline's heartbeat table, or "" if it can.
 
-    The pipeline uses logical messages to advance an idle slot (ticks) and to test delivery (canaries).
+    The table's rows advance an idle slot (ticks) and test delivery (canaries).
     """
-    view, record = survey.connector.view, definition.record
+    record, publication, table = definition.record, survey.publication, definition.heartbeat_table
     if survey.debezium is None or survey.debezium < profile.OLDEST:
         return f"Debezium is older than {profile.OLDEST}"
-    if view.get(INCLUDED) == _prefixes(survey, definition):
-        return ""  # it has been adopted before
-    if (
-        view.config.get(INCLUDED)
-        or view.config.get(EXCLUDED)
-        or definition.message_topic in survey.used_topics
+    if table.name in survey.connector.view.get("heartbeat.action.query"):
+        return f"the connector's own heartbeat uses the name {table}"
+    if Encoding.OTHER in (record.key, record.value):
+        return "the connector's converter may fail on the rows of a heartbeat table"
+    if publication and not (
+        publication.ours or publication.all_tables or table.schema in publication.schemas
     ):
-        return "the connector is already set up to capture other logical messages"
-    if len(view.names("transforms")) > 1:
-        return "a transformation other than the Event Router may fail on logical messages"
-    if Encoding.OTHER in (record.key, record.value) or view.get("value.converter") == BINARY_CONVERTERS[2]:
-        return "the connector's converter may fail on logical messages"
-    return ""
+        return f"only {publication.owner} may add a heartbeat table to the publication"
+    config = corrected(survey.connector.config, list(_own_tables(survey)))
+    return why_no_heartbeat(definition, config | _capturing_heartbeats(config, definition), topic_exists=True)
 
 
-def _prefixes(survey: Survey, definition: Definition) -> str:
-    ticks = [] if has_own_heartbeat(survey) else [definition.heartbeat_prefix]
-    return ",".join(map(profile.pattern, (*ticks, definition.canary_prefix)))
+def _capturing_heartbeats(config: Mapping[str, str], definition: Definition) -> dict[str, str]:
+    """Return the properties to change so that the heartbeat table is captured and passes the router by."""
+    view, table = View(config, None, None, None), str(definition.heartbeat_table)
+    found, router = {}, f"transforms.{view.routers[0]}"
+    if not passes_filters(config, table) and not view.get("table.exclude.list"):
+        found["table.include.list"] = ",".join((*view.names("table.include.list"), profile.pattern(table)))
+    if not view.get(f"{router}.predicate"):
+        found |= {
+            "predicates": ",".join((*view.names("predicates"), _PREDICATE)),
+            f"predicates.{_PREDICATE}.type": TOPIC_MATCHES,
+            f"predicates.{_PREDICATE}.pattern": f"(?!{profile.pattern(definition.heartbeat_topic)}$).*",
+            f"{router}.predicate": _PREDICATE,
+        }
+    if found and (limit := view.number("guardrail.collections.max", 0)) > 0:
+        found["guardrail.collections.max"] = str(limit + 1)
+    if view.get("value.converter") in DELEGATING_CONVERTERS and not view.get(_DELEGATE):
+        found |= {_DELEGATE: JSON_CONVERTER, f"{_DELEGATE}.schemas.enable": "false"}
+    return found
 
 
-def _messages(survey: Survey, definition: Definition) -> Iterator[Correction]:
-    view = survey.connector.view
-    if why_no_messages(survey, definition) or view.get(INCLUDED):
+def _heartbeat_table(survey: Survey, definition: Definition) -> Iterator[Correction]:
+    config = corrected(survey.connector.config, list(_own_tables(survey)))
+    properties = (
+        {} if why_no_heartbeat_table(survey, definition) else _capturing_heartbeats(config, definition)
+    )
+    if not properties:
         return
-    properties = {INCLUDED: _prefixes(survey, definition)}
-    if view.get("value.converter") in BINARY_CONVERTERS and not view.get(_DELEGATE):
-        properties |= {_DELEGATE: JSON_CONVERTER, f"{_DELEGATE}.schemas.enable": "false"}
     if has_own_heartbeat(survey):
-        cause = "any role can write a logical message that blocks the connector; the slot may then be lost"
-        yield Correction("foreign-messages", cause, properties)
+        cause = "nothing proves that the connector delivers; after this change, a canary does"
+        yield Correction("no-canary", cause, properties)
         return
     cause = (
         "the slot does not advance while the outbox is idle, so WAL grows until the slot is lost or the "
         "disk is full; after this change, outboxctl watch sends ticks that advance the slot"
     )
     yield Correction("no-heartbeat", cause, properties)
+
+
+def _foreign_messages(survey: Survey, definition: Definition) -> Iterator[Correction]:
+    """Yield a correction if the connector captures every logical message, and has never published one."""
+    config = survey.connector.config
+    filtered = config.get("message.prefix.include.list") or config.get(EXCLUDED)
+    supported = survey.debezium is not None and survey.debezium >= profile.OLDEST
+    if supported and not filtered and f"{definition.topic_prefix}.message" not in survey.used_topics:
+        cause = "any role can write a logical message that blocks the connector; the slot may then be lost"
+        yield Correction("foreign-messages", cause, {EXCLUDED: profile.ALL_PREFIXES})
 
 
 def _own_tables(survey: Survey) -> Iterator[Correction]:
@@ -158,7 +186,7 @@ def _own_tables(survey: Survey) -> Iterator[Correction]:
     fixed = publication is not None and not publication.all_tables and not publication.schemas
     if fixed and view.get("publication.autocreate.mode") != "filtered":
         return
-    suffixes = [suffix for suffix in SUFFIXES if suffix != "default"]
+    suffixes = [suffix for suffix in SUFFIXES if suffix not in ("default", "heartbeat")]
     if not any(passes_filters(view.config, f"{survey.table_name}_{suffix}") for suffix in suffixes):
         return
     own = f"{profile.pattern(str(survey.table_name))}_({'|'.join(suffixes)})"

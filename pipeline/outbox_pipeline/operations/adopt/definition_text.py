@@ -19,8 +19,6 @@ _COMMENTS: Final = {
     "pipeline": "Written by outboxctl adopt. Next: outboxctl plan, then outboxctl apply.",
     "postgres.admin": "A libpq connection string. Empty: libpq's own PGHOST, PGUSER and so on.",
     "postgres.connector": "How Kafka Connect reaches the database, taken from the connector.",
-    "postgres.restrict_messages": "If false, any role may write logical messages. A very large one stops the "
-    "connector. Set this to true to revoke the privilege; other tools then lose it too.",
     "outbox.owner": "The table's current owner. A role listed here is trusted: its triggers may run with the "
     "rights of postgres.admin.",
     "outbox.columns": "From the Event Router's options. event_type and occurred_at are guessed by name.",

@@ -81,7 +81,7 @@ def describe(survey: Survey, choices: AdoptionChoices, environ: Mapping[str, str
     draft = load(definition_text.write(tree))
     needed = corrections.needed(survey, draft) if choices.correct else []
     tree["connect"] |= _remaining_properties(survey, draft, needed)
-    ticks = not (corrections.why_no_messages(survey, draft) or corrections.has_own_heartbeat(survey))
+    ticks = not (corrections.why_no_heartbeat_table(survey, draft) or corrections.has_own_heartbeat(survey))
     tree["watch"] = {"ticker": "10s" if ticks and choices.correct else "off"}
     text = definition_text.write(tree, needed)
     return Description(text, load(text), needed)
@@ -98,7 +98,6 @@ def _tree(survey: Survey, choices: AdoptionChoices) -> Tree:
             "slot": view.get("slot.name"),
             "publication": view.get("publication.name"),
             "failover": survey.failover_slot,
-            "restrict_messages": False,
         },
         "outbox": {
             "table": str(survey.table_name),

@@ -6,7 +6,6 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 
 from outbox_connectors import checks, profile
-from outbox_connectors.connector.ownership import INCLUDED
 from outbox_connectors.connector.wire_form import deviations
 from outbox_connectors.definition import Definition
 from outbox_connectors.findings import FindingKind, Severity
@@ -19,7 +18,7 @@ from outbox_pipeline.ids import gap_table, record_sample
 from outbox_pipeline.operations.adopt import corrections
 from outbox_pipeline.operations.adopt.description import Description
 from outbox_pipeline.operations.adopt.survey import Survey
-from outbox_pipeline.provision import event_topics, publications, tables
+from outbox_pipeline.provision import event_topics, heartbeat_table, publications, tables
 from outbox_pipeline.servers import lsn, row_format, trust
 from outbox_pipeline.servers.outbox_shape import Connection, read_planned
 from outbox_pipeline.servers.plan import ObjectPlan, State
@@ -101,8 +100,10 @@ def _changes(planned: ObjectPlan, description: Description) -> Iterator[tuple[st
         "rows written by one COPY share a WAL position, so a connector restart partway through loses the rest"
     )
     if planned.state is State.MISSING:
-        for_ticks = planned.kind == event_topics.KIND and INCLUDED in causes
-        yield causes[INCLUDED] if for_ticks else "an object does not exist", f"{title}: create"
+        ticks = (one.cause for one in description.corrections if one.code in ("no-heartbeat", "no-canary"))
+        usual = "an object does not exist"
+        for_ticks = planned.kind in (event_topics.KIND, heartbeat_table.KIND)
+        yield next(ticks, usual) if for_ticks else usual, f"{title}: create"
         return
     usual = (
         "requested by an option passed to adopt"
@@ -156,9 +157,6 @@ def _limits(conn: Connection, survey: Survey, definition: Definition) -> tuple[i
         found.append(
             "prune, --since: no column with the event's time was found; set outbox.columns.occurred_at"
         )
-    if reason := corrections.why_no_messages(survey, definition):
-        found.append(
-            f"ticks and canaries: these test messages stay off, because {reason}. They are sent as logical "
-            "messages, which outboxctl switch and outboxctl recover usually need too"
-        )
+    if reason := corrections.why_no_heartbeat_table(survey, definition):
+        found.append(f"ticks and canaries: they stay off, because {reason}")
     return equal, tuple(found)

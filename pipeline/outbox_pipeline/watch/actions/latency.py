@@ -1,4 +1,4 @@
-"""Measure commit-to-Kafka latency by timing ticks, the messages that keep an idle slot advancing."""
+"""Measure commit-to-Kafka latency by timing ticks, the heartbeats that keep an idle slot advancing."""
 
 from __future__ import annotations
 
@@ -10,9 +10,8 @@ from contextlib import suppress
 from itertools import product
 
 from outbox_connectors.definition import Kafka
-from outbox_pipeline.connect.canary import is_message_at
 from outbox_pipeline.errors import AccessDenied, OutboxError
-from outbox_pipeline.servers import lsn
+from outbox_pipeline.servers.heartbeats import Heartbeat
 from outbox_pipeline.servers.topic_reader import Reader
 from outbox_pipeline.watch.sources.client_pool import PerCluster
 
@@ -31,16 +30,13 @@ class LatencyProbe:
         self.topic = topic
         self._clock = clock
         self._lock = threading.Lock()
-        self._in_flight: dict[int, float] = {}  # position -> when it was sent
+        self._in_flight: dict[Heartbeat, float] = {}  # when each was sent
         self._latest: tuple[float, float] | None = None  # (latency in seconds, when it arrived)
 
-    def sent(self, position: str) -> None:
-        """Start timing a tick that was just written to the WAL.
-
-        `position` is the tick's LSN in `X/Y` notation.
-        """
+    def sent(self, tick: Heartbeat) -> None:
+        """Start timing a tick that was just written."""
         with self._lock:
-            self._in_flight[lsn.parse(position)] = self._clock()
+            self._in_flight[tick] = self._clock()
             while len(self._in_flight) > MAX_IN_FLIGHT:
                 del self._in_flight[next(iter(self._in_flight))]
 
@@ -51,10 +47,10 @@ class LatencyProbe:
         """
         now = self._clock()
         with self._lock:
-            found = next((position for position in self._in_flight if is_message_at(position, value)), None)
+            found = next((tick for tick in self._in_flight if tick.is_in(value)), None)
             if found is not None:
                 self._latest = (now - self._in_flight[found], now)
-                self._in_flight = {place: at for place, at in self._in_flight.items() if place > found}
+                self._in_flight = {t: at for t, at in self._in_flight.items() if t.position > found.position}
 
     def forget(self) -> None:
         """Discard the last measured latency, and abandon the measurements that are still in progress."""
@@ -86,7 +82,7 @@ class LatencyProbe:
 class _TickReader:
     """Lets all `LatencyProbe` objects of a Kafka cluster share one consumer.
 
-    The consumer reads ticks: periodic messages that travel from PostgreSQL to Kafka. Each probe calls
+    The consumer reads ticks: periodic heartbeats that travel from PostgreSQL to Kafka. Each probe calls
     `serve` in its own thread, but only one thread reads at a time. When that thread stops, another
     takes over.
     """

@@ -1,7 +1,7 @@
-"""Keep an idle replication slot advancing by writing a small WAL message at regular intervals.
+"""Keep an idle replication slot advancing by writing a row to the heartbeat table at regular intervals.
 
 A slot's `confirmed_flush_lsn` advances only when the connector delivers something. If the outbox is
-idle while other tables change, PostgreSQL therefore retains more and more WAL. The message, called
+idle while other tables change, PostgreSQL therefore retains more and more WAL. The row, called
 a tick, gives the connector something to deliver.
 
 Debezium's own heartbeats (`heartbeat.interval.ms`) are not a safe alternative. They can store an
@@ -16,9 +16,11 @@ from typing import Any
 
 import psycopg
 
+from outbox_connectors.definition import Definition
 from outbox_connectors.service import backoff
 from outbox_pipeline.errors import Unreachable
-from outbox_pipeline.servers import logical_messages, lsn, slots
+from outbox_pipeline.servers import heartbeats, lsn, slots
+from outbox_pipeline.servers.heartbeats import Heartbeat
 
 APPLICATION_NAME = slots.TICKER_APPLICATION  # in pg_stat_activity, where others find tickers
 FIRST_PAUSE_SECONDS = 0.5
@@ -29,7 +31,7 @@ LONGEST_PAUSE_SECONDS = 30.0
 class Ticks:
     """The number of ticks that were sent, and the number of attempts that failed.
 
-    A tick is a logical message that advances the replication slot while no events are written.
+    A tick is a heartbeat that advances the replication slot while no events are written.
     """
 
     sent: int = 0
@@ -47,25 +49,16 @@ def pause_after(failures: int, interval_seconds: float) -> float:
 
 
 def next_due(due: float, now: float, interval_seconds: float) -> float:
-    """Return when to send the next tick, a periodic message that advances an idle replication slot.
+    """Return when to send the next tick, a periodic heartbeat that advances an idle replication slot.
 
     Missed ticks are skipped, not sent in a burst.
     """
     return due + interval_seconds if due + interval_seconds > now else now + interval_seconds
 
 
-def tick(conn: psycopg.Connection[Any], prefix: str) -> str:
-    """Write one tick to the WAL and return its LSN in `X/Y` notation.
-
-    The tick is a non-transactional logical message with the given prefix. On an autocommit
-    connection, it is written at once.
-    """
-    return lsn.text(logical_messages.emit(conn, prefix))
-
-
 def run(
     connect: Callable[[], psycopg.Connection[Any]],
-    prefix: str,
+    shard: Definition,
     *,
     interval_seconds: float,
     stopped: Callable[[], bool],
@@ -73,7 +66,7 @@ def run(
     clock: Callable[[], float],
     report: Callable[[str], None],
     ticks: Ticks | None = None,
-    ticked: Callable[[str], None] = lambda position: None,
+    ticked: Callable[[Heartbeat], None] = lambda tick: None,
     why_not: Callable[[], str] = lambda: "",
 ) -> Ticks:
     """Send a tick every `interval_seconds` until `stopped()` is true, reconnecting as needed.
@@ -84,7 +77,7 @@ def run(
     - `why_not` is asked before every tick, and returns a reason to skip it or an empty string. While ticks
       are skipped, the connection is closed and `why_not` is asked at least every LONGEST_PAUSE_SECONDS.
     - `report` receives a log line when ticks stop, and another when they resume.
-    - `ticked` receives the LSN of each tick.
+    - `ticked` receives each tick.
     - `sleep` should return early when a stop is requested.
     """
     ticks = ticks or Ticks()
@@ -103,21 +96,21 @@ def run(
                 continue
             try:
                 conn = conn or connect()
-                ticks.last_lsn = tick(conn, prefix)
+                tick = heartbeats.write(conn, shard)
             except (psycopg.Error, Unreachable) as error:
                 _close(conn)
                 conn = None
-                failures += 1
-                ticks.failed += 1
+                failures, ticks.failed = failures + 1, ticks.failed + 1
                 if failures == 1:
                     report(f"no tick: {' '.join(str(error).split())}; trying again until it works")
                 sleep(pause_after(failures, interval_seconds))
                 continue
+            ticks.last_lsn = lsn.text(tick.position)
             if failures:
                 report(f"ticking again at {ticks.last_lsn}, after {failures} failed attempts")
                 failures = 0
             ticks.sent += 1
-            ticked(ticks.last_lsn)
+            ticked(tick)
             due = next_due(due, clock(), interval_seconds)
             sleep(max(0.0, due - clock()))
     finally:

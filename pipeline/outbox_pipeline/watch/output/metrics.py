@@ -111,7 +111,7 @@ def _watch(counts: WatchCounts) -> Iterator[Metric]:
     for name, text, count in (
         ("samples", "Samples taken.", counts.samples),
         ("verdict_changes", "Changes of verdict.", counts.changes),
-        ("ticks", "Ticks written to the WAL.", counts.ticks),
+        ("ticks", "Ticks written to the heartbeat table.", counts.ticks),
         ("failed_ticks", "Failed attempts to send a tick.", counts.failed_ticks),
         ("restarts", "Failed tasks restarted by --restart-failed.", counts.restarts),
         (

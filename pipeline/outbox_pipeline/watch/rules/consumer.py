@@ -428,7 +428,7 @@ def _why_not_taken(facts: Facts) -> str:
 def unacknowledged_seconds(facts: Facts) -> float:
     """Return for how many seconds the connector has confirmed nothing although data was waiting.
 
-    Both outbox events and ticks (periodic heartbeat messages in the WAL) count as data.
+    Both outbox events and ticks (rows of the heartbeat table) count as data.
     """
     ticked = min(facts.confirmed_still, facts.ticking_seconds)
     waited = max(ticked, facts.pending_seconds)
@@ -444,11 +444,14 @@ def silent(facts: Facts) -> bool:
 
 
 def ticking(facts: Facts) -> bool:
-    """Return whether a ticker is connected to PostgreSQL.
+    """Return whether a ticker is connected to PostgreSQL, and the heartbeat table is published.
 
     Its ticks should advance the replication slot even while no events are written.
     """
-    return bool(facts.postgres and facts.postgres.tickers)
+    postgres = facts.postgres
+    if postgres is None or (postgres.publication and not postgres.publication.covers_heartbeat):
+        return False
+    return bool(postgres.tickers)
 
 
 def heartbeat_missing(facts: Facts) -> Finding | None:

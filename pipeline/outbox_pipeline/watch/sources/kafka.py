@@ -55,14 +55,14 @@ class KafkaSource:
         kafka: Kafka,
         groups: Iterable[str],
         *,
-        message_topic: str = "",
+        heartbeat_topic: str = "",
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
         # librdkafka waits up to 10 s before it reconnects to a broker; a watch has to see the broker sooner.
         self._kafka = replace(kafka, client={"reconnect.backoff.max.ms": "1000", **kafka.client})
         self._groups = tuple(groups)
-        self._message_topic = message_topic
-        self._message_topic_exists: bool | None = None
+        self._heartbeat_topic = heartbeat_topic
+        self._heartbeat_topic_exists: bool | None = None
         self._clock = clock
         self._clients: _Clients | None = None
         self._partitions: tuple[Partition, ...] = ()
@@ -85,7 +85,7 @@ class KafkaSource:
             groups=self._look_at_groups(clients),
             missing_topics=tuple(missing),
             ends_at=ends_at,
-            message_topic=self._message_topic_exists,
+            heartbeat_topic=self._heartbeat_topic_exists,
         )
 
     def close(self) -> None:
@@ -110,7 +110,7 @@ class KafkaSource:
         result is reused, provided that it includes every topic that this pipeline expects.
         """
         at, topics = clients.listing.latest
-        expected = filter(None, (*self._named(), self._message_topic))
+        expected = filter(None, (*self._named(), self._heartbeat_topic))
         recent = at > max(self._listed_at, self._clock() - SHARED_SECONDS)
         if not (recent and all(name in topics for name in expected)):
             at, topics = clients.listing.latest = self._clock(), clients.topics.partitions(self._named())
@@ -125,10 +125,10 @@ class KafkaSource:
         before, _, after = self._kafka.topic.partition("{aggregate_type}")
         pattern = re.compile(f"{re.escape(before)}.+{re.escape(after)}")
         topics = self._topics(clients)
-        if self._message_topic:
-            listed = self._message_topic in topics
-            hidden = not listed and clients.topics.is_forbidden(self._message_topic)
-            self._message_topic_exists = None if hidden else listed
+        if self._heartbeat_topic:
+            listed = self._heartbeat_topic in topics
+            hidden = not listed and clients.topics.is_forbidden(self._heartbeat_topic)
+            self._heartbeat_topic_exists = None if hidden else listed
         wanted = {name for name in topics if pattern.fullmatch(name)} | (set(self._named()) & set(topics))
         self._partitions = tuple((name, number) for name in sorted(wanted) for number in topics[name])
 

@@ -12,7 +12,7 @@ import psycopg
 from psycopg import errors
 from psycopg import sql as composed
 
-from outbox_connectors.definition import OutboxColumns, TableName
+from outbox_connectors.definition import HEARTBEAT_SUFFIX, OutboxColumns, TableName
 from outbox_pipeline import sql
 from outbox_pipeline.errors import AccessDenied, Refused, Unreachable
 from outbox_pipeline.ids import gap_table
@@ -84,6 +84,7 @@ class PostgresSource:
         self._parameters = {
             "schema": table.schema,
             "table": table.name,
+            "heartbeat": table.name + HEARTBEAT_SUFFIX,
             "publication": names.publication,
             "ticker": names.ticker,
             "settings": list(SETTINGS),

@@ -204,6 +204,7 @@ class Publication:
     row_filter: bool  # PostgreSQL 15: the filter is not the definition's, so rows may be left out
     oid: int | None = None
     column_list: bool = False  # PostgreSQL 15: some columns are left out
+    covers_heartbeat: bool = True  # whether it has the heartbeat table too
 
 
 @dataclass(frozen=True, slots=True)
@@ -292,7 +293,7 @@ class KafkaSample:
     groups: tuple[GroupSample, ...]
     missing_topics: tuple[str, ...] = ()
     ends_at: float | None = None  # monotonic, when all ends were known
-    message_topic: bool | None = None  # whether the topic of ticks and canaries exists; None: not checked
+    heartbeat_topic: bool | None = None  # whether the topic of ticks and canaries exists; None: not checked
 
 
 @dataclass(frozen=True, slots=True)

@@ -1,0 +1,105 @@
+"""Check that writing a row to the heartbeat table will not block the Debezium connector.
+
+The pipeline writes such rows to advance an idle slot and to test delivery. The connector forwards
+them to a Kafka topic. If the topic does not exist, the connector waits for it indefinitely. The
+connector then delivers no more events, although its state is still RUNNING.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Mapping
+
+from outbox_connectors.connector import ownership
+from outbox_connectors.definition import Definition
+from outbox_pipeline.connect.client import ConnectClient
+from outbox_pipeline.errors import OutboxError
+from outbox_pipeline.servers import time_limits, topics
+
+
+class HeartbeatCheck:
+    """Checks whether a heartbeat can be written without blocking the connector.
+
+    For example, a heartbeat blocks the connector if its Kafka topic does not exist. The check
+    reads the connector's configuration from Kafka Connect and looks up the topic in Kafka. If a server
+    does not respond, the check uses that server's previous answer. Not thread-safe.
+    """
+
+    def __init__(
+        self,
+        definition: Definition,
+        client: ConnectClient | None = None,
+        *,
+        clock: Callable[[], float] = time.monotonic,
+    ) -> None:
+        self._definition, self._clock = definition, clock
+        self._owns_client = client is None
+        self._client = client or ConnectClient(
+            definition.connect,
+            timeout=time_limits.HEARTBEAT_CHECK_ANSWER,
+            patience=time_limits.HEARTBEAT_CHECK_REBALANCE,
+        )
+        self._seen = False
+        self._live: Mapping[str, str] | None = None
+        self._topic_exists: bool | None = None
+        self._topic_seen_at = float("-inf")
+        self._unseen = ""
+
+    def close(self) -> None:
+        """Close the Connect client, unless it was passed to the constructor."""
+        if self._owns_client:
+            self._client.close()
+
+    def why_not(self, *, only_ours: bool = False) -> str:
+        """Return why a heartbeat must not be written now, or "" if it may be.
+
+        Pass `only_ours=True` to allow it only if `outboxctl apply` created the connector.
+        """
+        self._look()
+        if not self._seen:
+            name = self._definition.connect.connector
+            return f"cannot determine which tables connector {name} captures: {self._unseen}"
+        foreign = ownership.why_foreign(self._definition, self._live) if only_ours and self._live else ""
+        return foreign or ownership.why_no_heartbeat(self._definition, self._live, self._topic_exists)
+
+    def why_foreign(self) -> str:
+        """Return a message if the connector may not have been created by `outboxctl apply`.
+
+        The message either gives the evidence or says that Kafka Connect could not be queried. Returns an
+        empty string if `outboxctl apply` created the connector, or if the connector does not exist.
+        """
+        self._look()
+        if not self._seen:
+            name = self._definition.connect.connector
+            return f"it is not known whether outboxctl apply created connector {name}: {self._unseen}"
+        return "" if self._live is None else ownership.why_foreign(self._definition, self._live)
+
+    def _look(self) -> None:
+        try:
+            self._live = self._client.config(self._definition.connect.connector)
+            self._seen = True
+        except OutboxError as error:
+            self._unseen = str(error)
+        if self._topic_exists and self._clock() - self._topic_seen_at < time_limits.TOPIC_KNOWN:
+            return
+        name = self._definition.heartbeat_topic
+        try:
+            found = topics.inspect(
+                self._definition.kafka, [name], timeout_seconds=time_limits.HEARTBEAT_CHECK_ANSWER
+            )
+        except OutboxError:
+            return
+        self._topic_exists, self._topic_seen_at = found[name] is not None, self._clock()
+
+
+def why_not(definition: Definition, *, client: ConnectClient | None = None, only_ours: bool = False) -> str:
+    """Return why a heartbeat must not be written now, or "" if it may be.
+
+    A heartbeat could block the connector, for example if its topic is missing. Pass
+    `only_ours=True` to allow it only if `outboxctl apply` created the connector.
+    """
+    check = HeartbeatCheck(definition, client)
+    try:
+        return check.why_not(only_ours=only_ours)
+    finally:
+        check.close()

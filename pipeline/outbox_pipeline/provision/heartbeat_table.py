@@ -1,0 +1,168 @@
+"""Read and plan the heartbeat table: the table itself, its grants and its place in the publications.
+
+The table holds one row for each shard, and no events. It is therefore added to a publication that is already
+in use without any risk of loss, and `destroy` always drops it.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass
+
+import psycopg
+from psycopg import sql
+from psycopg.rows import TupleRow
+
+from outbox_connectors.definition import Definition
+from outbox_pipeline import sql as statements
+from outbox_pipeline.provision import publications, tables
+from outbox_pipeline.provision.publications import LivePublication
+from outbox_pipeline.provision.tables import LiveTable
+from outbox_pipeline.servers.admin_rights import Rights
+from outbox_pipeline.servers.plan import FieldChange, ObjectPlan, State, blocked, on_one_line, text_of
+from outbox_pipeline.servers.postgres import server_major
+from outbox_pipeline.servers.slot_holder import DEBEZIUM
+
+KIND = "heartbeat"
+_NAME_BYTES = 63
+_COLUMNS = ["id", "shard", "written_at"]
+_TO_WRITE = frozenset({"SELECT", "INSERT", "DELETE"})
+
+
+@dataclass(frozen=True, slots=True)
+class LiveHeartbeat:
+    """The heartbeat table (None if it does not exist), and who uses it or would receive its rows."""
+
+    table: LiveTable | None
+    publications: Mapping[str, LivePublication | None]  # those of the pipeline, by name
+    privileges: Mapping[str, Sequence[str]]  # of the roles that need some and exist; USAGE is on the schema
+    named_by: Sequence[str]  # the publications that list the table
+    covered_by: Sequence[str]  # the publications of all tables, or of the table's schema
+    other_readers: Sequence[str]  # the replication commands of connected readers other than Debezium
+
+    @property
+    def is_foreign(self) -> bool:
+        """Whether somebody else's table has the name."""
+        return self.table is not None and [column["name"] for column in self.table.columns] != _COLUMNS
+
+
+def read(conn: psycopg.Connection[TupleRow], definition: Definition) -> LiveHeartbeat:
+    """Read the heartbeat table and the publications around it. Reads only catalogs."""
+    name = definition.heartbeat_table
+    roles = [definition.postgres.connector.user, *_tickers(definition)]
+    values = {"schema": name.schema, "table": name.name, "roles": roles, "debezium": DEBEZIUM}
+    row = conn.execute(statements.get("heartbeat_read", server_major(conn)), values).fetchone()
+    assert row is not None  # the statement does not depend on the table
+    own = [shard.postgres.publication for shard in definition.shards]
+    return LiveHeartbeat(tables.read(conn, name), {one: publications.read(conn, one) for one in own}, *row)
+
+
+def plan(live: LiveHeartbeat, definition: Definition, rights: Rights) -> ObjectPlan:
+    """Plan the table, its grants and its entry in each shard's publication. Pure.
+
+    The plan is blocked if the new table would stop another reader of the database, such as a subscription.
+    """
+    name, table = str(definition.heartbeat_table), tables.identifier(definition.heartbeat_table)
+    if len(definition.heartbeat_table.name.encode()) > _NAME_BYTES:
+        return blocked(KIND, name, f"is longer than {_NAME_BYTES} bytes", "give the outbox a shorter name")
+    if live.is_foreign:
+        return blocked(KIND, name, "is a table that apply did not create", "give that table another name")
+    create = [] if live.table else [sql.SQL(statements.get("heartbeat_create")).format(table=table)]
+    needed = [*_grants(live, definition, rights), *_entries(live, definition)]
+    found = (*create, *(statement for _, statement in needed))
+    if not found:
+        return ObjectPlan(KIND, name, State.PRESENT)
+    changes = () if create else tuple(change for change, _ in needed)
+    others = [one for one in live.covered_by if one not in live.publications] if create else []
+    if subscribed := [one for one in others if _is_subscribed(one, live)]:
+        return blocked(
+            KIND,
+            name,
+            f"would become part of publication {subscribed[0]}, whose subscriber stops at the first row of a "
+            "table that it does not have",
+            "let that publication list its tables by name; or create the table on the subscriber and here, "
+            f"as docs/how-to/provision.md describes under Neighbours: {on_one_line(create)}",
+        )
+    if obstacle := _missing_right(live, definition, rights):
+        return blocked(KIND, name, obstacle, on_one_line(found), changes=changes)
+    warnings = tuple(
+        f"publication {one} will publish {name} too: its readers must ignore that table, or accept its rows"
+        for one in others
+    )
+    state = State.MISSING if create else State.DIFFERENT
+    return ObjectPlan(KIND, name, state, changes, text_of(found), warnings=warnings, sql=found)
+
+
+def drop(conn: psycopg.Connection[TupleRow], definition: Definition) -> None:
+    """Drop the heartbeat table."""
+    table = tables.identifier(definition.heartbeat_table)
+    conn.execute(sql.SQL(statements.get("heartbeat_drop")).format(table=table))
+
+
+def _tickers(definition: Definition) -> tuple[str, ...]:
+    """List the roles that write to the table, besides its owner."""
+    if definition.watch.ticker is not None:
+        return definition.watch.roles or definition.outbox.writers
+    return () if definition.connect.adopted else (definition.postgres.connector.user,)
+
+
+def _grants(
+    live: LiveHeartbeat, definition: Definition, rights: Rights
+) -> Iterator[tuple[FieldChange, sql.Composed]]:
+    connector, name, tickers = (
+        definition.postgres.connector.user,
+        definition.heartbeat_table,
+        _tickers(definition),
+    )
+    for role in dict.fromkeys((connector, *tickers)):
+        if role != connector and role not in live.privileges:
+            continue  # apply creates no role but the connector's
+        have = set(live.privileges.get(role, ()))
+        names = {
+            "role": sql.Identifier(role),
+            "table": tables.identifier(name),
+            "schema": sql.Identifier(name.schema),
+        }
+        want, text = (_TO_WRITE, "heartbeat_grant") if role in tickers else ({"SELECT"}, "grant_select")
+        if lacking := sorted(want - have):
+            change = FieldChange(f"{', '.join(lacking)} for {role}", "missing", "granted")
+            yield change, sql.SQL(statements.get(text)).format(**names)
+        may_grant = rights.superuser or rights.owns_schema or not rights.schema_exists
+        if role in definition.watch.roles and "USAGE" not in have and may_grant:
+            change = FieldChange(f"USAGE on schema {name.schema} for {role}", "missing", "granted")
+            yield change, sql.SQL(statements.get("grant_usage")).format(**names)
+
+
+def _entries(live: LiveHeartbeat, definition: Definition) -> Iterator[tuple[FieldChange, sql.Composed]]:
+    for shard in _unpublished(live, definition):
+        name, entry = shard.postgres.publication, sql.Composed([tables.identifier(shard.heartbeat_table)])
+        if shard.shard is not None:  # a canary then proves that this shard delivers
+            entry += sql.SQL(" WHERE (shard = {})").format(sql.Literal(shard.heartbeat_shard))
+        add = sql.SQL(statements.get("add_table_to_publication"))
+        yield (
+            FieldChange(f"entry in publication {name}", "missing", "added"),
+            add.format(publication=sql.Identifier(name), table=entry),
+        )
+
+
+def _unpublished(live: LiveHeartbeat, definition: Definition) -> list[Definition]:
+    published = {*live.named_by, *live.covered_by}
+    return [shard for shard in definition.shards if shard.postgres.publication not in published]
+
+
+def _is_subscribed(publication: str, live: LiveHeartbeat) -> bool:
+    named = re.compile(rf"""publication_names.*['",\s]{re.escape(publication)}['",\s]""")
+    return any(named.search(command) for command in live.other_readers)
+
+
+def _missing_right(live: LiveHeartbeat, definition: Definition, rights: Rights) -> str:
+    if live.table is None and rights.schema_exists and not rights.create_in_schema:
+        return f"{rights.role} may not create tables in schema {definition.heartbeat_table.schema}"
+    if live.table is not None and not live.table.ours:
+        return f"belongs to {live.table.owner}, so {rights.role} cannot change it"
+    for name in (shard.postgres.publication for shard in _unpublished(live, definition)):
+        publication = live.publications[name]
+        if publication is not None and not publication.ours:
+            return f"{rights.role} cannot add it to publication {name}, which belongs to {publication.owner}"
+    return ""

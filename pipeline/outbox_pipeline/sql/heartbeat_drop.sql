@@ -1,0 +1,2 @@
+-- Drop the heartbeat table. Needs ownership of it.
+DROP TABLE {table}

@@ -1,0 +1,34 @@
+-- Read the rights of roles on the heartbeat table, the publications that name it, and those that cover it without naming it. Catalogs only; the table need not exist.
+WITH heartbeat AS (
+    SELECT n.oid AS namespace, c.oid
+    FROM (SELECT) AS always
+    LEFT JOIN pg_namespace AS n ON n.nspname = %(schema)s
+    LEFT JOIN pg_class AS c ON c.relnamespace = n.oid AND c.relname = %(table)s
+)
+SELECT
+    coalesce((
+        SELECT jsonb_object_agg(r.rolname, ARRAY(
+            SELECT privilege FROM unnest(ARRAY['SELECT', 'INSERT', 'DELETE']) AS privilege
+            WHERE has_table_privilege(r.oid, h.oid, privilege)
+            UNION ALL
+            SELECT 'USAGE' WHERE has_schema_privilege(r.oid, h.namespace, 'USAGE')
+        ))
+        FROM pg_roles AS r WHERE r.rolname = ANY(%(roles)s::text[])
+    ), '{}') AS privileges,
+    ARRAY(
+        SELECT p.pubname::text FROM pg_publication AS p JOIN pg_publication_rel AS r ON r.prpubid = p.oid
+        WHERE r.prrelid = h.oid
+        ORDER BY 1
+    ) AS named_by,
+    ARRAY(
+        SELECT p.pubname::text FROM pg_publication AS p
+        WHERE p.puballtables
+            OR p.oid IN (SELECT s.pnpubid FROM pg_publication_namespace AS s WHERE s.pnnspid = h.namespace)
+        ORDER BY 1
+    ) AS covered_by,
+    ARRAY(
+        SELECT a.query FROM pg_stat_activity AS a
+        WHERE a.backend_type = 'walsender' AND a.datname = current_database()
+            AND NOT starts_with(a.application_name, %(debezium)s)
+    ) AS other_readers
+FROM heartbeat AS h
