@@ -98,7 +98,7 @@ def _about_a_reference(finding: Finding, view: View) -> bool:
             return True
         if finding.code in _OF_THE_ROUTER and key.startswith(("transforms", "predicates", "value.converter")):
             return True
-        if finding.code in _OF_MESSAGES and key.startswith(("message.prefix", "heartbeat")):
+        if finding.code in _OF_MESSAGES and key.startswith(("message.prefix", "heartbeat", "table.")):
             return True
         if finding.code == "topic-creation" and key.startswith("topic.creation.default."):
             return True

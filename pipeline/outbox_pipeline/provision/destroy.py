@@ -361,8 +361,10 @@ def _remove_table(conn: psycopg.Connection[TupleRow], definition: Definition) ->
         if live is not None and any(one["name"] == column for one in live.columns):
             own.append(names.qualified(name))
 
+    listed = sql.SQL(", ").join(own)
+
     def drop() -> None:
-        conn.execute(sql.SQL(statements.get("drop_outbox")).format(table=sql.SQL(", ").join(own)))
+        conn.execute(sql.SQL(statements.get("drop_outbox")).format(table=listed))
         conn.execute(
             sql.SQL(statements.get("relay_drop_notify")).format(notify=names.qualified(names.notify))
         )

@@ -218,7 +218,6 @@ def _missing(
     live: RelayObjects, settings: tuple[str, int] | None, shape: OutboxShape, options: SetUpOptions
 ) -> Iterator[tuple[str, LiteralString]]:
     dead_letter = "relay_create_dead_letter" if shape.is_ours else "relay_create_dead_letter_adopted"
-    identity = () if shape.is_ours else ("relay_create_history_identity",)
     wanted: tuple[tuple[bool, str, tuple[LiteralString, ...]], ...] = (
         (live.settings, "table of settings", ("relay_create_settings",)),
         (settings is not None, "settings", ("relay_write_settings",)),
@@ -229,7 +228,7 @@ def _missing(
         (
             live.history or not options.archive,
             "history",
-            ("relay_create_history", "relay_create_history_default", *identity),
+            ("relay_create_history", "relay_create_history_default", "relay_create_history_identity"),
         ),
     )
     for there, what, names in wanted:

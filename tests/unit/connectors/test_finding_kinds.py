@@ -142,7 +142,6 @@ def test_every_code_of_the_checks_has_a_kind() -> None:
             [
                 "conversion-failures",
                 "expand-json",
-                "no-heartbeat",
                 "publication-autocreate",
                 "references",
                 "topic-creation",
