@@ -318,7 +318,6 @@ INBOX_TABLES = {
     "inbox_journal",
     "inbox_member",
     "inbox_p20260102",
-    "inbox_parked",
     "inbox_worker",
 }
 RELAY_TABLES = ["outbox_relay", "outbox_relay_batch", "outbox_dead_letter", "outbox_history"]

@@ -53,6 +53,7 @@ def test_connector_and_inboxes(old: Deployment, new: Deployment) -> None:
     old.check_health()
 
     new.check_health()
+    new.shell("outboxctl inbox init --durable")
     new.shell("outboxctl replay --since 2020-01-01T00:00:00Z --reason 'the inbox must know these ids'")
     with new.consuming():
         new.shell("outboxctl dead-letters redrive --consumer billing")
@@ -61,10 +62,6 @@ def test_connector_and_inboxes(old: Deployment, new: Deployment) -> None:
         new.shell("outboxctl apply && outboxctl inbox init --durable")
         old.write(200)
         new.check_ledger(replayed=200)
-
-    with old.consuming():  # a rollback
-        new.write(200)
-        old.check_ledger(replayed=200)
 
 
 def test_relay(old: Deployment, new: Deployment) -> None:

@@ -257,7 +257,7 @@ class DurableInbox(JobApplication):
 
     def _check_tables(self, conn: psycopg.Connection[Any]) -> None:
         if job_tables.missing(conn, self._table):
-            raise missing(self._table)
+            raise missing(self._table, "worker")
 
     def _new_worker(self, name: str, kill: bool) -> JobWorker:
         lease = Lease(self._lease, self._grace, kill)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import hashlib
 import json
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
@@ -19,10 +18,10 @@ from outbox_consumers.event import Event
 from outbox_consumers.failures.dead_letter import FailureHistory, event_of, row
 from outbox_consumers.inbox import job_tables
 from outbox_consumers.inbox.claims import PackedIds, cursor_of
+from outbox_consumers.inbox.key_order import queue_of
 from outbox_consumers.records.record_layout import RecordLayout
 
 PRIORITIES: Final = range(-32768, 32768)  # smallint
-_LONGEST_QUEUE: Final = 256  # bytes; longer names are hashed to fit an index entry (at most 2,700)
 _NO_FAILURES: Final = FailureHistory()
 
 
@@ -102,18 +101,6 @@ def leased_job(found: dict[str, Any], layout: RecordLayout | None) -> LeasedJob:
     )
 
 
-def queue_of(event: Event) -> bytes | None:
-    """Return the name of the queue for this event's topic and key. Jobs in one queue run in order.
-
-    Returns None for an event without a key, which needs no ordering.
-    """
-    key = event.raw_key
-    if not key:
-        return None
-    queue = (event.message.topic() or "").encode() + b"\0" + key
-    return queue if len(queue) <= _LONGEST_QUEUE else hashlib.sha256(queue).digest()
-
-
 class JobWriter:
     """Adds jobs to one consumer's queue, in the caller's transaction."""
 
@@ -146,9 +133,9 @@ class JobWriter:
             cursor_of(conn).execute(self._notify, {"channel": self._channel})
 
 
-def missing(table: str) -> InboxUnusable:
-    """Build the error for a missing job table."""
-    return InboxUnusable(f"there is no table {table}_job", remedy="run outboxctl inbox init --durable")
+def missing(table: str, name: str = "job") -> InboxUnusable:
+    """Build the error for a missing table of jobs or of workers."""
+    return InboxUnusable(f"there is no table {table}_{name}", remedy="run outboxctl inbox init --durable")
 
 
 def columns(consumer: str, events: Sequence[Event], jobs: Sequence[Job] | None = None) -> dict[str, object]:

@@ -24,16 +24,15 @@ import psycopg
 from psycopg.rows import dict_row
 
 from outbox_consumers.durable.jobs import LeasedJob, leased_job
-from outbox_consumers.durable.key_order import KeyQueues
 from outbox_consumers.inbox import job_tables
 from outbox_consumers.inbox.claims import cursor_of
+from outbox_consumers.inbox.key_order import KeyQueues
 from outbox_consumers.records.record_layout import RecordLayout
 
-ACTIVATE_AT_ONCE: Final = 1000
 PURGE_AT_ONCE: Final = 1000
 
 
-class JobQueue:
+class JobQueue(KeyQueues):
     """The jobs of one consumer.
 
     Its queries do not use prepared statements. PostgreSQL could plan a prepared statement while the table is
@@ -41,32 +40,15 @@ class JobQueue:
     """
 
     def __init__(self, consumer: str, table: str, keep: float, layout: RecordLayout | None = None) -> None:
+        super().__init__(consumer, table)
         self._layout = layout
-        self._consumer = consumer
         self._keep = keep
-        self._lock_sorting = job_tables.compose("durable_lock_sorting", table)
-        self._activate = job_tables.compose("durable_make_due_ready", table)
         self._take = job_tables.compose("durable_take", table)
         self._finish = job_tables.compose("durable_finish_keeping" if keep else "durable_finish", table)
         self._give_back = job_tables.compose("durable_give_back", table)
         self._fail = job_tables.compose("durable_fail", table)
         self._mark_dead = job_tables.compose("durable_mark_dead", table)
-        self._key_queues = KeyQueues(consumer, table)
         self._purge = job_tables.compose("durable_purge", table)
-        self._lock_name = f"{table}/{consumer}"
-
-    def sort_new(self, conn: psycopg.Connection[Any]) -> int:
-        """Place new jobs in their per-key queues and return the number of jobs examined.
-
-        Returns 0 if another worker is already doing this.
-        """
-        mine = cursor_of(conn).execute(self._lock_sorting, {"queue": self._lock_name}).fetchone()
-        return self._key_queues.sort_new(conn) if mine and mine[0] else 0
-
-    def activate_due(self, conn: psycopg.Connection[Any]) -> int:
-        """Mark jobs as ready if their delay has expired, and return how many jobs were marked."""
-        values = {"consumer": self._consumer, "limit": ACTIVATE_AT_ONCE}
-        return cursor_of(conn).execute(self._activate, values, prepare=False).rowcount
 
     def take(self, conn: psycopg.Connection[Any], worker: int, limit: int) -> list[LeasedJob]:
         """Lease and return up to `limit` jobs, highest priority first. An unregistered worker gets none."""
@@ -79,7 +61,7 @@ class JobQueue:
     def finish(self, conn: psycopg.Connection[Any], worker: int, jobs: Sequence[LeasedJob]) -> int:
         """Mark jobs as done and return the number marked. Jobs this worker no longer holds are skipped."""
         ended = cursor_of(conn).execute(self._finish, _fences(worker, jobs), prepare=False).fetchall()
-        self._key_queues.advance(conn, [queue for (queue,) in ended])
+        self.advance(conn, [queue for (queue,) in ended])
         return len(ended)
 
     def fail(
@@ -104,7 +86,7 @@ class JobQueue:
         """
         values = _fence(worker, job) | {"attempts": attempts, "error": error}
         ended = cursor_of(conn).execute(self._mark_dead, values).fetchall()
-        self._key_queues.advance(conn, [queue for (queue,) in ended])
+        self.advance(conn, [queue for (queue,) in ended])
         return len(ended) == 1
 
     def give_back(

@@ -10,9 +10,8 @@ from typing import Any, Final
 
 import psycopg
 
-from outbox_consumers.failures import dead_jobs, dead_letter
+from outbox_consumers.failures import dead_jobs, dead_letter, parked
 from outbox_consumers.failures.dead_letter import DeadLetterFilter, ListCursor
-from outbox_consumers.inbox import job_tables
 
 EVENT: Final = "event"
 JOB: Final = "job"
@@ -24,9 +23,7 @@ def find(conn: psycopg.Connection[Any], wanted: DeadLetterFilter, table: str) ->
     Each entry has a `kind` ("event" or "job") and a pagination `cursor` for fetching the entries after it.
     """
     letters = [{"kind": EVENT} | one for one in dead_letter.find(conn, wanted, table, whole=False)]
-    jobs = []
-    if not job_tables.missing(conn, table):
-        jobs = [{"kind": JOB} | one for one in dead_jobs.find(conn, wanted, table, whole=False)]
+    jobs = [{"kind": JOB} | one for one in dead_jobs.find(conn, wanted, table, whole=False)]
     found = list(heapq.merge(letters, jobs, key=lambda one: one["last_failed_at"]))[: wanted.limit]
     cursor = wanted.after
     for one in found:
@@ -44,10 +41,10 @@ def _after(entry: dict[str, Any], before: ListCursor) -> ListCursor:
 def read_whole(
     conn: psycopg.Connection[Any], found: Sequence[dict[str, Any]], table: str
 ) -> Iterator[dict[str, Any]]:
-    """Yield each entry from `find` with its payload and headers, skipping entries deleted since then."""
+    """Yield each entry from `find` or `parked.find` with its payload and headers, if it still exists."""
     for entry in found:
-        read = dead_letter.find if entry["kind"] == EVENT else dead_jobs.find
-        for whole in read(conn, DeadLetterFilter(position=entry["position"]), table):
+        read = {EVENT: dead_letter.find, JOB: dead_jobs.find}.get(entry["kind"], parked.find)
+        for whole in read(conn, DeadLetterFilter(position=entry["position"]), table, whole=True):
             yield entry | whole
 
 

@@ -2,7 +2,7 @@
 
 A dead letter is stored byte for byte in the consumer's database. It is committed in the same
 transaction that adds the event's id to the inbox. An operator can redrive a dead letter. Redriving
-moves the event to the table of events that wait for a retry (see the `parked` module).
+parks the event (see the `parked` module).
 """
 
 from __future__ import annotations
@@ -18,12 +18,14 @@ from uuid import UUID
 import psycopg
 from confluent_kafka import Message
 from psycopg.rows import dict_row
+from psycopg.sql import DEFAULT, Placeholder
 from psycopg.types.json import Jsonb
 
 from outbox_connectors.clients.record_headers import Headers
 from outbox_consumers import sql
 from outbox_consumers.errors import TooManyDeadLetters
 from outbox_consumers.event import Event, about
+from outbox_consumers.inbox.schema import PARKED_SUFFIX
 from outbox_consumers.processes.counters import ConsumerCounters
 from outbox_consumers.records.mapped_event import MappedEvent
 from outbox_consumers.records.record_layout import RecordLayout
@@ -31,6 +33,10 @@ from outbox_consumers.records.record_layout import RecordLayout
 log = logging.getLogger("outbox_consumers")
 
 MAX_ERROR_CHARACTERS: Final = 8192
+# A redriven event's position in the job table is its position as a dead letter minus this number. It thus
+# comes before the events of its key that are parked, all of which arrived later. If it fails again, it gets
+# its old position back, so the dead letters of a key stay in order however often they are redriven.
+REDRIVE_SHIFT: Final = 10**15
 _RECORD_KEY: Final = "outbox_record_key"
 
 
@@ -131,19 +137,28 @@ class DeadLetters:
         self._counters = counters
         self._consumer = consumer
         self._copies = copies
-        self._add = sql.compose("add_dead_letter", dead_letter=sql.dead_letter(table))
+        self._add, self._add_again = (
+            sql.compose("add_dead_letter", dead_letter=sql.dead_letter(table), position=position)
+            for position in (DEFAULT, Placeholder("position"))
+        )
 
     def add(
-        self, cursor: psycopg.Cursor[Any], event: Event, history: FailureHistory, error: BaseException
+        self,
+        cursor: psycopg.Cursor[Any],
+        event: Event,
+        history: FailureHistory,
+        error: BaseException,
+        position: int | None = None,
     ) -> None:
         """Insert a dead letter in the caller's transaction, and copy it to the dead letter topic, if any.
 
         The brokers have acknowledged the copy when this returns. The caller must call `note_added` after its
         commit. Raises TooManyDeadLetters when the limit is exceeded, and NotDelivered when the brokers do not
-        accept the copy.
+        accept the copy. `position` is the one that a redriven event had as a dead letter before.
         """
         self._limiter.check()
-        cursor.execute(self._add, row(self._consumer, event, history, describe(error)))
+        values = row(self._consumer, event, history, describe(error)) | {"position": position}
+        cursor.execute(self._add if position is None else self._add_again, values)
         if self._copies is not None:
             self._copies.send(event, history, error)
 
@@ -301,16 +316,14 @@ def values_of(wanted: DeadLetterFilter) -> dict[str, object]:
 def redrive(conn: psycopg.Connection[Any], positions: Sequence[int], table: str, rate: float) -> int:
     """Queue dead letters for another attempt, and return how many were queued. Does not commit.
 
-    The events move to the table of parked events, and the consumer handles them in order per
-    aggregate. `rate` limits how many events become due per second; 0 means no limit.
+    The events are parked before the later events of their aggregates, and the consumer handles them in
+    order. `rate` limits how many events become due per second; 0 means no limit.
 
     The event ids stay in the inbox, so a redelivery from Kafka is still skipped as a duplicate.
     """
-    statement = sql.compose(
-        "redrive_dead_letters", dead_letter=sql.dead_letter(table), parked=sql.parked(table)
-    )
-    interval = 1 / rate if rate else 0
-    return conn.execute(statement, {"positions": list(positions), "interval": interval}).rowcount
+    statement = sql.compose("redrive_dead_letters", dead_letter=sql.dead_letter(table), job=sql.job(table))
+    values = {"positions": list(positions), "interval": 1 / rate if rate else 0}
+    return conn.execute(statement, values | {"shift": REDRIVE_SHIFT, "suffix": PARKED_SUFFIX}).rowcount
 
 
 def discard(conn: psycopg.Connection[Any], positions: Sequence[int], table: str) -> int:

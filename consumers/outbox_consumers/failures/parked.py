@@ -1,7 +1,8 @@
-"""Park failed events: store them in a table, where they wait for a retry.
+"""Park failed events: store them in the job table, where they wait for a retry.
 
-Later events with the same key are parked behind the failed event, in order. Events with other keys
-are not delayed, even in the same partition.
+Later events with the same key are parked behind the failed event, in order (see `inbox.key_order`). Events
+with other keys are not delayed, even in the same partition. The rows carry the consumer's name with
+PARKED_SUFFIX, so the workers of a DurableInbox of the same name do not take them.
 
 The transaction that parks an event also records its id in the inbox. If Kafka delivers the event
 again, the consumer skips it as a duplicate. A parked event is retried only from the table.
@@ -9,7 +10,6 @@ again, the consumer skips it as a duplicate. A parked event is retried only from
 
 from __future__ import annotations
 
-import hashlib
 from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any, Final
@@ -17,100 +17,82 @@ from typing import Any, Final
 import psycopg
 from psycopg.rows import dict_row
 
-from outbox_consumers import sql
 from outbox_consumers.event import Event
 from outbox_consumers.failures.dead_letter import (
     NO_FAILURES,
+    REDRIVE_SHIFT,
+    DeadLetterFilter,
     FailureHistory,
+    ListCursor,
     describe,
     event_of,
     row,
     storable,
+    values_of,
 )
 from outbox_consumers.handlers.routes import REJECT_STALE
 from outbox_consumers.identity import IdentityRules
-from outbox_consumers.inbox.claims import claim
+from outbox_consumers.inbox import job_tables
+from outbox_consumers.inbox.claims import claim, cursor_of
+from outbox_consumers.inbox.key_order import KeyQueues, queue_of
+from outbox_consumers.inbox.schema import PARKED_SUFFIX
 from outbox_consumers.records.mapped_event import MappedEvent, read_event
 from outbox_consumers.records.record_layout import RecordLayout
 
-_LONGEST_QUEUE: Final = 2000  # bytes; longer names are hashed to fit an index entry (at most 2,700)
+TAKEN_SECONDS: Final = 2.0  # until an event is due again if its attempt leaves no result
+_STATEMENTS: Final = ("add", "any", "find_queues", "take", "remove", "postpone", "give_back")
 
 
 @dataclass(frozen=True, slots=True)
 class ParkedEvent:
-    """The first event in an aggregate's queue of parked events.
+    """A parked event that was taken for an attempt.
 
-    Its row is locked by the transaction that read it.
+    `crashes` is the number of attempts in a row before this one that never ended.
     """
 
     position: int
+    crashes: int
     event: Event
-    queue: bytes
     history: FailureHistory
 
-
-def queue_of(event: Event) -> bytes:
-    """Return the name of the queue in which an event waits while it is parked (set aside for later).
-
-    Events with the same topic and key share a queue. An event without a key gets its own queue.
-
-    `redrive_dead_letters.sql` builds the same names in SQL. If you change this function, change that
-    file too.
-    """
-    key = event.raw_key
-    if key is None:
-        return event.packed_id
-    queue = (event.message.topic() or "").encode() + b"\0" + key
-    return queue if len(queue) <= _LONGEST_QUEUE else hashlib.sha256(queue).digest()
+    @property
+    def letter(self) -> int | None:
+        """The position that the event had as a dead letter, if it was redriven."""
+        return self.position + REDRIVE_SHIFT if self.position < 0 else None
 
 
 class Parked:
-    """Reads and writes the parked events of one consumer.
-
-    Each aggregate's parked events form a queue. `queues` caches the names of the queues that are not empty,
-    and `read_queues` refreshes it. The cache may still list a queue that another process has emptied. That is
-    harmless: at worst, an event is parked although it could have been handled at once.
-    """
+    """Reads and writes the parked events of one consumer, in the caller's transaction."""
 
     def __init__(self, consumer: str, table: str, naming: IdentityRules, layout: RecordLayout | None) -> None:
-        parked = sql.parked(table)
-        self.queues: set[bytes] = set()
         self._consumer = consumer
+        self._name = consumer + PARKED_SUFFIX
         self._table = table
         self._naming = naming
         self._layout = layout
-        self._park = sql.compose("park_event", parked=parked)
-        self._queues = sql.compose("parked_queues", parked=parked)
-        self._take = sql.compose("take_parked", parked=parked)
-        self._unpark = sql.compose("unpark", parked=parked)
-        self._postpone = sql.compose("postpone_parked", parked=parked)
+        self._queues = KeyQueues(self._name, table)
+        self._statements = {name: job_tables.compose(f"parked_{name}", table) for name in _STATEMENTS}
 
-    def read_queues(self, cursor: psycopg.Cursor[Any]) -> None:
-        """Reload `queues`, the cached set of aggregates whose events are parked (set aside for a retry).
+    def split(
+        self, cursor: psycopg.Cursor[Any], events: Sequence[Event]
+    ) -> tuple[Sequence[Event], Sequence[Event]]:
+        """Split events into those to handle now, and those to park because their key has parked events.
 
-        Call this after inserting a batch's ids into the inbox, not before. After a rebalance, the
+        Call this after inserting the events' ids into the inbox, not before. After a rebalance, the
         partition's previous consumer may still be parking events from the same batch. The insert waits for
-        that consumer's transaction to end, so the reload sees those events.
+        that consumer's transaction to end, so this method sees those events.
+
+        An event that is too old for the inbox's duplicate check always goes into the first list, where it
+        is rejected as a dead letter. If it were parked, it would later reach its handler.
         """
-        self.queues = {queue for (queue,) in cursor.execute(self._queues, {"consumer": self._consumer})}
-
-    def split(self, events: Sequence[Event]) -> tuple[Sequence[Event], Sequence[Event]]:
-        """Split events into two lists: those to process now, and those to park.
-
-        To park an event is to store it in a table for later. An event must be parked if its aggregate
-        already has parked events, so that their order is preserved.
-
-        The exception is an event that is too old for the inbox's duplicate check. It always goes into the
-        first list, where it is rejected as a dead letter. If it were parked, it would later reach its
-        handler without being rejected.
-        """
-        if not self.queues:
+        if not events or self._run(cursor, "any").fetchone() == (False,):
             return events, ()
+        queues = [None if event._route is REJECT_STALE else queue_of(event) for event in events]
+        held = {queue for (queue,) in self._run(cursor, "find_queues", queues=list(set(queues)))}
         free: list[Event] = []
         waiting: list[Event] = []
-        for event in events:
-            waits = queue_of(event) in self.queues and event._route is not REJECT_STALE
-            (waiting if waits else free).append(event)
+        for event, queue in zip(events, queues, strict=True):
+            (waiting if queue in held else free).append(event)
         return free, waiting
 
     def park(
@@ -121,29 +103,27 @@ class Parked:
         error: BaseException | None = None,
         delay: float = 0.0,
     ) -> None:
-        """Store an event in the table of parked events, to be tried in `delay` seconds at the earliest.
-
-        The event waits behind any parked events with the same topic and key. The insert runs in the
-        caller's transaction.
-        """
+        """Park an event behind any others of its key, to be tried in `delay` seconds at the earliest."""
         text = describe(error) if error else "waits behind a failed event of the same key"
-        values = row(self._consumer, event, history, text) | {"queue": queue_of(event), "delay": delay}
-        cursor.execute(self._park, values)
+        values = row(self._name, event, history, text) | {"queue": queue_of(event), "delay": delay}
+        cursor.execute(self._statements["add"], values)
 
     def take(self, conn: psycopg.Connection[Any]) -> ParkedEvent | None:
-        """Lock and return the next parked event to retry, or None if there is none.
+        """Return the oldest event that is due and first in its queue, or None if there is none.
 
-        An event qualifies if it is due, is first in its aggregate's queue, and is not locked by another
-        process.
+        The attempt is counted in the table. Commit before making it, so that the count survives a crash.
+        End it with `remove`, `postpone` or `give_back`.
         """
+        self._queues.sort_new(conn)
+        self._queues.activate_due(conn)
         cursor = psycopg.Cursor(conn, row_factory=dict_row)
-        found = cursor.execute(self._take, {"consumer": self._consumer}).fetchone()
+        found = self._run(cursor, "take", delay=TAKEN_SECONDS).fetchone()
         if found is None:
             return None
         event = event_of(found, self._layout)
         event._attempt = found["attempts"] + 1
-        history = FailureHistory(found["attempts"], 0, found["first_failed_at"])
-        return ParkedEvent(found["position"], event, found["queue"], history)
+        history = FailureHistory(found["attempts"], 0, found["created_at"])
+        return ParkedEvent(found["position"], found["taken"] - 1, event, history)
 
     def identified(self, conn: psycopg.Connection[Any], stored: Event) -> Event | None:
         """Return a parked event ready for handling, or None if it turns out to be a duplicate.
@@ -167,20 +147,66 @@ class Parked:
         return event if is_new else None
 
     def remove(self, cursor: psycopg.Cursor[Any], parked: ParkedEvent) -> bool:
-        """Delete a parked event (one set aside for a later attempt), in the caller's transaction.
+        """Delete a taken event and let the next one of its key follow.
 
-        Returns False if the event was no longer in the table.
+        Returns False if the event must not be handled now: it was discarded, taken by another process, or
+        overtaken by an older event that was redriven.
         """
-        return cursor.execute(self._unpark, {"position": parked.position}).rowcount == 1
+        removed = self._run(cursor, "remove", **_fence(parked)).fetchall()
+        self._queues.advance(cursor.connection, [queue for (queue,) in removed])
+        return bool(removed)
 
     def postpone(
-        self,
-        cursor: psycopg.Cursor[Any],
-        parked: ParkedEvent,
-        attempts: int,
-        error: str,
-        delay: float,
+        self, cursor: psycopg.Cursor[Any], parked: ParkedEvent, attempts: int, error: str, delay: float
     ) -> None:
-        """Schedule a parked event for retry in `delay` seconds, keeping it at the head of its queue."""
-        values = {"position": parked.position, "attempts": attempts, "error": storable(error), "delay": delay}
-        cursor.execute(self._postpone, values)
+        """Schedule a taken event for a retry in `delay` seconds. Later events of its key keep waiting."""
+        self._run(cursor, "postpone", attempts=attempts, error=storable(error), delay=delay, **_fence(parked))
+
+    def give_back(self, cursor: psycopg.Cursor[Any], parked: ParkedEvent) -> None:
+        """End an attempt that has no result, so that it does not count as a crash."""
+        self._run(cursor, "give_back", **_fence(parked))
+
+    def _run(self, cursor: psycopg.Cursor[Any], name: str, **values: object) -> psycopg.Cursor[Any]:
+        # Not prepared: a plan made for an empty table would be kept when the table has grown.
+        return cursor.execute(self._statements[name], {"consumer": self._name, **values}, prepare=False)
+
+
+def _fence(parked: ParkedEvent) -> dict[str, int]:
+    return {"position": parked.position, "token": parked.crashes + 1}
+
+
+# -- Administration: list, retry, discard ------------------------------------------------------------------
+
+
+def find(
+    conn: psycopg.Connection[Any], wanted: DeadLetterFilter, table: str, *, whole: bool = False
+) -> list[dict[str, Any]]:
+    """List parked events like `administration.find`, those of one key in the order of their handling."""
+    cursor = psycopg.Cursor(conn, row_factory=dict_row)
+    after = wanted.after.job - REDRIVE_SHIFT  # a cursor has no negative numbers
+    values = values_of(wanted) | {"whole": whole, "after": after, "suffix": PARKED_SUFFIX}
+    return [
+        one | {"kind": "parked", "cursor": ListCursor(job=one["position"] + REDRIVE_SHIFT)}
+        for one in cursor.execute(job_tables.compose("parked_list", table), values, prepare=False)
+    ]
+
+
+def retry(conn: psycopg.Connection[Any], found: Sequence[dict[str, Any]], table: str) -> None:
+    """End the delay of the parked events in `found`. They keep their order per key. Does not commit."""
+    values = {"positions": [one["position"] for one in found]}
+    cursor_of(conn).execute(job_tables.compose("parked_retry", table), values)
+
+
+def discard(
+    conn: psycopg.Connection[Any], found: Sequence[dict[str, Any]], table: str
+) -> list[dict[str, Any]]:
+    """Delete the parked events in `found`, and return those that were still parked. Does not commit.
+
+    Later events of their keys follow. Their ids stay in the inbox, so the events count as handled.
+    """
+    cursor, values = cursor_of(conn), {"positions": [one["position"] for one in found]}
+    gone = cursor.execute(job_tables.compose("parked_discard", table), values).fetchall()
+    queues = {"consumers": [one[1] for one in gone], "queues": [one[2] for one in gone]}
+    cursor.execute(job_tables.compose("parked_sort_again", table), queues)
+    positions = {one[0] for one in gone}
+    return [one for one in found if one["position"] in positions]

@@ -19,25 +19,25 @@ from psycopg.sql import SQL, Composable, Identifier, Literal
 from outbox_consumers import sql
 from outbox_consumers.errors import InboxUnusable, UsageError
 from outbox_consumers.inbox.claims import claim, cursor_of
-from outbox_consumers.inbox.schema import Step
+from outbox_consumers.inbox.schema import PARKED_SUFFIX, Step
 
-_SUFFIXES: Final = ("", "_dead_letter", "_parked", "_journal", "_member", "_attempt", "_group")
-_JOB_SUFFIXES: Final = ("_job", "_worker")
+_SUFFIXES: Final = ("", "_dead_letter", "_job", "_journal", "_member", "_attempt", "_group")
 
 
 def steps(table: str, roles: Sequence[str], consumers: Sequence[str], *, jobs: bool) -> tuple[Step, ...]:
     """Return the DDL steps that restrict `roles` to the inbox rows that belong to `consumers`.
 
     The steps create row-level security policies, replacing any that were created for these roles
-    earlier. If `jobs` is true, the job queue's tables are restricted too. Returns no steps if
+    earlier. If `jobs` is true, the table of workers is restricted too. Returns no steps if
     `consumers` is empty.
     """
     if not consumers:
         return ()
-    names = SQL(", ").join(map(Literal, consumers))
     found: list[Step] = []
-    for suffix in _SUFFIXES + (_JOB_SUFFIXES if jobs else ()):
+    for suffix in _SUFFIXES + (("_worker",) if jobs else ()):
         name = table + suffix
+        ends = ("", PARKED_SUFFIX) if suffix == "_job" else ("",)
+        names = SQL(", ").join(Literal(consumer + end) for consumer in consumers for end in ends)
         create = "create_journal_policy" if suffix == "_journal" else "create_consumer_policy"
         statements = [*_replace_policy("create_open_policy", name, "outbox_all_roles")]
         for role in roles:

@@ -2,15 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+import hashlib
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import UTC, date, datetime, timedelta
-from typing import Any
+from typing import Any, Final
 
 import psycopg
 from psycopg import errors
 from psycopg.rows import tuple_row
-from psycopg.sql import Composable
+from psycopg.sql import Composable, Identifier, Literal
 
 from outbox_consumers import sql
 from outbox_consumers.errors import InboxUnusable
@@ -18,6 +19,19 @@ from outbox_consumers.inbox.claims import DEFAULT_TABLE
 from outbox_consumers.inbox.retention import AHEAD, create_day
 
 RELATIONS = ("table", "partition", "index", "view")  # steps of other kinds are applied anew each time
+PARKED_SUFFIX: Final = " (parked)"  # follows the consumer's name in the job table's rows of parked events
+# Maps the kind of job that an index covers to the statement that creates the index.
+INDEXES: Final = {
+    "ready": "durable_create_ready_index",
+    "head": "durable_create_head_index",
+    "behind": "durable_create_behind_index",
+    "new": "durable_create_new_index",
+    "later": "durable_create_later_index",
+    "leased": "durable_create_leased_index",
+    "ended": "durable_create_ended_index",
+}
+# PostgreSQL truncates names to 63 bytes; two truncated names could be the same.
+_MAX_BASE_BYTES: Final = 40
 
 
 @dataclass(frozen=True, slots=True)
@@ -45,7 +59,7 @@ def steps(
         Step("partition", f"{table}_default", _default(table)),
         *(Step("partition", f"{table}_p{day:%Y%m%d}", create_day(table, day).decode()) for day in days),
         Step("table", f"{table}_dead_letter", _filled("create_dead_letter", parts)),
-        Step("table", f"{table}_parked", _filled("create_parked", parts)),
+        *_job_steps(table),
         Step("table", f"{table}_journal", _filled("create_journal", parts)),
         Step("column", f"{table}_journal.consumer", _filled("add_journal_consumer", parts)),
         Step("table", f"{table}_member", _filled("create_member", parts)),
@@ -57,6 +71,33 @@ def steps(
         ),
         *(Step("rights", f"of {role} on {table}_journal", _journal_rights(table, role)) for role in roles),
     )
+
+
+def _job_steps(table: str) -> Iterator[Step]:
+    job, parked = sql.job(table), sql.table(f"{table}_parked")
+    yield Step("table", f"{table}_job", _filled("durable_create_job", {"job": job}))
+    for statement, name in zip(INDEXES.values(), index_names(table), strict=True):
+        yield Step("index", name, _filled(statement, {"job": job, "index": Identifier(name)}))
+    texts = {"job_name": job.as_string(None), "parked_name": parked.as_string(None), "suffix": PARKED_SUFFIX}
+    parts = {"job": job, "parked": parked, **{name: Literal(text) for name, text in texts.items()}}
+    yield Step("rows", f"{table}_parked", _filled("move_parked", parts))
+
+
+def index_names(table: str) -> tuple[str, ...]:
+    """Return the names of the job table's indexes, in the order of INDEXES."""
+    return tuple(index_name(table, f"job_{kind}") for kind in INDEXES)
+
+
+def index_name(table: str, suffix: str) -> str:
+    """Return an index name of the form `<table>_<suffix>`, without the table's schema.
+
+    PostgreSQL limits names to 63 bytes. A long table name is therefore shortened with a hash, and `suffix`
+    must not exceed 22 bytes.
+    """
+    base = table.split(".", 1)[-1]
+    if len(base.encode()) > _MAX_BASE_BYTES:
+        base = f"{base[:10]}_{hashlib.sha256(base.encode()).hexdigest()[:16]}"
+    return f"{base}_{suffix}"
 
 
 def _filled(name: str, parts: Mapping[str, Composable]) -> str:

@@ -84,8 +84,8 @@ class EventTransaction:
         counters = self._counters
         with _rollback_on_error(self._session):
             cursor = self._session.begin()
-            fresh = self._claim(cursor, events)
-            free, waiting = self._parked.split(fresh)
+            fresh = self._claims.claim(cursor, events)
+            free, waiting = self._parked.split(cursor, fresh)
             handled = self._handle(cursor, free, late)
             cut = free[handled]._place if handled < len(free) else None
             if waiting:
@@ -146,7 +146,6 @@ class EventTransaction:
         with self._claiming(event) as cursor:
             if cursor is not None:
                 self._parked.park(cursor, event, history, error, delay)
-                self._parked.read_queues(cursor)
         if cursor is None:
             return Outcome.DUPLICATE
         self._counters.parked += 1
@@ -173,21 +172,14 @@ class EventTransaction:
             yield cursor if fresh else None
             self._session.commit()
 
-    def _claim(self, cursor: psycopg.Cursor[Any], events: Sequence[Event]) -> Sequence[Event]:
-        careful = self._claims.careful
-        fresh = self._claims.claim(cursor, events)
-        if careful or self._claims.careful:
-            self._parked.read_queues(cursor)
-        return fresh
-
     def _handle_one(self, event: Event) -> Outcome:
         with _rollback_on_error(self._session):
             cursor = self._session.begin()
-            fresh = self._claim(cursor, [event])
+            fresh = self._claims.claim(cursor, [event])
             if not fresh:
                 self._session.rollback()
                 return Outcome.DUPLICATE
-            if self._parked.split(fresh)[1]:
+            if self._parked.split(cursor, fresh)[1]:
                 self._parked.park(cursor, event)
                 self._session.commit()
                 return Outcome.PARKED

@@ -14,9 +14,9 @@ from psycopg.pq import TransactionStatus
 
 from outbox_consumers.errors import Reject, Skip
 from outbox_consumers.event import Event
-from outbox_consumers.failures.parked import queue_of
 from outbox_consumers.handlers.routes import Route, Routes
 from outbox_consumers.inbox.claims import claim
+from outbox_consumers.inbox.key_order import queue_of
 
 
 @dataclass(slots=True)
@@ -47,12 +47,12 @@ def run(
 ) -> Result:
     """Make one attempt to handle each event, in a savepoint of the connection's transaction."""
     result = Result()
-    parked: set[bytes] = set()
+    parked: set[bytes | None] = set()
     for event in events:
         route = routes.untyped if event.raw_type is None else routes.find(event.raw_type)
         if route is None:
             result.skipped += 1
-        elif queue_of(event) in parked:
+        elif queue_of(event) in parked - {None}:
             result.parked += 1
         else:
             event._route = route

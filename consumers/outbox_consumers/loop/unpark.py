@@ -8,7 +8,8 @@ from __future__ import annotations
 
 import logging
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
 from typing import Any
 
 import psycopg
@@ -19,6 +20,7 @@ from outbox_consumers.failures.classification import Failure, FailureKind, class
 from outbox_consumers.failures.dead_letter import FailureHistory, describe
 from outbox_consumers.failures.destination import Destination, destination
 from outbox_consumers.failures.parked import ParkedEvent
+from outbox_consumers.failures.process_crashes import MAX_CRASHES, CrashedTooOften
 from outbox_consumers.handlers.retry import TRANSIENT, RetryStrategy
 from outbox_consumers.handlers.routes import Route, Routes
 from outbox_consumers.handlers.session import ConsumerSession, Status
@@ -51,6 +53,7 @@ class Unparker:
         self._counters = counters
         self._retry = retry
         self._random = random
+        self._unfinished: ParkedEvent | None = None
 
     def handle_next(self) -> bool:
         """Handle the next parked event that is due, in its own transaction. Return False if none is due.
@@ -62,39 +65,68 @@ class Unparker:
         - any error that occurs before a parked event has been read;
         - an error that must stop the consumer, such as UnknownEventType.
         """
-        parked: ParkedEvent | None = None
+        self._give_back()
+        with self._transaction() as cursor:
+            parked = self._parked.take(cursor.connection)
+        if parked is None:
+            return False
+        self._unfinished = parked
+        try:
+            self._attempt(parked)
+        except BaseException:
+            if self._session.usable():
+                with suppress(psycopg.Error):
+                    self._give_back()
+            raise
+        self._unfinished = None
+        return True
+
+    def _give_back(self) -> None:
+        """Keep an attempt that an outage or a stop has interrupted from counting as a crash."""
+        if self._unfinished is not None:
+            with self._transaction() as cursor:
+                self._parked.give_back(cursor, self._unfinished)
+            self._unfinished = None
+
+    @contextmanager
+    def _transaction(self) -> Iterator[psycopg.Cursor[Any]]:
+        try:
+            yield self._session.begin()
+            self._session.commit()
+        except BaseException:
+            self._session.rollback()
+            raise
+
+    def _attempt(self, parked: ParkedEvent) -> None:
+        if parked.crashes >= MAX_CRASHES:
+            problem = CrashedTooOften(
+                f"the process crashed {parked.crashes} times while it handled this event"
+            )
+            self._add_dead_letter(parked, parked.history.attempts + parked.crashes, problem)
+            return
         event: Event | None = None
         try:
-            cursor = self._session.begin()
-            conn = self._session.connection()
-            parked = self._parked.take(conn)
-            if parked is None:
-                self._session.rollback()
-                return False
-            event = self._parked.identified(conn, parked.event)
-            if event is not None:
-                self._call_handler(conn, parked, event)
-            if self._session.status() == Status.INTRANS:
-                self._parked.remove(cursor, parked)
-                self._parked.read_queues(cursor)
-            self._session.commit()
+            with self._transaction() as cursor:
+                # Like a claim, this comes first: whatever commits the handler's writes commits it too.
+                if not self._parked.remove(cursor, parked):
+                    self._parked.give_back(cursor, parked)
+                    return
+                event = self._parked.identified(cursor.connection, parked.event)
+                if event is not None:
+                    self._call_handler(self._session.connection(), parked, event)
         except Exception as error:
-            self._session.rollback()
-            if parked is None:
-                raise
             failure = unless_fatal(classify(error, connected=self._session.usable()))
             if failure.kind is FailureKind.OUTAGE:
                 raise
             self._resolve(parked, event or parked.event, failure)
-            return True
+            return
         self._counters.unparked += 1
         if event is None:
             self._counters.duplicates += 1
-            return True
+            return
         self._counters.processed += 1
         self._counters.latencies.note((event,), time.time())
         self._dead_letters.note_handled(1)
-        return True
 
     def _call_handler(self, conn: psycopg.Connection[Any], parked: ParkedEvent, event: Event) -> None:
         try:
@@ -104,7 +136,7 @@ class Unparker:
             # event is finished in a new transaction.
             if self._session.status() == Status.INERROR:
                 self._session.rollback()
-                self._session.begin()
+                self._parked.remove(self._session.begin(), parked)
                 self._parked.identified(conn, parked.event)  # repeats its claim, if any
 
     def _route(self, event: Event) -> Route:
@@ -136,34 +168,29 @@ class Unparker:
         from that row (see `Parked.identified`).
         """
         attempts = parked.history.attempts + (failure.kind is not FailureKind.TRANSIENT)
-        history = FailureHistory(attempts, 0, parked.history.since)
         # Whatever on_failure its handler has, an event in this table either waits in its queue or becomes a
         # dead letter.
         target = destination(failure.kind, "dead_letter", exhausted=self._gives_up(event, attempts))
-        added = False
-        try:
-            cursor = self._session.begin()
-            if target is Destination.DEAD_LETTER:
-                added = self._parked.remove(cursor, parked)
-                if added:
-                    self._dead_letters.add(cursor, parked.event, history, failure.error)
-                    self._parked.read_queues(cursor)
-            else:
-                self._postpone(cursor, parked, failure, attempts)
-            self._session.commit()
-        except BaseException:
-            self._session.rollback()
-            raise
-        if added:
-            self._dead_letters.note_added(parked.event, history, failure.error)
+        if target is Destination.DEAD_LETTER:
+            self._add_dead_letter(parked, attempts, failure.error)
+        else:
+            self._postpone(parked, failure, attempts)
 
-    def _postpone(
-        self, cursor: psycopg.Cursor[Any], parked: ParkedEvent, failure: Failure, attempts: int
-    ) -> None:
+    def _add_dead_letter(self, parked: ParkedEvent, attempts: int, error: Exception) -> None:
+        history = FailureHistory(attempts, 0, parked.history.since)
+        with self._transaction() as cursor:
+            if not self._parked.remove(cursor, parked):
+                self._parked.give_back(cursor, parked)
+                return
+            self._dead_letters.add(cursor, parked.event, history, error, parked.letter)
+        self._dead_letters.note_added(parked.event, history, error)
+
+    def _postpone(self, parked: ParkedEvent, failure: Failure, attempts: int) -> None:
         transient = failure.kind is FailureKind.TRANSIENT
         strategy = TRANSIENT if transient else self._retry
         delay = strategy.delay(max(attempts, 1), self._random())
-        self._parked.postpone(cursor, parked, attempts, describe(failure.error), delay)
+        with self._transaction() as cursor:
+            self._parked.postpone(cursor, parked, attempts, describe(failure.error), delay)
         self._counters.failures += not transient
         self._counters.transient += transient
         log.error(

@@ -38,9 +38,9 @@ def dead_letter(inbox: str) -> sql.Identifier:
     return table(f"{inbox}_dead_letter")
 
 
-def parked(inbox: str) -> sql.Identifier:
-    """Quote the name of an inbox's table of parked events."""
-    return table(f"{inbox}_parked")
+def job(inbox: str) -> sql.Identifier:
+    """Quote the name of an inbox's table of jobs and parked events."""
+    return table(f"{inbox}_job")
 
 
 def journal(inbox: str) -> sql.Identifier:
@@ -69,7 +69,7 @@ def tables(inbox: str) -> dict[str, sql.Identifier]:
     return {
         "inbox": table(inbox),
         "dead_letter": dead_letter(inbox),
-        "parked": parked(inbox),
+        "job": job(inbox),
         "journal": journal(inbox),
         "member": member(inbox),
         "attempt": attempt(inbox),

@@ -1,4 +1,4 @@
--- Create the table of jobs. Needs CREATE on the schema.
+-- Create the table of jobs and parked events. Needs CREATE on the schema.
 -- Each page keeps free space, so that an updated row can stay on its page.
 -- Vacuum starts after a fixed number of dead rows, whatever the size of the table.
 CREATE TABLE IF NOT EXISTS {job} (

@@ -1,2 +1,2 @@
--- Allow a role to add, take and finish jobs.
-GRANT SELECT, INSERT, UPDATE, DELETE ON {job}, {worker} TO {role}
+-- Allow a role to run workers.
+GRANT SELECT, INSERT, UPDATE, DELETE ON {worker} TO {role}

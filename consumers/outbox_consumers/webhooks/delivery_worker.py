@@ -17,7 +17,6 @@ from typing import TYPE_CHECKING, Final
 
 from outbox_connectors.text.escaping import excerpt
 from outbox_consumers.durable.jobs import LeasedJob
-from outbox_consumers.durable.key_order import SORT_AT_ONCE
 from outbox_consumers.durable.registered_worker import (
     DATABASE_ERRORS,
     POLL_SECONDS,
@@ -25,6 +24,7 @@ from outbox_consumers.durable.registered_worker import (
     WorkerSettings,
 )
 from outbox_consumers.event import about
+from outbox_consumers.inbox.key_order import SORT_AT_ONCE
 from outbox_consumers.loop.outage import Clock
 from outbox_consumers.processes.garbage_collection import rare_collections
 from outbox_consumers.webhooks.delivery_metrics import DeliveryCounts

@@ -20,7 +20,7 @@ from outbox_consumers import sql
 from outbox_consumers.errors import InboxDenied, InboxUnusable
 from outbox_consumers.inbox import job_tables
 from outbox_consumers.inbox.claims import DEFAULT_TABLE
-from outbox_consumers.inbox.schema import Step
+from outbox_consumers.inbox.schema import Step, index_name
 
 CONSUMER: Final = "outbox-webhooks"
 _INIT: Final = "run outboxctl inbox init --webhooks"
@@ -39,7 +39,7 @@ def placeholders(table: str) -> dict[str, Composable]:
     own = {kind: sql.table(name) for kind, name in names(table).items()}
     return {
         **own,
-        "job": job_tables.job(table),
+        "job": sql.job(table),
         "worker": job_tables.worker(table),
         "consumer": Literal(CONSUMER),
     }
@@ -58,7 +58,7 @@ def steps(table: str = DEFAULT_TABLE, roles: Sequence[str] = ()) -> tuple[Step, 
         return Step(kind, name, sql.compose(statement, **placeholders(table), **parts).decode())
 
     endpoint, attempt, status = names(table).values()
-    by_endpoint, ready = (job_tables.index_name(table, end) for end in ("webhook_by_endpoint", "job_webhook"))
+    by_endpoint, ready = (index_name(table, end) for end in ("webhook_by_endpoint", "job_webhook"))
     return (
         step("table", endpoint, "webhook_create_endpoint"),
         step("table", attempt, "webhook_create_attempt"),

@@ -54,6 +54,7 @@ COMMANDS: dict[str, tuple[str, str]] = {
     "inbox": ("inbox:inbox", "Create, inspect and maintain a consumer's inbox table."),
     "webhooks": ("webhooks:webhooks", "Manage webhook endpoints and their deliveries."),
     "dead-letters": ("dead_letters:dead_letters", "List, redrive and discard dead letters."),
+    "parked": ("dead_letters:parked_events", "List, retry and discard parked events."),
     "support-bundle": ("support_bundle:support_bundle", "Collect bug report data with secrets masked."),
     "schema": ("json_schema:schema", "Print the JSON Schema of the definition file."),
     "completion": ("completion:completion", "Print the completion script for bash, zsh or fish."),

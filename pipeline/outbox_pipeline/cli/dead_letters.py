@@ -1,17 +1,19 @@
-"""`outboxctl dead-letters`: list, redrive and discard dead letters and dead jobs."""
+"""`outboxctl dead-letters` and `outboxctl parked`: list, retry and discard events that failed."""
 
 from __future__ import annotations
 
 import functools
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager
 from dataclasses import replace
 from typing import Any
 
 import click
 import psycopg
 
-from outbox_connectors.errors import AccessDenied
-from outbox_consumers.failures import administration, dead_letter
+from outbox_connectors.errors import AccessDenied, Failed
+from outbox_consumers.failures import administration, dead_letter, parked
+from outbox_consumers.inbox import schema
 from outbox_consumers.inbox.claims import DEFAULT_TABLE, inbox_missing
 from outbox_pipeline.cli import (
     Invocation,
@@ -29,25 +31,25 @@ from outbox_pipeline.cli.secret_options import dsn_option
 _OPTIONS = (
     dsn_option,
     click.option("--table", default=DEFAULT_TABLE, show_default=True, help="Name of the inbox table."),
-    click.option("--consumer", metavar="NAME", help="Only dead letters of this consumer."),
+    click.option("--consumer", metavar="NAME", help="Only events of this consumer."),
     click.option("--type", "event_type", metavar="TYPE", help="Only events of this type."),
     click.option("--key", metavar="TEXT", help="Only events with this key."),
     click.option("--id", "event_id", type=click.UUID, help="Only the event with this id."),
-    click.option("--error", metavar="TEXT", help="Only dead letters whose error contains this text."),
+    click.option("--error", metavar="TEXT", help="Only events whose error contains this text."),
     click.option("--since", metavar="TIME", help="Only events that failed at or after this time (ISO 8601)."),
     click.option(
         "--max",
         "limit",
         type=click.IntRange(min=1),
         metavar="N",
-        help=f"Maximum number of dead letters. [default: all; {paging.PAGE_SIZE} for list and show]",
+        help=f"Maximum number of events. [default: all; {paging.PAGE_SIZE} for list and show]",
     ),
     paging.after_option,
 )
 
 
 def _filters(command: Callable[..., None]) -> Callable[..., None]:
-    """Decorate a command with the options that filter dead letters.
+    """Decorate a command with the options that filter dead letters or parked events.
 
     The command receives the filter values as a DeadLetterFilter in its `wanted` argument.
     """
@@ -98,15 +100,15 @@ dead_letters.add_command(outbox_dead_letters.outbox)
 @pass_invocation
 def list_(invocation: Invocation, dsn: str, table: str, wanted: dead_letter.DeadLetterFilter) -> None:
     """List dead letters and dead jobs, oldest first. Reads no payloads."""
-    with _session(dsn, "list", table) as conn:
+    with _session(dsn, "dead-letters list", table) as conn:
         paging.print_page(
-            lambda limit: _find(conn, replace(wanted, limit=limit), table),
-            lambda found: _print_list(invocation, found, f"{table} in {consumer_database.location(conn)}"),
+            lambda limit: administration.find(conn, replace(wanted, limit=limit), table),
+            lambda found: _print_list(invocation, found, f"dead letters of {_inbox(conn, table)}"),
             wanted.limit,
         )
 
 
-def _print_list(invocation: Invocation, found: list[dict[str, Any]], inbox: str) -> None:
+def _print_list(invocation: Invocation, found: list[dict[str, Any]], title: str) -> None:
     if invocation.json:
         output.json_document([_summary(letter) for letter in found])
         return
@@ -115,7 +117,7 @@ def _print_list(invocation: Invocation, found: list[dict[str, Any]], inbox: str)
          _short(_text(x["key"]) or "-"), str(x["event_id"]), str(x["attempts"]), _short(x["error"])]
         for x in found
     ]  # fmt: skip
-    output.progress(f"dead letters of {inbox}")
+    output.progress(title)
     output.table(rows, ["FAILED", "KIND", "CONSUMER", "TYPE", "KEY", "ID", "TRIES", "ERROR"])
 
 
@@ -124,9 +126,9 @@ def _print_list(invocation: Invocation, found: list[dict[str, Any]], inbox: str)
 @pass_invocation
 def show(invocation: Invocation, dsn: str, table: str, wanted: dead_letter.DeadLetterFilter) -> None:
     """Show dead letters in full: record, error, headers and payload."""
-    with _session(dsn, "show", table) as conn:
+    with _session(dsn, "dead-letters show", table) as conn:
         paging.print_page(
-            lambda limit: _find(conn, replace(wanted, limit=limit), table),
+            lambda limit: administration.find(conn, replace(wanted, limit=limit), table),
             lambda found: _print_whole(invocation, administration.read_whole(conn, found, table)),
             wanted.limit,
         )
@@ -163,11 +165,11 @@ def redrive(
     A running consumer or worker handles them within about a second. An event that fails again becomes a dead
     letter again.
     """
-    with _session(dsn, "redrive", table) as conn, conn.transaction():
-        found = _find(conn, wanted, table)
+    with _session(dsn, "dead-letters redrive", table) as conn, conn.transaction():
+        found = administration.find(conn, wanted, table)
         if not dry_run and found:
             administration.redrive(conn, found, table, rate)
-    _say(invocation, found, "redriven", dry_run)
+    _say(invocation, found, "dead letters", "redriven", dry_run)
 
 
 @dead_letters.command()
@@ -187,37 +189,125 @@ def discard(
 
     The ids of their events stay in the inbox, so these events are skipped if they arrive again.
     """
-    with _session(dsn, "discard", table) as conn:
-        found = _find(conn, wanted, table)
+    with _session(dsn, "dead-letters discard", table) as conn:
+        found = administration.find(conn, wanted, table)
         if found and not dry_run:
             question = f"Delete {len(found)} dead letters permanently?"
             if not yes and not confirm(invocation, question, "dead-letters discard"):
                 raise click.Abort
             with conn.transaction():
                 administration.discard(conn, found, table)
-    _say(invocation, found, "discarded", dry_run)
+    _say(invocation, found, "dead letters", "discarded", dry_run)
 
 
-def _session(dsn: str, verb: str, table: str) -> psycopg.Connection:
-    return consumer_database.connect(dsn, f"dead-letters {verb}", table)
+@click.group("parked")
+def parked_events() -> None:
+    """List, retry and discard parked events.
+
+    An event is parked if its handler failed with on_failure="park", if it was redriven, or if it waits behind
+    such an event of the same key.
+    """
 
 
-def _find(conn: psycopg.Connection, wanted: dead_letter.DeadLetterFilter, table: str) -> list[dict[str, Any]]:
-    try:
-        return administration.find(conn, wanted, table)
-    except psycopg.errors.UndefinedTable:
-        raise inbox_missing(f"{table}_dead_letter", consumer_database.location(conn)) from None
-    except psycopg.errors.InsufficientPrivilege as error:
-        raise AccessDenied(
-            str(error).splitlines()[0], remedy="run outboxctl inbox init --grant <this role>"
-        ) from None
+@parked_events.command("list")
+@_filters
+@pass_invocation
+def list_parked(invocation: Invocation, dsn: str, table: str, wanted: dead_letter.DeadLetterFilter) -> None:
+    """List parked events, those of one key in the order in which they will be handled. Reads no payloads."""
+    with _session(dsn, "parked list", table) as conn:
+        paging.print_page(
+            lambda limit: parked.find(conn, replace(wanted, limit=limit), table),
+            lambda found: _print_list(invocation, found, f"parked events of {_inbox(conn, table)}"),
+            wanted.limit,
+        )
 
 
-def _say(invocation: Invocation, found: list[dict[str, Any]], done: str, dry_run: bool) -> None:
+@parked_events.command("show")
+@_filters
+@pass_invocation
+def show_parked(invocation: Invocation, dsn: str, table: str, wanted: dead_letter.DeadLetterFilter) -> None:
+    """Show parked events in full: record, error, headers and payload."""
+    with _session(dsn, "parked show", table) as conn:
+        paging.print_page(
+            lambda limit: parked.find(conn, replace(wanted, limit=limit), table),
+            lambda found: _print_whole(invocation, administration.read_whole(conn, found, table)),
+            wanted.limit,
+        )
+
+
+@parked_events.command("retry")
+@_filters
+@click.option("--dry-run", is_flag=True, help="Show how many events are selected, and change nothing.")
+@pass_invocation
+def retry_parked(
+    invocation: Invocation, dsn: str, table: str, wanted: dead_letter.DeadLetterFilter, dry_run: bool
+) -> None:
+    """Retry parked events without waiting for their delay. They keep their order per key.
+
+    A running consumer handles them within about a second.
+    """
+    with _session(dsn, "parked retry", table) as conn, conn.transaction():
+        found = parked.find(conn, wanted, table)
+        if not dry_run:
+            parked.retry(conn, found, table)
+    _say(invocation, found, "parked events", "retried", dry_run)
+
+
+@parked_events.command("discard")
+@_filters
+@click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
+@click.option("--dry-run", is_flag=True, help="Show how many events are selected, and change nothing.")
+@pass_invocation
+def discard_parked(
+    invocation: Invocation,
+    dsn: str,
+    table: str,
+    wanted: dead_letter.DeadLetterFilter,
+    yes: bool,
+    dry_run: bool,
+) -> None:
+    """Delete parked events without handling them. Later events of their keys follow.
+
+    Their ids stay in the inbox, so these events are skipped if they arrive again.
+    """
+    with _session(dsn, "parked discard", table) as conn:
+        found = parked.find(conn, wanted, table)
+        if found and not dry_run:
+            question = f"Delete {len(found)} parked events permanently? They have not been handled."
+            if not yes and not confirm(invocation, question, "parked discard"):
+                raise click.Abort
+            with conn.transaction():
+                found = parked.discard(conn, found, table)
+    _say(invocation, found, "parked events", "discarded", dry_run)
+
+
+@contextmanager
+def _session(dsn: str, command: str, table: str) -> Iterator[psycopg.Connection]:
+    with consumer_database.connect(dsn, command, table) as conn:
+        try:
+            yield conn
+        except psycopg.errors.UndefinedTable:
+            absent = schema.missing_tables(conn, (f"{table}_dead_letter", f"{table}_job"))
+            raise inbox_missing((*absent, table)[0], consumer_database.location(conn)) from None
+        except psycopg.errors.InsufficientPrivilege as error:
+            raise AccessDenied(
+                str(error).splitlines()[0], remedy="run outboxctl inbox init --grant <this role>"
+            ) from None
+        except (psycopg.errors.LockNotAvailable, psycopg.errors.DeadlockDetected):
+            raise Failed(
+                "a selected event is in use, so nothing was changed", remedy="run the command again"
+            ) from None
+
+
+def _inbox(conn: psycopg.Connection, table: str) -> str:
+    return f"{table} in {consumer_database.location(conn)}"
+
+
+def _say(invocation: Invocation, found: list[dict[str, Any]], what: str, done: str, dry_run: bool) -> None:
     if invocation.json:
         output.json_document({done: [str(x["event_id"]) for x in found], "applied": not dry_run})
         return
-    output.line(f"{len(found)} dead letters " + (f"would be {done}" if dry_run else done))
+    output.line(f"{len(found)} {what} " + (f"would be {done}" if dry_run else done))
 
 
 def _summary(letter: dict[str, Any]) -> dict[str, Any]:

@@ -53,7 +53,7 @@ def inbox() -> None:
     metavar="NAME",
     help="Restrict the roles given with --grant to this consumer's rows. Repeatable.",
 )
-@click.option("--durable", "with_jobs", is_flag=True, help="Also create the tables of a DurableInbox.")
+@click.option("--durable", "with_jobs", is_flag=True, help="Also create the table of DurableInbox workers.")
 @click.option("--webhooks", is_flag=True, help="Also create the tables of webhooks. Implies --durable.")
 @click.option("--dry-run", is_flag=True, help="Show what would be done and change nothing.")
 @click.option("--sql", "as_sql", is_flag=True, help="Print the SQL statements instead of running them.")
@@ -81,6 +81,8 @@ def init(
         _show_sql(invocation, todo + row_security.steps(table, roles, consumers, jobs=with_jobs))
         return
     with _session(dsn, "init", table) as conn:
+        if schema.missing_tables(conn, [f"{table}_parked"]):
+            todo = tuple(step for step in todo if step.kind != "rows")
         existing = schema.existing(conn, table, todo)
         todo += row_security.steps(
             table, roles, consumers, jobs=with_jobs or not durable.missing(conn, table)
@@ -106,7 +108,7 @@ def init(
 )
 @pass_invocation
 def status(invocation: Invocation, dsn: str, table: str) -> None:
-    """Show an inbox's consumers, partitions and jobs.
+    """Show an inbox's consumers, partitions, parked events and jobs.
 
     Also shows how far back the inbox keeps event ids. Reads the whole table.
     """
@@ -115,7 +117,9 @@ def status(invocation: Invocation, dsn: str, table: str) -> None:
         who = retention.consumers(conn, table)
         window = retention.window_start(conn, table)
         forgotten = retention.last_forgotten(conn, table)
-        queues = _queues(conn, table)
+        states = durable.states(conn, table)
+        workers = {} if durable.missing(conn, table) else durable.workers(conn, table)
+    parked, queues = _parked(states), _queues(states, workers)
     since = retention.day_of(UUID(bytes=window)).isoformat() if window else None
     if invocation.json:
         output.json_document(
@@ -127,6 +131,7 @@ def status(invocation: Invocation, dsn: str, table: str) -> None:
                 "partitions": [
                     {"name": p.name, "day": p.day, "bytes": p.bytes, "rows": p.rows} for p in parts
                 ],
+                "parked": parked,
                 "queues": queues,
             }
         )
@@ -146,6 +151,12 @@ def status(invocation: Invocation, dsn: str, table: str) -> None:
     output.line(f"expired: {expired}" if since else "expired: nothing yet")
     for entry in forgotten:
         output.line(f"forgotten on {entry['at']:%Y-%m-%d %H:%M} by {entry['by']}: {entry['detail']}")
+    for one in parked:
+        output.line(f"parked events of {one['consumer']}: {one['events']:,}; see outboxctl parked list")
+    _show_queues(queues)
+
+
+def _show_queues(queues: list[dict[str, Any]]) -> None:
     for queue in queues:
         output.line()
         output.line(f"jobs of {queue['consumer']}, {queue['workers']} workers running")
@@ -158,11 +169,20 @@ def status(invocation: Invocation, dsn: str, table: str) -> None:
         )
 
 
-def _queues(conn: psycopg.Connection, table: str) -> list[dict[str, Any]]:
-    """Return job and worker counts per durable inbox, or an empty list if the job tables are missing."""
-    if durable.missing(conn, table):
-        return []
-    states, workers = durable.states(conn, table), durable.workers(conn, table)
+def _parked(states: dict[str, dict[str, durable.Count]]) -> list[dict[str, Any]]:
+    return [
+        {
+            "consumer": consumer.removesuffix(schema.PARKED_SUFFIX),
+            "events": sum(count.jobs for count in counts.values()),
+            "oldest_seconds": round(max(count.oldest for count in counts.values()), 3),
+        }
+        for consumer, counts in states.items()
+        if consumer.endswith(schema.PARKED_SUFFIX)
+    ]
+
+
+def _queues(states: dict[str, dict[str, durable.Count]], workers: dict[str, int]) -> list[dict[str, Any]]:
+    """Return job and worker counts per durable inbox."""
     return [
         {
             "consumer": consumer,
@@ -173,6 +193,7 @@ def _queues(conn: psycopg.Connection, table: str) -> list[dict[str, Any]]:
             },
         }
         for consumer in sorted({*states, *workers})
+        if not consumer.endswith(schema.PARKED_SUFFIX)
     ]
 
 
@@ -369,5 +390,5 @@ def _show(
         return
     would = "would be " if dry_run else ""
     for step in todo:
-        done = "created" if step.kind in schema.RELATIONS else "set"
+        done = "created" if step.kind in schema.RELATIONS else "moved" if step.kind == "rows" else "set"
         output.line(f"{step.kind} {step.name}: {'present' if step in existing else would + done}")

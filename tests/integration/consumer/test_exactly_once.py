@@ -288,7 +288,7 @@ def test_skip_after_a_database_error_discards_what_was_written(bench: Bench) -> 
     with running(app):
         until(lambda: app.counters.processed == 5 or app.counters.failures > 1)
     assert (app.counters.failures, app.counters.unparked) == (1, 1)
-    assert bench.query("SELECT count(*) FROM inbox_parked") == [(0,)]
+    assert bench.query("SELECT count(*) FROM inbox_job") == [(0,)]
     assert bench.effects() == [1, 2, 3]
 
 

@@ -136,7 +136,7 @@ def test_a_parked_event_whose_handler_stops_is_not_overtaken(bench: Bench) -> No
         bench.send({"n": number}, kind=kind)
     bench.flush()
     with running(app):
-        until(lambda: bench.query("SELECT count(*) FROM inbox_parked") == [(3,)])
+        until(lambda: bench.query("SELECT count(*) FROM inbox_job") == [(3,)])
         broken.numbers.clear()
         until(lambda: len(attempts) > 6 or letters(bench))
     assert (letters(bench), bench.effects()) == ([], [0])
@@ -171,7 +171,7 @@ def test_a_parked_aggregate_waits_alone_and_keeps_its_order(bench: Bench) -> Non
         broken.numbers.clear()
         until(lambda: app.counters.processed == 20)
     assert [n for n in bench.effects() if n % 2 == 0] == list(range(0, 20, 2))
-    assert bench.query("SELECT count(*) FROM inbox_parked") == [(0,)]
+    assert bench.query("SELECT count(*) FROM inbox_job") == [(0,)]
     bench.applied_once()
 
 

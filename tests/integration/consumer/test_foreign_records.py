@@ -20,8 +20,8 @@ from outbox_connectors.clients.record_headers import read_headers
 from outbox_consumers import Consumer, DurableInbox, Event, Reject, RetryStrategy
 from outbox_consumers.durable import steps
 from outbox_consumers.failures import dead_letter
-from outbox_consumers.failures.parked import queue_of
 from outbox_consumers.identity import position_id
+from outbox_consumers.inbox.key_order import queue_of
 from outbox_consumers.inbox.schema import apply
 from outbox_consumers.processes.json_log import JsonLines
 from support.kafka_admin import administrator
@@ -197,7 +197,7 @@ def test_a_redriven_letter_with_a_long_key_waits_in_the_queue_of_its_key(bench: 
     (letter,) = letters(bench)
     with bench.database.connect() as conn:
         assert dead_letter.redrive(conn, [letter["position"]], "inbox", rate=0) == 1
-    assert bench.query("SELECT queue FROM inbox_parked") == [(queue_of(dead_letter.event_of(letter)),)]
+    assert bench.query("SELECT queue FROM inbox_job") == [(queue_of(dead_letter.event_of(letter)),)]
 
 
 STRANGE = {

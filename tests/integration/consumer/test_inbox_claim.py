@@ -205,7 +205,7 @@ def test_an_inbox_in_another_schema(database: Database) -> None:
         schema.apply(conn, schema.steps("Odd one.in.box"))
         assert schema.missing(conn, "Odd one.in.box") == ()
         assert schema.missing(conn) == tuple(
-            f"inbox{x}" for x in ("", "_dead_letter", "_parked", "_journal", "_member", "_attempt", "_group")
+            f"inbox{x}" for x in ("", "_dead_letter", "_job", "_journal", "_member", "_attempt", "_group")
         )
         with conn.transaction():
             assert claim(conn, "billing", [event_id], table="Odd one.in.box") == {event_id}

@@ -79,7 +79,7 @@ def test_a_stop_ends_the_work_on_parked_events(bench: Bench) -> None:
     bench.flush()
     with running(app):
         until(lambda: app.counters.parked == 300, "every event is parked")
-        bench.run("UPDATE inbox_parked SET due_at = now()")
+        bench.run("UPDATE inbox_job SET due_at = now()")
         mended.set()
         until(lambda: len(bench.effects()) > 0, "the first parked event")
     assert len(bench.effects()) < 10

@@ -93,7 +93,7 @@ def test_records_that_could_not_be_read_are_identified_when_redriven(bench: Benc
     )
     redrive(bench, "--error", "not JSON")
     with running(bench.applying(record=repaired)) as app:
-        until(lambda: not bench.query("SELECT FROM inbox_parked"))
+        until(lambda: not bench.query("SELECT FROM inbox_job"))
     assert (bench.effects(), app.counters.duplicates) == ([1, 2], 2)
     assert bench.query("SELECT payload FROM inbox_dead_letter") == [(b"never JSON",)]
 

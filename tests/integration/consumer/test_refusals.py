@@ -43,7 +43,7 @@ def test_an_inbox_without_rights(bench: Bench) -> None:
         dsn = bench.server.conninfo(bench.database.name, user=role, password="x")
         text = refusal(bench.applying(dsn=dsn), InboxUnusable)
         assert text == (
-            "missing rights on inbox, inbox_dead_letter, inbox_parked, inbox_journal, inbox_member, "
+            "missing rights on inbox, inbox_dead_letter, inbox_job, inbox_journal, inbox_member, "
             "inbox_attempt, inbox_group: SELECT, INSERT, UPDATE and DELETE are needed "
             "(the journal table needs only SELECT and INSERT); "
             "run outboxctl inbox init --grant <this role>"

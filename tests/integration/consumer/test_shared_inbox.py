@@ -23,7 +23,7 @@ from support.waiting import until
 GUIDE = pages.read("how-to/maintain-the-inbox")
 OWN_ROWS = "inbox init --durable --grant billing_app --consumer billing"
 OWN_TABLES = "inbox init --table mail_inbox --grant mail_app"
-TABLES = ("", "_dead_letter", "_parked", "_member", "_attempt", "_group", "_job", "_worker")
+TABLES = ("", "_dead_letter", "_member", "_attempt", "_group", "_job", "_worker")
 ROWS_OF_MAIL = """
 INSERT INTO inbox VALUES (gen_random_uuid(), 'mail');
 INSERT INTO inbox_member VALUES (gen_random_uuid(), 'mail');
@@ -32,7 +32,6 @@ INSERT INTO inbox_group VALUES ('mail', 'cluster', 'mail', '{}');
 INSERT INTO inbox_worker (alive_until, backend, consumer, name) VALUES (now(), 0, 'mail', 'one');
 INSERT INTO inbox_dead_letter
 VALUES (DEFAULT, 'mail', gen_random_uuid(), 'Placed', 't', 0, 0, 'k', 'secret', '[]', 1, now(), now(), 'no');
-INSERT INTO inbox_parked OVERRIDING SYSTEM VALUE SELECT *, 'queue', now() FROM inbox_dead_letter
 """
 
 

@@ -140,7 +140,7 @@ def test_a_kill_after_any_step_loses_and_repeats_nothing(bench: Bench, tmp_path:
         bench.flush()
 
     def done() -> bool:
-        parked = bench.query("SELECT count(*) FROM inbox_parked")[0][0]
+        parked = bench.query("SELECT count(*) FROM inbox_job")[0][0]
         return parked == 0 and len(bench.effects()) >= len(bench.sent)
 
     environ = bench.environ

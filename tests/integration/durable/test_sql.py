@@ -22,7 +22,9 @@ from support.secret_files import from_file
 from support.waiting import until
 
 NAMES = sorted(
-    path.stem for kind in ("durable", "webhook") for path in Path(sql.__file__).parent.glob(f"{kind}_*.sql")
+    path.stem
+    for kind in ("durable", "parked", "webhook")
+    for path in Path(sql.__file__).parent.glob(f"{kind}_*.sql")
 )
 
 

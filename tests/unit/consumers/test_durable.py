@@ -13,11 +13,11 @@ from uuid_utils.compat import uuid7
 from outbox_consumers import Event
 from outbox_consumers.durable import DurableInbox, Job
 from outbox_consumers.durable.in_progress import JobsInProgress, RunningJob
-from outbox_consumers.durable.jobs import LeasedJob, columns, queue_of
-from outbox_consumers.durable.key_order import place_jobs
+from outbox_consumers.durable.jobs import LeasedJob, columns
 from outbox_consumers.errors import UsageError
 from outbox_consumers.handlers.routes import Route
-from outbox_consumers.inbox import job_tables
+from outbox_consumers.inbox import job_tables, schema
+from outbox_consumers.inbox.key_order import place_jobs, queue_of
 
 
 def leased(position: int) -> LeasedJob:
@@ -28,24 +28,32 @@ def leased(position: int) -> LeasedJob:
 
 
 def test_the_first_of_an_idle_queue_becomes_its_head() -> None:
-    decided = place_jobs([(1, b"a"), (2, b"b"), (3, b"a")], {}, set())
+    decided = place_jobs([(1, b"a"), (2, b"b"), (3, b"a")], {}, {})
     assert decided.heads == [1, 2]
     assert decided.behind == [3]
 
 
 def test_jobs_are_set_to_waiting_only_behind_a_locked_head() -> None:
-    decided = place_jobs([(5, b"locked"), (6, b"ending"), (7, b"locked")], {b"locked": 1, b"ending": 2}, {1})
+    decided = place_jobs(
+        [(5, b"locked"), (6, b"ending"), (7, b"locked")], {b"locked": 1, b"ending": 2}, {1: False}
+    )
     assert decided.heads == []
     assert decided.behind == [5, 7]
+
+
+def test_an_older_job_replaces_the_head_unless_that_is_leased() -> None:
+    new = [(1, b"idle"), (2, b"leased"), (3, b"idle"), (4, b"leased")]
+    decided = place_jobs(new, {b"idle": 8, b"leased": 9}, {8: False, 9: True})
+    assert (decided.heads, decided.behind) == ([1], [8, 3, 4])
 
 
 @given(
     st.lists(st.sampled_from([b"a", b"b", b"c", b"d"]), max_size=30),
     st.dictionaries(st.sampled_from([b"a", b"b", b"c"]), st.integers(-9, -1)),
-    st.sets(st.integers(-9, -1)),
+    st.dictionaries(st.integers(-9, -1), st.booleans()),
 )
 def test_no_queue_ever_gets_a_second_head(
-    queues: list[bytes], heads: dict[bytes, int], locked: set[int]
+    queues: list[bytes], heads: dict[bytes, int], locked: dict[int, bool]
 ) -> None:
     new = list(enumerate(queues, start=1))
     decided, queue = place_jobs(new, heads, locked), dict(new)
@@ -170,8 +178,8 @@ def test_a_job_is_overdue_at_its_time_limit() -> None:
 
 def test_names_of_indexes_are_never_truncated() -> None:
     one, other = "s." + "x" * 60 + "1", "s." + "x" * 60 + "2"
-    names = [*job_tables.index_names(one), *job_tables.index_names(other), *job_tables.index_names("inbox")]
+    names = [*schema.index_names(one), *schema.index_names(other), *schema.index_names("inbox")]
     assert len(names) == len(set(names))
     assert all(len(name.encode()) < 64 for name in names)
-    assert job_tables.index_names("inbox")[0] == "inbox_job_ready"
+    assert schema.index_names("inbox")[0] == "inbox_job_ready"
     assert len(job_tables.channel("x" * 100, "y" * 100)) < 64

@@ -6,7 +6,6 @@ import psycopg
 import pytest
 from psycopg import errors
 
-from outbox_consumers import Event
 from outbox_consumers.errors import (
     InboxUnusable,
     NotDelivered,
@@ -22,10 +21,8 @@ from outbox_consumers.errors import (
 )
 from outbox_consumers.failures.classification import FailureKind, classify, unless_fatal
 from outbox_consumers.failures.destination import Destination, destination
-from outbox_consumers.failures.parked import Parked, queue_of
 from outbox_consumers.failures.process_crashes import CrashedTooOften
-from outbox_consumers.handlers.routes import OnFailure, Route, Routes
-from outbox_consumers.identity import USUAL
+from outbox_consumers.handlers.routes import OnFailure
 
 TEMPORARY = [
     errors.DeadlockDetected(),
@@ -104,11 +101,3 @@ def test_the_attempts_count_only_for_faults_of_the_event(on_failure: OnFailure, 
     for kind in (FailureKind.OUTAGE, FailureKind.TRANSIENT):
         assert destination(kind, on_failure, exhausted=exhausted) is Destination.RETRY
     assert destination(FailureKind.REJECTED, on_failure, exhausted=exhausted) is Destination.DEAD_LETTER
-
-
-def test_a_stale_event_is_not_parked_behind_others_of_its_key() -> None:
-    current, stale = Event("Placed", key="k"), Event("Placed", key="k")
-    current._route, stale._route = Route("Placed", print), Routes().stale
-    parked = Parked("billing", "inbox", USUAL, None)
-    parked.queues = {queue_of(current)}
-    assert parked.split([current, stale]) == ([stale], [current])

@@ -47,6 +47,7 @@ WORKING = {
     "prune",
     "relay",
     "dead-letters",
+    "parked",
     "support-bundle",
     "upgrade-check",
 }

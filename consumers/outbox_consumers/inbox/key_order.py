@@ -1,10 +1,11 @@
-"""Keep jobs with the same key in order.
+"""Keep the rows of the job table, jobs and parked events, in order per key.
 
 Each key has a queue. Workers can take only the first job of a queue, called its head. Two operations maintain
 the queues:
 
 - Sorting puts new jobs into their queues. A job with a key is inserted in the state `new`. A worker later
-  makes it the head if its queue is empty, and otherwise sets it to `waiting`.
+  makes it the head if its queue is empty, and otherwise sets it to `waiting`. A redriven job is older than
+  the head, and takes its place.
 - Promotion replaces a finished head. The worker that finishes it makes the next waiting job the head, in the
   same transaction.
 
@@ -18,21 +19,38 @@ kept simple, so that their query plans do not depend on table statistics.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+import hashlib
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Final
 
 import psycopg
 
+from outbox_consumers.event import Event
 from outbox_consumers.inbox import job_tables
 from outbox_consumers.inbox.claims import cursor_of
 
 SORT_AT_ONCE: Final = 2000
+ACTIVATE_AT_ONCE: Final = 1000
+_LONGEST_QUEUE: Final = 256  # bytes; longer names are hashed to fit an index entry (at most 2,700)
+
+
+def queue_of(event: Event) -> bytes | None:
+    """Return the name of the queue for this event's topic and key. Jobs in one queue run in order.
+
+    Returns None for an event without a key, which needs no ordering. `redrive_dead_letters.sql` builds the
+    same names.
+    """
+    key = event.raw_key
+    if not key:
+        return None
+    queue = (event.message.topic() or "").encode() + b"\0" + key
+    return queue if len(queue) <= _LONGEST_QUEUE else hashlib.sha256(queue).digest()
 
 
 @dataclass(frozen=True, slots=True)
 class JobPlacement:
-    """Which new jobs are first in their key's queue (`heads`), and which must wait (`behind`).
+    """Which jobs become first in their key's queue (`heads`), and which must wait (`behind`).
 
     Both lists hold values of the job table's `position` column. A job in neither list stays in the state
     `new` and is examined again later.
@@ -42,7 +60,9 @@ class JobPlacement:
     behind: list[int]
 
 
-def place_jobs(new: Sequence[tuple[int, bytes]], heads: dict[bytes, int], locked: set[int]) -> JobPlacement:
+def place_jobs(
+    new: Sequence[tuple[int, bytes]], heads: Mapping[bytes, int], locked: Mapping[int, bool]
+) -> JobPlacement:
     """Decide which new jobs may run next, and which must wait for an earlier job with the same key.
 
     Jobs with the same key form a queue. The first job in a queue is its head. Each job is identified
@@ -50,21 +70,28 @@ def place_jobs(new: Sequence[tuple[int, bytes]], heads: dict[bytes, int], locked
 
     - `new` lists the new jobs as (position, queue), oldest first.
     - `heads` maps each queue to its current head.
-    - `locked` holds the heads that this transaction was able to lock.
+    - `locked` holds the heads that this transaction was able to lock, and whether each is leased.
 
     If a queue's head could not be locked, the new jobs of that queue are left out of the result, for a
     later call to decide. Another worker may be finishing the head right now, and could overlook a job
-    that has only just joined the queue.
+    that has only just joined the queue. A job that is older than a leased head is left out too: it
+    replaces the head once that attempt has ended.
     """
-    made: dict[bytes, int] = {}
-    behind: list[int] = []
+    placed = JobPlacement([], [])
+    seen: set[bytes] = set()
     for position, queue in new:
         head = heads.get(queue)
-        if head is None and queue not in made:
-            made[queue] = position
-        elif head is None or head in locked:
-            behind.append(position)
-    return JobPlacement(list(made.values()), behind)
+        if head is not None and head not in locked:
+            continue
+        if queue in seen or (head is not None and head < position):
+            placed.behind.append(position)
+        elif head is None:
+            placed.heads.append(position)
+        elif not locked[head]:
+            placed.heads.append(position)
+            placed.behind.append(head)
+        seen.add(queue)
+    return placed
 
 
 class KeyQueues:
@@ -72,6 +99,9 @@ class KeyQueues:
 
     def __init__(self, consumer: str, table: str) -> None:
         self._consumer = consumer
+        self._lock_name = f"{table}/{consumer}"
+        self._lock_sorting = job_tables.compose("durable_lock_sorting", table)
+        self._activate = job_tables.compose("durable_make_due_ready", table)
         self._read_new = job_tables.compose("durable_read_new", table)
         self._find_heads = job_tables.compose("durable_find_heads", table)
         self._lock_heads = job_tables.compose("durable_lock_heads", table)
@@ -82,10 +112,11 @@ class KeyQueues:
     def sort_new(self, conn: psycopg.Connection[Any]) -> int:
         """Place new jobs in their per-key queues and return the number of jobs examined.
 
-        Only one worker may do this at a time. Call it through `JobQueue.sort_new`, which takes the necessary
-        lock.
+        Returns 0 if another worker is already doing this.
         """
         cursor = cursor_of(conn)
+        if cursor.execute(self._lock_sorting, {"queue": self._lock_name}).fetchone() != (True,):
+            return 0
         values = {"consumer": self._consumer, "limit": SORT_AT_ONCE}
         new = cursor.execute(self._read_new, values, prepare=False).fetchall()
         if not new:
@@ -95,14 +126,19 @@ class KeyQueues:
             self._find_heads, {"consumer": self._consumer, "queues": queues}, prepare=False
         ).fetchall()
         heads = {queue: head for queue, (head,) in zip(queues, found, strict=True) if head is not None}
-        locked: set[int] = set()
+        locked: dict[int, bool] = {}
         if heads:
             cursor.execute(self._lock_heads, {"positions": list(heads.values())}, prepare=False)
-            locked = {position for (position,) in cursor}
+            locked = dict(cursor.fetchall())
         decided = place_jobs(new, heads, locked)
-        self._execute(conn, self._make_heads, decided.heads)
         self._execute(conn, self._set_waiting, decided.behind)
+        self._execute(conn, self._make_heads, decided.heads)
         return len(new)
+
+    def activate_due(self, conn: psycopg.Connection[Any]) -> int:
+        """Mark jobs as ready if their delay has expired, and return how many jobs were marked."""
+        values = {"consumer": self._consumer, "limit": ACTIVATE_AT_ONCE}
+        return cursor_of(conn).execute(self._activate, values, prepare=False).rowcount
 
     def advance(self, conn: psycopg.Connection[Any], queues: Sequence[bytes | None]) -> None:
         """Let the next job in each of these queues run.

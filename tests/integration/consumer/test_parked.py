@@ -1,0 +1,239 @@
+"""Parked events in the job table: their order, their crashes, their commands, and the move of old rows."""
+
+from __future__ import annotations
+
+import json
+import shlex
+from collections.abc import Callable
+from typing import Any
+
+import psycopg
+import pytest
+from psycopg.conninfo import make_conninfo
+
+from fixtures.consumer import Bench, running, write_effect
+from fixtures.stack import Database, Stack
+from outbox_consumers import Consumer, DurableInbox, Event, Reject, RetryStrategy
+from outbox_consumers.failures import dead_letter, parked
+from outbox_consumers.failures.dead_letter import DeadLetterFilter
+from outbox_consumers.failures.parked import Parked
+from outbox_consumers.handlers.routes import Route, Routes
+from outbox_consumers.identity import USUAL
+from outbox_consumers.inbox import schema
+from outbox_pipeline import cli
+from outbox_pipeline.interruption import Interruption
+from support import pages
+from support.secret_files import from_file
+from support.waiting import until
+
+PARKED = Parked("billing", "inbox", USUAL, None)
+OLD_TABLE = """
+DROP TABLE inbox_job;
+CREATE TABLE inbox_parked (
+    position bigint GENERATED ALWAYS AS IDENTITY PRIMARY KEY, consumer text COLLATE "C", event_id uuid,
+    event_type text, topic text, partition integer, "offset" bigint, key bytea, payload bytea, headers jsonb,
+    attempts integer, first_failed_at timestamptz, last_failed_at timestamptz, error text, queue bytea,
+    due_at timestamptz
+);
+INSERT INTO inbox_parked OVERRIDING SYSTEM VALUE
+SELECT 10 - n, consumer, gen_random_uuid(), 'Placed', 'test', 0, n, key, '{}', '[]', n, now(), now(), 'no',
+       COALESCE('test\\000' || key, 'its id'), now()
+FROM (VALUES (1, 'billing', 'k'::bytea), (2, 'billing', 'k'), (3, 'billing', repeat('k', 300)::bytea),
+             (4, 'billing', NULL), (5, 'mail', 'k')) AS old(n, consumer, key);
+ALTER TABLE inbox_parked ENABLE ROW LEVEL SECURITY;
+CREATE POLICY outbox_all_roles ON inbox_parked USING (true);
+CREATE POLICY outbox_of_the_role ON inbox_parked AS RESTRICTIVE TO the_role USING (consumer IN ('billing', 'x'));
+GRANT SELECT, INSERT, UPDATE, DELETE ON inbox_parked TO the_role
+"""
+
+
+def outboxctl(dsn: str, command: str) -> None:
+    assert cli.run([*shlex.split(command), "--dsn", from_file(dsn)], Interruption()) == 0
+
+
+def parking(bench: Bench, faults: dict[int, Exception], **settings: Any) -> Consumer:
+    app = bench.app(**settings)
+
+    @app.handler("Placed", on_failure="park")
+    def placed(conn: psycopg.Connection[Any], event: Event) -> None:
+        if fault := faults.get(event.data["n"]):
+            raise fault
+        write_effect(conn, event)
+
+    return app
+
+
+def send(bench: Bench, *numbers: int, key: str = "k") -> None:
+    for number in numbers:
+        bench.send({"n": number}, key=key)
+    bench.flush()
+
+
+def routed(key: str, route: Route | None = None) -> Event:
+    event = Event("Placed", key=key)
+    event._route = route
+    return event
+
+
+def test_an_event_that_fails_at_commit_is_not_overtaken(bench: Bench) -> None:
+    bench.run(
+        "CREATE TABLE parent (n int PRIMARY KEY); INSERT INTO parent VALUES (2), (3);"
+        "ALTER TABLE effect ADD FOREIGN KEY (n) REFERENCES parent DEFERRABLE INITIALLY DEFERRED"
+    )
+    with running(parking(bench, {})):
+        send(bench, 1)
+        until(lambda: bench.query("SELECT FROM inbox_job WHERE attempts >= 2"))
+        send(bench, 2, 3)
+        until(lambda: len(bench.query("SELECT FROM inbox")) == 3)
+        bench.run("INSERT INTO parent VALUES (1)")
+        until(lambda: len(bench.effects()) == 3)
+    assert bench.effects() == [1, 2, 3]
+
+
+def test_redriven_events_go_first_and_keep_their_order_when_they_die_again(bench: Bench) -> None:
+    faults = {1: Reject("no"), 2: Reject("no"), 3: LookupError()}
+    with running(parking(bench, faults, retry=RetryStrategy(wait=3600, exponential_wait=0))) as app:
+        send(bench, 1, 2, 3, 4)
+        until(lambda: app.counters.parked == 2)
+        outboxctl(bench.dsn, f"dead-letters redrive --id {bench.sent[0]}")
+        until(lambda: app.counters.dead_letters == 3)
+        faults.clear()
+        outboxctl(bench.dsn, "dead-letters redrive")
+        until(lambda: len(bench.effects()) == 2)
+        outboxctl(bench.dsn, "parked retry")
+        until(lambda: len(bench.effects()) == 4)
+    assert bench.effects() == [1, 2, 3, 4]
+
+
+def test_attempts_that_never_end_make_a_dead_letter_and_free_the_key(bench: Bench) -> None:
+    """A crash leaves an attempt that was committed by `take` and has no end. The model kills for real."""
+    with bench.database.connect() as conn:
+        for number in 1, 2:
+            PARKED.park(conn.cursor(), Event("Placed", {"n": number}, key="k", offset=number))
+        for crashes in range(3):
+            taken = PARKED.take(conn)
+            assert taken is not None
+            assert (taken.event.data["n"], taken.crashes) == (1, crashes)
+            conn.execute("UPDATE inbox_job SET due_at = now()")
+        with running(parking(bench, {})):
+            until(bench.effects)
+        (letter,) = dead_letter.find(conn, DeadLetterFilter(), "inbox")
+    assert bench.effects() == [2]
+    assert "crashed 3 times" in letter["error"]
+
+
+def test_a_lost_connection_is_no_crash(bench: Bench) -> None:
+    app, seen = bench.app(), []
+
+    @app.handler("Placed")
+    def placed(conn: psycopg.Connection[Any], event: Event) -> None:
+        seen.append(bench.query("SELECT taken FROM inbox_job"))
+        if len(seen) == 1:
+            conn.execute("SELECT pg_terminate_backend(pg_backend_pid())")
+
+    with bench.database.connect() as conn:
+        PARKED.park(conn.cursor(), Event("Placed", key="k"))
+    with running(app):
+        until(lambda: app.counters.unparked == 1)
+    assert seen == [[(1,)], [(1,)]]
+
+
+def test_the_commands_of_the_guide(bench: Bench, capsys: pytest.CaptureFixture[str]) -> None:
+    def printed(command: str) -> Any:
+        capsys.readouterr()
+        outboxctl(bench.dsn, f"--json {command}")
+        return json.loads(capsys.readouterr().out)
+
+    with running(parking(bench, {1: LookupError("no such order")})) as app:
+        send(bench, 1, 2, 3, key="order-17")
+        until(lambda: app.counters.parked == 3)
+        first, *rest = printed("parked list")
+        assert [one["event_id"] for one in (first, *rest)] == list(map(str, bench.sent))
+        assert (first["consumer"], first["error"]) == ("billing", "LookupError: no such order")
+        assert printed(f"parked list --after {first['cursor']}") == rest
+        assert printed("parked show --max 1")[0]["payload"] == '{"n": 1}'
+        assert printed("parked list --consumer mail") == printed("dead-letters list") == []
+        assert len(printed("parked discard --dry-run")["discarded"]) == 3
+        status = printed("inbox status")
+        assert ([one["events"] for one in status["parked"]], status["queues"]) == ([3], [])
+        (block,) = (
+            one for one in pages.blocks(pages.read("how-to/handle-failures")) if "test_parked" in one.mark
+        )
+        for command in block.commands():
+            outboxctl(bench.dsn, command.partition("#")[0].removeprefix("outboxctl"))
+        until(lambda: len(bench.effects()) == 2)
+    assert bench.effects() == [2, 3]
+
+
+def test_only_current_events_of_the_key_wait_and_jobs_are_separate(database: Database) -> None:
+    with database.connect() as conn:
+        schema.apply(conn, schema.steps())
+        DurableInbox("billing").put(conn, "Placed")
+        assert PARKED.take(conn) is None
+        for key in "k", "":
+            PARKED.park(conn.cursor(), routed(key))
+        same, *others = routed("k"), routed("k", Routes().stale), routed("other"), routed("")
+        assert PARKED.split(conn.cursor(), [same, *others]) == (others, [same])
+        assert DurableInbox("billing").status(conn).keys() == {"ready"}
+
+
+@pytest.mark.matrix
+@pytest.mark.parametrize("analyzed", [False, True])
+def test_the_work_for_one_event_does_not_grow_with_a_queue(database: Database, analyzed: bool) -> None:
+    rows_read = (
+        "SELECT seq_tup_read + idx_tup_fetch FROM pg_stat_xact_user_tables WHERE relname = 'inbox_job'"
+    )
+    with database.connect() as conn:
+        schema.apply(conn, schema.steps())
+        cursor = conn.cursor()
+        with conn.transaction():
+            PARKED.park(cursor, routed("long"), delay=3600)
+            for key in *["long"] * 1900, "short":
+                PARKED.park(cursor, routed(key))
+        taken = PARKED.take(conn)
+        assert taken is not None
+        PARKED.postpone(cursor, taken, 1, "", 0)
+        if analyzed:
+            conn.execute("ANALYZE inbox_job")
+        with conn.transaction():
+            [(before,)] = conn.execute(rows_read)
+            for key in "short", "long":
+                assert len(PARKED.split(cursor, [routed(key), routed("free")])[1]) == 1
+                taken = PARKED.take(conn)
+                assert taken is not None
+                assert (taken.event.key, PARKED.remove(cursor, taken)) == (key, True)
+                conn.execute("UPDATE inbox_job SET due_at = now() WHERE position = 1")
+            [(after,)] = conn.execute(rows_read)
+    assert after - before < 100
+
+
+@pytest.mark.matrix
+@pytest.mark.parametrize("as_sql", [False, True])
+def test_init_moves_the_rows_rights_and_policies_of_the_old_table(
+    database: Database,
+    own_roles: Callable[[Stack, str], None],
+    pipeline_name: str,
+    capsys: pytest.CaptureFixture[str],
+    as_sql: bool,
+) -> None:
+    own_roles(database.server, pipeline_name)
+    with database.connect() as owner:
+        owner.execute(f"CREATE ROLE {pipeline_name} LOGIN PASSWORD 'test'".encode())
+        schema.apply(owner, schema.steps())
+        owner.execute(OLD_TABLE.replace(" the_role", f" {pipeline_name}").encode())
+        for _ in range(2):
+            capsys.readouterr()
+            outboxctl(database.conninfo, "inbox init --sql" if as_sql else "inbox init")
+            if as_sql:
+                owner.execute(capsys.readouterr().out.encode())
+        assert schema.missing_tables(owner, ["inbox_parked"])
+        assert [one["attempts"] for one in parked.find(owner, DeadLetterFilter(), "inbox")] == [5, 4, 3, 2, 1]
+    login = make_conninfo(database.conninfo, user=pipeline_name, password="test")
+    with psycopg.connect(login, autocommit=True) as conn:
+        assert conn.execute("TABLE inbox_job").rowcount == 4
+        assert PARKED.split(conn.cursor(), [routed("k"), routed("k" * 300)])[0] == []
+        order = []
+        while taken := PARKED.take(conn):
+            assert PARKED.remove(conn.cursor(), taken)
+            order.append(taken.history.attempts)
+    assert order == [4, 3, 2, 1]
