@@ -1,4 +1,4 @@
-"""A consumer whose handler does to an event what the table `fault` says. Its argument is a static member id."""
+"""A consumer whose handler does to an event what the table `fault` says. Argument: a static member id."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Real consumers agree with a model of lists, whatever happens: each event once, in order per key, none stuck.
+"""Real consumers agree with a model, whatever happens: each event once, in order per key, none stuck.
 
 OUTBOX_SEED chooses the steps; `make soak` takes many more. The examples share the consumers, each with keys
 of its own, so what one leaves behind disturbs the next.
@@ -35,9 +35,10 @@ CREATE TABLE orphan (n int REFERENCES fault DEFERRABLE INITIALLY DEFERRED)
 """
 STATE = """
 SELECT ARRAY(SELECT n FROM effect WHERE key = k ORDER BY place),
-       ARRAY(SELECT (encode(payload, 'escape')::json->>'n')::int FROM inbox_job WHERE key = k::bytea ORDER BY 1),
-       ARRAY(SELECT (encode(payload, 'escape')::json->>'n')::int FROM inbox_dead_letter WHERE key = k::bytea
-             ORDER BY position)
+       ARRAY(SELECT (encode(payload, 'escape')::json->>'n')::int FROM inbox_job
+             WHERE key = k::bytea ORDER BY position),
+       ARRAY(SELECT (encode(payload, 'escape')::json->>'n')::int FROM inbox_dead_letter
+             WHERE key = k::bytea ORDER BY position)
 FROM unnest(%s::text[]) WITH ORDINALITY AS keys(k, place) ORDER BY keys.place
 """
 BLOCKING, DEADLY = ("fail", "fail at commit"), ("reject", "crash")
@@ -49,7 +50,7 @@ CHOICE = st.integers(0, 99)
 
 
 class Members:
-    """The processes of the consumer: a static member, and at times a second one. Restarts those that crash."""
+    """The processes of the consumer: a static member, and at times a second one."""
 
     def __init__(self, bench: Bench) -> None:
         self.environ = os.environ | bench.environ
@@ -117,7 +118,8 @@ class Model(RuleBasedStateMachine):
     def set_fault(self, number: int, fault: str) -> None:
         self.faults[number] = fault
         self.bench.query(
-            "INSERT INTO fault VALUES (%s, %s) ON CONFLICT (n) DO UPDATE SET kind = excluded.kind RETURNING n",
+            "INSERT INTO fault VALUES (%s, %s)"
+            " ON CONFLICT (n) DO UPDATE SET kind = excluded.kind RETURNING n",
             number,
             fault,
         )

@@ -42,7 +42,8 @@ FROM (VALUES (1, 'billing', 'k'::bytea), (2, 'billing', 'k'), (3, 'billing', rep
              (4, 'billing', NULL), (5, 'mail', 'k')) AS old(n, consumer, key);
 ALTER TABLE inbox_parked ENABLE ROW LEVEL SECURITY;
 CREATE POLICY outbox_all_roles ON inbox_parked USING (true);
-CREATE POLICY outbox_of_the_role ON inbox_parked AS RESTRICTIVE TO the_role USING (consumer IN ('billing', 'x'));
+CREATE POLICY outbox_of_the_role ON inbox_parked AS RESTRICTIVE TO the_role
+USING (consumer IN ('billing', 'x'));
 GRANT SELECT, INSERT, UPDATE, DELETE ON inbox_parked TO the_role
 """
 
@@ -210,8 +211,8 @@ def test_the_work_for_one_event_does_not_grow_with_a_queue(database: Database, a
 @pytest.mark.matrix
 @pytest.mark.parametrize("as_sql", [False, True])
 def test_init_moves_the_rows_rights_and_policies_of_the_old_table(
-    database: Database,
     own_roles: Callable[[Stack, str], None],
+    database: Database,
     pipeline_name: str,
     capsys: pytest.CaptureFixture[str],
     as_sql: bool,
