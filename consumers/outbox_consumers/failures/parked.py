@@ -40,7 +40,15 @@ from outbox_consumers.records.mapped_event import MappedEvent, read_event
 from outbox_consumers.records.record_layout import RecordLayout
 
 TAKEN_SECONDS: Final = 2.0  # until an event is due again if its attempt leaves no result
-_STATEMENTS: Final = ("add", "any", "find_queues", "take", "remove", "postpone", "give_back")
+_STATEMENTS: Final = (
+    "parked_add",
+    "parked_any",
+    "parked_find_queues",
+    "parked_take",
+    "parked_remove",
+    "parked_postpone",
+    "parked_give_back",
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -71,7 +79,7 @@ class Parked:
         self._naming = naming
         self._layout = layout
         self._queues = KeyQueues(self._name, table)
-        self._statements = {name: job_tables.compose(f"parked_{name}", table) for name in _STATEMENTS}
+        self._statements = {name: job_tables.compose(name, table) for name in _STATEMENTS}
 
     def split(
         self, cursor: psycopg.Cursor[Any], events: Sequence[Event]
@@ -85,10 +93,10 @@ class Parked:
         An event that is too old for the inbox's duplicate check always goes into the first list, where it
         is rejected as a dead letter. If it were parked, it would later reach its handler.
         """
-        if not events or self._run(cursor, "any").fetchone() == (False,):
+        if not events or self._run(cursor, "parked_any").fetchone() == (False,):
             return events, ()
         queues = [None if event._route is REJECT_STALE else queue_of(event) for event in events]
-        held = {queue for (queue,) in self._run(cursor, "find_queues", queues=list(set(queues)))}
+        held = {queue for (queue,) in self._run(cursor, "parked_find_queues", queues=list(set(queues)))}
         free: list[Event] = []
         waiting: list[Event] = []
         for event, queue in zip(events, queues, strict=True):
@@ -106,7 +114,7 @@ class Parked:
         """Park an event behind any others of its key, to be tried in `delay` seconds at the earliest."""
         text = describe(error) if error else "waits behind a failed event of the same key"
         values = row(self._name, event, history, text) | {"queue": queue_of(event), "delay": delay}
-        cursor.execute(self._statements["add"], values)
+        cursor.execute(self._statements["parked_add"], values)
 
     def take(self, conn: psycopg.Connection[Any]) -> ParkedEvent | None:
         """Return the oldest event that is due and first in its queue, or None if there is none.
@@ -117,7 +125,7 @@ class Parked:
         self._queues.sort_new(conn)
         self._queues.activate_due(conn)
         cursor = psycopg.Cursor(conn, row_factory=dict_row)
-        found = self._run(cursor, "take", delay=TAKEN_SECONDS).fetchone()
+        found = self._run(cursor, "parked_take", delay=TAKEN_SECONDS).fetchone()
         if found is None:
             return None
         event = event_of(found, self._layout)
@@ -152,7 +160,7 @@ class Parked:
         Returns False if the event must not be handled now: it was discarded, taken by another process, or
         overtaken by an older event that was redriven.
         """
-        removed = self._run(cursor, "remove", **_fence(parked)).fetchall()
+        removed = self._run(cursor, "parked_remove", **_fence(parked)).fetchall()
         self._queues.advance(cursor.connection, [queue for (queue,) in removed])
         return bool(removed)
 
@@ -160,11 +168,13 @@ class Parked:
         self, cursor: psycopg.Cursor[Any], parked: ParkedEvent, attempts: int, error: str, delay: float
     ) -> None:
         """Schedule a taken event for a retry in `delay` seconds. Later events of its key keep waiting."""
-        self._run(cursor, "postpone", attempts=attempts, error=storable(error), delay=delay, **_fence(parked))
+        self._run(
+            cursor, "parked_postpone", attempts=attempts, error=storable(error), delay=delay, **_fence(parked)
+        )
 
     def give_back(self, cursor: psycopg.Cursor[Any], parked: ParkedEvent) -> None:
         """End an attempt that has no result, so that it does not count as a crash."""
-        self._run(cursor, "give_back", **_fence(parked))
+        self._run(cursor, "parked_give_back", **_fence(parked))
 
     def _run(self, cursor: psycopg.Cursor[Any], name: str, **values: object) -> psycopg.Cursor[Any]:
         # Not prepared: a plan made for an empty table would be kept when the table has grown.

@@ -27,7 +27,7 @@ NewDatabase: TypeAlias = Callable[[Stack], Database]
 NAMES = sorted(
     path.stem
     for path in Path(sql.__file__).parent.glob("*.sql")
-    if not path.stem.startswith(("durable_", "webhook_"))  # see durable/test_sql.py
+    if not path.stem.startswith(("durable_", "parked_", "webhook_"))  # see durable/test_sql.py
 )
 
 
@@ -243,6 +243,8 @@ def refusal(conn: psycopg.Connection, name: str) -> str:
         "table": sql.table("inbox"),
         "policy": composing.Identifier("own_rows"),
         "consumers": composing.Literal("billing"),
+        "position": composing.DEFAULT,
+        **dict.fromkeys(("parked", "parked_name", "job_name", "suffix"), composing.Literal("x")),
     }
     text = sql.compose(name, **parts).decode()
     numbers: dict[str, int] = {}

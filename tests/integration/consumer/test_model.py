@@ -13,6 +13,7 @@ import sys
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 from pathlib import Path
+from typing import ClassVar
 from uuid import UUID
 
 import pytest
@@ -103,11 +104,12 @@ class Aggregate:
 class Model(RuleBasedStateMachine):
     """A rule waits for the consumers only if its outcome depends on how far they are."""
 
+    bench: ClassVar[Bench]
+    members: ClassVar[Members]
     numbers = itertools.count()
 
-    def __init__(self, bench: Bench, members: Members) -> None:
+    def __init__(self) -> None:
         super().__init__()
-        self.bench, self.members = bench, members
         self.aggregates = [Aggregate(f"k{next(self.numbers)}") for _ in range(3)]
         self.faults: dict[int, str] = {}
         self.sent: dict[int, tuple[str, UUID]] = {}
@@ -238,4 +240,5 @@ def test_consumers_agree_with_the_model(bench: Bench, members: Members) -> None:
         phases=[Phase.generate],
         suppress_health_check=list(HealthCheck),
     )
-    run_state_machine_as_test(seed(SEED)(lambda: Model(bench, members)), settings=chosen)
+    Model.bench, Model.members = bench, members
+    run_state_machine_as_test(seed(SEED)(Model), settings=chosen)
