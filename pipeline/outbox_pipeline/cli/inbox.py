@@ -17,7 +17,7 @@ from outbox_connectors.clients import table_locks
 from outbox_connectors.errors import AccessDenied, Failed, UsageError
 from outbox_connectors.text import quantities
 from outbox_consumers import application, durable, sql
-from outbox_consumers.inbox import job_tables, retention, row_security, schema
+from outbox_consumers.inbox import retention, row_security, schema
 from outbox_consumers.inbox.claims import DEFAULT_TABLE, inbox_missing
 from outbox_consumers.webhooks import webhook_tables
 from outbox_pipeline.cli import Invocation, consumer_database, output, pass_invocation
@@ -355,7 +355,7 @@ def _explained(conn: psycopg.Connection, table: str) -> Iterator[None]:
 
 def _set_up(conn: psycopg.Connection, table: str, work: Callable[[], None]) -> None:
     try:
-        table_locks.run(conn, [*sql.tables(table).values(), job_tables.job(table)], work, say=output.progress)
+        table_locks.run(conn, list(sql.tables(table).values()), work, say=output.progress)
     except psycopg.errors.InsufficientPrivilege as error:
         raise AccessDenied(
             str(error).splitlines()[0],

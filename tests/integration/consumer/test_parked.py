@@ -180,11 +180,13 @@ def test_only_current_events_of_the_key_wait_and_jobs_are_separate(database: Dat
 
 @pytest.mark.matrix
 @pytest.mark.parametrize("analyzed", [False, True])
-def test_the_work_for_one_event_does_not_grow_with_a_queue(database: Database, analyzed: bool) -> None:
+def test_the_work_for_one_event_does_not_grow_with_a_queue(
+    new_database: Callable[[Stack], Database], server: Stack, analyzed: bool
+) -> None:
     rows_read = (
         "SELECT seq_tup_read + idx_tup_fetch FROM pg_stat_xact_user_tables WHERE relname = 'inbox_job'"
     )
-    with database.connect() as conn:
+    with new_database(server).connect() as conn:
         schema.apply(conn, schema.steps())
         cursor = conn.cursor()
         with conn.transaction():
@@ -212,12 +214,14 @@ def test_the_work_for_one_event_does_not_grow_with_a_queue(database: Database, a
 @pytest.mark.parametrize("as_sql", [False, True])
 def test_init_moves_the_rows_rights_and_policies_of_the_old_table(
     own_roles: Callable[[Stack, str], None],
-    database: Database,
+    new_database: Callable[[Stack], Database],
+    server: Stack,
     pipeline_name: str,
     capsys: pytest.CaptureFixture[str],
     as_sql: bool,
 ) -> None:
-    own_roles(database.server, pipeline_name)
+    database = new_database(server)
+    own_roles(server, pipeline_name)
     with database.connect() as owner:
         owner.execute(f"CREATE ROLE {pipeline_name} LOGIN PASSWORD 'test'".encode())
         schema.apply(owner, schema.steps())
