@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import math
 import random
 import threading
 import time
@@ -28,7 +29,6 @@ from outbox_consumers.handlers.routes import (
     AsyncBatchHandler,
     AsyncHandler,
     BatchHandler,
-    CursorHandler,
     Handler,
     OnFailure,
     Route,
@@ -69,7 +69,7 @@ log.addFilter(escape_log_record)  # for the whole package, whose modules share t
 
 STOP_SECONDS: Final = 30.0  # for workers to finish their current work
 
-H = TypeVar("H", bound=Handler | AsyncHandler | CursorHandler)
+H = TypeVar("H", bound=Handler | AsyncHandler)
 B = TypeVar("B", bound=BatchHandler | AsyncBatchHandler)
 U = TypeVar("U", bound=Upcast)
 
@@ -172,7 +172,8 @@ class Consumer:
         self._settings = checked(kafka, name=name, batch_size=batch_size, patterns=patterns)
         self._offset_rules = OffsetRules(start, expired)
         self._database = Database(Secret(dsn), name, table, lock_timeout, idle_timeout, pooler=pooler)
-        self._loop_settings = LoopSettings(batch_size, poll_budget(self._settings), retry or RetryStrategy())
+        budget = min(poll_budget(self._settings), (idle_timeout or math.inf) / 4)
+        self._loop_settings = LoopSettings(batch_size, budget, retry or RetryStrategy())
         self._routes = Routes(unknown, stale, untyped)
         self._naming = IdentityRules(id_header, type_header, {} if id_scope is None else id_scope)
         self._layout = foreign_layout(record)
@@ -196,14 +197,15 @@ class Consumer:
         event_type: str,
         *,
         on_failure: OnFailure = "block",
-        pipeline: bool = True,
-        cursor: bool = False,
+        pipeline: bool = False,
         version: int | None = None,
     ) -> Callable[[H], H]:
         """Register a function `(conn, event)` as the handler for an event type.
 
         The handler's writes through `conn` are committed in the same transaction that records the event in
-        the inbox.
+        the inbox. It behaves as it would alone in that transaction, although events may share one. If it
+        returns an awaitable, that is awaited, and `conn` is an AsyncConnection meanwhile. Tasks that it
+        leaves unfinished are cancelled.
 
         `on_failure` decides what happens to an event whose handler raises an exception:
 
@@ -217,21 +219,13 @@ class Consumer:
         the functions registered with `upcast`. A payload that cannot be converted is rejected. Without
         `version`, all registered conversions are applied.
 
-        By default, handlers run in psycopg's pipeline mode, which saves round trips. In this mode, a
-        database error may be raised at a later statement than the one that caused it. After an error, the
-        consumer rolls the batch back and retries the failing event without pipeline mode. `pipeline=False`
-        turns the mode off for this handler.
-
-        With `cursor=True`, the handler's signature is `(cursor, event)`, and all events share one cursor.
-        That is much cheaper than `conn.execute`, which creates a cursor for each statement. The shared
-        cursor holds only the result of the latest statement.
-
-        An `async def` handler gets an AsyncConnection in the same transaction, without pipeline mode. The
-        handler may await several things at once, but the next event waits until the handler returns.
+        `pipeline=True` sends the statements of a batch without waiting for their results (psycopg's pipeline
+        mode). Reading a result waits for it. A database error is raised at a later statement; the batch is
+        then rolled back, and its events are handled one by one without pipeline mode.
         """
 
         def register(function: H) -> H:
-            route = Route(event_type, function, 0, pipeline, on_failure, cursor, version)
+            route = Route(event_type, function, 0, pipeline, on_failure, version)
             self._routes.add(route)
             return function
 
@@ -248,8 +242,8 @@ class Consumer:
         """Register a function `(conn, events)` that gets up to `max_size` events of a type in one call.
 
         This is five to ten times faster than one call per event if the function writes all events with one
-        statement. If it raises an exception, it is called again with fewer events, and finally with each
-        event alone. `on_failure` and `version` have the same meaning as in `handler`.
+        statement. If it raises an exception, even `Skip`, its writes are rolled back and it is called with
+        each event alone. `on_failure` and `version` have the same meaning as in `handler`.
         """
 
         def register(function: B) -> B:
@@ -391,7 +385,7 @@ class Consumer:
         reader = self._reader(routes)
         parked = Parked(name, table, self._naming, self._layout)
         stores = Stores(Inbox(self.name, database.table, database.begin, reader.keep_stale), letters, parked)
-        transaction = EventTransaction(session, stores, reader, counters)
+        transaction = EventTransaction(session, stores, counters)
         unparker = Unparker(session, stores, routes, counters, self._loop_settings.retry, clock.random)
         return Loop(
             source,
@@ -410,8 +404,7 @@ class Consumer:
         """Run events through the handlers on a test connection, without Kafka, commits or retries.
 
         Needs an open transaction and the inbox table. Each event gets one attempt, in a savepoint. The test
-        can then query the handlers' writes and roll them back. For asynchronous handlers, open `conn` with
-        `testing.connection`.
+        can then query the handlers' writes and roll them back.
         """
         return trial.run(self._routes, self.name, self._database.table, conn, events)
 
@@ -422,7 +415,7 @@ class Consumer:
     @property
     def watched(self) -> MonitoredConsumer:
         """The object from which the HTTP health server reads this consumer's health and metrics."""
-        limit = 3 * self._loop_settings.budget
+        limit = 3 * poll_budget(self._settings)
         return MonitoredConsumer(self.name, self.counters, self._state, limit, self._clock.now)
 
     def window(self, keep: timedelta | None = None) -> timedelta | None:

@@ -11,6 +11,7 @@ OutboxError                            exit code
 └── Failed                             1
     ├── BatchNotCommitted              1  a loop over `batches` never committed its batch
     ├── FencedConsumer                 1  Kafka removed this consumer from its group permanently
+    ├── HandlerInterrupted             1  a handler ended with CancelledError or SystemExit; a failed attempt
     ├── InboxUnusable                  1  no inbox table, or one with the wrong definition
     │   └── InboxDenied                6  the database role lacks rights on the inbox
     ├── NotDelivered                   1  a dead letter was not copied to its topic; the event is retried
@@ -36,6 +37,7 @@ __all__ = [
     "BatchNotCommitted",
     "Failed",
     "FencedConsumer",
+    "HandlerInterrupted",
     "InboxDenied",
     "InboxUnusable",
     "NotDelivered",
@@ -93,6 +95,10 @@ class BatchNotCommitted(Failed):
 
 class FencedConsumer(Failed):
     """Kafka removed this group member permanently, for example because of a duplicate group.instance.id."""
+
+
+class HandlerInterrupted(Failed):
+    """A handler ended with CancelledError, SystemExit or the like. This counts as a failed attempt."""
 
 
 class Stopped(Failed):
@@ -155,5 +161,6 @@ class Skip(Exception):
     """Raised by a handler to finish an event early. The handler's writes so far are committed.
 
     If the handler has caught a database error that aborted the transaction, its writes are rolled back
-    instead. The event counts as handled in both cases.
+    instead. The event counts as handled in both cases. If a batch handler raises it for several events,
+    their writes are rolled back and the handler is called with each event alone.
     """

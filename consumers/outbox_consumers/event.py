@@ -204,6 +204,11 @@ class Event:
         self._data = data if data is None else self._upcast(data)
         return self._data
 
+    def forget_data(self) -> None:
+        """Drop the parsed payload, which a handler may have changed. `data` parses it again."""
+        if hasattr(self, "_data"):
+            del self._data
+
     def _upcast(self, data: Any) -> Any:
         """Convert the payload `data` to the version that the handler expects, one version at a time.
 

@@ -1,7 +1,7 @@
 """Fixtures that pytest loads automatically; `-p no:outbox_consumers.pytest_plugin` turns them off.
 
 outbox_dsn          your test database's connection string; override it, or set the PG* variables
-outbox_connection   the kind of connection that handlers get, with the inbox tables; rolled back at the end
+outbox_connection   a connection with the inbox tables; rolled back at the end
 outbox_event        makes events with new ids: `outbox_event("OrderPlaced", {"total": 5}, key="42")`
 """
 

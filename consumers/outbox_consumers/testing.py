@@ -32,18 +32,17 @@ from outbox_consumers.durable.queue import JobQueue
 from outbox_consumers.durable.worker import JobWorker
 from outbox_consumers.failures.dead_letter import DeadLetters
 from outbox_consumers.failures.parked import Parked
-from outbox_consumers.handlers.connection import HandlerConnection, HandlerCursor
 from outbox_consumers.handlers.session import ConsumerSession
+from outbox_consumers.handlers.transaction import HandlerTransaction
 from outbox_consumers.inbox.claims import Inbox
 from outbox_consumers.loop.group_member import GroupMember
-from outbox_consumers.loop.transaction import EventTransaction
 
 # step -> (class, method, kill before or after it). In the order of the loop.
 STEPS: Final[Mapping[str, tuple[type, str, str]]] = {
     "fetched": (GroupMember, "fetch", "after"),
     "begun": (ConsumerSession, "begin", "after"),
     "claimed": (Inbox, "claim", "after"),
-    "handled": (EventTransaction, "_handle", "after"),
+    "handled": (HandlerTransaction, "call", "after"),
     "parked": (Parked, "park", "after"),
     "dead letter written": (DeadLetters, "add", "after"),
     "unparked": (Parked, "remove", "after"),
@@ -67,11 +66,12 @@ _MAY_BE_EMPTY: Final = ("_take", "fetch")  # an empty result does not count as a
 
 @contextmanager
 def connection(dsn: str = "") -> Iterator[psycopg.Connection[Any]]:
-    """Open the kind of connection that handlers receive, in a transaction that is rolled back on exit."""
-    conn = HandlerConnection.connect(dsn, autocommit=True, cursor_factory=HandlerCursor)
+    """Open a connection in a transaction that is rolled back on exit. It refuses `commit()`."""
+    conn = psycopg.connect(dsn)
     try:
-        psycopg.Cursor(conn).execute("BEGIN")
-        yield conn
+        conn.execute("SELECT")
+        with conn.transaction(force_rollback=True):
+            yield conn
     finally:
         conn.close()
 

@@ -15,12 +15,13 @@ from confluent_kafka import Consumer as KafkaConsumer
 
 from benchmarks import plain_loops
 from benchmarks.meter import Meter
-from benchmarks.plain_loops import BULK, BULK_PLAIN, ONE_BY_ONE, SINGLE_CURSOR, SINGLE_PLAIN
+from benchmarks.plain_loops import BULK, BULK_PLAIN, ONE_BY_ONE, PIPELINED, PIPELINED_PLAIN, SINGLE_PLAIN
 from outbox_consumers import Consumer, Event
 
 LOOPS = {
     BULK_PLAIN: plain_loops.without_dedup,
-    SINGLE_PLAIN: plain_loops.pipelined_without_dedup,
+    SINGLE_PLAIN: plain_loops.singly_without_dedup,
+    PIPELINED_PLAIN: plain_loops.pipelined_without_dedup,
     ONE_BY_ONE: plain_loops.transaction_per_message,
 }
 
@@ -59,16 +60,10 @@ def library(variant: str, name: str, topic: str, bootstrap: str, dsn: str, meter
         conn.execute(plain_loops.EFFECT, (event.key, plain_loops.text(event.payload)))
         count(1)
 
-    def single_with_cursor(cursor: psycopg.Cursor[Any], event: Event) -> None:
-        cursor.execute(plain_loops.EFFECT, (event.key, plain_loops.text(event.payload)))
-        count(1)
-
     if variant == BULK:
         app.batch_handler("OrderPlaced")(bulk)
-    elif variant == SINGLE_CURSOR:
-        app.handler("OrderPlaced", cursor=True)(single_with_cursor)
     else:
-        app.handler("OrderPlaced")(single)
+        app.handler("OrderPlaced", pipeline=variant == PIPELINED)(single)
     app.run()
 
 

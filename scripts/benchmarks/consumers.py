@@ -13,7 +13,15 @@ from confluent_kafka import KafkaException, Producer
 
 from benchmarks.connectors import DEFINITION_FILE
 from benchmarks.figures import Figure
-from benchmarks.plain_loops import BULK, BULK_PLAIN, ONE_BY_ONE, SINGLE, SINGLE_CURSOR, SINGLE_PLAIN
+from benchmarks.plain_loops import (
+    BULK,
+    BULK_PLAIN,
+    ONE_BY_ONE,
+    PIPELINED,
+    PIPELINED_PLAIN,
+    SINGLE,
+    SINGLE_PLAIN,
+)
 from benchmarks.rounds import Log, rotated
 from benchmarks.servers import Servers
 from outbox_connectors import loading
@@ -28,8 +36,9 @@ from outbox_pipeline.servers import topics
 PARTITIONS = 6
 DATABASE = "billing"
 BULK_TOPIC, SINGLE_TOPIC = "bench.consume.bulk", "bench.consume.single"
-BULK_WORK, SINGLE_WORK = "one INSERT per batch", "one INSERT per event"
-TEXTBOOK_WORK = "the same, against the textbook"
+BULK_WORK, SINGLE_WORK = "one INSERT per batch, default mode", "one INSERT per event, default mode"
+TEXTBOOK_WORK = "the same, against the textbook, default mode"
+PIPELINED_WORK = "one INSERT per event, pipeline mode"
 SLOW_SHARE = 5  # the textbook variant consumes a fifth of the events, since it is much slower
 TIMEOUT_SECONDS = 120
 
@@ -41,7 +50,7 @@ def measure(servers: Servers, rounds: int, bulk_events: int, single_events: int,
     _prepare(servers)
     plan = (
         (BULK_TOPIC, bulk_events, (BULK_PLAIN, BULK)),
-        (SINGLE_TOPIC, single_events, (SINGLE_PLAIN, SINGLE, SINGLE_CURSOR, ONE_BY_ONE)),
+        (SINGLE_TOPIC, single_events, (SINGLE_PLAIN, SINGLE, PIPELINED_PLAIN, PIPELINED, ONE_BY_ONE)),
     )
     rates: dict[str, list[float]] = {}
     for topic, events, variants in plan:
@@ -54,8 +63,9 @@ def measure(servers: Servers, rounds: int, bulk_events: int, single_events: int,
                 rates.setdefault(variant, []).append(_run(servers, variant, topic, share))
     return [
         *_figures(BULK_WORK, rates, BULK_PLAIN, BULK),
-        *_figures(SINGLE_WORK, rates, SINGLE_PLAIN, SINGLE, SINGLE_CURSOR),
+        *_figures(SINGLE_WORK, rates, SINGLE_PLAIN, SINGLE),
         *_figures(TEXTBOOK_WORK, rates, ONE_BY_ONE, SINGLE),
+        *_figures(PIPELINED_WORK, rates, PIPELINED_PLAIN, PIPELINED),
     ]
 
 

@@ -1,6 +1,6 @@
 """The hand-written loops that the consumer library is compared with.
 
-`without_dedup` and `pipelined_without_dedup` are the library's loops without the inbox: fetch, filter by
+The loops named `without_dedup` are the library's loops without the inbox: fetch, filter by
 event type, one transaction, store the offsets; event ids are not recorded. `transaction_per_message` is
 what most articles about the inbox show.
 """
@@ -17,8 +17,8 @@ from confluent_kafka import Consumer, Message, TopicPartition
 from benchmarks.meter import Meter
 
 BULK_PLAIN, BULK = "a batch, no dedup", "batch handler with inbox"
-SINGLE_PLAIN, SINGLE = "a pipeline, no dedup", "handler with inbox"
-SINGLE_CURSOR = "the same with cursor=True"
+SINGLE_PLAIN, SINGLE = "a batched loop, no dedup", "handler with inbox"
+PIPELINED_PLAIN, PIPELINED = "a pipeline, no dedup", "handler with pipeline=True"
 ONE_BY_ONE = "inbox, a transaction per message"
 
 BATCH = 1000
@@ -45,6 +45,16 @@ def without_dedup(consumer: Consumer, conn: psycopg.Connection[Any], meter: Mete
     def write(batch: list[Message]) -> None:
         keys = [text(message.key()) for message in batch]
         conn.execute(BULK_EFFECT, (keys, [text(message.value()) for message in batch]))
+
+    _batches(consumer, conn, meter, write)
+
+
+def singly_without_dedup(consumer: Consumer, conn: psycopg.Connection[Any], meter: Meter) -> None:
+    """Write each event with a statement of its own, a batch per transaction."""
+
+    def write(batch: list[Message]) -> None:
+        for message in batch:
+            conn.execute(EFFECT, (text(message.key()), text(message.value())))
 
     _batches(consumer, conn, meter, write)
 

@@ -23,8 +23,8 @@ def placed(conn: psycopg.Connection, event: Event) -> None:
 async def paid(conn: psycopg.AsyncConnection, event: Event) -> None: ...
 
 
-@app.handler("Packed", cursor=True)
-def packed(cursor: psycopg.Cursor, event: Event) -> None: ...
+@app.handler("Packed", pipeline=True)
+def packed(conn: psycopg.Connection, event: Event) -> None: ...
 
 
 @app.batch_handler("Shipped")

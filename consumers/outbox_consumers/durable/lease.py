@@ -236,7 +236,7 @@ class LeaseRenewal:
             self._counters.timeouts += 1
             session = self._worker_conn
             if session is not None and not session.closed:
-                session.cancel_safe(timeout=5)
+                psycopg.Connection.cancel_safe(session, timeout=5)  # it may be an AsyncConnection now
 
 
 def _connect(database: Database) -> psycopg.Connection[Any]:

@@ -6,14 +6,14 @@ import logging
 from abc import ABC, abstractmethod
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import Final
+from typing import Any, Final
 
 import psycopg
 from psycopg import errors
 
 from outbox_consumers.durable.counters import WorkCounters
 from outbox_consumers.durable.in_progress import JobsInProgress
-from outbox_consumers.durable.job_session import LazyConnection, WorkerSession
+from outbox_consumers.durable.job_session import WorkerSession
 from outbox_consumers.durable.jobs import missing
 from outbox_consumers.durable.lease import Lease, LeaseRenewal
 from outbox_consumers.durable.queue import JobQueue
@@ -58,7 +58,7 @@ class RegisteredWorker(ABC):
         self._register_statement = job_tables.compose("durable_register", database.table)
         self._unregister_statement = job_tables.compose("durable_unregister", database.table)
         self._worker_id = self._former_id = 0  # the former id is kept until it has been unregistered
-        self._registered_conn: LazyConnection | None = None
+        self._registered_conn: psycopg.Connection[Any] | None = None
         self._outages = 0
 
     def run(self, stopping: Callable[[], bool]) -> None:

@@ -16,13 +16,13 @@ holds the job. A worker that has lost its lease therefore commits nothing, howev
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager, suppress
-from typing import Final
+from collections.abc import Callable, Sequence
+from typing import Any, Final
+
+import psycopg
 
 from outbox_consumers.durable.counters import WorkCounters
 from outbox_consumers.durable.in_progress import RunningJob
-from outbox_consumers.durable.job_session import LazyConnection
 from outbox_consumers.durable.jobs import LeasedJob
 from outbox_consumers.durable.registered_worker import (
     DATABASE_ERRORS,
@@ -30,12 +30,12 @@ from outbox_consumers.durable.registered_worker import (
     RegisteredWorker,
     WorkerSettings,
 )
-from outbox_consumers.errors import Reject, Skip
+from outbox_consumers.errors import Reject
 from outbox_consumers.event import about
 from outbox_consumers.failures.dead_letter import describe, storable
 from outbox_consumers.handlers.retry import TRANSIENT, is_transient
 from outbox_consumers.handlers.routes import Route, Routes
-from outbox_consumers.handlers.session import Status
+from outbox_consumers.handlers.transaction import HandlerTransaction
 from outbox_consumers.loop.outage import Clock
 
 log = logging.getLogger("outbox_consumers")
@@ -56,6 +56,7 @@ class JobWorker(RegisteredWorker):
         super().__init__(name, settings, counters, time)
         self._routes = routes
         self._group: list[LeasedJob] = []  # handled in the open, shared transaction
+        self._shared: HandlerTransaction | None = None
         self._handled_count = 0  # jobs without effects, handled since the last flush
         self._group_began = 0.0  # when the first job since the last flush was handled
         self._take_size = 1
@@ -119,24 +120,15 @@ class JobWorker(RegisteredWorker):
         else:
             self._handle_alone(job, route)
 
-    @contextmanager
-    def _in_progress(self, job: LeasedJob, route: Route) -> Iterator[LazyConnection]:
-        """Mark a job as running during a `with` block, and yield the connection for the job's handler.
-
-        While the job is marked as running, a background thread enforces its time limit. When the block
-        ends, the elapsed time is added to the handler's timing statistics in `route`.
-        """
-        conn, begun = self._session.connection(), self._time.now()
+    def _call_handler(self, transaction: HandlerTransaction, job: LeasedJob, route: Route) -> None:
+        """Call a job's handler and note its duration. A background thread enforces its time limit."""
+        begun = self._time.now()
         self._jobs.begin(RunningJob(job, begun, route.timeout, route.max_attempts))
         try:
-            yield conn
+            transaction.call(route, [job.event])
         finally:
             self._jobs.end()
             route.note_duration(self._time.now() - begun)
-
-    def _call_handler(self, conn: LazyConnection, job: LeasedJob, route: Route) -> None:
-        job.event._route = route
-        route.call(conn, job.event)
 
     def _handle_together(self, job: LeasedJob, route: Route) -> None:
         """Run the job's handler in a transaction that is shared with other jobs.
@@ -145,25 +137,21 @@ class JobWorker(RegisteredWorker):
         separate transaction.
         """
         self._flush_handled()
-        if not self._group:
-            self._group_began = self._time.now()
         self._group.append(job)
-        failed = True
         try:
-            with self._in_progress(job, route) as conn, suppress(Skip):
-                self._call_handler(conn, job, route)
-            failed = self._session.status() not in (Status.IDLE, Status.INTRANS)
+            if self._shared is None:
+                self._group_began = self._time.now()
+                self._shared = HandlerTransaction(self._session, shared=True)
+            self._call_handler(self._shared, job, route)
         except Exception as error:
             log.info("%r failed in a shared transaction: %s", job.event, describe(error))
-        except BaseException:
-            self._session.rollback()
-            self._group, jobs = [], self._group
-            self._give_back(jobs)
-            raise
-        if failed:
             self._redo_alone()
-        elif self._time.now() - self._group_began > GROUP_SECONDS:
-            self._flush_group()
+        except BaseException:
+            self._give_back(self._roll_back_group())
+            raise
+        else:
+            if self._shared.stateful or self._time.now() - self._group_began > GROUP_SECONDS:
+                self._flush_group()
 
     def _flush(self) -> None:
         """Mark all handled jobs as done, and commit."""
@@ -175,14 +163,14 @@ class JobWorker(RegisteredWorker):
 
         If marking or committing fails, each job is run again in its own transaction.
         """
-        if not self._group:
+        if self._shared is None:
             return
-        written = self._session.status() != Status.IDLE
+        written = self._shared.begun
         try:
-            done = self._queue.finish(self._session.connection(), self._worker_id, self._group)
+            done = self._queue.finish(self._shared.connection, self._worker_id, self._group)
             if done == len(self._group) or not written:
-                self._session.commit()
-                self._group, jobs = [], self._group
+                self._shared.commit()
+                self._shared, self._group, jobs = None, [], self._group
                 self._counters.done += done
                 self._count_fenced(len(jobs) - done)
                 return
@@ -228,8 +216,7 @@ class JobWorker(RegisteredWorker):
         Handling the jobs again is still safe: the worker finds each job already done, and rolls back the
         repeated writes.
         """
-        self._session.rollback()
-        self._group, jobs = [], self._group
+        jobs = self._roll_back_group()
         for at, job in enumerate(jobs):
             route = self._routes.find(job.event.raw_type)
             if route is None or not self.renewal.is_held():
@@ -237,25 +224,24 @@ class JobWorker(RegisteredWorker):
                 return
             self._handle_alone(job, route)
 
+    def _roll_back_group(self) -> list[LeasedJob]:
+        if self._shared is not None:
+            self._shared.rollback()
+        self._shared, self._group, jobs = None, [], self._group
+        return jobs
+
     def _handle_alone(self, job: LeasedJob, route: Route) -> None:
         """Call a handler in a transaction of its own, so that an error affects no other job."""
         try:
-            with self._in_progress(job, route) as conn:
-                try:
-                    self._call_handler(conn, job, route)
-                except Skip:
-                    if self._session.status() == Status.INERROR:
-                        self._session.rollback()
-            status = self._session.status()
-            if status == Status.INERROR:
-                self._session.commit()  # raises SwallowedDatabaseError
-            if status == Status.IDLE and route.seconds <= QUICK_CALL_SECONDS:
+            transaction = HandlerTransaction(self._session)
+            self._call_handler(transaction, job, route)
+            if not transaction.begun and route.seconds <= QUICK_CALL_SECONDS:
                 self._add_handled(job)
-            elif self._queue.finish(conn, self._worker_id, [job]):
-                self._session.commit()
+            elif self._queue.finish(transaction.connection, self._worker_id, [job]):
+                transaction.commit()
                 self._counters.done += 1
             else:
-                self._session.rollback()
+                transaction.rollback()
                 self._count_fenced(1)
         except Exception as error:
             self._session.rollback()
@@ -291,13 +277,13 @@ class JobWorker(RegisteredWorker):
             job, lambda conn: self._queue.fail(conn, self._worker_id, job, attempts, text, delay)
         )
 
-    def _mark_dead(self, conn: LazyConnection, job: LeasedJob, attempts: int, text: str) -> bool:
+    def _mark_dead(self, conn: psycopg.Connection[Any], job: LeasedJob, attempts: int, text: str) -> bool:
         log.error("dead job %r, attempt %d: %s", job.event, attempts, text, extra=about(job.event, attempts))
         dead = self._queue.mark_dead(conn, self._worker_id, job, attempts, text)
         self._counters.dead += dead
         return dead
 
-    def _record_outcome(self, job: LeasedJob, record: Callable[[LazyConnection], bool]) -> None:
+    def _record_outcome(self, job: LeasedJob, record: Callable[[psycopg.Connection[Any]], bool]) -> None:
         """Write a job's outcome to the database, and commit.
 
         The callback `record` does the writing. It must return False if this worker no longer holds the job.

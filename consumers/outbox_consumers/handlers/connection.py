@@ -1,172 +1,194 @@
-"""The connection passed to handlers as `conn`, which prevents them from committing or rolling back."""
+"""What a handler receives as `conn`: a psycopg connection on which it cannot end the transaction.
+
+For the time of a call, the session's own connection object changes its class. A wrapper would not do: a
+decorator hides whether a handler is asynchronous until its coroutine exists, and by then the coroutine holds
+the connection. So that same object has to become an AsyncConnection.
+"""
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Coroutine
-from functools import lru_cache
-from typing import Any, Final, Self
+from collections.abc import AsyncIterator, Iterator
+from contextlib import asynccontextmanager, contextmanager
+from dataclasses import dataclass
+from typing import Any, Final, NoReturn
 
 import psycopg
-from psycopg.abc import Params
+from psycopg import pq
+from psycopg._cursor_base import BaseCursor
+from psycopg.abc import PQGen
+from psycopg.sql import Composable
 
 from outbox_consumers.errors import TransactionEndedByHandler
+from outbox_consumers.handlers.statements import StatementKind, kind_of
 
-_PREFIX_LENGTH: Final = 40  # characters; enough for the first three words of a statement
-
-
-class HandlerCursor(psycopg.Cursor[Any]):
-    """A cursor that refuses statements that end the consumer's transaction."""
-
-    def execute(
-        self,
-        query: Any,
-        params: Params | None = None,
-        *,
-        prepare: bool | None = None,
-        binary: bool | None = None,
-    ) -> Self:
-        """Execute a statement. Raises TransactionEndedByHandler if it would end the transaction."""
-        if ends_transaction(query):
-            raise transaction_ended()
-        super().execute(query, params, prepare=prepare, binary=binary)
-        return self
+# PostgreSQL runs the query of a holdable cursor at COMMIT, and this query fails. So nobody can commit before
+# the cursor is closed, and it can be closed only in the transaction that declared it.
+OPEN_GUARD: Final = (
+    b"DECLARE outbox_guard CURSOR WITH HOLD FOR SELECT current_setting('a handler must not commit')"
+)
+CLOSE_GUARD: Final = b"CLOSE outbox_guard;"
+_IDLE: Final = pq.TransactionStatus.IDLE
 
 
-class HandlerConnection(psycopg.Connection[Any]):
-    """A psycopg connection that prevents a handler from committing or rolling back the transaction."""
+@dataclass(slots=True)
+class TransactionState:
+    """What is known about the transaction in which handlers run."""
 
-    _async_view: AsyncView | None = None
-    _reused_cursor: psycopg.Cursor[Any] | None = None
-
-    @property
-    def reused_cursor(self) -> psycopg.Cursor[Any]:
-        """The cursor shared by all calls to handlers registered with `cursor=True`."""
-        if self._reused_cursor is None or self._reused_cursor.closed:
-            self._reused_cursor = self.cursor()
-        return self._reused_cursor
-
-    def commit(self) -> None:
-        """Raise TransactionEndedByHandler: the consumer commits after the handler has returned."""
-        raise transaction_ended()
-
-    def rollback(self) -> None:
-        """Always raise TransactionEndedByHandler, because a handler must not end the transaction.
-
-        A handler that wants its writes rolled back should raise an exception instead.
-        """
-        raise transaction_ended()
-
-    def wait_for(self, function: Callable[..., Coroutine[Any, Any, object]], argument: object) -> object:
-        """Call the async handler `function` and block until it finishes.
-
-        The handler receives an AsyncConnection that shares this connection's transaction.
-        """
-        if self._async_view is None:
-            self._async_view = AsyncView(self)
-        return self._async_view.wait_for(function, argument)
-
-    def close(self) -> None:
-        """Close the connection and the event loop of its asynchronous handlers."""
-        super().close()
-        if self._async_view is not None:
-            self._async_view.close()
-            self._async_view = None
-
-
-class AsyncHandlerCursor(psycopg.AsyncCursor[Any]):
-    """The asynchronous counterpart of HandlerCursor."""
-
-    async def execute(
-        self,
-        query: Any,
-        params: Params | None = None,
-        *,
-        prepare: bool | None = None,
-        binary: bool | None = None,
-    ) -> Self:
-        """Execute a statement. Raises TransactionEndedByHandler if it would end the transaction."""
-        if ends_transaction(query):
-            raise transaction_ended()
-        await super().execute(query, params, prepare=prepare, binary=binary)
-        return self
-
-
-class AsyncHandlerConnection(psycopg.AsyncConnection[Any]):
-    """The asynchronous counterpart of HandlerConnection."""
-
-    async def commit(self) -> None:
-        """Raise TransactionEndedByHandler: the consumer commits after the handler has returned."""
-        raise transaction_ended()
-
-    async def rollback(self) -> None:
-        """Raise TransactionEndedByHandler, because a handler must not end the transaction itself.
-
-        A handler that wants a rollback should raise an exception instead.
-        """
-        raise transaction_ended()
-
-
-class AsyncView:
-    """Lets async handlers use the consumer's synchronous database connection.
-
-    A handler's writes must be in the same transaction as the consumer's insert into the inbox. This
-    class therefore wraps the consumer's libpq connection in an AsyncConnection. The synchronous
-    connection and the AsyncConnection are never used at the same time.
-
-    The event loop runs only during a handler call. If a handler leaves an asyncio task unfinished, the
-    task is suspended when the handler returns.
-    """
-
-    def __init__(self, conn: HandlerConnection) -> None:
-        self._loop = asyncio.new_event_loop()
-        self._conn = AsyncHandlerConnection(conn.pgconn)
-        self._conn.cursor_factory = AsyncHandlerCursor
-        # Both connections would give their prepared statements the same names.
-        self._conn.prepare_threshold = None
-
-    def wait_for(self, function: Callable[..., Coroutine[Any, Any, object]], argument: object) -> object:
-        """Run the handler in this thread to completion."""
-        return self._loop.run_until_complete(function(self._conn, argument))
-
-    def close(self) -> None:
-        """Close the asyncio event loop. The database connection stays open."""
-        self._loop.run_until_complete(self._loop.shutdown_asyncgens())
-        self._loop.close()
+    guarded: bool = False  # OPEN_GUARD was executed
+    stateful: bool = False  # a handler left something that the next one would see
+    setting: bool = False  # the statement about to be sent is of the kind SETTING
 
 
 def transaction_ended() -> TransactionEndedByHandler:
     """Return the error for a handler that tried to end the transaction."""
     return TransactionEndedByHandler(
-        "a handler tried to end the transaction, which holds the claims of other events too",
+        "a handler tried to end the transaction that records its event, or to make it read only",
         remedy="return from the handler to commit, raise an exception to roll back, "
         "or use `with conn.transaction():` for a savepoint",
     )
 
 
-def ends_transaction(query: object) -> bool:
-    """Return whether the statement would commit, roll back or restart the transaction.
-
-    Only the first three words are checked, so a COMMIT that follows a comment or another statement is missed.
-    The consumer detects that case later, when it finds that the transaction is no longer open.
-    """
-    if isinstance(query, psycopg.sql.SQL):
-        query = query.as_string(None)
-    if isinstance(query, bytes):
-        query = query.lstrip()[:_PREFIX_LENGTH].decode(errors="replace")
-    return isinstance(query, str) and _ends_transaction(query.lstrip()[:_PREFIX_LENGTH])
+def _refuse(*_: object) -> NoReturn:
+    raise transaction_ended()
 
 
-@lru_cache(maxsize=1024)  # called for every statement of every event: 0.3 instead of 3 us
-def _ends_transaction(beginning: str) -> bool:
-    words = beginning.split(None, 3)
-    if not words:
-        return False
-    first = words[0].rstrip(";").lower()
-    second = words[1].lower() if len(words) > 1 else ""
-    if first == "rollback":
-        third = words[2].lower() if len(words) > 2 else ""
-        return (third if second in ("work", "transaction") else second) != "to"
-    if first == "prepare":
-        return second == "transaction"
-    return first in ("commit", "abort", "end")
+class _GuardedConnection(psycopg.BaseConnection[Any]):
+    state: TransactionState
+
+    def _start_query(self) -> PQGen[None]:
+        """Run by psycopg before each statement of any cursor. A job's transaction begins here."""
+        state = self.state
+        if not state.guarded:
+            setting, state.setting = state.setting, False
+            yield from super()._start_query()
+            if not setting:
+                yield from self._exec_command(OPEN_GUARD)
+                state.guarded = True
+        elif self.pgconn.transaction_status == _IDLE:
+            raise transaction_ended()
+
+
+class HandlerConnection(_GuardedConnection, psycopg.Connection[Any]):
+    """The class of the connection while a handler runs."""
+
+    commit = rollback = close = set_autocommit = set_read_only = _refuse
+
+    @contextmanager
+    def transaction(
+        self, savepoint_name: str | None = None, force_rollback: bool = False
+    ) -> Iterator[psycopg.Transaction]:
+        """Open a savepoint. Outside a transaction psycopg would commit the block, so one is begun first."""
+        if not self.state.guarded:
+            self.execute("SELECT")
+        with super().transaction(savepoint_name, force_rollback) as part:
+            yield part
+
+
+class AsyncHandlerConnection(_GuardedConnection, psycopg.AsyncConnection[Any]):
+    """The class of the connection while a handler's result is awaited."""
+
+    commit = rollback = close = set_autocommit = set_read_only = _refuse
+
+    @asynccontextmanager
+    async def transaction(
+        self, savepoint_name: str | None = None, force_rollback: bool = False
+    ) -> AsyncIterator[psycopg.AsyncTransaction]:
+        """Open a savepoint, as `HandlerConnection.transaction` does."""
+        if not self.state.guarded:
+            await self.execute("SELECT")
+        async with super().transaction(savepoint_name, force_rollback) as part:
+            yield part
+
+
+class _InspectingCursor(BaseCursor[Any, Any]):
+    def _start_query(self, query: Any = None) -> PQGen[None]:
+        """Run by psycopg before each statement of this cursor."""
+        if query is not None and isinstance(self._conn, _GuardedConnection):
+            kind = kind_of(query if query.__class__ is str else self._text(query))
+            if kind is StatementKind.REFUSED:
+                raise transaction_ended()
+            if kind is not StatementKind.PLAIN:
+                state = self._conn.state
+                state.stateful, state.setting = True, kind is StatementKind.SETTING
+        return super()._start_query(query)
+
+    def _text(self, query: Any) -> str:
+        if isinstance(query, Composable):
+            return query.as_string(self)
+        if isinstance(query, bytes):
+            return query.decode(errors="replace")
+        return " ".join(getattr(query, "strings", [str(query)]))  # a template string has its text in parts
+
+
+class _Cursor(_InspectingCursor, psycopg.Cursor[Any]):
+    """The cursor of a handler."""
+
+
+class _AsyncCursor(_InspectingCursor, psycopg.AsyncCursor[Any]):
+    """The cursor of an asynchronous handler."""
+
+
+class _PipelineCursor(_Cursor):
+    """The cursor of a handler with `pipeline=True`. It waits for a result where psycopg would guess."""
+
+    @property
+    def rowcount(self) -> int:
+        self._await_result()
+        return super().rowcount
+
+    @property
+    def statusmessage(self) -> str | None:
+        self._await_result()
+        return super().statusmessage
+
+    @property
+    def description(self) -> list[psycopg.Column] | None:
+        self._await_result()
+        return super().description
+
+    @property
+    def rownumber(self) -> int | None:
+        self._await_result()
+        return super().rownumber
+
+    def _await_result(self) -> None:
+        if self.pgresult is None and self._conn._pipeline:
+            self._conn._pipeline.sync()
+
+    def _start_query(self, query: Any = None) -> PQGen[None]:
+        if self._query is not None and self.pgresult is None and self._conn._pipeline:
+            yield from self._conn._pipeline._sync_gen()  # or the last result would pass for the next one
+        yield from super()._start_query(query)
+
+    def _maybe_prepare_gen(self, *arguments: Any, **options: Any) -> PQGen[None]:
+        yield from super()._maybe_prepare_gen(*arguments, **options)
+        if self._conn._pipeline:
+            # Without a Sync the server does not count the session as idle, and never ends a hung handler.
+            self._conn._pipeline._enqueue_sync()
+
+
+class HandlerView:
+    """A context manager inside which a connection is a HandlerConnection. It can be entered repeatedly."""
+
+    def __init__(self, conn: psycopg.Connection[Any], state: TransactionState) -> None:
+        self.pipelined = False
+        self._conn: Any = conn
+        self._conn.state = state
+        self._own = type(conn), conn.lock, conn.cursor_factory, conn.server_cursor_factory, conn.row_factory
+
+    def __enter__(self) -> None:
+        self._conn.__class__ = HandlerConnection
+        self._conn.cursor_factory = _PipelineCursor if self.pipelined else _Cursor
+
+    def make_asynchronous(self) -> None:
+        """Turn the connection into an AsyncHandlerConnection until the block ends."""
+        conn = self._conn
+        conn.__class__, conn.lock = AsyncHandlerConnection, asyncio.Lock()
+        conn.cursor_factory, conn.server_cursor_factory = _AsyncCursor, psycopg.AsyncServerCursor
+
+    def __exit__(self, *_: object) -> None:
+        conn = self._conn
+        conn.__class__, conn.lock, conn.cursor_factory, conn.server_cursor_factory, conn.row_factory = (
+            self._own
+        )

@@ -7,20 +7,19 @@ version.
 from __future__ import annotations
 
 import inspect
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from contextlib import AbstractContextManager
 from copy import copy
 from dataclasses import dataclass, field
 from typing import Any, Final, Literal, TypeAlias, get_args
 
-from psycopg import AsyncConnection, Connection, Cursor
+from psycopg import AsyncConnection, Connection
 
 from outbox_consumers.errors import Reject, UnknownEventType, UsageError
 from outbox_consumers.event import Event
-from outbox_consumers.handlers.connection import HandlerConnection
 from outbox_consumers.handlers.retry import RetryStrategy
 
 Handler: TypeAlias = Callable[[Connection[Any], Event], object]
-CursorHandler: TypeAlias = Callable[[Cursor[Any], Event], object]
 BatchHandler: TypeAlias = Callable[[Connection[Any], list[Event]], object]
 AsyncHandler: TypeAlias = Callable[[AsyncConnection[Any], Event], Awaitable[object]]
 AsyncBatchHandler: TypeAlias = Callable[[AsyncConnection[Any], list[Event]], Awaitable[object]]
@@ -47,19 +46,15 @@ class Route:
     batch_of: int = 0  # maximum number of events per call; 0: the function takes one event, not a list
     pipeline: bool = False
     on_failure: OnFailure = "block"
-    cursor: bool = False  # the function takes a cursor, not a connection
     # Used by both.
     version: int | None = None  # of the payload that the function takes; None: any
     upcasts: Mapping[int, Upcast] = field(default_factory=dict)  # by the version they start from
+    span: Callable[[Sequence[Event]], AbstractContextManager[None]] | None = None  # traces a call
     # Used by a worker of a DurableInbox.
     max_attempts: int = DEFAULT_JOB_ATTEMPTS
     timeout: float | None = None  # seconds for one call
     together: bool = False  # quick calls may share a transaction
     seconds: float = _NOT_CALLED  # estimated duration of a call
-
-    def call(self, conn: Connection[Any], event: Event) -> None:
-        """Call the handler with one event."""
-        self.function(conn, [event] if self.batch_of else event)
 
     def note_duration(self, seconds: float) -> None:
         """Update the estimated duration of this route's handler after a call that took `seconds`.
@@ -170,12 +165,10 @@ class Routes:
         if route.timeout is not None and route.timeout <= 0:
             raise UsageError(f"timeout={route.timeout}: must be more than 0 seconds")
         _check_signature(route.function, "events" if route.batch_of else "event")
-        if route.cursor and inspect.iscoroutinefunction(route.function):
-            raise UsageError("cursor=True is for handlers that are not asynchronous", remedy="leave it out")
-        if route.cursor:
-            route.function = _with_cursor(route.function)
-        if inspect.iscoroutinefunction(route.function):
-            route.function, route.pipeline = _waiting_for(route.function), False
+        if _is_generator(inspect.unwrap(route.function)):
+            raise generator_refused(route)
+        if route.pipeline and inspect.iscoroutinefunction(inspect.unwrap(route.function)):
+            raise UsageError("pipeline=True is for handlers that are not asynchronous", remedy="leave it out")
         key = route.event_type.encode()
         if key in self.by_type:
             raise UsageError(f"two handlers for {route.event_type}", remedy="keep one of them")
@@ -204,19 +197,13 @@ class Routes:
         return self.by_type.get(event_type, self.fallback)
 
 
-def _waiting_for(function: Callable[..., Any]) -> Callable[[Connection[Any], Any], object]:
-    def call(conn: Connection[Any], argument: Any) -> object:
-        assert isinstance(conn, HandlerConnection)
-        return conn.wait_for(function, argument)
-
-    return call
+def generator_refused(route: Route) -> UsageError:
+    """Return the error for a handler whose body would never run."""
+    return UsageError(f"the handler of {route.event_type} is a generator", remedy="remove its `yield`")
 
 
-def _with_cursor(function: Callable[..., Any]) -> Callable[[Connection[Any], Any], object]:
-    def call(conn: Connection[Any], event: Any) -> object:
-        return function(conn.reused_cursor if isinstance(conn, HandlerConnection) else conn.cursor(), event)
-
-    return call
+def _is_generator(function: object) -> bool:
+    return inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function)
 
 
 def _reject_unknown(conn: Connection[Any], event: Event) -> None:

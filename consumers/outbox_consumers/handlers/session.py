@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import logging
 from collections.abc import Callable
 from dataclasses import dataclass, replace
@@ -21,12 +22,10 @@ from outbox_consumers.errors import (
     InboxUnusable,
     ReadOnlyDatabase,
     SharedSession,
-    SwallowedDatabaseError,
     UnprovenTransaction,
     Unreachable,
     UsageError,
 )
-from outbox_consumers.handlers.connection import HandlerConnection, HandlerCursor, transaction_ended
 from outbox_consumers.inbox import row_security
 from outbox_consumers.inbox.claims import cursor_of, inbox_missing
 
@@ -79,11 +78,12 @@ class ConsumerSession:
     """A database connection that is replaced when it breaks. Used by one thread."""
 
     def __init__(
-        self, database: Database, on_connect: Callable[[HandlerConnection], None] | None = None
+        self, database: Database, on_connect: Callable[[psycopg.Connection[Any]], None] | None = None
     ) -> None:
+        self.runner = new_runner()
         self._database = database
         self._on_connect = on_connect
-        self._conn: HandlerConnection | None = None
+        self._conn: psycopg.Connection[Any] | None = None
 
     def open(self) -> None:
         """Connect, and check that the database is writable and has a usable inbox.
@@ -95,22 +95,19 @@ class ConsumerSession:
         except psycopg.OperationalError as error:
             raise _unreachable(error) from error
 
-    def connection(self) -> HandlerConnection:
+    def connection(self) -> psycopg.Connection[Any]:
         """Return the open connection; connect if there is none or it is broken.
 
         Raises psycopg.OperationalError while the server cannot be reached.
         """
         if self._conn is None or self._conn.closed:
-            self._conn = _connect(self._database)
+            self._conn = self._connect()
             if self._on_connect is not None:
                 self._on_connect(self._conn)
         return self._conn
 
     def begin(self) -> psycopg.Cursor[Any]:
-        """Begin a transaction and return a cursor for the consumer's own statements.
-
-        Unlike the cursors that handlers get, this one does not refuse COMMIT or ROLLBACK.
-        """
+        """Begin a transaction and return a cursor for the consumer's own statements."""
         cursor = cursor_of(self.connection())
         self._database.begin(cursor)
         return cursor
@@ -123,27 +120,20 @@ class ConsumerSession:
         """Return the state of the transaction; UNKNOWN without a connection."""
         return Status.UNKNOWN if self._conn is None else Status(self._conn.pgconn.transaction_status)
 
-    def commit(self) -> None:
-        """Commit the transaction and verify that it was really committed.
+    def commit(self, first: bytes = b"", /) -> None:
+        """Execute the statements `first`, commit, and verify that the transaction was really committed.
 
-        Raises SwallowedDatabaseError if the transaction has already failed because a handler caught a
-        database error. PostgreSQL would turn the COMMIT into a ROLLBACK, and psycopg would not report that.
-
-        Raises TransactionEndedByHandler if no transaction is open any more, and UnprovenTransaction if
-        PostgreSQL does not confirm the COMMIT.
+        Raises UnprovenTransaction if it was not. PostgreSQL turns the COMMIT of a failed transaction into a
+        ROLLBACK, and psycopg does not report that.
         """
         status = self.status()
-        if status == Status.INERROR:
-            raise SwallowedDatabaseError(
-                "a handler caught a database error and returned, so PostgreSQL would roll everything back",
-                remedy="let the error propagate, or wrap the statement in `with conn.transaction():`",
-            )
         if status == Status.IDLE:
-            raise transaction_ended()
-        if status != Status.INTRANS or self._conn is None:
+            raise UnprovenTransaction("cannot commit: no transaction is open")
+        if status not in (Status.INTRANS, Status.INERROR) or self._conn is None:
             raise psycopg.OperationalError(f"cannot commit: the transaction status is {status.name}")
-        cursor = cursor_of(self._conn)
-        cursor.execute("COMMIT")
+        cursor = cursor_of(self._conn).execute(first + b"COMMIT", prepare=False)
+        while cursor.nextset():
+            pass
         if cursor.statusmessage != "COMMIT":
             raise UnprovenTransaction(f"PostgreSQL answered COMMIT with {cursor.statusmessage}")
 
@@ -159,20 +149,30 @@ class ConsumerSession:
             return
         try:
             if status == Status.INERROR:
-                psycopg.Connection.rollback(self._conn)
+                self._conn.rollback()
             elif status == Status.INTRANS:
                 cursor_of(self._conn).execute("ROLLBACK")  # nothing failed, so prepared statements are kept
             else:
                 raise psycopg.OperationalError(f"cannot roll back: the transaction status is {status.name}")
         except psycopg.Error as error:
             log.warning("closing the database connection: %s", error)
-            self.close()
+            self._conn.close()
 
     def close(self) -> None:
-        """Close the connection, which rolls back any open transaction."""
+        """Close the connection, which rolls back any open transaction, and the event loop."""
+        self.runner.close()
+        self.runner = new_runner()
         if self._conn is not None:
             self._conn.close()
             self._conn = None
+
+    def _connect(self) -> psycopg.Connection[Any]:
+        return connect(self._database, "outbox consumer")
+
+
+def new_runner() -> asyncio.Runner:
+    """Return a runner that creates its event loop on first use, and leaves the thread's own loop alone."""
+    return asyncio.Runner(loop_factory=asyncio.new_event_loop)
 
 
 def located(database: Database) -> Database:
@@ -213,14 +213,15 @@ def _unreachable(error: psycopg.OperationalError) -> Unreachable:
     )
 
 
-def _connect(database: Database) -> HandlerConnection:
-    settings = database.connection_settings("outbox consumer")
-    conn = HandlerConnection.connect("", autocommit=True, cursor_factory=HandlerCursor, **settings)
+def connect(database: Database, purpose: str) -> psycopg.Connection[Any]:
+    """Open a connection in autocommit mode, check the server and the inbox, and set up the session."""
+    settings = database.connection_settings(purpose)
+    conn = psycopg.connect("", autocommit=True, **settings)
     if database.pooler:
         conn.prepare_threshold = None
     try:
         if not database.pooler:
-            refuse_pooler(conn, settings)
+            _refuse_pooler(conn, settings)
         _check(conn, database)
     except BaseException:
         conn.close()
@@ -228,7 +229,7 @@ def _connect(database: Database) -> HandlerConnection:
     return conn
 
 
-def refuse_pooler(conn: psycopg.Connection[Any], settings: dict[str, Any]) -> None:
+def _refuse_pooler(conn: psycopg.Connection[Any], settings: dict[str, Any]) -> None:
     """Raise SharedSession if `conn` goes through a transaction pooler. Does not change session state.
 
     Raises psycopg.Error if the connection fails.

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import functools
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
 from dataclasses import replace
 from typing import Any, TypeAlias
 
@@ -26,7 +26,6 @@ from outbox_consumers.event import Event
 from outbox_consumers.handlers.routes import Route
 
 Wrap: TypeAlias = Callable[[Route], Route]
-Handler: TypeAlias = Callable[..., Any]
 Attributes: TypeAlias = dict[str, Any]
 
 _CONTEXT_HEADERS = {"traceparent": 4, "tracestate": 5}
@@ -50,36 +49,19 @@ def around(consumer: str, group: str | None = None) -> Wrap | None:
 
 def _traced(tracer: Tracer, attributes: Attributes, route: Route) -> Route:
     """Return the route with a span around each call of its handler."""
-    if route.batch_of:
-        return replace(route, function=_around_batch(tracer, attributes, route.function))
-    return replace(route, function=_around_event(tracer, route.event_type, attributes, route.function))
 
+    def around_event(events: Sequence[Event]) -> AbstractContextManager[None]:
+        """Continue the trace of the event."""
+        return _span(tracer, route.event_type, attributes | _about(events[0]), parent=_context(events[0]))
 
-def _around_event(tracer: Tracer, event_type: str, attributes: Attributes, function: Handler) -> Handler:
-    """Wrap a handler so that each call runs in a span that continues the trace of its event."""
-
-    def handle(conn: Any, event: Event) -> object:
-        with _span(tracer, event_type, attributes | _about(event), parent=_context(event)):
-            return function(conn, event)
-
-    return handle
-
-
-def _around_batch(tracer: Tracer, attributes: Attributes, function: Handler) -> Handler:
-    """Wrap a batch handler in a tracing span that links to the trace of every event in the batch.
-
-    If all events have the same type, the span is named after that type. Otherwise it is named
-    `process events`.
-    """
-
-    def handle(conn: Any, events: Sequence[Event]) -> object:
+    def around_batch(events: Sequence[Event]) -> AbstractContextManager[None]:
+        """Link to the trace of every event. The span is named after their type if they all have the same."""
         about = {**_KAFKA, "messaging.batch.message_count": len(events)}
         kinds = {event.raw_type or b"" for event in events}
         name = kinds.pop().decode(errors="backslashreplace") if len(kinds) == 1 else "events"
-        with _span(tracer, name, attributes | about, links=events):
-            return function(conn, events)
+        return _span(tracer, name, attributes | about, links=events)
 
-    return handle
+    return replace(route, span=around_batch if route.batch_of else around_event)
 
 
 @contextmanager

@@ -16,6 +16,7 @@ from confluent_kafka import Message
 from outbox_consumers.errors import BatchNotCommitted, Failed
 from outbox_consumers.event import Event
 from outbox_consumers.handlers.session import ConsumerSession
+from outbox_consumers.handlers.transaction import HandlerTransaction
 from outbox_consumers.inbox.claims import Inbox
 from outbox_consumers.loop.event_reader import EventReader
 from outbox_consumers.loop.group_member import POLL_SECONDS, GroupMember, partition_of
@@ -61,12 +62,11 @@ class Batch:
         To avoid this error, create the consumer with stale="process" or stale="skip".
         """
         try:
-            cursor = self._session.begin()
-            fresh = self._claims.claim(cursor, self.events)
-            yield self._session.connection(), fresh
-            self._session.commit()
+            with HandlerTransaction(self._session) as transaction:
+                fresh = self._claims.claim(transaction.cursor, self.events)
+                with transaction.calling(fresh) as conn:
+                    yield conn, list(fresh)
         except BaseException:
-            self._session.rollback()
             self._claims.careful = True
             raise
         self.done = True

@@ -7,7 +7,7 @@ from datetime import UTC, datetime
 
 from confluent_kafka import Message
 
-from outbox_consumers.errors import Stopped
+from outbox_consumers.errors import Reject, Stopped
 from outbox_consumers.event import Event, about
 from outbox_consumers.failures.classification import Failure, FailureKind, classify, unless_fatal
 from outbox_consumers.failures.dead_letter import FailureHistory, describe
@@ -19,7 +19,7 @@ from outbox_consumers.handlers.session import ConsumerSession
 from outbox_consumers.loop.backlog import Backlog
 from outbox_consumers.loop.event_reader import EventReader
 from outbox_consumers.loop.outage import Clock, Outage
-from outbox_consumers.loop.transaction import EventTransaction
+from outbox_consumers.loop.transaction import Committed, EventTransaction
 from outbox_consumers.processes.counters import ConsumerCounters
 
 log = logging.getLogger("outbox_consumers")
@@ -52,6 +52,7 @@ class OneByOne:
         self._strategy = strategy
         self._counters = counters
         self._clock = clock
+        self.committed: Committed | None = None  # the last record's transaction, if it succeeded
 
     def apply(self, message: Message, history: FailureHistory) -> bool:
         """Process one Kafka record, and return whether the consumer may advance its offset past it.
@@ -61,6 +62,7 @@ class OneByOne:
         Raises InboxUnusable if the inbox cannot be used. Raises Stopped if the consumer must stop because
         of its failure policy or its limit on dead letters.
         """
+        self.committed = None
         batch = self._reader.read([message])
         for event in batch.events:
             event._attempt = history.attempts + 1
@@ -76,10 +78,18 @@ class OneByOne:
             if self._crashes.suspects:
                 self._try_counted(event, history)
             else:
-                self._transaction.apply_one(event, history)
+                self._handle(event, history)
         except Exception as error:
             return self._classified(error)
         return None
+
+    def _handle(self, event: Event, history: FailureHistory) -> None:
+        try:
+            self.committed = self._transaction.apply([event])
+        except Reject as reason:
+            self._counters.rejected += 1
+            history = FailureHistory(history.attempts + 1, history.setbacks, history.since)
+            self._transaction.add_dead_letter(event, history, reason)
 
     def _try_counted(self, event: Event, history: FailureHistory) -> None:
         """Process an event suspected of crashing the process, recording the attempt beforehand.
@@ -92,7 +102,7 @@ class OneByOne:
                 problem = CrashedTooOften(f"the process crashed {crashes} times while it handled this event")
                 self._transaction.add_dead_letter(event, FailureHistory(crashes, 0, history.since), problem)
             else:
-                self._transaction.apply_one(event, history)
+                self._handle(event, history)
         finally:
             # Whatever was raised, the process has not crashed. If the connection was lost,
             # `ProcessCrashes.join` deletes the attempt count after reconnecting.
@@ -171,7 +181,7 @@ class OneByOne:
 def _without_own_frames(error: Exception) -> Exception:
     """Remove this package's frames from the traceback, so that it begins in the handler."""
     trace = error.__traceback__
-    while trace is not None and trace.tb_frame.f_globals.get("__package__") == __package__:
+    while trace is not None and trace.tb_frame.f_globals.get("__name__", "").startswith("outbox_consumers."):
         trace = trace.tb_next
     return error.with_traceback(trace) if trace is not None else error
 

@@ -6,16 +6,20 @@ The handlers use a database connection that the test provides. Nothing is commit
 from __future__ import annotations
 
 from collections.abc import Iterable
+from contextlib import closing
 from dataclasses import dataclass, field
 from typing import Any
 
 import psycopg
 from psycopg.pq import TransactionStatus
 
-from outbox_consumers.errors import Reject, Skip
+from outbox_consumers.errors import Reject, UsageError
 from outbox_consumers.event import Event
-from outbox_consumers.handlers.routes import Route, Routes
-from outbox_consumers.inbox.claims import claim
+from outbox_consumers.handlers.connection import transaction_ended
+from outbox_consumers.handlers.routes import Routes
+from outbox_consumers.handlers.session import new_runner
+from outbox_consumers.handlers.transaction import HandlerTransaction
+from outbox_consumers.inbox.claims import claim, cursor_of
 from outbox_consumers.inbox.key_order import queue_of
 
 
@@ -42,50 +46,63 @@ class Result:
     errors: list[Exception] = field(default_factory=list)
 
 
+class SavepointSession:
+    """A session whose transactions are savepoints in the transaction of a test."""
+
+    def __init__(self, conn: psycopg.Connection[Any]) -> None:
+        if conn.autocommit and conn.info.transaction_status == TransactionStatus.IDLE:
+            raise UsageError("test() needs an open transaction", remedy="use testing.connection(dsn)")
+        self.runner = new_runner()
+        self._cursor = cursor_of(conn)
+
+    def begin(self) -> psycopg.Cursor[Any]:
+        """Set the savepoint."""
+        return self._cursor.execute("SAVEPOINT outbox_event")
+
+    def commit(self, first: bytes = b"", /) -> None:
+        """Check deferred constraints as a commit would, leave them deferred, and release the savepoint."""
+        check = b"SAVEPOINT outbox_check; SET CONSTRAINTS ALL IMMEDIATE; ROLLBACK TO outbox_check;"
+        self._cursor.execute(first + check + b"RELEASE outbox_event", prepare=False)
+
+    def rollback(self) -> None:
+        """Return to the savepoint. Raises TransactionEndedByHandler if the test's transaction is gone."""
+        try:
+            self._cursor.execute("ROLLBACK TO outbox_event; RELEASE outbox_event", prepare=False)
+        except psycopg.Error as error:
+            raise transaction_ended() from error
+
+
 def run(
     routes: Routes, consumer: str, table: str, conn: psycopg.Connection[Any], events: Iterable[Event]
 ) -> Result:
     """Make one attempt to handle each event, in a savepoint of the connection's transaction."""
-    result = Result()
+    result, session = Result(), SavepointSession(conn)
     parked: set[bytes | None] = set()
-    for event in events:
-        route = routes.untyped if event.raw_type is None else routes.find(event.raw_type)
-        if route is None:
-            result.skipped += 1
-        elif queue_of(event) in parked - {None}:
-            result.parked += 1
-        else:
-            event._route = route
+    with closing(session.runner):
+        for event in events:
+            route = routes.untyped if event.raw_type is None else routes.find(event.raw_type)
+            if route is None:
+                result.skipped += 1
+                continue
+            if queue_of(event) in parked:
+                result.parked += 1
+                continue
+            event.forget_data()
             try:
-                _one(route, consumer, table, conn, event, result)
+                with HandlerTransaction(session) as transaction:
+                    if fresh := bool(claim(conn, consumer, [event.id], table=table)):
+                        transaction.call(route, [event])
+                result.processed += fresh
+                result.duplicates += not fresh
             except Reject as reason:
                 result.dead += 1
                 result.errors.append(reason)
-                with conn.transaction():
-                    claim(conn, consumer, [event.id], table=table)
+                claim(conn, consumer, [event.id], table=table)
             except Exception as error:
                 result.errors.append(error)
                 if route.on_failure == "park":
-                    parked.add(queue_of(event))
+                    parked |= {queue_of(event)} - {None}
                     result.parked += 1
                 else:
                     result.failed += 1
     return result
-
-
-def _one(
-    route: Route, consumer: str, table: str, conn: psycopg.Connection[Any], event: Event, result: Result
-) -> None:
-    # A handler that catches a database error and returns fails here too: the savepoint cannot be released.
-    with conn.transaction():
-        if not claim(conn, consumer, [event.id], table=table):
-            result.duplicates += 1
-            return
-        with conn.transaction() as writes:
-            try:
-                route.call(conn, event)
-            except Skip:
-                # After a database error, the handler's writes are rolled back and the claim is kept.
-                if conn.info.transaction_status == TransactionStatus.INERROR:
-                    raise psycopg.Rollback(writes) from None
-    result.processed += 1

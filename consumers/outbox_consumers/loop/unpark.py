@@ -8,13 +8,12 @@ from __future__ import annotations
 
 import logging
 import time
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
-from typing import Any
+from collections.abc import Callable
+from contextlib import suppress
 
 import psycopg
 
-from outbox_consumers.errors import Reject, Skip
+from outbox_consumers.errors import Reject
 from outbox_consumers.event import Event, about
 from outbox_consumers.failures.classification import Failure, FailureKind, classify, unless_fatal
 from outbox_consumers.failures.dead_letter import FailureHistory, describe
@@ -23,7 +22,8 @@ from outbox_consumers.failures.parked import ParkedEvent
 from outbox_consumers.failures.process_crashes import MAX_CRASHES, CrashedTooOften
 from outbox_consumers.handlers.retry import TRANSIENT, RetryStrategy
 from outbox_consumers.handlers.routes import Route, Routes
-from outbox_consumers.handlers.session import ConsumerSession, Status
+from outbox_consumers.handlers.session import ConsumerSession
+from outbox_consumers.handlers.transaction import HandlerTransaction
 from outbox_consumers.loop.transaction import Stores
 from outbox_consumers.processes.counters import ConsumerCounters
 
@@ -66,8 +66,8 @@ class Unparker:
         - an error that must stop the consumer, such as UnknownEventType.
         """
         self._give_back()
-        with self._transaction() as cursor:
-            parked = self._parked.take(cursor.connection)
+        with HandlerTransaction(self._session) as transaction:
+            parked = self._parked.take(transaction.connection)
         if parked is None:
             return False
         self._unfinished = parked
@@ -84,18 +84,9 @@ class Unparker:
     def _give_back(self) -> None:
         """Keep an attempt that an outage or a stop has interrupted from counting as a crash."""
         if self._unfinished is not None:
-            with self._transaction() as cursor:
-                self._parked.give_back(cursor, self._unfinished)
+            with HandlerTransaction(self._session) as transaction:
+                self._parked.give_back(transaction.cursor, self._unfinished)
             self._unfinished = None
-
-    @contextmanager
-    def _transaction(self) -> Iterator[psycopg.Cursor[Any]]:
-        try:
-            yield self._session.begin()
-            self._session.commit()
-        except BaseException:
-            self._session.rollback()
-            raise
 
     def _attempt(self, parked: ParkedEvent) -> None:
         if parked.crashes >= MAX_CRASHES:
@@ -106,14 +97,13 @@ class Unparker:
             return
         event: Event | None = None
         try:
-            with self._transaction() as cursor:
-                # Like a claim, this comes first: whatever commits the handler's writes commits it too.
-                if not self._parked.remove(cursor, parked):
-                    self._parked.give_back(cursor, parked)
+            with HandlerTransaction(self._session) as transaction:
+                if not self._parked.remove(transaction.cursor, parked):
+                    self._parked.give_back(transaction.cursor, parked)
                     return
-                event = self._parked.identified(cursor.connection, parked.event)
+                event = self._parked.identified(transaction.connection, parked.event)
                 if event is not None:
-                    self._call_handler(self._session.connection(), parked, event)
+                    transaction.call(self._route(event), [event])
         except Exception as error:
             failure = unless_fatal(classify(error, connected=self._session.usable()))
             if failure.kind is FailureKind.OUTAGE:
@@ -128,17 +118,6 @@ class Unparker:
         self._counters.latencies.note((event,), time.time())
         self._dead_letters.note_handled(1)
 
-    def _call_handler(self, conn: psycopg.Connection[Any], parked: ParkedEvent, event: Event) -> None:
-        try:
-            self._route(event).call(conn, event)
-        except Skip:
-            # A handler may raise Skip because of a database error. Its writes are then rolled back, and the
-            # event is finished in a new transaction.
-            if self._session.status() == Status.INERROR:
-                self._session.rollback()
-                self._parked.remove(self._session.begin(), parked)
-                self._parked.identified(conn, parked.event)  # repeats its claim, if any
-
     def _route(self, event: Event) -> Route:
         kind = event.raw_type
         if kind is None:
@@ -146,7 +125,6 @@ class Unparker:
         route = self._routes.find(kind)
         if route is None:
             raise Reject("no handler for this event type any more")
-        event._route = route
         return route
 
     def _gives_up(self, event: Event, attempts: int) -> bool:
@@ -178,19 +156,19 @@ class Unparker:
 
     def _add_dead_letter(self, parked: ParkedEvent, attempts: int, error: Exception) -> None:
         history = FailureHistory(attempts, 0, parked.history.since)
-        with self._transaction() as cursor:
-            if not self._parked.remove(cursor, parked):
-                self._parked.give_back(cursor, parked)
+        with HandlerTransaction(self._session) as transaction:
+            if not self._parked.remove(transaction.cursor, parked):
+                self._parked.give_back(transaction.cursor, parked)
                 return
-            self._dead_letters.add(cursor, parked.event, history, error, parked.letter)
+            self._dead_letters.add(transaction.cursor, parked.event, history, error, parked.letter)
         self._dead_letters.note_added(parked.event, history, error)
 
     def _postpone(self, parked: ParkedEvent, failure: Failure, attempts: int) -> None:
         transient = failure.kind is FailureKind.TRANSIENT
         strategy = TRANSIENT if transient else self._retry
         delay = strategy.delay(max(attempts, 1), self._random())
-        with self._transaction() as cursor:
-            self._parked.postpone(cursor, parked, attempts, describe(failure.error), delay)
+        with HandlerTransaction(self._session) as transaction:
+            self._parked.postpone(transaction.cursor, parked, attempts, describe(failure.error), delay)
         self._counters.failures += not transient
         self._counters.transient += transient
         log.error(

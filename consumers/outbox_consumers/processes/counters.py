@@ -22,7 +22,7 @@ class ConsumerCounters:
     unparked: int = 0  # parked events that were handled
     failures: int = 0  # attempts that raised
     transient: int = 0  # temporary errors of the database
-    batches: int = 0  # transactions that held a whole batch
+    batches: int = 0  # committed transactions of handlers
     singles: int = 0  # transactions for one event, after a batch failed
     without_id: int = 0  # records without an id, or with a placeholder such as "null"
     falling_ids: int = 0  # numeric ids that are lower than an earlier one of their partition

@@ -28,7 +28,7 @@ from support.run_length import SEED, sized
 from support.waiting import until
 
 EVENTS: Final = sized(3_000, 20_000)
-KINDS: Final = ("Piped", "Plain", "Lasting", "Batched", "Awaited", "Parked")
+KINDS: Final = ("Piped", "Plain", "Batched", "Awaited", "Parked")
 INSERT: Final = b"INSERT INTO public.effect (event_id, consumer, key, n) VALUES (%s, 'billing', %s, %s)"
 
 
@@ -46,14 +46,9 @@ def obedient(bench: Bench) -> Consumer:
         apply_fault(conn, event)
         conn.execute(*insert(event))
 
-    app.handler("Piped")(placed)
-    app.handler("Plain", pipeline=False)(placed)
+    app.handler("Piped", pipeline=True)(placed)
+    app.handler("Plain")(placed)
     app.handler("Parked", on_failure="park")(placed)
-
-    @app.handler("Lasting", cursor=True)
-    def lasting(cursor: psycopg.Cursor[Any], event: Event) -> None:
-        apply_fault(cursor.connection, event)
-        cursor.execute(*insert(event))
 
     @app.handler("Awaited")
     async def awaited(conn: psycopg.AsyncConnection[Any], event: Event) -> None:

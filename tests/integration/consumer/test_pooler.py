@@ -63,7 +63,7 @@ def test_settings_of_a_transaction_end_with_it(bench: Bench, pooled: str) -> Non
     app = bench.app(dsn=pooled, pooler=True, lock_timeout=7, idle_timeout=8)
     told: list[tuple[Any, ...] | None] = []
 
-    @app.handler("Placed", pipeline=False)
+    @app.handler("Placed")
     async def placed(conn: psycopg.AsyncConnection[Any], event: Event) -> None:
         cursor = await conn.execute(
             "SELECT current_setting('lock_timeout'), current_setting('idle_in_transaction_session_timeout'),"

@@ -62,7 +62,7 @@ def test_synchronous_commit_off_is_turned_on_for_this_session(bench: Bench) -> N
     seen: list[str] = []
     app = bench.app(dsn=bench.dsn + " options='-c synchronous_commit=off'")
 
-    @app.handler("Placed", pipeline=False)
+    @app.handler("Placed")
     def placed(conn: psycopg.Connection[Any], event: Any) -> None:
         for name in ("synchronous_commit", "lock_timeout", "idle_in_transaction_session_timeout"):
             row = conn.execute("SELECT current_setting(%s)", (name,)).fetchone()

@@ -92,7 +92,7 @@ def test_a_handler_s_span_is_a_child_of_its_writer_s(bench: Bench, spans: InMemo
 def test_a_span_has_the_outcome_of_the_handler(bench: Bench, spans: InMemorySpanExporter) -> None:
     app = bench.app()
 
-    @app.handler("Placed", pipeline=False)
+    @app.handler("Placed")
     async def placed(conn: psycopg.AsyncConnection[Any], event: Event) -> None:
         if event.data["n"] == 2:
             raise Skip

@@ -19,7 +19,7 @@ def test_a_swallowed_database_error_is_noticed_and_nothing_is_lost(bench: Bench)
     app = bench.app()
     swallow = True
 
-    @app.handler("Placed", pipeline=False)
+    @app.handler("Placed")
     def placed(conn: psycopg.Connection[Any], event: Event) -> None:
         write_effect(conn, event)
         if swallow and event.data["n"] == 3:
@@ -40,7 +40,7 @@ def test_a_swallowed_database_error_is_noticed_and_nothing_is_lost(bench: Bench)
 def test_an_error_swallowed_in_pipeline_mode_is_noticed_too(bench: Bench) -> None:
     app = bench.app()
 
-    @app.handler("Placed")
+    @app.handler("Placed", pipeline=True)
     def placed(conn: psycopg.Connection[Any], event: Event) -> None:
         write_effect(conn, event)
         if event.data["n"] == 3 and event.attempt == 1:
@@ -60,7 +60,7 @@ def test_statements_that_an_aborted_pipeline_did_not_prepare_are_not_executed_by
     """Psycopg prepares what it has seen five times, here behind the error, where the server does nothing."""
     app = bench.app(batch_size=20)
 
-    @app.handler("Placed")
+    @app.handler("Placed", pipeline=True)
     def placed(conn: psycopg.Connection[Any], event: Event) -> None:
         if event.data["n"] % 20 == 3 and event.attempt == 1:
             conn.execute("SELECT 1 / 0")
@@ -101,7 +101,7 @@ def test_a_table_altered_under_a_prepared_statement_costs_no_attempt(bench: Benc
     assert app.counters.transient >= 1
 
 
-@pytest.mark.parametrize("ending", ["commit()", "rollback()", "COMMIT", " rollback ;", "END"])
+@pytest.mark.parametrize("ending", ["commit()", "rollback()", "SELECT 1; COMMIT", "SELECT 1; END"])
 def test_a_handler_cannot_end_the_transaction(bench: Bench, ending: str) -> None:
     app = bench.app()
     bad = True
@@ -128,24 +128,6 @@ def test_a_handler_cannot_end_the_transaction(bench: Bench, ending: str) -> None
     bench.applied_once()
 
 
-def test_a_commit_hidden_in_a_script_loses_nothing(bench: Bench) -> None:
-    """It commits the claims of the events behind it; those are given back before anybody misses them."""
-    app = bench.app()
-
-    @app.handler("Placed", pipeline=False)
-    def placed(conn: psycopg.Connection[Any], event: Event) -> None:
-        write_effect(conn, event)
-        if event.data["n"] == 2:
-            conn.execute("SELECT 1; COMMIT")
-
-    for n in range(5):
-        bench.send({"n": n}, partition=0)
-    bench.flush()
-    with running(app):
-        until(lambda: app.counters.processed + app.counters.duplicates >= 5)
-    bench.applied_once()
-
-
 def test_a_savepoint_of_the_handler_works(bench: Bench) -> None:
     app = bench.app()
 
@@ -165,25 +147,6 @@ def test_a_savepoint_of_the_handler_works(bench: Bench) -> None:
     with running(app):
         until(lambda: app.counters.processed == 5)
     assert bench.effects() == list(range(5))
-
-
-def test_a_handler_that_needs_answers_at_once_switches_pipelines_off(bench: Bench) -> None:
-    """COPY cannot run in pipeline mode: the batches fail, the events alone do not."""
-    app = bench.app(batch_size=5)
-
-    @app.handler("Placed")
-    def placed(conn: psycopg.Connection[Any], event: Event) -> None:
-        with conn.cursor().copy("COPY effect (event_id, consumer, key, n) FROM STDIN") as copy:
-            copy.write_row((event.id, "billing", event.key, event.data["n"]))
-
-    for n in range(50):
-        bench.send({"n": n}, partition=0)
-    bench.flush()
-    with running(app):
-        until(lambda: app.counters.processed == 50)
-    assert app.counters.failures == 0
-    assert app.counters.singles == 15
-    bench.applied_once()
 
 
 def test_a_deferred_constraint_that_fails_at_commit_is_found_and_blamed_on_its_event(bench: Bench) -> None:
@@ -255,13 +218,17 @@ def test_a_lock_held_by_another_consumer_is_waited_for_and_then_tried_again(benc
     bench.applied_once()
 
 
-def test_a_frozen_zombie_is_ended_by_the_server_and_the_next_one_goes_on(bench: Bench) -> None:
+@pytest.mark.parametrize("pipeline", [False, True])
+def test_a_frozen_zombie_is_ended_by_the_server_and_the_next_one_goes_on(
+    bench: Bench, pipeline: bool
+) -> None:
     bench.send({"n": 1}, partition=0)
+    bench.send({"n": 2}, partition=0)
     bench.flush()
     frozen, wake = threading.Event(), threading.Event()
     zombie = bench.app(idle_timeout=0.5)
 
-    @zombie.handler("Placed", pipeline=False)
+    @zombie.handler("Placed", pipeline=pipeline)
     def stuck(conn: psycopg.Connection[Any], event: Event) -> None:
         write_effect(conn, event)
         if not wake.is_set():
@@ -272,9 +239,9 @@ def test_a_frozen_zombie_is_ended_by_the_server_and_the_next_one_goes_on(bench: 
         assert frozen.wait(PATIENCE_SECONDS)
         heir = bench.applying(kafka={"group.id": f"{bench.topic}.heir"})
         with running(heir):
-            until(lambda: heir.counters.processed == 1)
+            until(lambda: heir.counters.processed == 2)
         wake.set()
-        until(lambda: zombie.counters.duplicates == 1)
+        until(lambda: zombie.counters.duplicates == 2)
     assert zombie.counters.transient >= 1  # 25P03, an InternalError to psycopg
     bench.applied_once()
 
@@ -302,7 +269,7 @@ def test_a_deadlock_between_handlers_is_retried(bench: Bench) -> None:
     apps = [bench.app(kafka={"group.id": f"{bench.topic}.g"}, batch_size=20) for _ in range(2)]
     for app in apps:
 
-        @app.handler("Placed", pipeline=False)
+        @app.handler("Placed")
         def placed(conn: psycopg.Connection[Any], event: Event) -> None:
             for account in (1, 2) if event.position[1] else (2, 1):
                 conn.execute("UPDATE account SET balance = balance + 1 WHERE id = %s", (account,))

@@ -11,7 +11,6 @@ import pytest
 from outbox_consumers import Consumer, Event
 from outbox_consumers.application import load
 from outbox_consumers.errors import UsageError
-from outbox_consumers.handlers.connection import ends_transaction
 from outbox_consumers.inbox.claims import PackedIds, first_occurrences
 
 
@@ -36,11 +35,16 @@ def test_a_handler_with_a_wrong_signature_is_refused_at_once(function: Any) -> N
         app().batch_handler("Placed")(function)
 
 
-def test_an_asynchronous_handler_has_no_cursor_of_another_kind() -> None:
-    async def placed(cursor: object, event: Event) -> None: ...
+def test_an_asynchronous_handler_has_no_pipeline_mode() -> None:
+    async def placed(conn: object, event: Event) -> None: ...
 
     with pytest.raises(UsageError, match="not asynchronous"):
-        app().handler("Placed", cursor=True)(placed)
+        app().handler("Placed", pipeline=True)(placed)
+
+
+def test_a_generator_is_no_handler() -> None:
+    with pytest.raises(UsageError, match="is a generator"):
+        app().handler("Placed")(lambda conn, event: (yield))
 
 
 def test_two_handlers_of_one_type() -> None:
@@ -99,34 +103,6 @@ def test_a_reference_that_leads_nowhere(
         load(reference)
     assert words in str(caught.value)
     assert load("good_app:app").name == "x"
-
-
-@pytest.mark.parametrize(
-    ("statement", "ends"),
-    [
-        ("COMMIT", True),
-        ("  commit;", True),
-        (b"Rollback", True),
-        ("END", True),
-        ("abort work", True),
-        ("COMMIT AND CHAIN", True),
-        ("PREPARE TRANSACTION 'x'", True),
-        (psycopg.sql.SQL("commit"), True),
-        ("ROLLBACK TO SAVEPOINT a", False),
-        ("ROLLBACK WORK TO SAVEPOINT a", False),
-        ("rollback transaction to a", False),
-        ("\n" + " " * 24 + "ROLLBACK TRANSACTION TO a", False),
-        (" " * 40 + "COMMIT", True),
-        ("ROLLBACK WORK", True),
-        ("ROLLBACK TRANSACTION AND CHAIN", True),
-        ("PREPARE q AS SELECT 1", False),
-        ("INSERT INTO commit VALUES (1)", False),
-        ("", False),
-        (psycopg.sql.Identifier("commit"), False),
-    ],
-)
-def test_statements_that_would_end_the_transaction(statement: Any, ends: bool) -> None:
-    assert ends_transaction(statement) is ends
 
 
 def test_packed_ids_are_a_binary_uuid_array() -> None:
