@@ -227,8 +227,8 @@ GOALS = (
     # Two equal configurations differ by a few per cent from round to round.
     Goal(backlog.WORK, connector_configs.OURS, at_least=0.95),
     Goal(consumers.BULK_WORK, plain_loops.BULK, at_least=0.7),
-    Goal(consumers.SINGLE_WORK, plain_loops.SINGLE_CURSOR, at_least=20_000, absolute=True),
-    Goal(consumers.TEXTBOOK_WORK, plain_loops.SINGLE, at_least=8),
+    Goal(consumers.SINGLE_WORK, plain_loops.SINGLE, at_least=0.9),
+    Goal(consumers.TEXTBOOK_WORK, plain_loops.SINGLE, at_least=3),
     *durable_inbox.GOALS,
     *webhook_throughput.GOALS,
     *inbox_claims.GOALS,

@@ -11,7 +11,7 @@ import asyncio
 from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager, contextmanager
 from dataclasses import dataclass
-from typing import Any, Final, NoReturn
+from typing import Any, Final, NoReturn, cast
 
 import psycopg
 from psycopg import pq
@@ -37,6 +37,7 @@ class TransactionState:
 
     guarded: bool = False  # OPEN_GUARD was executed
     stateful: bool = False  # a handler left something that the next one would see
+    role: bool = False  # a handler may have changed the role
     setting: bool = False  # the statement about to be sent is of the kind SETTING
 
 
@@ -49,7 +50,7 @@ def transaction_ended() -> TransactionEndedByHandler:
     )
 
 
-def _refuse(*_: object) -> NoReturn:
+def _refuse(*arguments: Any, **options: Any) -> NoReturn:
     raise transaction_ended()
 
 
@@ -105,12 +106,14 @@ class _InspectingCursor(BaseCursor[Any, Any]):
     def _start_query(self, query: Any = None) -> PQGen[None]:
         """Run by psycopg before each statement of this cursor."""
         if query is not None and isinstance(self._conn, _GuardedConnection):
-            kind = kind_of(query if query.__class__ is str else self._text(query))
+            text = query if query.__class__ is str else self._text(query)
+            kind = kind_of(text)
             if kind is StatementKind.REFUSED:
                 raise transaction_ended()
             if kind is not StatementKind.PLAIN:
                 state = self._conn.state
                 state.stateful, state.setting = True, kind is StatementKind.SETTING
+                state.role |= "role" in text.lower()
         return super()._start_query(query)
 
     def _text(self, query: Any) -> str:
@@ -173,7 +176,7 @@ class HandlerView:
 
     def __init__(self, conn: psycopg.Connection[Any], state: TransactionState) -> None:
         self.pipelined = False
-        self._conn: Any = conn
+        self._conn = cast(Any, conn)
         self._conn.state = state
         self._own = type(conn), conn.lock, conn.cursor_factory, conn.server_cursor_factory, conn.row_factory
 

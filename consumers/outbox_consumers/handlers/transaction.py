@@ -199,6 +199,9 @@ class HandlerTransaction:
             raise UsageError(
                 "a handler returned while a statement was running", remedy="read all of its result"
             )
+        if self._state.role:  # a tenant's role has no rights on the inbox
+            self._state.role = False
+            self.cursor.execute("RESET ROLE")
 
 
 async def _awaited(result: object) -> object:

@@ -99,6 +99,8 @@ def run(
                 result.errors.append(reason)
                 claim(conn, consumer, [event.id], table=table)
             except Exception as error:
+                if conn.info.transaction_status != TransactionStatus.INTRANS:
+                    raise  # the test's transaction is lost
                 result.errors.append(error)
                 if route.on_failure == "park":
                     parked |= {queue_of(event)} - {None}

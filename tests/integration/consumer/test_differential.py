@@ -1,0 +1,210 @@
+"""On every path a handler has the effects that it has alone, in a transaction of its own, or is refused.
+
+The reference is written here without the library: a plain connection, one transaction for each event.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import re
+import threading
+from collections import defaultdict
+from collections.abc import Callable, Iterable
+from contextlib import suppress
+from typing import Any, Final, TypeAlias
+
+import psycopg
+import pytest
+from psycopg.pq import TransactionStatus
+from psycopg.rows import tuple_row
+from uuid_utils.compat import uuid7
+
+from fixtures.consumer import Bench, running
+from outbox_consumers import DurableInbox, Event, RetryStrategy, Skip
+from outbox_consumers.durable import Job
+from outbox_consumers.errors import TransactionEndedByHandler, UsageError
+from outbox_consumers.inbox import job_tables, schema
+from support.ordinary_handlers import CASES, EVENTS, TABLES, Case, Conn, for_batches
+from support.waiting import PATIENCE_SECONDS, until
+
+Cases: TypeAlias = dict[str, Case]
+Rows: TypeAlias = dict[str, list[tuple[Any, ...]]]  # by handler
+
+ONCE: Final = RetryStrategy(max_attempts=1, wait=0.05, exponential_wait=0)
+READ: Final = (
+    "SELECT handler, 'outcome', n, seen FROM outcome ORDER BY place",
+    "SELECT handler, 'account', id, total FROM account ORDER BY id",
+    "SELECT handler, 'entry', account FROM entry ORDER BY account",
+)
+
+
+def events_of(cases: Iterable[str]) -> list[Event]:
+    return [Event(name, {"n": n}, id=uuid7(), key="k") for name in cases for n in range(EVENTS)]
+
+
+def read(conn: Conn, failed: Iterable[Event]) -> Rows:
+    """Return what each handler has written, and which of its events failed."""
+    rows: Rows = defaultdict(list)
+    for statement in READ:
+        for handler, *values in conn.execute(statement):
+            rows[handler].append(tuple(values))
+    for handler, payload in sorted((event.type, event.payload) for event in failed):
+        rows[handler].append(("failed", payload))
+    return rows
+
+
+def reference(dsn: str, cases: Cases) -> Rows:
+    """Handle each event alone and return the result, leaving the tables empty."""
+
+    async def awaited(event: Event) -> None:
+        async with await psycopg.AsyncConnection.connect(dsn) as conn:
+            await cases[event.type].function(conn, event)
+
+    def plain(conn: Conn, event: Event) -> None:
+        conn.execute("SELECT")
+        with suppress(Skip):
+            cases[event.type].function(conn, event)
+            assert conn.info.transaction_status == TransactionStatus.INTRANS
+        conn.commit()
+
+    failed = events_of(name for name in cases if cases[name].refused)
+    with psycopg.connect(dsn) as conn:
+        for event in events_of(name for name in cases if not cases[name].refused):
+            try:
+                asyncio.run(awaited(event)) if cases[event.type].awaited else plain(conn, event)
+            except (Exception, SystemExit, asyncio.CancelledError):
+                conn.rollback()
+                failed.append(event)
+            conn.row_factory = tuple_row
+        rows = read(conn, failed)
+        conn.execute("TRUNCATE outcome, account, entry")
+    return rows
+
+
+def register(decorator: Callable[[Any], object], one: Case, function: Any) -> None:
+    """Register a handler. One that is refused at once is replaced by one that fails every time."""
+    try:
+        decorator(function)
+    except UsageError:
+        assert one.refused
+        decorator(lambda conn, event: 1 / 0)
+
+
+def send(bench: Bench, events: list[Event]) -> None:
+    for event in events:
+        bench.send(event.payload, kind=event.type, id=event.id, partition=0)
+    bench.flush()
+
+
+def result(bench: Bench, events: list[Event], failed_ids: str) -> Rows:
+    with psycopg.connect(bench.dsn) as conn:
+        failed = {event_id for (event_id,) in conn.execute(failed_ids.encode())}
+        return read(conn, [event for event in events if event.id in failed])
+
+
+def consumer(bench: Bench, cases: Cases, path: str) -> Rows:
+    app = bench.app(retry=ONCE, batch_size=1 if path == "batch_size=1" else 1000)
+    events, counters = events_of(cases), app.counters
+    for name, one in cases.items():
+        if path == "batch handler":
+            register(app.batch_handler(name, on_failure="dead_letter"), one, for_batches(one))
+        else:
+            options = {"pipeline": True} if path == "pipeline" else {}
+            register(app.handler(name, on_failure="dead_letter", **options), one, one.function)
+
+    @app.handler("Gate", on_failure="park")
+    def gate(conn: Conn, event: Event) -> None:
+        if counters.parked <= len(events):
+            raise psycopg.errors.DeadlockDetected if counters.parked else LookupError
+
+    gates = [Event("Gate", {}, id=uuid7())] if path == "parked" else []
+    send(bench, gates + events)
+    with running(app):
+        until(lambda: counters.processed + counters.dead_letters + counters.duplicates >= len(gates + events))
+    assert counters.parked == (len(events) + 1 if gates else 0)
+    return result(bench, events, "SELECT event_id FROM inbox_dead_letter")
+
+
+def batches(bench: Bench, cases: Cases, path: str) -> Rows:
+    app, events, failed = bench.app(), events_of(cases), list[Event]()
+    send(bench, events)
+    with app.batches(max_size=1) as stream:
+        for batch in stream:
+            try:
+                with batch.transaction() as (conn, fresh):
+                    cases[fresh[0].type].function(conn, fresh[0])
+            except (Exception, SystemExit):
+                failed += batch.events
+                batch.skip()
+            if batch.events[-1].id == events[-1].id:
+                app.stop()
+    with psycopg.connect(bench.dsn) as conn:
+        return read(conn, failed)
+
+
+def jobs(bench: Bench, cases: Cases, path: str) -> Rows:
+    durable, events = DurableInbox("jobs", dsn=bench.dsn, retry=ONCE), events_of(cases)
+    for name, one in cases.items():
+        register(durable.handler(name, together=path == "jobs together"), one, one.function)
+    with psycopg.connect(bench.dsn, autocommit=True) as conn:
+        schema.apply(conn, job_tables.steps())
+        durable.put_many(conn, [Job(event.type, event.data, id=event.id) for event in events])
+    worker = threading.Thread(target=durable.work, daemon=True)
+    worker.start()
+    try:
+        until(lambda: durable.counters.done + durable.counters.dead >= len(events) or not worker.is_alive())
+    finally:
+        durable.stop()
+        worker.join(PATIENCE_SECONDS)
+    return result(bench, events, "SELECT event_id FROM inbox_job")
+
+
+def trial(bench: Bench, cases: Cases, path: str) -> Rows:
+    app, rows = bench.app(), Rows()
+    with psycopg.connect(bench.dsn) as conn:
+        for name, one in cases.items():
+            register(app.handler(name), one, one.function)
+            conn.execute("SELECT")
+            try:
+                failed = [event for event in events_of([name]) if not app.test([event], conn).processed]
+            except TransactionEndedByHandler:  # and with it the transaction of the test
+                conn.rollback()
+                failed = events_of([name])
+            rows |= read(conn, failed)
+            conn.rollback()
+    return rows
+
+
+# For each path: how to run it, and the handlers that it takes.
+PATHS: Final[dict[str, tuple[Callable[[Bench, Cases, str], Rows], Callable[[str, Case], bool]]]] = {
+    "default": (consumer, lambda name, one: True),
+    "batch_size=1": (consumer, lambda name, one: True),
+    "parked": (consumer, lambda name, one: True),
+    # psycopg raises for a named cursor in a pipeline, and then warns that it was left open.
+    "pipeline": (consumer, lambda name, one: not one.awaited and name != "reads_a_server_side_cursor"),
+    "batch handler": (consumer, lambda name, one: not one.needs_commit),  # one call is one transaction
+    "batches()": (
+        batches,
+        lambda name, one: not one.awaited and not re.search("(?i)skip|yield|generator", name),
+    ),
+    "jobs": (jobs, lambda name, one: True),
+    "jobs together": (jobs, lambda name, one: True),
+    "app.test": (trial, lambda name, one: not one.needs_commit),  # it never commits
+}
+SHARING: Final = ("default", "pipeline", "batch handler", "jobs together", "app.test")
+
+
+@pytest.mark.parametrize("path", PATHS)
+def test_handlers_behave_as_they_would_alone(bench: Bench, path: str) -> None:
+    run, takes = PATHS[path]
+    cases = {name: one for name, one in CASES.items() if takes(name, one)}
+    assert len(cases) >= 30
+    bench.run(TABLES)
+    wanted, found = reference(bench.dsn, cases), run(bench, cases, path)
+    for name in (name for name, one in cases.items() if one.sees_batch and path in SHARING):
+        # It may see something else, but each event still has its effect once, or has failed.
+        rows = found.pop(name)
+        done = [values[1] for values in rows if values[0] == "outcome"]
+        assert len(set(done)) == len(done) == EVENTS - sum(values[0] == "failed" for values in rows), name
+        del wanted[name]
+    assert {name: found.get(name) for name in cases if found.get(name) != wanted.get(name)} == {}, wanted
