@@ -59,11 +59,9 @@ class Database:
 
     def begin(self, cursor: psycopg.Cursor[Any]) -> None:
         """Begin a transaction with the configured time-outs and synchronous commit."""
-        if not self.pooler:
-            cursor.execute("BEGIN")
-            return
         cursor.execute("BEGIN ISOLATION LEVEL READ COMMITTED")
-        cursor.execute(sql.get("set_transaction"), self.timeouts)
+        if self.pooler:
+            cursor.execute(sql.get("set_transaction"), self.timeouts)
 
     @property
     def timeouts(self) -> dict[str, str]:

@@ -11,7 +11,8 @@ the queues:
 
 If both happen at once, promotion could miss a job that is just being set to `waiting`. That job would wait
 forever. Sorting prevents this by locking the head first. If another worker has the head locked, sorting does
-not wait: the job stays `new` and is sorted later.
+not wait: the job stays `new` and is sorted later. A handler above READ COMMITTED would still miss the job
+in its older snapshot, so sorting also updates a leased head that gets its first waiting job.
 
 Only one worker sorts at a time, and a unique index guarantees that no queue has two heads. The statements are
 kept simple, so that their query plans do not depend on table statistics.
@@ -105,6 +106,7 @@ class KeyQueues:
         self._read_new = job_tables.compose("durable_read_new", table)
         self._find_heads = job_tables.compose("durable_find_heads", table)
         self._lock_heads = job_tables.compose("durable_lock_heads", table)
+        self._touch_heads = job_tables.compose("durable_touch_heads", table)
         self._set_waiting = job_tables.compose("durable_set_waiting", table)
         self._make_heads = job_tables.compose("durable_make_heads", table)
         self._advance = job_tables.compose("durable_advance", table)
@@ -131,6 +133,7 @@ class KeyQueues:
             cursor.execute(self._lock_heads, {"positions": list(heads.values())}, prepare=False)
             locked = dict(cursor.fetchall())
         decided = place_jobs(new, heads, locked)
+        self._execute(conn, self._touch_heads, [head for head, leased in locked.items() if leased])
         self._execute(conn, self._set_waiting, decided.behind)
         self._execute(conn, self._make_heads, decided.heads)
         return len(new)

@@ -9,7 +9,7 @@ from typing import Any
 import psycopg
 import pytest
 
-from fixtures.consumer import QUICK, Bench, running, write_effect
+from fixtures.consumer import Bench, running, write_effect
 from outbox_consumers import Event, Reject, RetryStrategy, Skip, consumer
 from outbox_consumers.inbox.claims import Inbox
 from support.waiting import until
@@ -313,10 +313,9 @@ def test_a_tombstone_arrives_with_data_none(bench: Bench) -> None:
 
 
 def test_a_batch_over_the_time_budget_is_cut_and_nothing_done_is_thrown_away(bench: Bench) -> None:
-    """A slow handler must not cost the partition: the loop polls again after a third of the interval."""
+    """A slow handler must not cost the partition: its batch is committed in parts."""
     calls: list[int] = []
     app = bench.app(kafka={"max.poll.interval.ms": 6000, "session.timeout.ms": 6000})
-    app._loop_settings = type(app._loop_settings)(app._loop_settings.batch_size, 0.2, QUICK)
 
     @app.handler("Placed")
     def placed(conn: psycopg.Connection[Any], event: Event) -> None:

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import struct
+from collections import Counter, deque
+from functools import partial
 from typing import Any
 
 import psycopg
@@ -318,20 +320,26 @@ def test_a_copy_of_a_dead_letter_goes_to_its_topic_before_the_offset_is_stored(b
     assert event_id in bench.sent
 
 
-def test_a_bad_event_in_a_large_batch_costs_few_single_transactions(bench: Bench) -> None:
-    broken = Broken(700)
+@pytest.mark.parametrize("kind", ["handler", "pipeline", "batch handler"])
+def test_the_neighbours_of_a_bad_event_run_at_most_once_more(bench: Bench, kind: str) -> None:
     app = bench.app(retry=TWICE)
+    calls: list[int] = []
 
-    @app.handler("Placed")
     def placed(conn: psycopg.Connection[Any], event: Event) -> None:
+        calls.append(event.data["n"])
         write_effect(conn, event)
-        if event.data["n"] in broken.numbers:
+        if event.data["n"] in (70, 150):
             raise Reject("never")
 
-    for n in range(1000):
+    if kind == "batch handler":
+        app.batch_handler("Placed")(lambda conn, events: deque(map(partial(placed, conn), events)))
+    else:
+        app.handler("Placed", pipeline=kind == "pipeline")(placed)
+    for n in range(200):
         bench.send({"n": n}, partition=0)
     bench.flush()
     with running(app):
-        until(lambda: app.counters.processed == 999)
-    assert app.counters.singles <= 100
-    assert bench.effects() == [n for n in range(1000) if n != 700]
+        until(lambda: app.counters.processed == 198)
+    assert max(Counter(calls).values()) <= 2
+    assert kind != "handler" or app.counters.singles <= 2
+    assert bench.effects() == [n for n in range(200) if n not in (70, 150)]

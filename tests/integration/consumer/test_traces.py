@@ -185,8 +185,10 @@ def test_a_handler_of_several_types_is_traced_and_keeps_one_route(spans: InMemor
     route = traced.find(b"Unheard")
     assert route is not None
     assert route is traced.find(b"Placed") is traced.find(b"Moved")
-    route.function(None, [Event("Moved"), Event("Moved")])
-    route.function(None, [Event("Placed"), Event("Moved")])
+    assert route.span is not None
+    for first in ("Moved", "Placed"):
+        with route.span([Event(first), Event("Moved")]):
+            pass
     assert [span.name for span in spans.get_finished_spans()] == ["process Moved", "process events"]
 
 

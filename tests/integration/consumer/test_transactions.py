@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import threading
+import time
 from typing import Any
 
 import psycopg
@@ -147,6 +148,39 @@ def test_a_savepoint_of_the_handler_works(bench: Bench) -> None:
     with running(app):
         until(lambda: app.counters.processed == 5)
     assert bench.effects() == list(range(5))
+
+
+def test_a_backlog_for_a_slow_handler_reaches_no_time_out(bench: Bench) -> None:
+    app = bench.app(idle_timeout=1.5)
+    calls: list[int] = []
+
+    @app.handler("Placed")
+    def placed(conn: psycopg.Connection[Any], event: Event) -> None:
+        time.sleep(0.05)
+        calls.append(event.data["n"])
+
+    bench.send_many(40, keys=1)
+    with running(app):
+        until(lambda: app.counters.processed == 40)
+    assert calls == list(range(40))
+    assert app.counters.batches >= 8
+
+
+def test_a_batch_that_loses_its_connection_every_time_shrinks(bench: Bench) -> None:
+    app = bench.app()
+
+    @app.batch_handler("Placed")
+    def placed(conn: psycopg.Connection[Any], events: list[Event]) -> None:
+        if len(events) > 5:
+            conn.execute("SELECT pg_terminate_backend(pg_backend_pid())")
+        for event in events:
+            write_effect(conn, event)
+
+    bench.send_many(12, keys=1)
+    with running(app):
+        until(lambda: app.counters.processed == 12)
+    assert app.counters.failures == 0
+    bench.applied_once()
 
 
 def test_a_deferred_constraint_that_fails_at_commit_is_found_and_blamed_on_its_event(bench: Bench) -> None:

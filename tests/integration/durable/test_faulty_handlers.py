@@ -78,3 +78,26 @@ def test_altering_a_table_with_prepared_statements_counts_no_attempt(jobs_db: Jo
             jobs_db.run(f"ALTER TABLE effect ADD COLUMN other{round} int")
     jobs_db.assert_applied_once_in_order()
     assert durable.counters.transient >= 1
+
+
+@pytest.mark.parametrize("level", ["REPEATABLE READ", "SERIALIZABLE", "attribute"])
+def test_a_job_with_its_own_snapshot_does_not_miss_the_next_job(jobs_db: JobDatabase, level: str) -> None:
+    durable = new_inbox(jobs_db.dsn)
+    levels: set[str] = set()
+
+    @durable.handler("Work", max_attempts=1)
+    def work(conn: psycopg.Connection[Any], event: Event) -> None:
+        if level == "attribute":
+            conn.isolation_level = psycopg.IsolationLevel.REPEATABLE_READ
+        else:
+            conn.execute(f"SET TRANSACTION ISOLATION LEVEL {level}".encode())
+        write_effect(conn, event)
+        levels.update(*conn.execute("SHOW transaction_isolation"))
+        if len(jobs_db.job_ids) == 1:
+            jobs_db.add_jobs(2, keys=1)
+            until(lambda: jobs_db.states().get("waiting") == 2)
+
+    jobs_db.add_jobs(1, keys=1)
+    finish(jobs_db, durable, workers=2)
+    jobs_db.assert_applied_once_in_order()
+    assert levels == {"serializable" if level == "SERIALIZABLE" else "repeatable read"}
