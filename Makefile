@@ -2,7 +2,7 @@
 .DEFAULT_GOAL := help
 STACK ?= local
 
-.PHONY: help install demo docs check test test-matrix lint bench compose-test soak lock pin-images dist image sbom clean
+.PHONY: help install demo docs check test test-slow test-matrix lint bench compose-test soak lock pin-images dist image sbom clean
 
 help: ## list the targets
 	@grep -hE '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | awk -F ':.*## ' '{printf "  %-14s %s\n", $$1, $$2}'
@@ -21,11 +21,15 @@ docs: install ## build the documentation site into build/docs; warnings and brok
 check: install ## lint, unit and architecture tests: no server, under a minute
 	@scripts/check
 
-test: install ## all checks and tests, on stacks of their own
-	@scripts/test
+test: lint ## lint and the quick tier: every part on real servers, with one recovery, one switch and one run under kills
+	@scripts/test quick
+
+test-slow: install ## the slow tier: all other tests, and the wheel on the newest Python
+	@scripts/try-pythons --quick
+	@scripts/test slow
 
 test-matrix: install ## the database tests on PostgreSQL 14 to 18, the unit tests on Python 3.11 to 3.14
-	@scripts/test --matrix
+	@scripts/test matrix
 	@scripts/try-pythons
 
 lint: install ## ruff, mypy --strict, import rules

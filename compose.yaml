@@ -160,7 +160,7 @@ services:
 
   connect:
     <<: *unprivileged
-    image: quay.io/debezium/connect:3.7.0.Final
+    image: quay.io/debezium/connect:3.7.1.Final
     read_only: true
     entrypoint: &with-cdc-password
       [bash, -c, 'OUTBOX_CDC_PASSWORD="$$(cat /passwords/cdc/password)" exec "$$@"', bash]

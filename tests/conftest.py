@@ -3,16 +3,30 @@
 from __future__ import annotations
 
 import os
+import shutil
 import signal
+import tempfile
+import time
+from pathlib import Path
 
+import pytest
 from hypothesis import HealthCheck, settings
 
 from local_stack import tuning
+from support.environment import hermetic
 from support.run_length import LONG
+
+# Now, because modules read the environment when they are imported.
+HOME = Path(tempfile.mkdtemp(prefix="outbox-test-home-"))
+_environment = hermetic(os.environ, HOME)
+os.environ.clear()
+os.environ.update(_environment)
+time.tzset()
 
 collect_ignore = [] if LONG else ["upgrades"]  # scripts/soak runs them
 pytest_plugins = [
     "fixtures.server_markers",
+    "fixtures.tiers",
     "fixtures.signals",
     "fixtures.stack",
     "fixtures.provision",
@@ -29,14 +43,20 @@ pytest_plugins = [
 ]
 
 if not LONG:
-    os.environ.setdefault(tuning.VARIABLE, "1")
+    os.environ[tuning.VARIABLE] = "1"
 
 # On a busy machine any example can be slow.
 settings.register_profile("patient", deadline=None, suppress_health_check=[HealthCheck.too_slow])
 settings.load_profile("patient")
 
 
-def pytest_configure() -> None:
-    """Heed SIGINT in the programs that tests start: a job in the background hands on that it is ignored."""
+def pytest_configure(config: pytest.Config) -> None:
+    config.add_cleanup(lambda: shutil.rmtree(HOME, ignore_errors=True))
+    # The programs that tests start must heed SIGINT; a job in the background hands on that it is ignored.
     if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
         signal.signal(signal.SIGINT, signal.default_int_handler)
+    if hasattr(config, "workerinput"):
+        # Linux shares the CPU between sessions (sched(7), autogroup), and each server has its own.
+        # In a common session, all workers together would get as much as one PostgreSQL backend.
+        os.setsid()
+        tuning.prefer_throughput()

@@ -40,5 +40,7 @@ jobs:
         uses: actions/upload-artifact@v5
         with:
           name: test-logs
-          path: .stack/test-logs
+          path: |
+            .stack/test-logs
+            .stack/test*/logs
           include-hidden-files: true

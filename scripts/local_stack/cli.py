@@ -112,7 +112,9 @@ def parser() -> Parser:
     up.add_argument(
         "--secured", action="store_true", help="create the stack with TLS, logins and ACLs on every server"
     )
-    command("down", "stop all services; keep the data")
+    command("down", "stop all services; keep the data").add_argument(
+        "--kill", action="store_true", help="kill Kafka and Connect, whose graceful exit takes seconds"
+    )
     status = command("status", "show the state of every service")
     status.add_argument("--json", action="store_true", help="output as JSON")
     log = command("logs", "print the logs of services")
@@ -230,9 +232,16 @@ def _set_cluster_size(instance: Instance, options: argparse.Namespace) -> None:
     instance.brokers, instance.workers = size
 
 
-def down(instance: Instance, _options: argparse.Namespace, progress: ProgressLog) -> None:
+def _stop_all(instance: Instance, progress: ProgressLog, *, kill: bool) -> None:
+    if kill:
+        java_servers = [name for name in (*WORKERS, *BROKERS) if services.running(instance, name)]
+        services.kill(instance, java_servers, progress)
+    services.stop(instance, NAMES, progress)
+
+
+def down(instance: Instance, options: argparse.Namespace, progress: ProgressLog) -> None:
     with locked(instance, progress) as current:
-        services.stop(current, NAMES, progress)
+        _stop_all(current, progress, kill=options.kill)
         if current.exists:
             current.wanted = []
             current.save()
@@ -240,10 +249,7 @@ def down(instance: Instance, _options: argparse.Namespace, progress: ProgressLog
 
 def reset(instance: Instance, _options: argparse.Namespace, progress: ProgressLog) -> None:
     with locked(instance, progress) as current:
-        # Their data is deleted anyway, and a graceful exit takes them several seconds.
-        java_servers = [name for name in (*WORKERS, *BROKERS) if services.running(current, name)]
-        services.kill(current, java_servers, progress)
-        services.stop(current, NAMES, progress)
+        _stop_all(current, progress, kill=True)  # the data is deleted anyway
         remove(current)
     progress.say("stack", f"{instance.name} deleted")
 

@@ -6,7 +6,10 @@ templates `*-tests.*` of connectors/runtime. Benchmarks and the demo do not use 
 
 from __future__ import annotations
 
+import ctypes
 import os
+import platform
+import struct
 import sys
 from contextlib import suppress
 from pathlib import Path
@@ -19,6 +22,9 @@ JAVA_FLAGS = (
     *(["-XX:+UseTransparentHugePages"] if sys.platform == "linux" else []),
 )
 TIMER_SLACK_NANOSECONDS = 8_000_000
+TIME_SLICE_NANOSECONDS = 10_000_000
+# The C library has no function for this system call before glibc 2.41.
+SCHED_SETATTR = {"x86_64": 314, "aarch64": 274}
 
 
 def is_for_tests() -> bool:
@@ -43,3 +49,17 @@ def relax_timers() -> None:
     if is_for_tests():
         with suppress(OSError):
             Path("/proc/self/timerslack_ns").write_text(str(TIMER_SLACK_NANOSECONDS))
+
+
+def prefer_throughput() -> None:
+    """Ask Linux to interrupt this process and its children less often; does nothing elsewhere.
+
+    The servers of a run have two thousand threads, and each one that wakes up would displace the running
+    thread and its cache lines. Batch scheduling saves a quarter of the CPU time (sched_setattr(2); the length
+    of the time slice is honored since Linux 6.12). It needs no privilege, and a failure is harmless.
+    """
+    number = SCHED_SETATTR.get(platform.machine())
+    if sys.platform == "linux" and number is not None:
+        layout, nice = struct.Struct("IIQiIQQQ"), os.nice(0)
+        attributes = layout.pack(layout.size, os.SCHED_BATCH, 0, nice, 0, TIME_SLICE_NANOSECONDS, 0, 0)
+        ctypes.CDLL(None).syscall(number, 0, ctypes.create_string_buffer(attributes), 0)

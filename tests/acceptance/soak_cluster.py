@@ -35,7 +35,7 @@ from support.waiting import PATIENCE_SECONDS, until
 
 ROOT = Path(__file__).parents[2]
 EXAMPLE = yaml.safe_load((ROOT / "examples" / "three-brokers.yaml").read_text())
-NAME = "cluster"
+NAME = "test-cluster"
 EVENTS_AFTER_A_KILL = 400  # enough to pass through every shard and partition
 MOST_MEGABYTES = 2048
 

@@ -32,7 +32,7 @@ from outbox_pipeline.cli.provision import systems
 from support.served_watch import served_watch
 from support.waiting import until
 
-SERVERS = [f"hundred{number}" for number in range(10)]  # the first also runs Kafka and Connect
+SERVERS = [f"test-hundred{number}" for number in range(10)]  # the first also runs Kafka and Connect
 NAMES = [f"service{number:02}" for number in range(100)]
 PAUSED, DOWN = NAMES[42], NAMES[90:]
 MOST_MEGABYTES = 200

@@ -50,7 +50,7 @@ def test_the_base_image_has_a_version_and_needs_no_frontend() -> None:
 
 def test_versions_are_those_of_the_local_stack() -> None:
     pom = (ROOT / "connectors" / "runtime" / "pom.xml").read_text("utf-8")
-    for service, version in ("kafka", "4.3.1"), ("connect", "3.7.0.Final"):
+    for service, version in ("kafka", "4.3.1"), ("connect", "3.7.1.Final"):
         assert SERVICES[service]["image"].partition("@")[0].endswith(f":{version}")
         assert f">{version}<" in pom, "compose.yaml and the local stack run different versions"
 

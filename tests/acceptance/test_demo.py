@@ -5,11 +5,12 @@ from __future__ import annotations
 import os
 import re
 import subprocess
+from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 
-from fixtures.stack import Stack
+from fixtures.stack import run
 from support.waiting import PATIENCE_SECONDS
 
 ROOT = Path(__file__).parents[2]
@@ -18,9 +19,16 @@ ORDERS = 1000
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 
 
-def demo(stack: Stack, *options: str) -> subprocess.CompletedProcess[str]:
+@pytest.fixture(scope="module")
+def demo_stack() -> Iterator[str]:
+    """A stack that no other test uses, because the demo leaves its pipeline running."""
+    yield "test-demo"
+    run("test-demo", "reset")
+
+
+def demo(stack: str, *options: str) -> subprocess.CompletedProcess[str]:
     return subprocess.run(
-        ["scripts/demo", "--name", stack.name, *options],
+        ["scripts/demo", "--name", stack, *options],
         cwd=ROOT,
         env=os.environ,
         capture_output=True,
@@ -30,9 +38,12 @@ def demo(stack: Stack, *options: str) -> subprocess.CompletedProcess[str]:
     )
 
 
-@pytest.mark.parametrize("run", ["first", "second"])
-def test_demo(stack: Stack, run: str) -> None:
-    done = demo(stack, "--orders", str(ORDERS))
+@pytest.mark.postgres
+@pytest.mark.kafka
+@pytest.mark.connect
+@pytest.mark.parametrize("turn", ["first", "second"])
+def test_demo(demo_stack: str, turn: str) -> None:
+    done = demo(demo_stack, "--orders", str(ORDERS))
     lines = done.stdout.splitlines()
     assert lines[-1] == (
         f"demo: written={ORDERS} delivered={ORDERS} applied={ORDERS} missing=0 duplicated=0"

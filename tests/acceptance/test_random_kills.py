@@ -19,6 +19,7 @@ from pathlib import Path
 import psycopg
 import pytest
 
+from fixtures.stack import run, running_stack
 from support.effect_ledger import EFFECT_TABLE, Ledger, Writer, read_effects
 from support.run_length import SEED, sized
 from support.secret_files import from_file
@@ -28,13 +29,14 @@ ROOT = Path(__file__).parents[2]
 OUTBOXCTL = str(Path(sys.executable).with_name("outboxctl"))
 SECONDS = sized(20.0, 600.0)  # the last round of kills is finished after this time
 RATE = sized(50, 200)
+STACK = "test-kills"
 VICTIMS = ("connect", "kafka", "postgres", "consumer")
 
 pytestmark = [
     pytest.mark.postgres,
     pytest.mark.kafka,
     pytest.mark.connect,
-    pytest.mark.slow,
+    pytest.mark.core,
     pytest.mark.timeout(SECONDS + 900),
 ]
 
@@ -95,10 +97,8 @@ class WholePipeline:
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder
-        self.stack("up")
-        exports = self.stack("env").splitlines()
-        pairs = (line.removeprefix("export ").partition("=") for line in exports if "=" in line)
-        self.env = os.environ | {name: value.strip("'\"") for name, _, value in pairs}
+        run(STACK, "up")
+        self.env = {**os.environ, **running_stack(STACK).environ}
         e = self.env
         self.admin = f"host={e['PGHOST']} port={e['PGPORT']} user={e['PGUSER']} password={e['PGPASSWORD']}"
         self.env |= {
@@ -108,14 +108,6 @@ class WholePipeline:
         }
         self.consumer = Process(("consume", "ledger_consumer:app"), self.env, folder / "consumer.log")
         self.ticker = Process(("watch", "--tick-only"), self.env, folder / "ticker.log")
-
-    def stack(self, *arguments: str) -> str:
-        command = ["scripts/stack", "--name", "kills", *arguments]
-        done = subprocess.run(
-            command, cwd=ROOT, capture_output=True, text=True, timeout=PATIENCE_SECONDS, check=False
-        )
-        assert done.returncode == 0, f"{arguments}: {done.stdout[-2000:]} {done.stderr[-2000:]}"
-        return done.stdout
 
     def prepare(self) -> None:
         for options in (["--no-wait"], []):  # the second apply only waits for a canary
@@ -132,12 +124,9 @@ class WholePipeline:
             time.sleep(pause)
             self.consumer.start()
         else:
-            self.stack("kill", victim)
+            run(STACK, "kill", victim)
             time.sleep(pause)
-            try:
-                self.stack("start", victim)
-            except AssertionError:  # it waits two minutes, of which a busy machine may need more
-                self.stack("start", victim)
+            run(STACK, "start", victim)
 
 
 @pytest.fixture
@@ -152,7 +141,7 @@ def whole_pipeline(tmp_path: Path) -> Iterator[WholePipeline]:
         for process in (whole_pipeline.consumer, whole_pipeline.ticker):
             with contextlib.suppress(AssertionError, OSError):
                 process.kill()
-        whole_pipeline.stack("reset")
+        run(STACK, "reset")
 
 
 def kill_at_random(whole_pipeline: WholePipeline, chance: random.Random, end: float) -> list[str]:

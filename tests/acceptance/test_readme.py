@@ -15,7 +15,7 @@ from support.pages import ROOT
 from support.run_length import LONG
 from support.waiting import PATIENCE_SECONDS
 
-STACK = "readme"
+STACK = "test-readme"
 STOPS_THE_STACK = "scripts/stack down"  # the fixture does that, after the last page
 
 pytestmark = pytest.mark.slow

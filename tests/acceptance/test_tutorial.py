@@ -15,6 +15,7 @@ import pytest
 
 from fixtures.stack import run, running_stack
 from support import pages
+from support.environment import for_downloads
 from support.reader_terminal import ReaderTerminal
 from support.run_length import LONG, sized
 
@@ -52,7 +53,10 @@ def test_tutorial(reader: ReaderTerminal, python: str) -> None:
 def install_wheel(reader: ReaderTerminal, python: str) -> None:
     reader.run('python -m pip wheel --quiet --no-deps --no-build-isolation --wheel-dir ~/dist "$CLONE"')
     reader.run(f"'{python}' -m venv ~/venv && . ~/venv/bin/activate && unset PYTHONPATH")
+    before = reader.environ
+    reader.environ = for_downloads() | {name: before[name] for name in ("PATH", "PWD", "CLONE")}
     reader.run('pip install --quiet --constraint "$CLONE/constraints.txt" "$(echo ~/dist/*.whl)[binary]"')
+    reader.environ = before
     reader.run('test "$(command -v outboxctl)" = ~/venv/bin/outboxctl')
 
 

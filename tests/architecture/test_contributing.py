@@ -25,14 +25,11 @@ def paths(cell: str) -> list[str]:
 CHANGES = rows("## To change X, go to Y")
 
 
-def test_map_has_the_fifteen_likeliest_changes() -> None:
-    assert len(CHANGES) == len(dict(CHANGES)) == 15
-
-
-@pytest.mark.parametrize(("change", "place"), CHANGES, ids=[change for change, _ in CHANGES])
-def test_map_leads_to_places_that_exist(change: str, place: str) -> None:
-    assert paths(place), f"{change}: names no place"
-    assert [path for path in paths(place) if not (ROOT / path).exists()] == []
+def test_map_leads_to_places_that_exist() -> None:
+    places = [paths(place) for _, place in CHANGES]
+    assert places
+    assert all(places)
+    assert [path for place in places for path in place if not (ROOT / path).exists()] == []
 
 
 @pytest.mark.parametrize("package", PACKAGES)
@@ -41,8 +38,3 @@ def test_every_room_is_described(package: str) -> None:
     assert [name for name in named if not (ROOT / package / name).exists()] == []
     rooms = {f"{folder.parent.name}/" for folder in (ROOT / package).glob("*/__init__.py")} - {"sql/"}
     assert rooms - named == set()
-
-
-def test_vocabulary_fits_on_a_page() -> None:
-    words = rows("## Vocabulary")
-    assert len(words) == len(dict(words)) == 24

@@ -82,4 +82,4 @@ def test_version_and_changelog_agree() -> None:
     headings = [
         line for line in (ROOT / "CHANGELOG.md").read_text("utf-8").splitlines() if line.startswith("## ")
     ]
-    assert version("outbox-pipeline") in headings[0] or "Unreleased" in headings[0]
+    assert version("outbox-pipeline") in headings[0]

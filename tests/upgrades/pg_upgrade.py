@@ -13,6 +13,7 @@ from fixtures.stack import Stack, run
 from local_stack.accounts import change_owner, server_account
 from local_stack.instance import load
 from local_stack.layout import Layout
+from support.environment import for_downloads
 
 VERSIONS = {16: "16.14", 17: "17.10", 18: "18.6"}
 TARGET = 18
@@ -24,7 +25,8 @@ def programs(major: int) -> Path:
     if not (prefix / "bin" / "pg_upgrade").exists():
         assert shutil.which("micromamba"), "install micromamba: it downloads pg_upgrade"
         options = ["--yes", "--quiet", "--override-channels", "--channel=conda-forge", f"--prefix={prefix}"]
-        subprocess.run(["micromamba", "create", *options, f"postgresql={VERSIONS[major]}"], check=True)
+        command = ["micromamba", "create", *options, f"postgresql={VERSIONS[major]}"]
+        subprocess.run(command, env=for_downloads(), check=True)
     return prefix / "bin"
 
 

@@ -24,7 +24,7 @@ CHECK = f"outboxctl upgrade-check --to {TARGET}"
 @pytest.fixture
 def old_server(stack: Stack, major: int) -> Iterator[Stack]:
     """A PostgreSQL of its own, with Kafka and Connect of the test stack."""
-    name = f"upgrade{major}"
+    name = f"test-upgrade{major}"
     run(name, "reset")
     run(name, "up", "--postgres", str(major), "postgres")
     own = {key: value for key, value in running_stack(name).environ.items() if key.startswith("PG")}

@@ -36,7 +36,7 @@ from support.waiting import until
 
 pytestmark = [pytest.mark.postgres, pytest.mark.kafka, pytest.mark.connect, pytest.mark.slow]
 
-STACK = "loss"
+STACK = "test-loss"
 ROOM = ("--set", "max_replication_slots=20", "--set", "max_wal_senders=20")
 
 

@@ -25,9 +25,9 @@ from outbox_pipeline.servers.plan import State
 @pytest.fixture(scope="module")
 def spare() -> Iterator[Stack]:
     """A PostgreSQL that tests may set up and restart as they like."""
-    with in_use("spare"):
-        run("spare", "up", "postgres")
-        yield Stack("spare", variables(load(Layout(), "spare")))
+    with in_use("test-spare"):
+        run("test-spare", "up", "postgres")
+        yield Stack("test-spare", variables(load(Layout(), "test-spare")))
 
 
 @contextmanager

@@ -32,7 +32,7 @@ from local_stack.services import running as running_process
 from support.waiting import until
 
 pytestmark = pytest.mark.postgres
-NAME = f"own-{os.getpid()}"
+NAME = f"test-own-{os.getpid()}"
 
 
 def stack(*arguments: str, **environ: str) -> subprocess.CompletedProcess[str]:

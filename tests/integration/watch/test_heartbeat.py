@@ -110,9 +110,9 @@ def test_a_lost_session_is_made_anew(database: Database) -> None:
 @pytest.fixture
 def own_server() -> Iterator[Stack]:
     """A PostgreSQL that a test may kill."""
-    with in_use("ticker"):
-        run("ticker", "up", "postgres")
-        yield Stack("ticker", variables(load(Layout(), "ticker")))
+    with in_use("test-ticker"):
+        run("test-ticker", "up", "postgres")
+        yield Stack("test-ticker", variables(load(Layout(), "test-ticker")))
 
 
 @pytest.mark.postgres

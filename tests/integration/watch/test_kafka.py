@@ -25,7 +25,7 @@ from support.waiting import PATIENCE_SECONDS, until
 
 TESTS = Path(__file__).parents[2]
 PROGRAM = TESTS / "programs" / "kafka_reader.py"
-BROKER = "restarted-broker"  # a stack of its own: nobody else expects its broker to go away
+BROKER = "test-restarts"  # a stack of its own: nobody else expects its broker to go away
 RESTARTS = 2  # with AdminClient.list_consumer_group_offsets the first or the second ended the process
 # What a broker answers that has just started, until it has loaded its groups.
 COORDINATOR_STARTS = (

@@ -1,1 +1,0 @@
-"""The code of scripts/test: run all tests in parallel lanes, then repeat those that failed."""
