@@ -61,6 +61,8 @@ DOCUMENTS = [
 ]  # fmt: skip
 NOT_JSON = ["", " \t", "plain", "{broken", '{"a": NaN}', '{"a": 1} trailing']
 
+pytestmark = pytest.mark.core
+
 
 def _rows() -> list[dict[str, Any]]:
     chance = random.Random(SEED)

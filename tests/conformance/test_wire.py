@@ -30,7 +30,7 @@ from outbox_connectors.record import HEADERS, Row, partition_of, row_record
 from outbox_pipeline import outbox
 from support.waiting import until
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.core
 
 PARTITIONS = {"defaults": {"partitions": 6}}  # as many as a definition has that says nothing
 SPECIAL = 329

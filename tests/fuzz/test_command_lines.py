@@ -76,6 +76,7 @@ def commands(group: click.Group) -> Iterator[list[tuple[str, click.Command]]]:
             yield [(name, command), *rest]
 
 
+@pytest.mark.slow
 def test_command_lines(new_relayed: NewRelayed, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     relayed = new_relayed(connect={"url": "http://127.0.0.1:1"})
     database = relayed.site.database

@@ -89,6 +89,7 @@ def reader(bench: Bench) -> Iterator[topic_reader.Reader]:
         yield opened
 
 
+@pytest.mark.slow
 def test_records_in_a_consumer_and_in_tail(
     bench: Bench, reader: topic_reader.Reader, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -114,6 +115,7 @@ def test_records_in_a_consumer_and_in_tail(
         fuzz(RECORDS, check, examples=25)
 
 
+@pytest.mark.slow
 def test_records_in_a_durable_inbox(bench: Bench, caplog: pytest.LogCaptureFixture) -> None:
     with bench.database.connect() as conn:
         schema.apply(conn, steps())

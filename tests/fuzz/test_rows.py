@@ -10,6 +10,7 @@ from datetime import UTC
 from typing import Any
 
 import psycopg
+import pytest
 from hypothesis import strategies as st
 from psycopg import sql
 
@@ -75,6 +76,7 @@ def insert(conn: psycopg.Connection[Any], columns: dict[str, Any]) -> int:
         return 0
 
 
+@pytest.mark.slow
 def test_rows_of_a_table_without_checks(relayed: Relayed) -> None:
     stop = threading.Event()
     written: list[int] = []

@@ -26,6 +26,7 @@ pytestmark = pytest.mark.matrix
 # --- transactions that hold things up ----------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_pinned_by_a_writer_in_another_database(
     stage: Stage, new_database: Callable[[Stack], Database]
 ) -> None:
@@ -131,6 +132,7 @@ def _drive(stage: Stage, seconds: float, rate: float = 4.0) -> tuple[Verdict, fl
     pytest.fail(f"no alarm within {seconds:.0f} s; it said {verdict.key.value}: {verdict.cause}")
 
 
+@pytest.mark.slow
 def test_a_young_transaction_is_named_with_half_of_the_time_left(stage: Stage) -> None:
     stage.thresholds = PROMPT
     stage.set(**SMALL_CAP)
@@ -241,6 +243,7 @@ def test_server_gone(stage: Stage) -> None:
         stage.expect(VerdictKey.HEALTHY, stage.insert)
 
 
+@pytest.mark.slow
 def test_time_that_is_left_comes_true(stage: Stage) -> None:
     """The slot is invalidated where it was foreseen: expected within 20 %, earliest not later."""
     stage.set(**wal_forecasts.SETTINGS)

@@ -18,6 +18,7 @@ from support.replication_client import Manner
 pytestmark = pytest.mark.matrix
 
 
+@pytest.mark.slow
 def test_healthy_load(stage: Stage) -> None:
     with stage.consumer(Manner.CONFIRMS_COMMITS):
         stage.expect(VerdictKey.HEALTHY, stage.insert, steady=10)
@@ -201,6 +202,7 @@ def test_wal_from_another_database(stage: Stage, new_database: Callable[[Stack],
         stage.expect(VerdictKey.HEALTHY, stage.insert)  # the next event frees it
 
 
+@pytest.mark.slow
 def test_wal_from_other_tables(stage: Stage) -> None:
     """Up to PostgreSQL 14 the consumer gets an empty transaction and goes on; from 15 it gets nothing."""
 

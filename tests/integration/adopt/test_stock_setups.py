@@ -45,6 +45,7 @@ OWN_SCHEMA = StockSetup(
 )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "setup", [DEBEZIUM_DEFAULT, MIXED_CASE_AVRO, OWN_SCHEMA], ids=["default", "avro", "schema"]
 )

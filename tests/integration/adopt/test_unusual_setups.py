@@ -22,6 +22,7 @@ from support.waiting import PATIENCE_SECONDS, until
 pytestmark = pytest.mark.usefixtures("quick_apply")
 
 
+@pytest.mark.slow
 def test_looking_needs_only_name_and_address(
     existing: ExistingOutbox, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -47,6 +48,7 @@ def test_looking_needs_only_name_and_address(
     assert list(Path().iterdir()) == []
 
 
+@pytest.mark.slow
 def test_names_that_are_references_stay_references(existing: ExistingOutbox) -> None:
     names = {
         "slot.name": existing.name,
@@ -70,6 +72,7 @@ def test_names_that_are_references_stay_references(existing: ExistingOutbox) -> 
     existing.assert_consumers_saw_no_difference()
 
 
+@pytest.mark.slow
 def test_a_connector_that_drops_its_slot_is_not_restarted(existing: ExistingOutbox) -> None:
     existing.start(DEBEZIUM_DEFAULT, {"slot.drop.on.stop": "true", "table.include.list": None})
     existing.adopt("--add-position")
@@ -84,6 +87,7 @@ def test_a_connector_that_drops_its_slot_is_not_restarted(existing: ExistingOutb
     existing.assert_consumers_saw_no_difference()
 
 
+@pytest.mark.slow
 def test_the_relay_does_not_replace_a_connector_that_does_more(existing: ExistingOutbox) -> None:
     existing.start(
         DEBEZIUM_DEFAULT,
@@ -108,6 +112,7 @@ def test_the_relay_does_not_replace_a_connector_that_does_more(existing: Existin
     assert tolerance["changes"] == [], "without it, the first row of the other table would fail the task"
 
 
+@pytest.mark.slow
 def test_rows_whose_records_have_expired_are_not_published_again(existing: ExistingOutbox) -> None:
     existing.start(DEBEZIUM_DEFAULT)
     admin, topic = (
@@ -134,6 +139,7 @@ def test_rows_whose_records_have_expired_are_not_published_again(existing: Exist
     existing.assert_consumers_saw_no_difference()
 
 
+@pytest.mark.slow
 def test_rows_without_a_record_become_dead_letters_and_come_back(existing: ExistingOutbox) -> None:
     one_topic = {"transforms.outbox.route.topic.replacement": f"{existing.name}.events"}
     existing.start(DEBEZIUM_DEFAULT, one_topic)
@@ -160,6 +166,7 @@ def test_rows_without_a_record_become_dead_letters_and_come_back(existing: Exist
     assert existing.sql("SELECT outboxevent::text FROM outboxevent") == row
 
 
+@pytest.mark.slow
 def test_an_operator_keeps_its_connector(
     own_roles: Callable[[Stack, str], None], existing: ExistingOutbox
 ) -> None:
@@ -188,6 +195,7 @@ def test_an_operator_keeps_its_connector(
     existing.assert_consumers_saw_no_difference()
 
 
+@pytest.mark.slow
 def test_what_the_definition_cannot_say_is_kept_and_named(existing: ExistingOutbox) -> None:
     extra = {
         "transforms": "outbox,tag",

@@ -29,6 +29,8 @@ from support.waiting import PATIENCE_SECONDS, until
 
 ROUTER = "transforms.outbox."
 
+pytestmark = pytest.mark.slow
+
 
 @dataclass(frozen=True, slots=True)
 class Broken:

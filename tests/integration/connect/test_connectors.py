@@ -22,6 +22,7 @@ def state_of(pipeline: Pipeline) -> str:
     return status.state if status else "absent"
 
 
+@pytest.mark.slow
 def test_the_life_of_a_connector(pipeline: Pipeline) -> None:
     name = pipeline.connector
     dry = pipeline.outboxctl("register", "--dry-run")
@@ -73,6 +74,7 @@ def test_the_life_of_a_connector(pipeline: Pipeline) -> None:
     assert found.fetchone() == (slot,)
 
 
+@pytest.mark.slow
 def test_an_update_shows_the_fields_that_change(pipeline: Pipeline) -> None:
     pipeline.register()
     text = pipeline.file.read_text()
@@ -91,6 +93,7 @@ def test_an_update_shows_the_fields_that_change(pipeline: Pipeline) -> None:
     assert (pipeline.client.config(pipeline.connector) or {})["poll.interval.ms"] == "20"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("form", ["named", "bare"])
 def test_a_plain_json_file_needs_no_definition(pipeline: Pipeline, tmp_path: Path, form: str) -> None:
     dry = pipeline.outboxctl("register", "--dry-run", "--json").document
@@ -142,6 +145,7 @@ def test_a_wrong_password_is_reported_and_not_shown(pipeline: Pipeline, tmp_path
     assert "hunter2" not in ran.text
 
 
+@pytest.mark.slow
 def test_a_failed_task_shows_the_line_that_matters_and_is_restarted_alone(pipeline: Pipeline) -> None:
     publication = pipeline.definition.postgres.publication
     pipeline.conn.execute(f'DROP PUBLICATION "{publication}"'.encode())
@@ -156,6 +160,7 @@ def test_a_failed_task_shows_the_line_that_matters_and_is_restarted_alone(pipeli
     assert until(lambda: pipeline.outboxctl("status").code == 0), ran.text
 
 
+@pytest.mark.slow
 def test_a_corrected_configuration_is_not_blamed_for_the_old_failure(pipeline: Pipeline) -> None:
     wanted = wanted_config(pipeline.client, pipeline.definition, server_major(pipeline.conn))
     pipeline.client.put_config(pipeline.connector, {**wanted, "publication.name": "misspelt"})
@@ -166,6 +171,7 @@ def test_a_corrected_configuration_is_not_blamed_for_the_old_failure(pipeline: P
     pipeline.wait_until_running()
 
 
+@pytest.mark.slow
 def test_a_restart_is_refused_where_the_guard_cannot_look(pipeline: Pipeline) -> None:
     pipeline.register()
     blind = replace(pipeline, environ={**pipeline.environ, "PGPORT": "1"})
@@ -255,6 +261,7 @@ def test_a_class_that_connect_does_not_have(pipeline: Pipeline, tmp_path: Path) 
     assert "io.example.Nothing" in ran.out
 
 
+@pytest.mark.slow
 def test_a_connector_that_works_is_not_replaced_by_what_may_not(pipeline: Pipeline, tmp_path: Path) -> None:
     """The table is blocked: nothing changes without --force; with it the old one can be put back."""
     text = pipeline.file.read_text()
@@ -282,6 +289,7 @@ def test_a_connector_that_works_is_not_replaced_by_what_may_not(pipeline: Pipeli
     assert pipeline.client.config(pipeline.connector) == before
 
 
+@pytest.mark.slow
 def test_a_connector_of_another_form_is_replaced_only_by_force(pipeline: Pipeline, tmp_path: Path) -> None:
     """Somebody's own connector with a literal secret: kept in the file, shown nowhere."""
     pipeline.register()

@@ -5,6 +5,7 @@ from __future__ import annotations
 from uuid import UUID
 
 import psycopg
+import pytest
 import requests
 
 from fixtures.connector import NewPipeline, Pipeline
@@ -47,6 +48,7 @@ def patch(pipeline: Pipeline, **offset: object) -> None:
     requests.patch(url, json=body, timeout=30).raise_for_status()
 
 
+@pytest.mark.slow
 def test_a_position_that_skips_rows_is_refused_with_their_number(pipeline: Pipeline) -> None:
     _, rows, ends = stopped_with_rows(pipeline)
     wanted = lsn.text(ends[1])
@@ -62,6 +64,7 @@ def test_a_position_that_skips_rows_is_refused_with_their_number(pipeline: Pipel
     assert set(rows) - set(found) == set(rows[:2])
 
 
+@pytest.mark.slow
 def test_a_position_on_a_row_skips_that_row_too(pipeline: Pipeline) -> None:
     """Debezium takes the row at the stored position as delivered, and so does the count."""
     stopped_with_rows(pipeline)
@@ -80,6 +83,7 @@ def test_a_position_on_a_row_skips_that_row_too(pipeline: Pipeline) -> None:
     assert set(pipeline.written) - set(found) == set(pipeline.written[3:8]) | set(rows[:2])
 
 
+@pytest.mark.slow
 def test_a_position_that_skips_nothing_needs_no_permission(pipeline: Pipeline) -> None:
     before, rows, _ = stopped_with_rows(pipeline)
     done = pipeline.outboxctl("offsets", "set", lsn.text(before - 1), "--yes", "--json")
@@ -89,6 +93,7 @@ def test_a_position_that_skips_nothing_needs_no_permission(pipeline: Pipeline) -
     assert len(rows) == 5
 
 
+@pytest.mark.slow
 def test_resetting_loses_nothing_while_the_slot_is_there(pipeline: Pipeline) -> None:
     stopped_with_rows(pipeline)
     done = pipeline.outboxctl("offsets", "reset", "--yes")
@@ -142,6 +147,7 @@ def refuses(pipeline: Pipeline, code: str, text: str) -> None:
     assert text in resumed.err
 
 
+@pytest.mark.slow
 def test_a_begin_offset_holds_up_every_restart_and_can_be_mended(pipeline: Pipeline) -> None:
     before, _, _ = stopped_with_rows(pipeline)
     patch(pipeline, lsn=before, lsn_proc=before, lsn_commit=before, messageType="BEGIN")
@@ -175,6 +181,7 @@ def test_open_transactions_that_wrote_the_outbox_are_found(new_pipeline: NewPipe
         assert restart_guard.open_transactions(pipeline.conn, publication) == ()
 
 
+@pytest.mark.slow
 def test_without_a_terminal_the_option_is_named(pipeline: Pipeline) -> None:
     """A script is told --yes, and nothing is changed whatever it writes to stdin."""
     stored, _, _ = stopped_with_rows(pipeline)
@@ -189,6 +196,7 @@ def test_without_a_terminal_the_option_is_named(pipeline: Pipeline) -> None:
     assert kept.lsn == stored
 
 
+@pytest.mark.slow
 def test_a_refused_resume_of_a_stopped_connector_gives_a_step_that_works(pipeline: Pipeline) -> None:
     """The offset of a stopped connector does not move: waiting would last for ever."""
     stored, rows, _ = stopped_with_rows(pipeline)

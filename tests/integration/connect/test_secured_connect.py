@@ -100,6 +100,7 @@ def secured(stack: Stack, tmp_path: Path) -> Iterator[Secured]:
     gate.server_close()
 
 
+@pytest.mark.slow
 def test_the_whole_life_of_a_pipeline_goes_through(own_pipeline: Pipeline, secured: Secured) -> None:
     auth = {"user": USER, "password": PASSWORD, "ca_file": secured.ca_file}
     behind = own_pipeline.changed(connect={"url": secured.url, "auth": auth})

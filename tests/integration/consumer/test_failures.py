@@ -111,6 +111,7 @@ def test_redriven_letters_are_handled_in_order_and_once(bench: Bench) -> None:
     bench.applied_once()
 
 
+@pytest.mark.slow
 def test_a_redriven_letter_that_still_fails_comes_back(bench: Bench) -> None:
     broken = Broken(0)
     bench.send({"n": 0})
@@ -125,6 +126,7 @@ def test_a_redriven_letter_that_still_fails_comes_back(bench: Bench) -> None:
     assert letter["attempts"] == 5
 
 
+@pytest.mark.slow
 def test_a_parked_event_whose_handler_stops_is_not_overtaken(bench: Bench) -> None:
     broken, attempts = Broken(0), []
     app = failing(bench, broken, "park", retry=QUICK)
@@ -281,6 +283,7 @@ def test_a_handler_that_stops_the_consumer_does_so_for_a_parked_event(bench: Ben
     assert letters(bench) == []
 
 
+@pytest.mark.slow
 def test_a_copy_of_a_dead_letter_goes_to_its_topic_before_the_offset_is_stored(bench: Bench) -> None:
     topic = f"{bench.topic}.dead"
     broken = Broken(1)

@@ -12,6 +12,7 @@ from typing import Any, Final
 from uuid import UUID
 
 import psycopg
+import pytest
 
 from fixtures.consumer import Bench, running
 from outbox_consumers import Consumer, Event, Reject, Skip
@@ -70,6 +71,7 @@ def obedient(bench: Bench) -> Consumer:
     return app
 
 
+@pytest.mark.slow
 def test_every_event_has_its_own_outcome_only(bench: Bench) -> None:
     chance = random.Random(SEED)
     failures, lasting = 0, dict[UUID, str]()

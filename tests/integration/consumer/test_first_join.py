@@ -5,6 +5,7 @@ from __future__ import annotations
 import time
 from contextlib import closing
 
+import pytest
 from confluent_kafka import Consumer
 
 from fixtures.consumer import Bench
@@ -12,6 +13,7 @@ from outbox_consumers.loop.kafka_settings import defaults
 from support.waiting import until
 
 
+@pytest.mark.slow
 def test_a_broker_that_is_killed_during_the_subscription(bench: Bench) -> None:
     """With librdkafka's own refresh interval, the consumer waits five minutes and `until` gives up."""
     own = {"bootstrap.servers": bench.server.kafka, "group.id": bench.topic, "log_level": 0}

@@ -11,6 +11,7 @@ from uuid import UUID
 
 import flask
 import psycopg
+import pytest
 from aiokafka import AIOKafkaConsumer, ConsumerRecord
 from faststream import AckPolicy
 from faststream.kafka import KafkaBroker, KafkaMessage
@@ -30,6 +31,7 @@ def send_each_twice(bench: Bench, events: int) -> None:
     bench.flush()
 
 
+@pytest.mark.slow
 def test_a_faststream_subscriber_that_fails_after_its_commit_repeats_nothing(bench: Bench) -> None:
     broker = KafkaBroker(bench.server.kafka, logger=None)
     failures: list[UUID] = []

@@ -73,6 +73,7 @@ def process(bench: Bench, folder: Path, **environ: str) -> Iterator[subprocess.P
         child.communicate()
 
 
+@pytest.mark.slow
 def test_sigterm_finishes_the_current_transaction_and_commits_its_offsets(
     bench: Bench, tmp_path: Path
 ) -> None:
@@ -91,6 +92,7 @@ def test_sigterm_finishes_the_current_transaction_and_commits_its_offsets(
     bench.applied_once()
 
 
+@pytest.mark.slow
 def test_a_callback_that_raises_skips_nothing(bench: Bench) -> None:
     """The client drops the records it has just taken when a callback raises, so ours never do."""
     calls: list[str] = []
@@ -121,6 +123,7 @@ def test_a_callback_that_raises_skips_nothing(bench: Bench) -> None:
     bench.applied_once()
 
 
+@pytest.mark.slow
 def test_members_of_an_eager_group_that_join_and_leave_lose_and_repeat_nothing(bench: Bench) -> None:
     """The storm over a group has the other two protocols."""
     settings = {"group.id": f"{bench.topic}.g", "partition.assignment.strategy": "range"}
@@ -139,6 +142,7 @@ def test_members_of_an_eager_group_that_join_and_leave_lose_and_repeat_nothing(b
     bench.applied_in_order()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("protocol", ["eager", "cooperative", "consumer"])
 def test_offsets_are_committed_when_partitions_are_revoked(bench: Bench, protocol: str) -> None:
     """The heir repeats nothing: not even the timer of the commits has to come first."""
@@ -200,6 +204,7 @@ def test_a_member_whose_static_id_is_taken_ends_with_one_clear_line(bench: Bench
     bench.applied_once()
 
 
+@pytest.mark.slow
 def test_a_handler_longer_than_the_poll_interval_costs_the_partition_but_no_event(bench: Bench) -> None:
     app = bench.app(kafka={"max.poll.interval.ms": 2000, "session.timeout.ms": 2000})
     slept: list[int] = []
@@ -242,6 +247,7 @@ def test_a_partition_held_for_long_is_paused_and_comes_back(bench: Bench) -> Non
     bench.applied_once()
 
 
+@pytest.mark.slow
 def test_with_the_consumer_protocol_a_member_stops_while_kafka_accepts_no_commits(bench: Bench) -> None:
     """The client has no session timer there: a member that is cut off would go on for ever."""
     settings = {"group.protocol": "consumer", "auto.commit.interval.ms": 2500}
@@ -259,6 +265,7 @@ def test_with_the_consumer_protocol_a_member_stops_while_kafka_accepts_no_commit
     bench.applied_once()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("protocol", ["consumer", "classic"])
 def test_a_member_ends_without_its_broker(
     bench: Bench, broker: Stack, caplog: pytest.LogCaptureFixture, protocol: str

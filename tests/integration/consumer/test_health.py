@@ -34,6 +34,7 @@ def get(port: int, path: str) -> tuple[int, str]:
             return error.code, error.read().decode()
 
 
+@pytest.mark.slow
 def test_health_and_metrics_of_a_running_consumer(bench: Bench) -> None:
     app = bench.applying()
     bench.send_many(50)
@@ -102,6 +103,7 @@ def test_health_shows_held_records_and_a_lost_database(bench: Bench) -> None:
     bench.applied_once()
 
 
+@pytest.mark.slow
 def test_workers_share_the_partitions_and_one_that_is_killed_comes_back(bench: Bench, tmp_path: Path) -> None:
     environ = bench.environ
     command = [
@@ -142,6 +144,7 @@ def test_workers_share_the_partitions_and_one_that_is_killed_comes_back(bench: B
     bench.applied_once()
 
 
+@pytest.mark.slow
 def test_workers_that_cannot_start_end_their_parent_with_the_reason(bench: Bench) -> None:
     environ = bench.environ
     bench.run("DROP TABLE inbox")

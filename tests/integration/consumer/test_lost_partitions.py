@@ -5,12 +5,14 @@ from __future__ import annotations
 from typing import Any
 
 import psycopg
+import pytest
 
 from fixtures.consumer import Bench, running, write_effect
 from outbox_consumers import Event, RetryStrategy
 from support.waiting import until
 
 
+@pytest.mark.slow
 def test_a_paused_partition_that_is_revoked_and_assigned_again_continues(bench: Bench) -> None:
     """The client keeps a partition paused over a rebalance, without telling."""
     settings = {"group.id": f"{bench.topic}.g", "partition.assignment.strategy": "range"}

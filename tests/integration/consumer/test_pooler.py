@@ -36,6 +36,7 @@ def _more_batches(apps: list[Consumer], before: int) -> bool:
     return sum(app.counters.batches for app in apps) > before
 
 
+@pytest.mark.slow
 def test_members_that_share_two_server_connections_lose_and_repeat_nothing(bench: Bench, pooled: str) -> None:
     settings = {"group.id": f"{bench.topic}.g"}
     apps = [bench.applying(dsn=pooled, pooler=True, batch_size=20, kafka=settings) for _ in range(3)]

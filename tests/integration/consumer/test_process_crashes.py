@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Any
 
 import psycopg
+import pytest
 
 from fixtures.consumer import Bench, running, write_effect
 from outbox_consumers import Event
@@ -39,6 +40,7 @@ def placed(conn, event):
 """
 
 
+@pytest.mark.slow
 def test_an_event_that_crashes_the_process_becomes_a_dead_letter(bench: Bench, tmp_path: Path) -> None:
     (tmp_path / "deadly_app.py").write_text(APP)
     bench.send_many(60)

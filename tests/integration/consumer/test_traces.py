@@ -131,6 +131,7 @@ def test_a_batch_links_to_every_trace_it_comes_from(bench: Bench, spans: InMemor
     assert sum(told(span, "messaging.batch.message_count") for span in spans.get_finished_spans()) == 6
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("together", [False, True])
 def test_a_job_s_span_is_a_child_of_its_writer_s(
     database: Database, tmp_path: Path, spans: InMemorySpanExporter, together: bool

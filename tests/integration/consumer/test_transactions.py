@@ -196,6 +196,7 @@ def test_a_deferred_constraint_that_fails_at_commit_is_found_and_blamed_on_its_e
     bench.applied_once()
 
 
+@pytest.mark.slow
 def test_the_connection_is_lost_in_the_middle_of_a_batch(bench: Bench) -> None:
     """Also in the middle of COMMIT: whether it happened is for the inbox to say, at the next try."""
     bench.send_many(3000)

@@ -86,6 +86,7 @@ def test_jobs_behind_a_slow_one_are_given_to_other_workers(jobs_db: JobDatabase)
     jobs_db.assert_applied_once_in_order()
 
 
+@pytest.mark.slow
 def test_quick_handlers_share_transactions_until_one_fails(jobs_db: JobDatabase) -> None:
     durable = new_inbox(jobs_db.dsn, lease=3600)
     durable._time = Clock(lambda: 1.0, time.sleep, random.random)  # by this clock all calls are quick

@@ -65,6 +65,7 @@ def refusal(conn: psycopg.Connection, name: str) -> str:
     return "" if result.status == ExecStatus.COMMAND_OK else result.error_message.decode()
 
 
+@pytest.mark.slow
 def test_outboxctl_creates_the_tables(database: Database) -> None:
     """Dry run, run, run again; `--sql` prints the statements."""
     init = [str(PROGRAM), "--json", "inbox", "init", "--durable", "--dsn", from_file(database.conninfo)]

@@ -91,6 +91,7 @@ def published(pipeline: Pipeline, adopted: Adopted, **outbox: Any) -> Pipeline:
     return pipeline
 
 
+@pytest.mark.slow
 def test_audit_and_prune(own_pipeline: Pipeline, adopted: Adopted) -> None:
     """Ids of every type are found in the topics, and a missing one is named as its column has it."""
     pipeline = published(own_pipeline, adopted, keep="7 days")
@@ -122,6 +123,7 @@ def test_audit_and_prune(own_pipeline: Pipeline, adopted: Adopted) -> None:
     assert sorted(missing.document()["missing"]) == sorted(new)
 
 
+@pytest.mark.slow
 def test_looking_at_it(own_pipeline: Pipeline, adopted: Adopted) -> None:
     """No command ends with a message of PostgreSQL about a column."""
     pipeline = published(own_pipeline, adopted)

@@ -27,6 +27,7 @@ def audited(relayed: Relayed, *, since: datetime | None = None) -> AuditReport:
         return audit.audit(conn, relayed.definition, since=since, settle_seconds=0)
 
 
+@pytest.mark.slow
 def test_the_books_of_an_outbox_with_a_history(new_relayed: NewRelayed) -> None:
     relayed = new_relayed(archive=True)
     relayed.write(2000)
@@ -46,6 +47,7 @@ def test_the_books_of_an_outbox_with_a_history(new_relayed: NewRelayed) -> None:
     assert audited(relayed, since=datetime(2999, 1, 1, tzinfo=UTC)).written == 0
 
 
+@pytest.mark.slow
 def test_clocks_that_are_wrong_hide_nothing(new_relayed: NewRelayed) -> None:
     """Events that say they happened years ago, or will, are found on both sides or on none."""
     relayed = new_relayed(archive=True)

@@ -89,6 +89,7 @@ def test_whatever_it_breaks_off_it_says_that_it_was_interrupted(
         next(found)
 
 
+@pytest.mark.slow
 def test_apply_goes_on_from_wherever_it_was_broken_off(own_pipeline: Pipeline) -> None:
     pipeline, dice = own_pipeline, random.Random(SEED)
     for _ in range(max(1, WANTED // 6)):

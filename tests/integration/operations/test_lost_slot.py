@@ -10,7 +10,7 @@ from outbox_pipeline import outbox
 from outbox_pipeline.operations import audit
 from support.waiting import PATIENCE_SECONDS, until
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.core
 
 
 def test_the_gap_of_a_lost_slot_is_found_by_id_and_closed(own_pipeline: Pipeline) -> None:

@@ -19,6 +19,7 @@ from outbox_pipeline.provision import tables
 NOW = datetime.now(UTC)
 
 
+@pytest.mark.slow
 def test_partitions_are_made_as_the_days_go_by(server: Stack, new_site: NewSite) -> None:
     site = new_site(server, outbox={"partition": "daily"})
     outbox = site.definition.outbox

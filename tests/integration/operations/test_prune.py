@@ -71,6 +71,7 @@ def run(relayed: Relayed, *, dry_run: bool = False) -> PruneResult:
         return prune.prune(conn, relayed.definition, now, dry_run=dry_run, say=print)
 
 
+@pytest.mark.slow
 def test_old_rows_leave_and_young_ones_stay(relayed: Relayed, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(prune, "BATCH_ROWS", 70)
     delivered_by_a_connector(relayed, 300)
@@ -85,6 +86,7 @@ def test_old_rows_leave_and_young_ones_stay(relayed: Relayed, monkeypatch: pytes
     assert relayed.left() == 100
 
 
+@pytest.mark.slow
 def test_what_no_topic_has_stays(relayed: Relayed) -> None:
     delivered_by_a_connector(relayed, 100)
     relayed.write(10)
@@ -99,6 +101,7 @@ def test_what_no_topic_has_stays(relayed: Relayed) -> None:
     assert "no topic has them" in json.loads(refused.stdout)["error"]["problem"]
 
 
+@pytest.mark.slow
 def test_the_slot_has_to_agree(relayed: Relayed, monkeypatch: pytest.MonkeyPatch) -> None:
     delivered_by_a_connector(relayed, 30)
     age(relayed, "8 days", 30)
@@ -116,6 +119,7 @@ def test_the_slot_has_to_agree(relayed: Relayed, monkeypatch: pytest.MonkeyPatch
     assert relayed.left() == 30
 
 
+@pytest.mark.slow
 def test_days_are_dropped(new_relayed: NewRelayed, monkeypatch: pytest.MonkeyPatch) -> None:
     relayed = new_relayed(outbox={"partition": "daily"})
     days = [datetime.now(UTC).date() - timedelta(days=back) for back in (9, 10)]
@@ -142,6 +146,7 @@ def test_days_are_dropped(new_relayed: NewRelayed, monkeypatch: pytest.MonkeyPat
     assert done.freed_bytes > 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["snapshot", "writer", "prepared"])
 def test_an_old_transaction_is_waited_for(
     relayed: Relayed, monkeypatch: pytest.MonkeyPatch, kind: str
@@ -207,6 +212,7 @@ def test_a_history_is_pruned_by_its_own_age(new_relayed: NewRelayed) -> None:
     assert relayed.left() == 5
 
 
+@pytest.mark.slow
 def test_clocks_that_are_wrong_prove_nothing(relayed: Relayed) -> None:
     """Times of years ago and of years to come, in ids, rows or records, do not make a row delivered."""
     delivered_by_a_connector(relayed, 40)

@@ -45,6 +45,7 @@ def without_slot(relayed: Relayed) -> None:
         conn.execute("SELECT pg_drop_replication_slot(%s)", (relayed.definition.postgres.slot,))
 
 
+@pytest.mark.slow
 def test_a_first_start_needs_no_proof_but_the_topics(relayed: Relayed) -> None:
     assert standing(relayed) is None
     relayed.write(50)
@@ -52,6 +53,7 @@ def test_a_first_start_needs_no_proof_but_the_topics(relayed: Relayed) -> None:
     assert standing(relayed) is Publisher.RELAY
 
 
+@pytest.mark.slow
 def test_published_rows_without_a_slot_are_found_by_their_ids(relayed: Relayed) -> None:
     """Nothing is written down: the relay was set up after the slot had been dropped by hand."""
     relayed.write(30)
@@ -68,6 +70,7 @@ def test_published_rows_without_a_slot_are_found_by_their_ids(relayed: Relayed) 
     assert relayed.ledger().duplicated == 0
 
 
+@pytest.mark.slow
 def test_a_slot_dropped_by_hand_is_remembered(relayed: Relayed) -> None:
     start(relayed)
     with_slot(relayed)
@@ -94,6 +97,7 @@ def test_a_worker_that_waited_for_a_switch_goes(relayed: Relayed) -> None:
             publisher.check_still_relay(conn, relayed.definition)
 
 
+@pytest.mark.slow
 def test_a_relay_at_work_goes_when_a_connector_comes(relayed: Relayed) -> None:
     relayed.write(10)
     process = relayed.start("--workers", "2")
@@ -139,6 +143,7 @@ def test_recover_leaves_to_switch_what_is_its(relayed: Relayed) -> None:
             recover.plan(conn, client, definition)
 
 
+@pytest.mark.slow
 def test_an_older_copy_of_the_database_is_recognised(new_relayed: NewRelayed) -> None:
     """Restored: the road is the relay's, as it was, but Kafka has later batches than the database."""
     relayed = new_relayed(shards=1)
@@ -159,6 +164,7 @@ def test_an_older_copy_of_the_database_is_recognised(new_relayed: NewRelayed) ->
     assert relayed.ledger().clean
 
 
+@pytest.mark.slow
 def test_what_somebody_else_wrote_into_the_topics_is_no_proof(relayed: Relayed) -> None:
     producer = Producer(dict(relayed.definition.kafka.client))
     topic = relayed.definition.kafka.topic_of("order")

@@ -24,6 +24,7 @@ def again(relayed: Relayed, selection: Selection, reason: str) -> int:
         return replay.replay(conn, relayed.definition, selection, reason)
 
 
+@pytest.mark.slow
 def test_replay_of_ids_an_aggregate_and_a_time(new_relayed: NewRelayed) -> None:
     relayed = new_relayed(archive=True)
     relayed.write(100, keys=10)

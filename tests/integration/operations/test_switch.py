@@ -147,6 +147,7 @@ def switch_interrupted(site: Site, to: str) -> None:
     killer.join()
 
 
+@pytest.mark.core
 def test_there_and_back_under_load(own_pipeline: Pipeline) -> None:
     applied = own_pipeline.run("apply", "--no-wait")
     assert applied.code == 0, applied.err

@@ -66,6 +66,7 @@ def test_any_name_of_a_pipeline_survives(tmp_path: Path, name: str) -> None:
     assert (definition.pipeline, definition.postgres.connector.user) == (name, f"{name}_cdc")
 
 
+@pytest.mark.slow
 def test_plan_reads_it(
     untouched: Pipeline,
     tmp_path: Path,

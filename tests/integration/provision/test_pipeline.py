@@ -26,6 +26,7 @@ def pipeline(own_pipeline: Pipeline) -> Pipeline:
     return own_pipeline
 
 
+@pytest.mark.slow
 def test_from_nothing_to_a_proven_way_and_back(pipeline: Pipeline) -> None:
     before = pipeline.run("plan")
     assert before.code == 3
@@ -51,6 +52,7 @@ def test_from_nothing_to_a_proven_way_and_back(pipeline: Pipeline) -> None:
     assert pipeline.run("plan").code == 0
 
 
+@pytest.mark.slow
 def test_destroy_takes_what_apply_made_and_keeps_events(pipeline: Pipeline) -> None:
     assert pipeline.run("apply", "--no-wait").code == 0
     dry = pipeline.run("--json", "destroy", "--dry-run")
@@ -90,6 +92,7 @@ def test_an_owner_without_superuser_applies_and_destroys(
     assert {one["action"] for one in done} == {"removed"}
 
 
+@pytest.mark.slow
 def test_destroy_leaves_alone_what_is_skipped(pipeline: Pipeline) -> None:
     assert pipeline.run("apply", "--no-wait").code == 0
     with pipeline.client() as client:
@@ -119,6 +122,7 @@ def test_destroy_leaves_what_cannot_be_ours(pipeline: Pipeline) -> None:
     ]
 
 
+@pytest.mark.slow
 def test_a_connector_that_drifted_is_shown_field_by_field_and_set_right(pipeline: Pipeline) -> None:
     assert pipeline.run("apply", "--no-wait").code == 0
     name = pipeline.site.definition.connect.connector
@@ -137,6 +141,7 @@ def test_a_connector_that_drifted_is_shown_field_by_field_and_set_right(pipeline
     assert pipeline.plan() == {}
 
 
+@pytest.mark.slow
 def test_a_failed_task_is_named_and_started_again(pipeline: Pipeline) -> None:
     assert pipeline.run("apply", "--no-wait").code == 0
     name = pipeline.site.definition.connect.connector
@@ -200,6 +205,7 @@ def test_a_broken_configuration_that_connect_calls_fine_ends_the_wait(pipeline: 
     assert "FAILED" in answer.err
 
 
+@pytest.mark.slow
 def test_a_topic_with_fewer_partitions_needs_a_word(pipeline: Pipeline) -> None:
     assert pipeline.run("apply", "--no-wait").code == 0
     wider = pipeline.changed(kafka={"defaults": {"partitions": 4}})
@@ -211,6 +217,7 @@ def test_a_topic_with_fewer_partitions_needs_a_word(pipeline: Pipeline) -> None:
     assert pipeline.plan() == {f"connector {wider.site.definition.connect.connector}": "different"}
 
 
+@pytest.mark.slow
 def test_a_topic_is_never_narrowed(pipeline: Pipeline) -> None:
     config = {"retention.ms": "600000", "max.message.bytes": "2000000"}
     assert pipeline.changed(kafka={"defaults": {"config": config}}).run("apply", "--no-wait").code == 0
@@ -229,6 +236,7 @@ def test_a_topic_is_never_narrowed(pipeline: Pipeline) -> None:
 # -- several at once, and interrupted ----------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_two_at_once_take_turns(pipeline: Pipeline) -> None:
     first, second = pipeline.start("apply", "--no-wait"), pipeline.start("apply", "--no-wait")
     said = [process.communicate(timeout=PATIENCE_SECONDS)[1] for process in (first, second)]
@@ -238,6 +246,7 @@ def test_two_at_once_take_turns(pipeline: Pipeline) -> None:
     assert sorted(created) == [0, 9]
 
 
+@pytest.mark.slow
 def test_ctrl_c_while_the_slot_waits_leaves_no_slot(pipeline: Pipeline) -> None:
     with open_transaction(pipeline), pipeline.start("apply", "--no-wait") as process:
         assert process.stderr is not None
@@ -262,6 +271,7 @@ def open_transaction(pipeline: Pipeline) -> Iterator[None]:
 # -- systems that do not answer ----------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_without_kafka_the_rest_is_still_looked_at(untouched: Pipeline) -> None:
     deaf = untouched.changed(kafka={"client": {"bootstrap.servers": "127.0.0.1:1"}})
     answer = deaf.run("--json", "plan")
@@ -360,6 +370,7 @@ def test_render_explains_each_property(untouched: Pipeline) -> None:
     assert untouched.run("render", "--debezium", "latest").code == 2
 
 
+@pytest.mark.slow
 def test_the_doctor_finds_a_sound_pipeline_and_a_sick_one(pipeline: Pipeline) -> None:
     assert pipeline.run("apply", "--no-wait").code == 0
     until(

@@ -41,6 +41,7 @@ def read_only_url(stack: Stack) -> Iterator[str]:
         server.shutdown()
 
 
+@pytest.mark.slow
 def test_commands_work_or_refer_to_the_resource(
     own_pipeline: Pipeline, read_only_url: str, tmp_path: Path
 ) -> None:

@@ -207,6 +207,7 @@ def test_the_second_names_the_first_and_gives_up_in_the_end(
     assert "apply in the cellar" in said[0]
 
 
+@pytest.mark.slow
 def test_the_lock_goes_with_its_session(new_database: Callable[[Stack], Database], postgres: Stack) -> None:
     database = new_database(postgres)
     with database.connect() as second:

@@ -57,6 +57,7 @@ def differing(conn: Connection, definition: Definition) -> list[ObjectPlan]:
     return [one for one in plans if one.state is not State.PRESENT]
 
 
+@pytest.mark.slow
 def test_every_major_divides_the_rows_alike(sharded: Site) -> None:
     with sharded.admin() as conn:
         write(conn, 100)
@@ -64,6 +65,7 @@ def test_every_major_divides_the_rows_alike(sharded: Site) -> None:
         assert rows_in_slots(conn, sharded.definition) == [35, 33, 32]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("row_filter", ["", "WHERE ((hashtext(aggregate_id) & 2147483647) % 3 = 0)"])
 def test_a_changed_filter_is_found_and_the_remedy_restores_it(sharded: Site, row_filter: str) -> None:
     name = sharded.definition.shards[1].postgres.publication
@@ -126,6 +128,7 @@ def test_postgresql_14(new_site: NewSite, postgres_server: Callable[[int], Stack
         provision.apply_postgres(conn, site.definition)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("partition", ["none", "daily"])
 def test_a_cutover_gives_each_row_to_one_slot(
     new_site: NewSite, filtering: Stack, stack: Stack, partition: str

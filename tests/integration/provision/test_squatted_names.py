@@ -130,6 +130,7 @@ def test_a_squatted_outbox_is_refused(attacked: Pipeline, kind: str) -> None:
     refused(attacked, "belongs to role")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", LATE)
 def test_a_squatted_name_beside_the_outbox_is_refused(attacked: Pipeline, kind: str) -> None:
     provisioned(attacked)

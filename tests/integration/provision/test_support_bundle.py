@@ -6,11 +6,14 @@ import json
 from importlib.metadata import version
 from pathlib import Path
 
+import pytest
+
 from fixtures.provision import Pipeline, run_outboxctl
 
 SECRET = "hunter2-in-the-bundle"
 
 
+@pytest.mark.slow
 def test_a_live_pipeline(own_pipeline: Pipeline) -> None:
     assert own_pipeline.run("apply", "--no-wait").code == 0
     name = own_pipeline.site.definition.connect.connector

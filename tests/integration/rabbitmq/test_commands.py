@@ -30,6 +30,7 @@ from support.waiting import PATIENCE_SECONDS, until
 pytestmark = NEEDS_RABBITMQ
 
 
+@pytest.mark.slow
 def test_the_server_listens_on_loopback_only(rabbitmq: Stack) -> None:
     sockets = [one for process in processes_of(rabbitmq) for one in process.net_connections()]
     listening = [one.laddr for one in sockets if one.status == psutil.CONN_LISTEN]
@@ -60,6 +61,7 @@ def test_plan_and_apply_create_outbox_and_exchange(unapplied: ToRabbitMQ) -> Non
     assert "does not read RabbitMQ's queues" in site.run("audit").out
 
 
+@pytest.mark.slow
 def test_tls_and_refused_logins(to_rabbitmq: ToRabbitMQ) -> None:
     site, environ = to_rabbitmq, to_rabbitmq.servers.environ
     folder, url = (
@@ -93,6 +95,7 @@ def test_tls_and_refused_logins(to_rabbitmq: ToRabbitMQ) -> None:
         assert (answer.code, answer.err.count("\n"), problem in answer.err) == (code, 1, True), answer.err
 
 
+@pytest.mark.slow
 def test_status_and_watch_show_the_queues_and_put_nothing_into_them(to_rabbitmq: ToRabbitMQ) -> None:
     site = to_rabbitmq
     site.bind("#")
@@ -134,6 +137,7 @@ def await_served(url: str, text: str) -> None:
     until(lambda: text in requests.get(url, timeout=PATIENCE_SECONDS).text, text, pause_seconds=0.5)
 
 
+@pytest.mark.slow
 def test_the_guide_bills_a_repeated_event_once_and_audit_proves_it(
     unapplied: ToRabbitMQ, tmp_path: Path
 ) -> None:
@@ -192,6 +196,7 @@ def test_rows_that_belong_to_kafka_are_left_alone(to_rabbitmq: ToRabbitMQ) -> No
     assert len(to_rabbitmq.take_ids()) == 1
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("quick_apply")
 def test_a_switch_admits_the_relay_to_the_outbox_of_a_former_connector(
     own_pipeline: Pipeline, to_rabbitmq: ToRabbitMQ

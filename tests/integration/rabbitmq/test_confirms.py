@@ -73,6 +73,7 @@ def test_rows_that_cannot_be_sent_do_not_stop_the_others(to_rabbitmq: ToRabbitMQ
     assert site.ledger().delivered == 47
 
 
+@pytest.mark.slow
 def test_a_full_queue_loses_nothing_and_keeps_the_order(to_rabbitmq: ToRabbitMQ) -> None:
     site = to_rabbitmq
     site.bind("payment", "short", {"x-max-length": 40, "x-overflow": "reject-publish"})
@@ -129,6 +130,7 @@ def test_rows_wait_while_an_alarm_blocks_publishers(to_rabbitmq: ToRabbitMQ) -> 
     assert site.ledger().clean
 
 
+@pytest.mark.slow
 def test_messages_without_a_confirm_are_sent_again(
     to_rabbitmq: ToRabbitMQ, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -26,6 +26,7 @@ def end(process: Popen[str]) -> tuple[int, str]:
     return process.returncode, out
 
 
+@pytest.mark.slow
 def test_a_failover_that_lost_the_end_of_the_log_is_noticed_at_work(new_relayed: NewRelayed) -> None:
     """The session comes back on a database that has not seen what Kafka has; nothing is published twice."""
     relayed = new_relayed(shards=1, notify=False)
@@ -47,6 +48,7 @@ def test_a_failover_that_lost_the_end_of_the_log_is_noticed_at_work(new_relayed:
     assert (ledger.duplicated, ledger.missing) == (0, 0)
 
 
+@pytest.mark.slow
 def test_an_admitted_copy_needs_no_second_proof(new_relayed: NewRelayed) -> None:
     """Where no row is in a topic, the numbers are set right: a session lost later proves nothing again."""
     relayed = new_relayed(shards=2)
@@ -69,6 +71,7 @@ def test_an_admitted_copy_needs_no_second_proof(new_relayed: NewRelayed) -> None
     assert relayed.ledger().clean
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("workers", ["1", "2"])
 def test_a_relay_ends_when_its_tables_are_gone(relayed: Relayed, workers: str) -> None:
     relayed.write(10)
@@ -83,6 +86,7 @@ def test_a_relay_ends_when_its_tables_are_gone(relayed: Relayed, workers: str) -
     assert "Traceback" not in out
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("workers", ["1", "2"])
 def test_a_stop_is_noticed_while_the_road_is_switched(relayed: Relayed, workers: str) -> None:
     lock = {"lock": relay_names(relayed.definition).lock}
@@ -103,6 +107,7 @@ def test_a_stop_is_noticed_while_the_road_is_switched(relayed: Relayed, workers:
     assert code == 0, out
 
 
+@pytest.mark.slow
 def test_a_topic_of_numbers_that_lost_partitions_blames_no_row(
     relayed: Relayed, monkeypatch: pytest.MonkeyPatch
 ) -> None:

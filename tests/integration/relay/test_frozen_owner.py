@@ -17,6 +17,7 @@ from outbox_pipeline.servers import postgres
 from support.waiting import until
 
 
+@pytest.mark.slow
 def test_a_session_that_is_silent_is_ended_but_not_behind_a_flush(relayed: Relayed) -> None:
     """A Flush stops the clock of idle_session_timeout; a pipeline of psycopg ends with one now and then."""
     session = RelaySession.open(relayed.definition, relay_names(relayed.definition), 4)

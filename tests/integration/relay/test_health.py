@@ -51,6 +51,7 @@ def workers_of(process: subprocess.Popen[str]) -> list[int]:
     return [child.pid for child in children if "resource_tracker" not in " ".join(child.cmdline())]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("workers", [1, 2])
 def test_health_and_metrics_of_a_running_relay(relayed: Relayed, tmp_path: Path, workers: int) -> None:
     relayed.write(300)
@@ -71,6 +72,7 @@ def test_health_and_metrics_of_a_running_relay(relayed: Relayed, tmp_path: Path,
     assert "cannot listen" in taken.stderr
 
 
+@pytest.mark.slow
 def test_a_worker_that_is_killed_keeps_its_counts_and_one_that_is_frozen_is_unhealthy(
     relayed: Relayed, tmp_path: Path
 ) -> None:

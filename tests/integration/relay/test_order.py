@@ -16,6 +16,7 @@ from outbox_pipeline.relay.wakeup import PollingDelay, Waiter
 from support.waiting import PATIENCE_SECONDS
 
 
+@pytest.mark.slow
 def test_everything_arrives_once_and_the_outbox_is_empty(relayed: Relayed) -> None:
     relayed.write(3000)
     counters = relayed.until_empty("--batch", "300")
@@ -26,6 +27,7 @@ def test_everything_arrives_once_and_the_outbox_is_empty(relayed: Relayed) -> No
     assert relayed.until_empty()["published"] == 0
 
 
+@pytest.mark.slow
 def test_four_workers_share_the_shards(relayed: Relayed) -> None:
     relayed.write(4000)
     counters = relayed.until_empty("--workers", "4")
@@ -33,12 +35,14 @@ def test_four_workers_share_the_shards(relayed: Relayed) -> None:
     assert relayed.ledger().clean
 
 
+@pytest.mark.slow
 def test_without_transactions_everything_arrives_too(relayed: Relayed) -> None:
     relayed.write(2000)
     assert relayed.until_empty("--transactions", "off")["published"] == 2000
     assert relayed.ledger().clean
 
 
+@pytest.mark.slow
 def test_archive_keeps_the_rows_in_the_history(new_relayed: NewRelayed) -> None:
     relayed = new_relayed(archive=True)
     relayed.write(500)
@@ -95,6 +99,7 @@ def test_late_commits_are_neither_skipped_nor_overtaken(relayed: Relayed) -> Non
     assert relayed.ledger().clean
 
 
+@pytest.mark.slow
 def test_sigterm_finishes_what_is_on_its_way(relayed: Relayed) -> None:
     relayed.write(20_000)
     process = relayed.start("--workers", "2", "--batch", "200")

@@ -35,6 +35,7 @@ def dead_letters(relayed: Relayed) -> dict[str, tuple[str, int, bool]]:
         return {event_id: (cause, attempts, blocks) for event_id, cause, attempts, blocks in found}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("client", [{}, {"compression.type": "lz4"}], ids=["measured", "found by halves"])
 def test_a_record_over_the_limit_of_its_topic(new_relayed: NewRelayed, client: dict[str, str]) -> None:
     relayed = new_relayed(kafka={**SMALL, "client": client})
@@ -59,6 +60,7 @@ def test_a_record_over_the_limit_of_its_topic(new_relayed: NewRelayed, client: d
     assert (ledger.duplicated, ledger.unexpected, ledger.out_of_order) == (0, 0, 0)
 
 
+@pytest.mark.slow
 def test_skip_goes_on_without_the_row(new_relayed: NewRelayed) -> None:
     relayed = new_relayed(kafka=SMALL)
     relayed.write(100, keys=7)
@@ -81,6 +83,7 @@ def test_stop_ends_the_relay_and_moves_nothing(new_relayed: NewRelayed) -> None:
     assert dead_letters(relayed) == {}
 
 
+@pytest.mark.slow
 def test_without_transactions_a_refused_row_goes_aside_too(new_relayed: NewRelayed) -> None:
     relayed = new_relayed(kafka={**SMALL, "client": {"compression.type": "lz4"}})
     relayed.write(60, keys=7)
@@ -132,6 +135,7 @@ def test_a_row_without_a_key_that_slipped_in(relayed: Relayed) -> None:
     assert relayed.ledger().clean
 
 
+@pytest.mark.slow
 def test_a_topic_that_cannot_be_created_holds_up_no_other(new_relayed: NewRelayed) -> None:
     relayed = new_relayed(kafka={"defaults": {"replication_factor": 1}})
     other = relayed.site.document
@@ -152,6 +156,7 @@ def test_a_topic_that_cannot_be_created_holds_up_no_other(new_relayed: NewRelaye
     assert relayed.ledger().missing == 0
 
 
+@pytest.mark.slow
 def test_dead_letters_go_back_to_their_places(new_relayed: NewRelayed) -> None:
     relayed = new_relayed(kafka=SMALL)
     relayed.write(14, keys=7)
@@ -175,6 +180,7 @@ def test_dead_letters_go_back_to_their_places(new_relayed: NewRelayed) -> None:
     assert relayed.ledger().clean
 
 
+@pytest.mark.slow
 def test_a_discarded_dead_letter_lets_its_aggregate_go_on(new_relayed: NewRelayed) -> None:
     relayed = new_relayed(kafka=SMALL)
     insert(relayed, large("k3"))

@@ -8,6 +8,7 @@ import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
 
+import pytest
 from confluent_kafka.admin import (
     AclBinding,
     AclBindingFilter,
@@ -72,6 +73,7 @@ def test_archive_without_a_history(relayed: Relayed) -> None:
     assert "--archive" in line
 
 
+@pytest.mark.slow
 def test_no_kafka(relayed: Relayed) -> None:
     text = relayed.path.read_text()
     relayed.path.write_text(text.replace(relayed.site.database.server.kafka, "127.0.0.1:1"))
@@ -99,6 +101,7 @@ def denied(relayed: Relayed, kind: ResourceType, name: str, what: AclOperation) 
             gone.result()
 
 
+@pytest.mark.slow
 def test_rights_that_the_broker_refuses(relayed: Relayed) -> None:
     relayed.write(20)
     own = f"{relayed.definition.pipeline}.relay"
@@ -114,6 +117,7 @@ def test_rights_that_the_broker_refuses(relayed: Relayed) -> None:
     assert relayed.left() == 20
 
 
+@pytest.mark.slow
 def test_a_topic_that_may_not_be_written_holds_up_no_other(relayed: Relayed) -> None:
     relayed.write(20)
     relayed.write(20, aggregate_type="payment")

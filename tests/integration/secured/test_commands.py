@@ -17,6 +17,8 @@ from support import secured_page as page
 from support.free_port import free_port
 from support.waiting import PATIENCE_SECONDS, until
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture(params=page.LOGINS)
 def shop(request: pytest.FixtureRequest, secured_shop: SecuredShop) -> SecuredShop:

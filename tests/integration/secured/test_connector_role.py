@@ -20,6 +20,8 @@ TIGHT = page.block("The connector's role", "text")
 OPEN = "hostssl all,replication all all scram-sha-256\n"
 DECODE = "SELECT pg_create_logical_replication_slot('reader', 'test_decoding', temporary => true)"
 
+pytestmark = pytest.mark.slow
+
 
 def role_findings(shop: SecuredShop, role: str = "postgres") -> dict[str, Any]:
     report = replace(shop, role=role).attempt("--json doctor").document()

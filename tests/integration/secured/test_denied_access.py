@@ -23,6 +23,8 @@ PROGRESS = re.compile(r"reading shop\..*|\d+ rows read")
 MAINTAIN = "inbox maintain billing:app"
 CONSUME = "consume billing:app --log-level warning"
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture(scope="module")
 def faults(secured_shop: SecuredShop, tmp_path_factory: pytest.TempPathFactory) -> Path:

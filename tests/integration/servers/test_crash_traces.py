@@ -98,6 +98,7 @@ def crash_first_child(
         process.wait(PATIENCE_SECONDS)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("options", [(), ("--tick-only",)])
 def test_a_watch_that_crashes(tmp_path: Path, options: tuple[str, ...]) -> None:
     (tmp_path / "outbox.yaml").write_text(DEFINITION)
@@ -106,6 +107,7 @@ def test_a_watch_that_crashes(tmp_path: Path, options: tuple[str, ...]) -> None:
     crash(process, log, "outbox_pipeline")
 
 
+@pytest.mark.slow
 def test_a_consumer_that_crashes(bench: Bench, tmp_path: Path) -> None:
     (tmp_path / "crashing_app.py").write_text(APP)
     bench.send_many(3)
@@ -114,6 +116,7 @@ def test_a_consumer_that_crashes(bench: Bench, tmp_path: Path) -> None:
     crash(process, log, "outbox_consumers/loop/group_member.py")
 
 
+@pytest.mark.slow
 def test_a_worker_of_a_consumer_that_crashes(bench: Bench, tmp_path: Path) -> None:
     (tmp_path / "crashing_app.py").write_text(APP)
     bench.send_many(3)
@@ -122,6 +125,7 @@ def test_a_worker_of_a_consumer_that_crashes(bench: Bench, tmp_path: Path) -> No
     crash_first_child(process, log, "outbox_consumers/processes/fleet.py")
 
 
+@pytest.mark.slow
 def test_a_relay_that_crashes(relayed: Relayed, tmp_path: Path) -> None:
     log = tmp_path / "log"
     process = relayed.start(log=log)
@@ -133,6 +137,7 @@ def test_a_relay_that_crashes(relayed: Relayed, tmp_path: Path) -> None:
     assert "outbox_pipeline/relay" in log.read_text()
 
 
+@pytest.mark.slow
 def test_a_worker_of_a_relay_that_crashes(relayed: Relayed, tmp_path: Path) -> None:
     log = tmp_path / "log"
     process = relayed.start("--workers", "2", log=log)

@@ -65,6 +65,7 @@ def write(dsn: str, n: int) -> list[str]:
     return failures
 
 
+@pytest.mark.slow
 def test_commands_refuse_a_pooler_and_leave_nothing_in_its_sessions(
     untouched: Pipeline, tmp_path_factory: pytest.TempPathFactory
 ) -> None:
@@ -139,6 +140,7 @@ def test_a_pool_that_lends_whole_sessions_serves_as_the_server_does(
         assert pooled.run("slots").code != ExitCode.REFUSED
 
 
+@pytest.mark.slow
 def test_two_applies_at_once_and_the_watch_work_through_a_pool_of_sessions(
     own_pipeline: Pipeline, tmp_path: Path
 ) -> None:

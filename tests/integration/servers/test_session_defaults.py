@@ -78,6 +78,7 @@ def test_a_fence_sees_what_was_committed_while_it_waited(relayed: Relayed) -> No
     assert row == (last, 5)
 
 
+@pytest.mark.slow
 def test_a_relay_works_in_an_unusual_session(relayed: Relayed) -> None:
     relayed.write(200)
     with relayed.connect() as conn:

@@ -99,6 +99,7 @@ def query(instance: Instance, statement: LiteralString) -> Any:
         return row[0] if row else None
 
 
+@pytest.mark.slow
 def test_a_second_up_changes_nothing_and_downloads_nothing(own: Instance) -> None:
     before = process(own)
     said = works("up", "postgres", "--postgres", "18")

@@ -92,6 +92,7 @@ def real(bench: Bench, database: Database) -> Bench:
     return bench
 
 
+@pytest.mark.slow
 def test_nothing_reachable_is_6_and_says_each_reason(bench: Bench) -> None:
     done = bench.run("status")
     assert done.returncode == 6
@@ -110,6 +111,7 @@ def test_slots_without_a_server_is_6(bench: Bench) -> None:
     assert len(done.stderr.splitlines()) == 1
 
 
+@pytest.mark.slow
 def test_json_is_one_document_with_the_promised_fields(real: Bench) -> None:
     done = real.run("--json", "status", "--evidence")
     found = json.loads(done.stdout)
@@ -122,6 +124,7 @@ def test_json_is_one_document_with_the_promised_fields(real: Bench) -> None:
     assert "consumer_down" in {finding["key"] for finding in found["findings"]}
 
 
+@pytest.mark.slow
 def test_the_second_status_needs_no_wait(real: Bench) -> None:
     first = real.run("--json", "status", "--interval", "1")
     assert first.returncode in (4, 5)
@@ -188,6 +191,7 @@ def _get(url: str) -> str:
             time.sleep(0.2)
 
 
+@pytest.mark.slow
 def test_watch_serves_and_ends_on_sigterm(real: Bench) -> None:
     port = free_port()
     process = subprocess.Popen(
@@ -212,6 +216,7 @@ def test_watch_serves_and_ends_on_sigterm(real: Bench) -> None:
     assert "Traceback" not in err
 
 
+@pytest.mark.slow
 def test_a_tidying_that_fails_is_a_line_and_a_metric_and_the_watch_goes_on(
     real: Bench, database: Database
 ) -> None:
@@ -245,6 +250,7 @@ def test_a_tidying_that_fails_is_a_line_and_a_metric_and_the_watch_goes_on(
     assert "Traceback" not in err
 
 
+@pytest.mark.slow
 def test_watch_tells_a_command(real: Bench, tmp_path: Path) -> None:
     told = tmp_path / "told.json"
     process = subprocess.Popen(
@@ -291,6 +297,7 @@ def test_wrong_options_are_2(bench: Bench, arguments: tuple[str, ...]) -> None:
     assert bench.run(*arguments).returncode == 2
 
 
+@pytest.mark.slow
 def test_a_narrow_terminal_is_drawn_on(real: Bench) -> None:
     master, slave = pty.openpty()
     environ: Mapping[str, str] = {**real.environ, "COLUMNS": "40", "LINES": "20", "TERM": "xterm"}

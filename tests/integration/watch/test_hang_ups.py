@@ -106,6 +106,7 @@ def watching(definition: Path, *arguments: str, stdout: int | None = None) -> It
     assert "Exception" not in said
 
 
+@pytest.mark.slow
 def test_clients_of_a_watch_that_hang_up(definition: Path) -> None:
     port = free_port()
     with watching(definition, "--serve", f"127.0.0.1:{port}") as process:
@@ -115,6 +116,7 @@ def test_clients_of_a_watch_that_hang_up(definition: Path) -> None:
         assert process.poll() is None
 
 
+@pytest.mark.slow
 def test_a_watch_whose_reader_left_watches_on_and_says_so(definition: Path) -> None:
     port = free_port()
     read, write = os.pipe()
@@ -128,6 +130,7 @@ def test_a_watch_whose_reader_left_watches_on_and_says_so(definition: Path) -> N
     assert log.read_text().count("stdout was closed by its reader") == 1
 
 
+@pytest.mark.slow
 def test_the_reader_of_a_tail_leaves(bench: Bench, definition: Path) -> None:
     bench.send_many(5000)
     document = json.loads(definition.read_text())
@@ -145,6 +148,7 @@ def test_the_reader_of_a_tail_leaves(bench: Bench, definition: Path) -> None:
     assert [line for line in done.stderr.splitlines() if not line.startswith("reading ")] == []
 
 
+@pytest.mark.slow
 def test_a_command_whose_reader_left_keeps_its_exit_code(definition: Path) -> None:
     shell = '"$0" -f "$1" plan | true; exit "${PIPESTATUS[0]}"'
     done = subprocess.run(
@@ -158,6 +162,7 @@ def test_a_command_whose_reader_left_keeps_its_exit_code(definition: Path) -> No
     assert (done.returncode, done.stderr) == (alone.returncode, alone.stderr)
 
 
+@pytest.mark.slow
 def test_clients_of_a_consumer_that_hang_up(bench: Bench, tmp_path: Path) -> None:
     port = free_port(2)
     command = [str(PROGRAM), "consume", "effect_consumer:app", "--workers", "2"]

@@ -79,6 +79,7 @@ def unseen(found: dict[str, object]) -> dict[str, str]:
     return {one["source"]: one["reason"] for one in listed}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("service", ["kafka", "connect", "postgres"])
 def test_a_frozen_server(pipeline: Pipeline, stack: Stack, service: str) -> None:
     pipeline.register()
@@ -101,6 +102,7 @@ def test_addresses_that_swallow_everything(pipeline: Pipeline, black_hole: int) 
     assert "no answer within" in unseen(found)["postgres"]
 
 
+@pytest.mark.slow
 def test_slots_of_a_server_that_hangs(pipeline: Pipeline, black_hole: int) -> None:
     slots = measured(pipeline, "slots")
     found, code = slots.answers(pipeline, PGPORT=str(black_hole))

@@ -144,12 +144,14 @@ def test_a_topic_that_was_deleted_since_the_last_look_is_left_out(stack: Stack, 
     until(lambda: source.look().ends == {}, "no topic left")
 
 
+@pytest.mark.slow
 def test_a_broker_that_does_not_answer_is_told_with_the_reason() -> None:
     source = KafkaSource(kafka("127.0.0.1:1", "nowhere"), ("g",))
     with pytest.raises(Unreachable, match=r"Kafka does not answer: .*Connection refused"):
         source.look()
 
 
+@pytest.mark.slow
 def test_metadata_that_arrives_during_a_look_never_ends_the_process(stack: Stack, pipeline_name: str) -> None:
     """AdminClient.list_offsets goes on using a request that another thread has finished and freed."""
     broker = kafka(stack.kafka, pipeline_name)
@@ -161,6 +163,7 @@ def test_metadata_that_arrives_during_a_look_never_ends_the_process(stack: Stack
             time.sleep(0.1)
 
 
+@pytest.mark.slow
 @pytest.mark.kafka
 def test_a_coordinator_that_restarts_never_ends_the_process() -> None:
     """AdminClient.list_consumer_group_offsets crashes when the broker is no coordinator (yet)."""

@@ -67,6 +67,7 @@ def test_it_is_drawn_in_light_and_dark(tab: BrowserTab) -> None:
     assert len(picture) > 15_000  # an empty page is far smaller
 
 
+@pytest.mark.slow
 def test_it_renews_itself_without_a_reload_and_says_when_it_cannot(tab: BrowserTab) -> None:
     samples = iter([HEALTHY, with_connect(later(HEALTHY, 2), state="PAUSED")])
     state = WatchState(samples.__next__, Thresholds())

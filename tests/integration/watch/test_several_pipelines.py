@@ -12,6 +12,8 @@ from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
 
+import pytest
+
 from fixtures.provision import Answer, Pipeline, overlaid, run_outboxctl
 from fixtures.stack import Database
 from local_stack.processes import raise_file_limit
@@ -54,6 +56,7 @@ def check_status_from_watch(folder: Path, like: Pipeline, url: str) -> None:
         assert warning.endswith("sampling all pipelines directly\n")
 
 
+@pytest.mark.slow
 def test_each_pipeline_has_its_own_result(own_pipeline: Pipeline, tmp_path: Path) -> None:
     folder, good = tmp_path / "pipelines", own_pipeline.site.definition.pipeline
 

@@ -152,6 +152,7 @@ def test_a_restricted_role_delivers_and_reports_metrics(
     assert float(found['oldest_waiting_seconds{endpoint="paused"}']) > 0
 
 
+@pytest.mark.slow
 def test_status_names_the_endpoint_and_its_next_steps_work(
     new_relayed: NewRelayed, hooks: Hooks, outboxctl: Run, capsys: pytest.CaptureFixture[str]
 ) -> None:

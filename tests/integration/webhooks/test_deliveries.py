@@ -150,6 +150,7 @@ def test_500_for_an_hour(hooks: Hooks) -> None:
     assert (hooks.status()["state"], hooks.status()["failures"]) == ("active", 0)
 
 
+@pytest.mark.slow
 def test_an_endpoint_that_only_fails_is_suspended(hooks: Hooks, caplog: pytest.LogCaptureFixture) -> None:
     hooks.add()
     hooks.add("other")
@@ -234,6 +235,7 @@ def test_removal_leaves_no_job_of_a_concurrent_transaction(hooks: Hooks) -> None
     assert hooks.conn.execute("SELECT FROM inbox_job").rowcount == 0
 
 
+@pytest.mark.slow
 def test_events_from_kafka_are_queued_once_for_each_subscriber(bench: Bench, hooks: Hooks) -> None:
     hooks.add()
     hooks.add("refunds", events=["Refunded"])
