@@ -114,12 +114,12 @@ class Event:
         return event
 
     @classmethod
-    def kept(cls, message: Message, packed_id: bytes, event_type: str) -> Event:
+    def kept(cls, message: Message, packed_id: bytes, raw_type: bytes | None) -> Event:
         """Rebuild an event that was saved in a table, from its record and its saved id and type."""
         event = cls.__new__(cls)
         event.message = message
         event.packed_id = packed_id
-        event._raw_type = event_type.encode() or None
+        event._raw_type = raw_type or None
         return event
 
     def __repr__(self) -> str:

@@ -67,7 +67,7 @@ _MAY_BE_EMPTY: Final = ("_take", "fetch")  # an empty result does not count as a
 @contextmanager
 def connection(dsn: str = "") -> Iterator[psycopg.Connection[Any]]:
     """Open a connection in a transaction that is rolled back on exit. It refuses `commit()`."""
-    conn = psycopg.connect(dsn)
+    conn = psycopg.connect(dsn, client_encoding="UTF8")
     try:
         conn.execute("SELECT")
         with conn.transaction(force_rollback=True):

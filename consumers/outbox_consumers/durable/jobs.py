@@ -122,7 +122,7 @@ class JobWriter:
         """
         cursor = cursor_of(conn)
         try:
-            cursor.execute(self._enqueue, columns(self._consumer, events, jobs), prepare=False)
+            cursor.execute(self._enqueue, columns(conn, self._consumer, events, jobs), prepare=False)
         except errors.UndefinedTable:
             raise missing(self._table) from None
         self.notify(conn)
@@ -138,13 +138,18 @@ def missing(table: str, name: str = "job") -> InboxUnusable:
     return InboxUnusable(f"there is no table {table}_{name}", remedy="run outboxctl inbox init --durable")
 
 
-def columns(consumer: str, events: Sequence[Event], jobs: Sequence[Job] | None = None) -> dict[str, object]:
+def columns(
+    conn: psycopg.Connection[Any] | None,
+    consumer: str,
+    events: Sequence[Event],
+    jobs: Sequence[Job] | None = None,
+) -> dict[str, object]:
     """Return the parameters of the statement that inserts events as jobs: one list for each column.
 
     `jobs`, if given, has one Job per event and supplies its priority and `run_at`. Otherwise every job has
     priority 0 and is due at once.
     """
-    rows = [row(consumer, event, _NO_FAILURES, "") for event in events]
+    rows = [row(consumer, event, _NO_FAILURES, "", conn) for event in events]
     return {
         "consumer": consumer,
         "queues": [queue_of(event) for event in events],

@@ -24,6 +24,7 @@ import psycopg
 from psycopg.rows import dict_row
 
 from outbox_consumers.durable.jobs import LeasedJob, leased_job
+from outbox_consumers.failures.dead_letter import storable
 from outbox_consumers.inbox import job_tables
 from outbox_consumers.inbox.claims import cursor_of
 from outbox_consumers.inbox.key_order import KeyQueues
@@ -74,7 +75,7 @@ class JobQueue(KeyQueues):
         delay: float,
     ) -> bool:
         """Schedule a retry in `delay` seconds. Return False if this worker no longer holds the job."""
-        values = _fence(worker, job) | {"attempts": attempts, "error": error, "delay": delay}
+        values = _fence(worker, job) | {"attempts": attempts, "error": storable(error, conn), "delay": delay}
         return cursor_of(conn).execute(self._fail, values).rowcount == 1
 
     def mark_dead(
@@ -84,7 +85,7 @@ class JobQueue(KeyQueues):
 
         Returns False if this worker no longer holds the job.
         """
-        values = _fence(worker, job) | {"attempts": attempts, "error": error}
+        values = _fence(worker, job) | {"attempts": attempts, "error": storable(error, conn)}
         ended = cursor_of(conn).execute(self._mark_dead, values).fetchall()
         self.advance(conn, [queue for (queue,) in ended])
         return len(ended) == 1

@@ -32,7 +32,7 @@ from outbox_consumers.durable.registered_worker import (
 )
 from outbox_consumers.errors import Reject
 from outbox_consumers.event import about
-from outbox_consumers.failures.dead_letter import describe, storable
+from outbox_consumers.failures.dead_letter import describe
 from outbox_consumers.handlers.retry import TRANSIENT, is_transient
 from outbox_consumers.handlers.routes import Route, Routes
 from outbox_consumers.handlers.transaction import HandlerTransaction
@@ -264,7 +264,7 @@ class JobWorker(RegisteredWorker):
             return
         self._counters.failed += 1
         attempts = job.attempts + 1
-        text = storable(describe(error))
+        text = describe(error)
         if isinstance(error, Reject) or attempts >= route.max_attempts:
             self._record_outcome(job, lambda conn: self._mark_dead(conn, job, attempts, text))
             return

@@ -38,6 +38,7 @@ MAX_ERROR_CHARACTERS: Final = 8192
 # its old position back, so the dead letters of a key stay in order however often they are redriven.
 REDRIVE_SHIFT: Final = 10**15
 _RECORD_KEY: Final = "outbox_record_key"
+_EXACT_TYPE: Final = "outbox_exact_type"
 
 
 @dataclass(frozen=True, slots=True)
@@ -157,7 +158,9 @@ class DeadLetters:
         accept the copy. `position` is the one that a redriven event had as a dead letter before.
         """
         self._limiter.check()
-        values = row(self._consumer, event, history, describe(error)) | {"position": position}
+        values = row(self._consumer, event, history, describe(error), cursor.connection) | {
+            "position": position
+        }
         cursor.execute(self._add if position is None else self._add_again, values)
         if self._copies is not None:
             self._copies.send(event, history, error)
@@ -177,72 +180,101 @@ class DeadLetters:
         self._limiter.note_handled(events)
 
 
-def row(consumer: str, event: Event, history: FailureHistory, error: str) -> dict[str, object]:
+def row(
+    consumer: str,
+    event: Event,
+    history: FailureHistory,
+    error: str,
+    conn: psycopg.Connection[Any] | None = None,
+) -> dict[str, object]:
     """Return the column values for storing an event as a dead letter or a parked event.
 
-    `message_of` can rebuild the original Kafka record from these values.
+    `event_of` can rebuild the original Kafka record from these values.
 
     The `key` column holds the event's key. With a custom RecordLayout, the event's key can differ from
     the Kafka record's key. The record's key is then saved as an extra header, so that it is not lost.
+    So is a type that the database of `conn` cannot store as it is.
     """
     topic, partition, offset = event.position
     key, headers = event.raw_key, event.record_headers
+    raw_type, unicode = event.raw_type or b"", _stores_unicode(conn)
+    event_type = _escaped(raw_type.decode("utf-8", "backslashreplace"), unicode)
+    if event_type.encode() != raw_type or (headers and headers[-1][0] == _EXACT_TYPE):
+        headers = [*headers, (_EXACT_TYPE, raw_type)]
     if key != event.message.key() or (headers and headers[-1][0] == _RECORD_KEY):
         headers = [*headers, (_RECORD_KEY, event.message.key())]
     return {
         "consumer": consumer,
         "event_id": event.id,
-        "event_type": (event.raw_type or b"").decode("utf-8", "backslashreplace").replace("\0", "\\x00"),
+        "event_type": event_type,
         "topic": topic,
         "partition": partition,
         "offset": offset,
         "key": key,
         "payload": event.message.value(),
-        "headers": Jsonb([[name, _json(value)] for name, value in headers]),
+        "headers": Jsonb([[_json(name, unicode), _json(value, unicode)] for name, value in headers]),
         "attempts": history.attempts,
         "first_failed_at": history.since or datetime.now(UTC),
-        "error": storable(error),
+        "error": _escaped(error[:MAX_ERROR_CHARACTERS], unicode),
     }
 
 
-def storable(error: str) -> str:
-    """Shorten and escape an error text so that PostgreSQL accepts it: no NUL, no lone surrogate."""
-    text = error[:MAX_ERROR_CHARACTERS].replace("\0", "\\x00")
-    return text.encode("utf-8", "backslashreplace").decode()
+def storable(text: str, conn: psycopg.Connection[Any] | None = None) -> str:
+    """Shorten and escape foreign text so that the database of `conn` accepts it, or any database.
+
+    NUL and lone surrogates are always escaped, and all that is not ASCII unless the database is in UTF8.
+    """
+    return _escaped(text[:MAX_ERROR_CHARACTERS], _stores_unicode(conn))
+
+
+def _stores_unicode(conn: psycopg.Connection[Any] | None) -> bool:
+    return conn is not None and conn.pgconn.parameter_status(b"server_encoding") == b"UTF8"
+
+
+def _escaped(text: str, unicode: bool) -> str:
+    return text.replace("\0", "\\x00").encode("utf-8" if unicode else "ascii", "backslashreplace").decode()
 
 
 def event_of(found: dict[str, Any], layout: RecordLayout | None = None) -> Event:
     """Rebuild an event from a table row, using the stored id and type."""
     identifier = found["event_id"]
     packed = identifier.bytes if isinstance(identifier, UUID) else bytes(identifier)
-    if layout is None or not found["topic"]:  # jobs added by `put` have no topic and use the native layout
-        return Event.kept(message_of(found), packed, found["event_type"])
-    event = MappedEvent(message_of(found), layout)
-    event.restore(packed, found["event_type"], found["key"])
-    return event
-
-
-def message_of(found: dict[str, Any]) -> Message:
-    """Restore the Kafka record that is stored in a row."""
-    headers: Headers = [(name, _bytes(value)) for name, value in found["headers"]]
+    headers: Headers = [((_bytes(name) or b"").decode(), _bytes(value)) for name, value in found["headers"]]
     key: Any = headers.pop()[1] if headers and headers[-1][0] == _RECORD_KEY else found["key"]
-    return Message(found["topic"], found["partition"], found["offset"], key, found["payload"], headers)
+    kind: Any = (
+        headers.pop()[1] if headers and headers[-1][0] == _EXACT_TYPE else found["event_type"].encode()
+    )
+    message = Message(found["topic"], found["partition"], found["offset"], key, found["payload"], headers)
+    if layout is None or not found["topic"]:  # jobs added by `put` have no topic and use the native layout
+        return Event.kept(message, packed, kind)
+    event = MappedEvent(message, layout)
+    event.restore(packed, kind, found["key"])
+    return event
 
 
 def describe(error: BaseException) -> str:
     """Describe an exception in one line: its class and its text."""
-    text = " ".join(str(error).split())
+    text = " ".join(text_of(error).split())
     return f"{type(error).__name__}: {text}" if text else type(error).__name__
 
 
-def _json(value: str | bytes | None) -> object:
-    if value is None or isinstance(value, str):
-        return value
+def text_of(error: BaseException) -> str:
+    """Return the text of an exception, or nothing if its `__str__` fails."""
     try:
-        text = value.decode()
+        return str(error)
+    except Exception:
+        return ""
+
+
+def _json(value: str | bytes | None, unicode: bool) -> object:
+    if value is None:
+        return None
+    raw = value.encode() if isinstance(value, str) else value
+    try:
+        text = raw.decode("utf-8" if unicode else "ascii")
     except UnicodeDecodeError:
         text = "\0"
-    return {"base64": b64encode(value).decode()} if "\0" in text else text
+    return {"base64": b64encode(raw).decode()} if "\0" in text else text
 
 
 def _bytes(value: object) -> bytes | None:

@@ -16,7 +16,7 @@ from confluent_kafka import KafkaError, KafkaException, Message, Producer
 from outbox_connectors.clients.record_headers import Headers
 from outbox_consumers.errors import NotDelivered
 from outbox_consumers.event import Event
-from outbox_consumers.failures.dead_letter import MAX_ERROR_CHARACTERS, FailureHistory
+from outbox_consumers.failures.dead_letter import MAX_ERROR_CHARACTERS, FailureHistory, text_of
 from outbox_consumers.identity import DEAD_LETTER_ID_HEADER
 
 DELIVERY_SECONDS: Final = 5.0
@@ -108,7 +108,7 @@ def dead_letter_headers(event: Event, history: FailureHistory, error: BaseExcept
         "original-timestamp-type": b"LogAppendTime" if kind == 2 else b"CreateTime",
         "original-consumer-group": group.encode(),
         "exception-fqcn": f"{type(error).__module__}.{type(error).__qualname__}".encode(),
-        "exception-message": str(error)[:MAX_ERROR_CHARACTERS].encode("utf-8", "backslashreplace"),
+        "exception-message": text_of(error)[:MAX_ERROR_CHARACTERS].encode("utf-8", "backslashreplace"),
     }
     others: dict[str, bytes] = {
         _ATTEMPTS: struct.pack("!i", history.attempts),

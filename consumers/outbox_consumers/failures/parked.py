@@ -113,7 +113,10 @@ class Parked:
     ) -> None:
         """Park an event behind any others of its key, to be tried in `delay` seconds at the earliest."""
         text = describe(error) if error else "waits behind a failed event of the same key"
-        values = row(self._name, event, history, text) | {"queue": queue_of(event), "delay": delay}
+        values = row(self._name, event, history, text, cursor.connection) | {
+            "queue": queue_of(event),
+            "delay": delay,
+        }
         cursor.execute(self._statements["parked_add"], values)
 
     def take(self, conn: psycopg.Connection[Any]) -> ParkedEvent | None:
@@ -168,9 +171,8 @@ class Parked:
         self, cursor: psycopg.Cursor[Any], parked: ParkedEvent, attempts: int, error: str, delay: float
     ) -> None:
         """Schedule a taken event for a retry in `delay` seconds. Later events of its key keep waiting."""
-        self._run(
-            cursor, "parked_postpone", attempts=attempts, error=storable(error), delay=delay, **_fence(parked)
-        )
+        text = storable(error, cursor.connection)
+        self._run(cursor, "parked_postpone", attempts=attempts, error=text, delay=delay, **_fence(parked))
 
     def give_back(self, cursor: psycopg.Cursor[Any], parked: ParkedEvent) -> None:
         """End an attempt that has no result, so that it does not count as a crash."""

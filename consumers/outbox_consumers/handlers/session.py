@@ -243,11 +243,13 @@ def _refuse_pooler(conn: psycopg.Connection[Any], settings: dict[str, Any]) -> N
 def conninfo_of(dsn: Secret) -> dict[str, Any]:
     """Parse a libpq connection string, and add the keepalive settings that detect a dead host.
 
+    The client encoding is always UTF8: with SQL_ASCII, psycopg would return text as bytes.
+
     Raises UsageError if the string is invalid. The message omits the string because it may contain a
     password.
     """
     try:
-        return kept_alive(conninfo.conninfo_to_dict(dsn.value))
+        return kept_alive(conninfo.conninfo_to_dict(dsn.value)) | {"client_encoding": "UTF8"}
     except psycopg.ProgrammingError:
         raise UsageError(
             "the dsn is not a connection string that libpq can read",

@@ -233,7 +233,7 @@ def _record_dropped(
 def _prune(
     conn: psycopg.Connection[Any], table: str, partition: Partition, consumer: str, before: datetime
 ) -> int:
-    """Delete a batch of a consumer's rows that were received earlier than `before`, and return their number."""
+    """Delete a batch of a consumer's rows that were received before `before`, and return their number."""
     statement = sql.compose("prune_inbox", partition=_identifier(table, partition))
     values = {"consumer": consumer, "before": before, "first": first_id(before)}
     cursor = psycopg.Cursor(conn, row_factory=tuple_row)

@@ -56,9 +56,9 @@ class MappedEvent(Event):
         self.error, self._raw_type = error, None
         self.packed_id = identity_of(None, "", self.record_headers, self.position, naming).packed
 
-    def restore(self, packed_id: bytes, event_type: str, key: bytes | None) -> None:
+    def restore(self, packed_id: bytes, raw_type: bytes, key: bytes | None) -> None:
         """Set the id, type and key of an event that is being reloaded from the database."""
-        self.packed_id, self._raw_type, self._raw_key = packed_id, event_type.encode() or None, key
+        self.packed_id, self._raw_type, self._raw_key = packed_id, raw_type or None, key
 
     @property
     def raw_key(self) -> bytes | None:

@@ -12,6 +12,7 @@ import psycopg
 
 from outbox_consumers.durable.jobs import LeasedJob, leased_job
 from outbox_consumers.durable.queue import JobQueue
+from outbox_consumers.failures.dead_letter import storable
 from outbox_consumers.webhooks.delivery_policy import (
     AttemptOutcome,
     AttemptResult,
@@ -40,17 +41,17 @@ class DeliveryAttempt:
         """The number of this attempt, starting at 1."""
         return self.job.attempts + 1
 
-    def log_row(self) -> dict[str, object]:
+    def log_row(self, conn: psycopg.Connection[Any]) -> dict[str, object]:
         """Return this attempt as a row for the delivery log."""
         return {
             "endpoint": self.endpoint,
             "event_id": self.job.event.packed_id.hex(),
-            "event_type": self.job.event.type,
+            "event_type": storable(self.job.event.type, conn),
             "attempt": self.number,
             "outcome": self.outcome,
             "status": self.result.status,
             "seconds": round(self.result.seconds, 4),
-            "detail": self.result.detail,
+            "detail": storable(self.result.detail, conn),
         }
 
 
@@ -89,7 +90,8 @@ class DeliveryQueue:
             for attempt in attempts:
                 if attempt.endpoint == health.name:
                     health = health.after(attempt.result, now, self._policy)
-            execute(conn, self._table, "webhook_set_health", **asdict(health))
+            values = asdict(health) | {"last_error": storable(health.last_error, conn)}
+            execute(conn, self._table, "webhook_set_health", **values)
             if health.state != row["state"]:
                 changed.append(health)
         return changed
@@ -99,7 +101,7 @@ class DeliveryQueue:
 
         Returns the number of jobs updated, which excludes any job whose lease the worker has lost.
         """
-        rows = json.dumps([attempt.log_row() for attempt in attempts])
+        rows = json.dumps([attempt.log_row(conn) for attempt in attempts])
         execute(conn, self._table, "webhook_log_attempts", attempts=rows)
         held = self._jobs.finish(conn, worker, [one.job for one in attempts if one.result.delivered])
         for one in attempts:

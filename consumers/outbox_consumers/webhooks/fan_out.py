@@ -33,8 +33,8 @@ class FanOut:
 
         Raises UnreadablePayload if a payload is not valid JSON.
         """
-        # PostgreSQL refuses NUL in text, so nobody subscribes to such a type by name.
-        types = [ALL_EVENTS, *{event.type for event in events if "\0" not in event.type}]
+        # As bytes, because the database's encoding may lack a character of a type.
+        types = [ALL_EVENTS.encode(), *{event.raw_type or b"" for event in events}]
         rows = webhook_tables.execute(conn, self._table, "webhook_lock_subscribers", types=types)
         jobs, count = _jobs(events, {row["name"]: row["events"] for row in rows}), 0
         while some := list(islice(jobs, JOBS_AT_ONCE)):
@@ -49,7 +49,9 @@ def _jobs(events: Sequence[Event], subscribers: Mapping[str, Sequence[str]]) -> 
         for name, types in subscribers.items():
             if kind in types or ALL_EVENTS in types:
                 body = body or body_of(event)
-                yield Event.kept(Message(name, 0, 0, event.raw_key, body, []), event.packed_id, kind)
+                yield Event.kept(
+                    Message(name, 0, 0, event.raw_key, body, []), event.packed_id, event.raw_type
+                )
 
 
 def body_of(event: Event) -> bytes:

@@ -25,7 +25,7 @@ from aiohttp.abc import AbstractResolver, ResolveResult
 
 from outbox_connectors.errors import OutboxError, UsageError
 from outbox_consumers.durable.jobs import LeasedJob
-from outbox_consumers.failures.dead_letter import describe, storable
+from outbox_consumers.failures.dead_letter import describe
 from outbox_consumers.webhooks.addresses import Resolve, is_allowed
 from outbox_consumers.webhooks.delivery_policy import AttemptResult, DeliveryPolicy, retry_after_seconds
 from outbox_consumers.webhooks.endpoints import Endpoint
@@ -164,7 +164,7 @@ class WebhookClient:
 
 
 def _detail(text: str) -> str:
-    return storable(without_secrets(text[:BODY_BYTES]))
+    return without_secrets(text[:BODY_BYTES])
 
 
 async def _start_of(body: aiohttp.StreamReader) -> bytes:

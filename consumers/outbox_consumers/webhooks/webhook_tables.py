@@ -17,7 +17,7 @@ from psycopg.rows import dict_row
 from psycopg.sql import Composable, Identifier, Literal
 
 from outbox_consumers import sql
-from outbox_consumers.errors import InboxDenied, InboxUnusable
+from outbox_consumers.errors import InboxDenied, InboxUnusable, UsageError
 from outbox_consumers.inbox import job_tables
 from outbox_consumers.inbox.claims import DEFAULT_TABLE
 from outbox_consumers.inbox.schema import Step, index_name
@@ -79,6 +79,8 @@ def execute(
 
     Raises InboxUnusable if the webhook tables are missing, and InboxDenied if a privilege is missing.
     """
+    if conn.info.encoding == "ascii":  # psycopg would return text as bytes, which match no event type
+        raise UsageError("the connection's encoding is SQL_ASCII", remedy="connect with client_encoding=UTF8")
     cursor = psycopg.Cursor(conn, row_factory=dict_row)
     try:
         return cursor.execute(compose(statement, table), values, prepare=False)

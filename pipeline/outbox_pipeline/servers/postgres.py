@@ -196,7 +196,7 @@ def _settings(conninfo: Secret, environ: Mapping[str, str]) -> dict[str, str]:
     settings = {name: str(value) for name, value in parsed.items() if value is not None}
     if "PGCONNECT_TIMEOUT" not in environ:
         settings.setdefault("connect_timeout", str(time_limits.POSTGRES_CONNECT))
-    return kept_alive(settings)
+    return kept_alive(settings) | {"client_encoding": "UTF8"}  # with SQL_ASCII, psycopg returns text as bytes
 
 
 def _place(settings: Mapping[str, str], environ: Mapping[str, str]) -> str:

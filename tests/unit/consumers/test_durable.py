@@ -82,7 +82,7 @@ def test_a_job_becomes_the_row_of_its_event() -> None:
     job = Job(
         "Work", {"n": 1}, key="k", id=(one := uuid7()), priority=3, run_at=datetime(2026, 1, 1, tzinfo=UTC)
     )
-    row: dict[str, Any] = columns("billing", [job.event()], [job])
+    row: dict[str, Any] = columns(None, "billing", [job.event()], [job])
     assert row["queues"] == [b"\0k"]
     assert row["priorities"] == [3]
     assert row["due"] == [job.run_at]

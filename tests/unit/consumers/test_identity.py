@@ -130,7 +130,7 @@ def test_a_type_that_says_nothing_is_none(kind: bytes | None) -> None:
 
 
 def test_an_event_that_was_kept_keeps_id_and_type() -> None:
-    event = Event.kept(Message("orders", 0, 0, b"k", b"{}", [("id", b"17")]), ID.bytes, "Placed")
+    event = Event.kept(Message("orders", 0, 0, b"k", b"{}", [("id", b"17")]), ID.bytes, b"Placed")
     assert (event.id, event.type, event.has_own_id) == (ID, "Placed", True)
 
 
