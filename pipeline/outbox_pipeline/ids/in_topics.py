@@ -20,6 +20,7 @@ from confluent_kafka import (
 
 from outbox_connectors.clients.kafka_refusals import missing_acl
 from outbox_connectors.clients.record_headers import Headers, read_headers
+from outbox_connectors.clients.watermarks import watermarks
 from outbox_connectors.definition import Definition
 from outbox_connectors.profile import render_for_oldest
 from outbox_connectors.record import HEADERS, time_text
@@ -183,9 +184,7 @@ class Topics:
         self._assign()
         try:
             for at in self._next:
-                low, _ = self._consumer.get_watermark_offsets(
-                    TopicPartition(*at), timeout=time_limits.ID_READER_METADATA
-                )
+                low, _ = watermarks(self._consumer, *at, time_limits.ID_READER_METADATA)
                 if low > 0:
                     return True
         except KafkaException as error:

@@ -26,6 +26,7 @@ from confluent_kafka.admin import AclOperation
 from psycopg import sql
 from psycopg.rows import TupleRow
 
+from outbox_connectors.clients.watermarks import watermarks
 from outbox_connectors.definition import Definition
 from outbox_pipeline import sql as statements
 from outbox_pipeline.connect import wire_guard
@@ -190,8 +191,7 @@ def last_published(
     try:
         searches = {}
         for shard in range(shards):
-            part = TopicPartition(names.progress_topic, shard)
-            low, end = consumer.get_watermark_offsets(part, timeout=timeout_seconds)
+            low, end = watermarks(consumer, names.progress_topic, shard, timeout_seconds)
             searches[shard] = progress.search_starts(low, end)
         found: dict[int, int] = {}
         while tails := [

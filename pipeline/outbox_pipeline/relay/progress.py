@@ -17,6 +17,7 @@ from typing import Any, Final
 
 from confluent_kafka import Consumer, KafkaError, KafkaException, TopicPartition
 
+from outbox_connectors.clients.watermarks import watermarks
 from outbox_pipeline.errors import AccessDenied, OutboxError, Unreachable
 from outbox_pipeline.servers.kafka import new_client
 
@@ -95,10 +96,7 @@ def _newest(consumer: Consumer, part: TopicPartition, abandoned: Event) -> int |
 
     The search begins near the end of the partition. If all batches there were aborted, it goes further back.
     """
-    ends = consumer.get_watermark_offsets(part, timeout=CALL_SECONDS)
-    if ends is None:
-        raise KafkaException(KafkaError(KafkaError._TIMED_OUT))
-    low, end = ends
+    low, end = watermarks(consumer, part.topic, part.partition, CALL_SECONDS)
     for begin in search_starts(low, end):
         number = _last_between(consumer, part, begin, end, abandoned)
         if number is not None:

@@ -29,6 +29,7 @@ from confluent_kafka import (
 
 from outbox_connectors.clients.kafka_refusals import missing_acl
 from outbox_connectors.clients.record_headers import read_headers
+from outbox_connectors.clients.watermarks import watermarks
 from outbox_connectors.definition import Kafka
 from outbox_connectors.record import HEADERS
 from outbox_connectors.text.escaping import escaped, json_text
@@ -288,13 +289,10 @@ class Reader:
 
     def _watermarks(self, topic: str, partition: int) -> tuple[int, int]:
         try:
-            offsets = self._consumer.get_watermark_offsets(
-                TopicPartition(topic, partition), timeout=time_limits.READER_METADATA
-            )
+            return watermarks(self._consumer, topic, partition, time_limits.READER_METADATA)
         except KafkaException as error:
             self._check(error.args[0], topic)
             raise unreachable(self.servers, [*self._reasons, error.args[0]]) from error
-        return (int(offsets[0]), int(offsets[1])) if offsets else (0, 0)
 
     def _check(self, error: KafkaError | None, topic: str | None) -> None:
         # A denied group is ignored: librdkafka reports it, but can read without the group.

@@ -277,9 +277,8 @@ def test_one_byte_back_saves_them(outcomes: dict[str, Outcome]) -> None:
     assert outcome.lost == set()
 
 
-def test_a_copy_page_without_the_trigger_is_lost_but_for_its_first_row(outcomes: dict[str, Outcome]) -> None:
+def test_a_copy_page_without_the_trigger_is_resumed(outcomes: dict[str, Outcome]) -> None:
+    """Since Debezium 3.7.1. Before, all but its first row were lost, hence the table's trigger."""
     outcome = outcomes["COPY without the trigger"]
-    first, refused = outcome.pipeline.written[:2]
-    assert first in outcome.found
-    # The refused row and those behind it, but for what the producer had sent before the task failed.
-    assert refused in outcome.lost
+    assert outcome.pipeline.written[1] in outcome.found
+    assert outcome.lost == set()
