@@ -2,15 +2,17 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable, Iterator
 from typing import Final
 
-from outbox_connectors.connector.config_view import CapturedTable, View
+from outbox_connectors.connector.config_view import CapturedTable, View, passes_filters
 from outbox_connectors.findings import Finding, NextStep, Severity
 from outbox_connectors.profile import FIXES_COPY_PAGES
 from outbox_connectors.record import COLUMNS, Place
 from outbox_connectors.record_format import COLUMN_OPTIONS
 
+_LAST_DIGIT: Final = re.compile(r"(?<=\d)\d$")  # of a number such as a year or a date
 _SPELLINGS: Final = {"timestamptz": "timestamp with time zone", "int": "integer", "int4": "integer"}
 
 
@@ -68,16 +70,26 @@ def _row_trigger(view: View, table: CapturedTable) -> Iterator[Finding]:
     yield Finding("no-row-trigger", severity, cause, NextStep("run outboxctl apply"), "Debezium dbz#1554")
 
 
-def _partition_root(_: View, table: CapturedTable) -> Iterator[Finding]:
-    if table.partitioned and not table.publishes_via_root:
+def _partition_root(view: View, table: CapturedTable) -> Iterator[Finding]:
+    if not table.partitioned or table.publishes_via_root:
+        return
+    if any(passes_filters(view.config, name) for name in table.partitions):
+        # A name with the next number stands for a future partition, which a list of today's would miss.
+        future = (_LAST_DIGIT.sub(lambda digit: str(int(digit[0]) + 1)[-1], one) for one in table.partitions)
+        missed = [name for name in (*table.partitions, *future) if not passes_filters(view.config, name)]
+        if not missed:
+            return
+        cause = f"the connector captures partitions by name, and would miss the events of {missed[0]}"
+        remedy = "make table.include.list a pattern that matches every partition, also future ones"
+    else:
         cause = (
             "rows are published under the names of the table's partitions, which the connector does not "
             "capture: no event arrives"
         )
         remedy = "ALTER PUBLICATION ... SET (publish_via_partition_root = true)"
-        yield Finding(
-            "partition-root", Severity.CRITICAL, cause, NextStep(remedy), "PostgreSQL CREATE PUBLICATION"
-        )
+    yield Finding(
+        "partition-root", Severity.CRITICAL, cause, NextStep(remedy), "PostgreSQL CREATE PUBLICATION"
+    )
 
 
 def _configured_columns(view: View, table: CapturedTable) -> Iterator[Finding]:

@@ -38,6 +38,7 @@ class CapturedTable:
     has_row_trigger: bool = True
     partitioned: bool = False
     publishes_via_root: bool = True
+    partitions: tuple[str, ...] = ()  # those that hold rows, as schema.table
 
     def column(self, name: str) -> TableColumn | None:
         """Find a column by name."""

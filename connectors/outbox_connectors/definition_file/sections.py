@@ -59,7 +59,9 @@ def definition_of(tree: Members, source: str) -> Definition:
         source=source,
         postgres=_postgres(postgres, pipeline, login),
         outbox=_outbox(root.section("outbox")),
-        kafka=_NO_KAFKA if rabbitmq else _kafka(root.section("kafka"), adopted),
+        kafka=_NO_KAFKA
+        if rabbitmq
+        else _kafka(root.section("kafka"), adopted or root.section("outbox").has("columns")),
         connect=_connect(connect, pipeline),
         watch=_watch(root.section("watch")),
         record=_record(root.section("record")),

@@ -58,7 +58,10 @@ class RecordFields:
         layout = self._layout
         for location in layout.locations["data"]:
             found = self._find(location)
-            if isinstance(found, str) and layout.value_encoding == "connect_json":
+            # Debezium's CloudEventsConverter applies JsonConverter to the member `data`, not to the value.
+            wrapped = bool(location.members) and _has_schema(found)
+            found = found["payload"] if wrapped else found
+            if isinstance(found, str) and (wrapped or layout.value_encoding == "connect_json"):
                 return _parsed(found, f"the string in {location}")
             if found is not None:
                 del self._decoded["value"]  # uncache it, because the caller may mutate the payload

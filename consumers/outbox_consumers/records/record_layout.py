@@ -73,7 +73,7 @@ class RecordLayout:
 
     The encoding "connect_json" reads the output of Kafka Connect's StringConverter and JsonConverter. It
     removes the quotes and the `schema` envelope that JsonConverter may add, and parses a payload that arrives
-    as a JSON string.
+    as a JSON string. A `data` member in a `schema` envelope is always read that way.
 
     `decode` and `decode_key` override the value and key encodings. Each is a function that takes bytes, or a
     confluent-kafka deserializer. If it raises Reject or an error that indicates malformed input (such as
@@ -174,5 +174,6 @@ _NAMED: Final[Mapping[str, RecordLayout]] = {
         type="value:type",
         occurred_at="value:time",
         data=("value:data", "base64:data_base64"),
+        key_encoding="connect_json",
     ),
 }

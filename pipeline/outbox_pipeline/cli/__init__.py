@@ -28,7 +28,7 @@ if TYPE_CHECKING:
 # name -> (module:attribute, line in --help), in the order in which a pipeline needs them.
 COMMANDS: dict[str, tuple[str, str]] = {
     "init": ("init:init", "Write a commented definition file to start with."),
-    "adopt": ("adopt:adopt", "Write a definition file for an outbox and connector that already exist."),
+    "adopt": ("adopt:adopt", "Write a definition file for an outbox that already exists."),
     "plan": ("provision:plan", "Show what differs between the definition and the live system."),
     "apply": ("provision:apply", "Create or change the pipeline's objects, and check that it delivers."),
     "destroy": ("provision:destroy", "Remove the objects that apply created."),

@@ -1,4 +1,4 @@
-"""`outboxctl adopt`: derive a definition from an existing connector.
+"""`outboxctl adopt`: derive a definition from an existing connector or table.
 
 `outboxctl --connector` uses the same code to work without a definition file.
 """
@@ -14,14 +14,19 @@ from typing import Any
 import click
 
 from outbox_connectors import starting_file
-from outbox_connectors.definition import Definition, ManagedBy, Secret
+from outbox_connectors.definition import Definition, ManagedBy, Secret, TableName
 from outbox_connectors.errors import ExitCode, UsageError
 from outbox_pipeline.cli import Invocation, checked_url, output, pass_invocation
 from outbox_pipeline.connect import configuration
 from outbox_pipeline.connect.client import ConnectClient
-from outbox_pipeline.operations.adopt import report, survey
+from outbox_pipeline.operations.adopt import polled_table, report, survey
 from outbox_pipeline.operations.adopt.access import ServerAccess, connectors_login, server_access
-from outbox_pipeline.operations.adopt.description import ADMIN_VARIABLE, AdoptionChoices, describe
+from outbox_pipeline.operations.adopt.description import (
+    ADMIN_VARIABLE,
+    AdoptionChoices,
+    Description,
+    describe,
+)
 from outbox_pipeline.operations.adopt.report import AdoptionReport
 from outbox_pipeline.operations.adopt.survey import ExistingConnector
 from outbox_pipeline.servers import postgres
@@ -44,7 +49,22 @@ _FILE = click.Path(path_type=Path, dir_okay=False)
     type=_FILE,
     help="File with librdkafka properties, one key=value per line.  [env var: OUTBOX_KAFKA_CONFIG]",
 )
-@click.option("--table", metavar="SCHEMA.TABLE", help="Outbox table, if the connector captures several.")
+@click.option(
+    "--table",
+    metavar="SCHEMA.TABLE",
+    help="Outbox table. Without --connector and --file: one that your own poller publishes.",
+)
+@click.option(
+    "--topic",
+    metavar="TEMPLATE",
+    help="Without a connector: the poller's topics, such as shop.{aggregate_type}.",
+)
+@click.option(
+    "--column",
+    metavar="FIELD=NAME",
+    multiple=True,
+    help="Without a connector: a column that is not guessed, such as aggregate_id=order_no. Repeatable.",
+)
 @click.option(
     "--resolve",
     metavar="PROPERTY=VALUE",
@@ -52,7 +72,10 @@ _FILE = click.Path(path_type=Path, dir_okay=False)
     help="Actual value of a property written as ${provider:...}. Repeatable.",
 )
 @click.option(
-    "--pipeline", metavar="NAME", default="", help="Name of the pipeline.  [default: the connector's]"
+    "--pipeline",
+    metavar="NAME",
+    default="",
+    help="Name of the pipeline.  [default: the connector's, or the database's]",
 )
 @click.option(
     "--add-position",
@@ -75,11 +98,13 @@ def adopt(
     kafka: str | None,
     kafka_config: Path | None,
     table: str | None,
+    topic: str | None,
+    column: tuple[str, ...],
     resolve: tuple[str, ...],
     dry_run: bool,
     **chosen: Any,
 ) -> int:
-    """Write a definition file for an existing outbox and Debezium connector.
+    """Write a definition file for an existing outbox, with its Debezium connector or without one.
 
     The global option -f names the file to write, as in `outboxctl -f shop.yaml adopt`. The option --file
     after `adopt` is a different one: it names an input file with the connector's configuration.
@@ -90,32 +115,63 @@ def adopt(
     \b
     Also prints a report in three parts:
       - behaviour that stays the same for consumers
-      - settings that can lose events, and how outboxctl apply would fix them
+      - settings that can lose events or stop delivery, and how outboxctl apply would fix them
       - harmless differences from this project's defaults
     """
-    access = _access(checked_url(url) or invocation.url, kafka, kafka_config)
+    name = name or invocation.connector
+    polled = None if name or file else table
+    if (topic or column) and not polled:
+        raise UsageError("--topic and --column require --table, without --connector and --file")
+    access = _access(checked_url(url) or invocation.url, kafka, kafka_config, needs_connect=not polled)
     operator = file is not None and configuration.is_resource(file)
     choices = AdoptionChoices(
         access.keys, managed_by=ManagedBy.OPERATOR if operator else ManagedBy.OUTBOXCTL, **chosen
     )
-    with ConnectClient(access.connect) as client:
-        connector = _connector(client, name or invocation.connector, file, resolve)
-        with _session(connector, os.environ.get(ADMIN_VARIABLE, "")) as conn:
-            found = survey.with_topics(survey.read(conn, client, connector, table), access.kafka)
-            described = describe(found, choices, {**os.environ, **access.secrets})
-            with ConnectClient(described.definition.connect) as as_described:
-                result = report.build(conn, as_described, found, described)
+    if polled:
+        described, result = _of_table(access, choices, polled, topic, column)
+    else:
+        with ConnectClient(access.connect) as client:
+            connector = _connector(client, name, file, resolve)
+            described, result = _of_connector(access, choices, client, connector, table)
     if not dry_run:
         starting_file.write(invocation.file, described.text)
-    if found.untrusted_owner:
+    if owner := described.definition.outbox.owner:
         output.warning(
-            f"outbox.owner marks role {found.untrusted_owner} as trusted: "
-            "its triggers may run with your privileges"
+            f"outbox.owner marks role {owner} as trusted: its triggers may run with your privileges"
         )
     for variable in access.secrets:
         output.warning(f"a secret was left out of the file: set {variable} before running plan")
     _print(invocation, result, described.text, written=not dry_run)
+    if not dry_run and not invocation.json:
+        then = "outboxctl relay --init --archive" if polled else "outboxctl plan and outboxctl apply"
+        output.progress(f"next: review the file, then run {then}")
     return ExitCode.OK
+
+
+def _of_connector(
+    access: ServerAccess,
+    choices: AdoptionChoices,
+    client: ConnectClient,
+    connector: ExistingConnector,
+    table: str | None,
+) -> tuple[Description, AdoptionReport]:
+    with _session(connector.config["database.dbname"], os.environ.get(ADMIN_VARIABLE, "")) as conn:
+        found = survey.with_topics(survey.read(conn, client, connector, table), access.kafka)
+        described = describe(found, choices, {**os.environ, **access.secrets})
+        with ConnectClient(described.definition.connect) as as_described:
+            return described, report.build(conn, as_described, found, described)
+
+
+def _of_table(
+    access: ServerAccess, choices: AdoptionChoices, table: str, topic: str | None, columns: Sequence[str]
+) -> tuple[Description, AdoptionReport]:
+    schema, _, name = table.rpartition(".")
+    given = {field: column for field, _, column in (entry.partition("=") for entry in columns)}
+    with _session(None, os.environ.get(ADMIN_VARIABLE, "")) as conn:
+        described = polled_table.describe(
+            conn, TableName(schema or "public", name), given, topic, choices, {**os.environ, **access.secrets}
+        )
+        return described, polled_table.report(conn, described.definition)
 
 
 def observed_definition(invocation: Invocation, *, reads_rows: bool) -> Definition:
@@ -132,7 +188,7 @@ def observed_definition(invocation: Invocation, *, reads_rows: bool) -> Definiti
         if login:
             output.progress(f"neither ${ADMIN_VARIABLE} nor $PGHOST is set: using the connector's own login")
         admin = login or os.environ.get(ADMIN_VARIABLE, "")
-        with _session(connector, admin) as conn:
+        with _session(connector.config["database.dbname"], admin) as conn:
             found = survey.read(conn, client, connector)
     if reads_rows:
         found = replace(found, untrusted_owner="")
@@ -143,10 +199,15 @@ def observed_definition(invocation: Invocation, *, reads_rows: bool) -> Definiti
     return replace(definition, selected_by=("--connector", connector.name, *url))
 
 
-def _access(url: str | None, kafka: str | None, properties: Path | None) -> ServerAccess:
+def _access(
+    url: str | None, kafka: str | None, properties: Path | None, *, needs_connect: bool = True
+) -> ServerAccess:
     url = url or os.environ.get("OUTBOX_CONNECT_URL")
-    if not url:
-        raise UsageError("the address of Kafka Connect is not known", remedy="give --url")
+    if needs_connect and not url:
+        raise UsageError(
+            "the address of Kafka Connect is not known",
+            remedy="give --url, or --table if no connector reads the outbox",
+        )
     file = properties or os.environ.get("OUTBOX_KAFKA_CONFIG")
     return server_access(url, kafka or os.environ.get("OUTBOX_KAFKA_BOOTSTRAP"), Path(file) if file else None)
 
@@ -162,17 +223,19 @@ def _connector(
     names = (name,) if name else client.names()
     if len(names) != 1:
         problem = f"there are {len(names)} connectors"
-        raise UsageError(problem, where=client.where, remedy="give --connector NAME or --file FILE")
+        raise UsageError(
+            problem,
+            where=client.where,
+            remedy="give --connector NAME or --file FILE, or --table if no connector reads the outbox",
+        )
     stored = client.stored_config(names[0])
     if stored is None:
         raise client.absent(names[0])
     return survey.existing_connector(names[0], stored, resolved)
 
 
-def _session(connector: ExistingConnector, admin: str) -> Connection:
-    conn = postgres.connect(
-        Secret(admin), application_name="outboxctl", dbname=connector.config["database.dbname"]
-    )
+def _session(database: str | None, admin: str) -> Connection:
+    conn = postgres.connect(Secret(admin), application_name="outboxctl", dbname=database)
     postgres.administer(conn)
     return conn
 
@@ -188,13 +251,11 @@ def _print(invocation: Invocation, result: AdoptionReport, text: str, *, written
         unsafe += [risk.cause, *(f"  apply: {change}" for change in risk.changes)]
         unsafe += [f"  do: {risk.next_step}"] if risk.next_step else []
     _print_part("same: nothing changes for consumers", result.same)
-    _print_part("unsafe: can lose events today", unsafe)
+    _print_part("unsafe: can lose events, stop delivery or expose data today", unsafe)
     _print_part("different but harmless: kept unchanged, and not reported by plan", result.different)
     if result.limits:
         _print_part("not available for this outbox", result.limits)
     output.lines(f"written: {invocation.file}" if written else text.rstrip())
-    if written:
-        output.progress("next: review the file, then run outboxctl plan and outboxctl apply")
 
 
 def _print_part(title: str, lines: Sequence[str]) -> None:

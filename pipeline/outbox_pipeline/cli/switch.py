@@ -7,7 +7,7 @@ import click
 from outbox_connectors.errors import ExitCode, UsageError
 from outbox_pipeline.cli import Invocation, output, pass_invocation
 from outbox_pipeline.connect.client import ConnectClient
-from outbox_pipeline.operations import switch
+from outbox_pipeline.operations import switch, take_over
 from outbox_pipeline.servers import postgres, slots
 
 delivered_until_option = click.option(
@@ -28,9 +28,16 @@ delivered_until_option = click.option(
     help="New publisher: relay, or cdc for the connector.",
 )
 @delivered_until_option
+@click.option(
+    "--published",
+    metavar="CONDITION",
+    help="Take over from your own poller: a SQL condition that is true for the rows that it has published.",
+)
 @click.option("--dry-run", is_flag=True, help="Show what would be done and change nothing.")
 @pass_invocation
-def switch_(invocation: Invocation, publisher: str, delivered_until: int | None, dry_run: bool) -> int:
+def switch_(
+    invocation: Invocation, publisher: str, delivered_until: int | None, published: str | None, dry_run: bool
+) -> int:
     """Switch a live outbox from the connector to the relay, or back.
 
     No event is lost: each one is published by either the connector or the relay. If the command is
@@ -38,9 +45,16 @@ def switch_(invocation: Invocation, publisher: str, delivered_until: int | None,
 
     After switching with --to relay, start the relay yourself by running outboxctl relay. With --to cdc,
     the command stops the relay's workers and starts the connector for you.
+
+    With --to relay --published, the table comes from your own poller, which you have stopped. The rows that
+    it has published are moved to the table OUTBOX_legacy. Kafka Connect is not needed.
     """
     if delivered_until is not None and publisher != "relay":
         raise UsageError("--delivered-until requires --to relay")
+    if published is not None:
+        if publisher != "relay" or delivered_until is not None:
+            raise UsageError("--published requires --to relay, and excludes --delivered-until")
+        return _from_poller(invocation, published, dry_run)
     definition = invocation.definition()
     with (
         postgres.as_admin(definition, "outboxctl switch") as conn,
@@ -73,4 +87,25 @@ def switch_(invocation: Invocation, publisher: str, delivered_until: int | None,
         output.line("the relay is the publisher now: start outboxctl relay")
     else:
         output.line("the connector is the publisher now")
+    return ExitCode.OK
+
+
+def _from_poller(invocation: Invocation, condition: str, dry_run: bool) -> int:
+    definition = invocation.definition()
+    with postgres.as_admin(definition, "outboxctl switch") as conn:
+        if dry_run:
+            found = take_over.plan(conn, definition, condition)
+        else:
+            found = take_over.take_over(conn, definition, condition, say=output.progress)
+    if invocation.json:
+        counts = found or take_over.RowCounts()
+        output.json_document({"road": "relay", "rows": counts.published, "pending": counts.pending})
+    elif found is None:
+        output.line("the relay is the publisher already, so --published was not used")
+    else:
+        moved = "would be moved" if dry_run else "were moved"
+        output.line(f"{found.published:,} published rows {moved} to table {definition.outbox.table}_legacy")
+        output.line(f"{found.pending:,} rows are left for the relay to publish")
+        if not dry_run:
+            output.line("the relay is the publisher now: start outboxctl relay")
     return ExitCode.OK

@@ -31,17 +31,18 @@ def refuse(
     """Raise Refused if outbox rows that are missing from Kafka may already have been delivered.
 
     A delivered row looks missing once retention or compaction has removed its record. Publishing the
-    row again would repeat an old event. This function suspects such a removal in two cases:
+    row again would repeat an old event. This function suspects such a removal in three cases:
 
     - A missing row is older than a row that was found in Kafka.
     - All rows are missing, and retention has deleted records from the topics.
+    - All rows are missing, and `apply` did not create the table: a poller may have sent them without ids.
 
     `rows` holds the event ids in the outbox table, and `records` holds the event ids in the topics. The
     caller must have read the table before the topics.
     """
     published = _ranges(conn, shape, (part.published for part in compare(rows, records.ids)), None)
     newest = max((last for _, _, last in published), default=None)
-    if newest is None and not records.topics.trimmed():
+    if newest is None and shape.is_ours and not records.topics.trimmed():
         return
 
     def older() -> list[tuple[int, int, int]]:
@@ -55,7 +56,7 @@ def refuse(
         counts, firsts, lasts = zip(*found, strict=True)
         raise Refused(
             f"{sum(counts):,} rows (column {shape.columns['position']}: {min(firsts)} to {max(lasts)}) are "
-            "in no topic, but Kafka may have removed their records after delivery",
+            "in no topic, but may have been delivered without ids, or Kafka may have removed their records",
             where=f"table {shape.table}",
             remedy="run the command again with --delivered-until N, where N is the position of the last "
             "row that your consumers have received; use 0 to publish all of these rows",

@@ -30,6 +30,10 @@ Connection = psycopg.Connection[TupleRow]
 # The reason during and after a switch. It is stored and compared later, so it must not be reworded.
 SWITCH_TO_RELAY = "switch to relay"
 TO_RELAY = "run outboxctl switch --to relay: it removes the already published rows from the outbox"
+_FROM_POLLER = (
+    "stop whatever has published them, then run outboxctl switch --to relay --published CONDITION, with a "
+    'condition such as "published_at IS NOT NULL", or false for no row (docs/how-to/replace-a-poller.md)'
+)
 
 
 class Publisher(StrEnum):
@@ -123,10 +127,12 @@ def admit_relay(conn: Connection, definition: Definition, *, restored: bool = Fa
     2. The relay was the last publisher, and `restored` is False: accept.
     3. The outbox is empty: accept.
     4. The connector was the last publisher: refuse.
-    5. A row of the outbox is already in a Kafka topic: refuse.
-    6. Otherwise: accept.
+    5. `apply` did not create the table, and no publisher is stored: refuse. Whoever published its rows may
+       not have put their ids into the records.
+    6. A row of the outbox is already in a Kafka topic: refuse.
+    7. Otherwise: accept.
 
-    RabbitMQ has no topics to search, so rule 5 is different there. It refuses if the last publisher is
+    RabbitMQ has no topics to search, so rule 6 is different there. It refuses if the last publisher is
     unknown and a connector was once set up for the outbox.
 
     Pass `restored=True` after a database restore, because a restore can bring back published rows.
@@ -157,6 +163,13 @@ def _prove_unpublished(
             "exists: it is not known which of the rows are in the topics",
             where=table,
             remedy=_with_kafka(definition, TO_RELAY),
+        )
+    if found is None and definition.outbox.columns is not None:
+        had_connector = definition.connect.adopted or gap_table.exists(conn, definition)
+        raise Refused(
+            "has rows from before the relay, and it is not known which of them are published",
+            where=table,
+            remedy=TO_RELAY if had_connector else _FROM_POLLER,
         )
     if definition.rabbitmq is not None:
         if found is None and gap_table.exists(conn, definition):  # created only together with a connector

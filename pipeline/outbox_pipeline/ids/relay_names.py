@@ -49,6 +49,11 @@ class RelayNames:
         return f"{self.outbox}_history"
 
     @property
+    def legacy(self) -> str:
+        """The table of the rows that the application's own poller had published before the relay."""
+        return f"{self.outbox}_legacy"
+
+    @property
     def index(self) -> str:
         """The index by which the relay reads rows in order."""
         return f"{self.outbox}_relay_order"

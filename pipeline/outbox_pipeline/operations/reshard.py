@@ -24,7 +24,7 @@ from psycopg import sql
 from psycopg.rows import TupleRow
 
 from outbox_connectors.clients import table_locks
-from outbox_connectors.definition import Definition, Partitioning
+from outbox_connectors.definition import Definition
 from outbox_connectors.definition_file import shard_limits
 from outbox_pipeline import provision
 from outbox_pipeline import sql as statements
@@ -244,7 +244,7 @@ def reshard(
 
 def prepare(conn: Connection, wanted: Definition, say: Say) -> None:
     """Create the publications (without the outbox), the slots and the topics of new shards. Idempotent."""
-    via_root = sql.Literal(wanted.outbox.partition is Partitioning.DAILY)
+    via_root = sql.Literal(publications.needs_root(wanted))
     for shard in wanted.shards:
         if publications.read(conn, shard.postgres.publication) is None:
             with conn.transaction():

@@ -45,23 +45,38 @@ def describe(
         has_row_trigger=any(live.row_triggers.values()),
         partitioned=live.kind == "p",
         publishes_via_root=publication is None or publication.via_root,
+        partitions=tuple(
+            str(name) for name, root, holds_rows in _tables(conn) if holds_rows and name != root == table
+        ),
     )
 
 
 def captured_by(conn: psycopg.Connection[TupleRow], config: Mapping[str, str]) -> list[TableName]:
     """List the tables that match a connector's filters and belong to its publication.
 
-    If the publication does not exist, only the filters apply.
+    A partitioned table is listed instead of its partitions. If the publication does not exist, only the
+    filters apply.
     """
     found = _passing_filters(conn, config)
     publication = publications.read(conn, config.get("publication.name") or "dbz_publication")
     if publication is None or publication.all_tables:
         return found
     named = {TableName(entry["schema"], entry["name"]) for entry in publication.tables}
+    named |= {root for name, root, _ in _tables(conn) if name in named}
     return [table for table in found if table in named or table.schema in publication.schemas]
 
 
 def _passing_filters(conn: psycopg.Connection[TupleRow], config: Mapping[str, str]) -> list[TableName]:
-    names = [TableName(schema, name) for schema, name in conn.execute(statements.get("list_tables"))]
-    heartbeats = {TableName(name.schema, name.name + HEARTBEAT_SUFFIX) for name in names}
-    return [name for name in names if name not in heartbeats and passes_filters(config, str(name))]
+    """List the tables that pass the filters, by their own name or that of a published partition."""
+    publication = publications.read(conn, config.get("publication.name") or "dbz_publication")
+    via_root = publication is not None and publication.via_root
+    published = [(name, root) for name, root, _ in _tables(conn) if name == root or not via_root]
+    heartbeats = {TableName(name.schema, name.name + HEARTBEAT_SUFFIX) for name, _ in published}
+    found = (root for name, root in published if name not in heartbeats and passes_filters(config, str(name)))
+    return list(dict.fromkeys(found))
+
+
+def _tables(conn: psycopg.Connection[TupleRow]) -> list[tuple[TableName, TableName, bool]]:
+    """List each table with its partition root or itself, and whether it holds rows of its own."""
+    found = conn.execute(statements.get("list_tables"))
+    return [(TableName(*row[:2]), TableName(*row[2:4]), row[4]) for row in found]

@@ -131,6 +131,15 @@ def member(definition: Definition) -> sql.Composed:
     return identifier(definition.outbox.table) + row_filter
 
 
+def needs_root(definition: Definition) -> bool:
+    """Return whether a new publication must publish the rows of partitions under the outbox's own name.
+
+    A table that `apply` did not create may be partitioned. An adopted connector may capture its partitions.
+    """
+    existing = definition.outbox.columns is not None and not definition.connect.adopted
+    return existing or definition.outbox.partition is Partitioning.DAILY
+
+
 def _plan_missing(definition: Definition, rights: Rights, owns_table: bool) -> ObjectPlan:
     name = definition.postgres.publication
     if not rights.create_in_database:
@@ -149,7 +158,7 @@ def _plan_missing(definition: Definition, rights: Rights, owns_table: bool) -> O
             f"ALTER TABLE {_table(definition)} OWNER TO {quoted(rights.role)}",
         )
     text = "create_publication"
-    if definition.outbox.partition is Partitioning.DAILY:
+    if needs_root(definition):
         text = "create_publication_via_root"
     found = (
         sql.SQL(statements.get(text)).format(publication=sql.Identifier(name), table=member(definition)),

@@ -34,7 +34,9 @@ KIND = "table"
 TRIGGER = "keep_copy_rows_apart"
 DAYS_AHEAD = 8  # partitions are created for a week in advance, and for one spare day
 
-_OTHER_TABLE = "choose another outbox.table, or run outboxctl adopt to use this table and its connector"
+_OTHER_TABLE = (
+    "choose another outbox.table, or describe this one with outboxctl adopt (--table if it has no connector)"
+)
 _ADDED_CHECKS = (  # name, statement, column, limit
     ("aggregate_type_fits_a_topic", "add_topic_check", "aggregate_type", record.MAX_AGGREGATE_TYPE),
     ("aggregate_id_fits_a_key", "add_size_check", "aggregate_id", record.MAX_AGGREGATE_ID),

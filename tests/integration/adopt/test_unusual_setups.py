@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+import re
 import shlex
 from collections.abc import Callable
 from pathlib import Path
 
 import pytest
-from confluent_kafka import OFFSET_END, TopicPartition
+from confluent_kafka import OFFSET_END, Message, TopicPartition
 
 from fixtures.existing_outbox import DEBEZIUM_DEFAULT, ExistingOutbox
 from fixtures.stack import Stack
@@ -15,7 +16,12 @@ from local_stack.instance import load
 from local_stack.layout import Layout
 from outbox_connectors.connector import strimzi
 from outbox_connectors.errors import ExitCode
+from outbox_connectors.record_format import JSON_CONVERTER
+from outbox_consumers import RecordLayout
+from outbox_consumers.identity import USUAL
+from outbox_consumers.records.mapped_event import read_event
 from outbox_pipeline.connect import configuration
+from outbox_pipeline.servers.topic_reader import Arrival
 from support.kafka_admin import administrator
 from support.waiting import PATIENCE_SECONDS, until
 
@@ -215,3 +221,56 @@ def test_what_the_definition_cannot_say_is_kept_and_named(existing: ExistingOutb
     ):
         assert "transforms.tag.type" in existing.run(*command, exits=ExitCode.REFUSED).err
     existing.assert_consumers_saw_no_difference()
+
+
+@pytest.mark.slow
+def test_a_partitioned_outbox_of_cloudevents(existing: ExistingOutbox) -> None:
+    """Its partitions are captured by a pattern, and Debezium's CloudEventsConverter writes the records."""
+    existing.sql(
+        """CREATE TABLE outbox (id uuid, aggregatetype text, aggregateid text, type text, payload jsonb,
+           year int, PRIMARY KEY (id, year)) PARTITION BY LIST (year);
+           CREATE TABLE outbox_2020 PARTITION OF outbox FOR VALUES IN (2020);
+           CREATE TABLE outbox_2021 PARTITION OF outbox FOR VALUES IN (2021)"""
+    )
+    properties = {
+        "table.include.list": "public.outbox.*",
+        "transforms": "meta,outbox",
+        "transforms.meta.type": "org.apache.kafka.connect.transforms.HeaderFrom$Value",
+        "transforms.meta.fields": "source,op,transaction",
+        "transforms.meta.headers": "source,op,transaction",
+        "transforms.meta.operation": "copy",
+        "transforms.outbox.table.expand.json.payload": "true",
+        "transforms.outbox.table.fields.additional.placement": "type:header,type:header:dataSchemaName",
+        "key.converter": JSON_CONVERTER,
+        "key.converter.schemas.enable": "false",
+        "value.converter": "io.debezium.converters.CloudEventsConverter",
+        "value.converter.metadata.source": "header",
+        "header.converter": JSON_CONVERTER,
+        "header.converter.schemas.enable": "true",
+    }
+    existing.client.put_config(existing.name, existing.config(properties))
+    streaming = "SELECT FROM pg_stat_activity WHERE datname = %s AND query LIKE 'START_REPLICATION%%'"
+    until(lambda: existing.sql(streaming, existing.database.name), "streaming", pause_seconds=0.3)
+    ((event_id,),) = existing.sql(
+        """INSERT INTO outbox VALUES (gen_random_uuid(), 'order', '7', 'Placed', '{"n": 1}', 2021)
+           RETURNING id"""
+    )
+
+    def arrived() -> list[Arrival]:
+        existing.reader.follow(re.compile(rf"{existing.name}\.event.*"))
+        return list(existing.reader.read(0.5))
+
+    (record,) = until(arrived, "the record")
+    message = Message(record.topic, 0, 0, record.key, record.value, list(record.headers))
+    event = read_event(message, USUAL, RecordLayout.named("cloudevents-structured"))
+    assert (event.id, event.type, event.key, event.data) == (event_id, "Placed", "7", {"n": 1})
+
+    report = existing.adopt()
+    assert "table: public.outbox\n" in Path("outbox.yaml").read_text("utf-8")
+    assert not [risk for risk in report["unsafe"] if "partition" in risk["cause"]]
+    assert not [text for text in report["different"] if "WAL" in text or "stops" in text]
+    assert [
+        risk
+        for risk in report["unsafe"]
+        if "WAL accumulates" in risk["cause"] or "WAL grows" in risk["cause"]
+    ]

@@ -50,6 +50,7 @@ WORDS = {
     "failover": sql.SQL("true"),
     "of_shard": sql.SQL("true"),
     "newest": sql.SQL("32"),
+    "condition": sql.SQL("true"),
     "texts": sql.SQL(""),
     "moment": sql.SQL("now()"),
 }

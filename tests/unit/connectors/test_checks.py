@@ -274,6 +274,24 @@ def test_a_mistake_of_the_table_is_found(code: str, table: CapturedTable) -> Non
     assert code in {finding.code for finding in check(GOOD, debezium=V370, table=table)}
 
 
+@pytest.mark.parametrize(
+    ("captured", "cause"),
+    [
+        ("public.outbox.*", ""),
+        ("public.outbox", "no event arrives"),
+        ("public.outbox_2020", "public.outbox_2021"),
+        ("public.outbox_2020,public.outbox_2021", "public.outbox_2022"),
+    ],
+)
+def test_partitions_may_be_captured_by_a_pattern(captured: str, cause: str) -> None:
+    partitions = ("public.outbox_2020", "public.outbox_2021")
+    table = replace(TABLE, partitioned=True, publishes_via_root=False, partitions=partitions)
+    found = check({**GOOD, "table.include.list": captured}, debezium=V370, table=table)
+    assert [one.cause.endswith(cause) for one in found if one.code == "partition-root"] == [True] * bool(
+        cause
+    )
+
+
 def test_the_contracts_table_is_clean() -> None:
     assert check(GOOD, debezium=V370, postgres_major=18, table=TABLE) == []
 

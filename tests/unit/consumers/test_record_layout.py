@@ -55,6 +55,11 @@ SAME_EVENT = [
     (DEBEZIUM, record(with_schema(json.dumps(DATA)), with_schema(42), topic="Placed", id=ID)),
     (RecordLayout.named("cloudevents-binary"), record(DATA, ce_id=ID, ce_type="Placed")),
     (STRUCTURED, record({"id": ID, "type": "Placed", "data": DATA})),
+    (STRUCTURED, record({"id": ID, "type": "Placed", "data": with_schema(DATA)}, "42")),
+    (
+        STRUCTURED,
+        record({"id": ID, "type": "Placed", "data": with_schema(json.dumps(DATA))}, with_schema("42")),
+    ),
     (RecordLayout(id="key:id", key="key:of", type="topic:shop.*.v1"), record(DATA, {"id": ID, "of": 42})),
     (RecordLayout(id="key", key="header:k", type="constant:Placed"), record(DATA, ID.encode(), k="42")),
     (

@@ -2,4 +2,5 @@
 
 `survey` inspects the servers. `corrections` finds connector properties that can lose events. `description`
 and `definition_text` generate the definition file. `report` summarizes the effect of running `apply`.
+`polled_table` does all this for a table without a connector.
 """

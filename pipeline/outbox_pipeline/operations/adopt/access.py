@@ -37,19 +37,19 @@ class ServerAccess:
     secrets: Mapping[str, str] = field(repr=False)
 
 
-def server_access(url: str, bootstrap: str | None, properties: Path | None) -> ServerAccess:
+def server_access(url: str | None, bootstrap: str | None, properties: Path | None) -> ServerAccess:
     """Build the client settings from a Connect URL, Kafka bootstrap servers and a Kafka properties file.
 
-    The URL can include credentials. The bootstrap server defaults to port 9092 on Connect's host. Raises
-    UsageError for invalid input.
+    The URL can include credentials. The bootstrap server defaults to port 9092 on Connect's host. Without a
+    URL, `keys` has no section `connect`. Raises UsageError for invalid input.
     """
-    if remedy := value_types.is_base_url(url):
+    if url and (remedy := value_types.is_base_url(url)):
         raise UsageError("the address of Kafka Connect is not usable", remedy=remedy)
-    parts = urlsplit(url.rstrip("/"))
+    parts = urlsplit((url or "").rstrip("/"))
     address = parts._replace(netloc=parts.netloc.rpartition("@")[2]).geturl()
     auth = ConnectAuth(unquote(parts.username or ""), Secret(unquote(parts.password or "")))
     client = {
-        "bootstrap.servers": f"{parts.hostname}:9092",
+        "bootstrap.servers": f"{parts.hostname or 'localhost'}:9092",
         **(_read_properties(properties) if properties else {}),
     }
     if bootstrap:
@@ -66,9 +66,9 @@ def server_access(url: str, bootstrap: str | None, properties: Path | None) -> S
         return Variable(name)
 
     login = {"user": auth.user, "password": written("connect", "password", auth.password.value)}
-    keys = {
+    keys: Tree = {
         "kafka": {"client": {key: written("kafka", key, value) for key, value in client.items()}},
-        "connect": {"url": address, **({"auth": login} if auth.user else {})},
+        **({"connect": {"url": address, **({"auth": login} if auth.user else {})}} if url else {}),
     }
     kafka = Kafka(client, ANY_TOPIC, TopicSpec(ANY_TOPIC, 1, 1, {}), {})
     return ServerAccess(Connect(address, "", auth, {}), kafka, keys, secrets)

@@ -42,14 +42,20 @@ class Variable:
     default: str | None = None
 
 
-def write(tree: Tree, corrections: Sequence[Correction] = ()) -> str:
-    """Render a definition file as YAML, with a comment that explains each corrected property."""
+def write(
+    tree: Tree, corrections: Sequence[Correction] = (), comments: Mapping[str, str] | None = None
+) -> str:
+    """Render a definition file as YAML, with a comment that explains each corrected property.
+
+    `comments` replace the usual ones, by the dotted name of the key.
+    """
     reasons = {
         f"connect.config.{key}": f"Unsafe, apply corrects it: {one.cause}."
         for one in corrections
         for key in one.properties
     }
-    sections = ("\n".join(_lines(key, value, (), _COMMENTS | reasons)) for key, value in tree.items())
+    shown = {**_COMMENTS, **reasons, **(comments or {})}
+    sections = ("\n".join(_lines(key, value, (), shown)) for key, value in tree.items())
     return "\n\n".join(sections) + "\n"
 
 

@@ -7,11 +7,12 @@ from __future__ import annotations
 
 import json
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Final
 
 from outbox_connectors import loading, profile
+from outbox_connectors.connector.config_view import TableColumn
 from outbox_connectors.connector.router_records import CONTEXT
 from outbox_connectors.connector.wire_form import placed_in
 from outbox_connectors.definition import Definition, Encoding, ManagedBy, Payload
@@ -28,8 +29,8 @@ from outbox_pipeline.servers.topic_reader import topic_pattern
 
 ADMIN_VARIABLE: Final = "OUTBOX_PG_ADMIN"
 # Common names for columns that the Event Router's options do not identify, lowercase and without separators.
-_TYPE_COLUMNS: Final = ("eventtype", "type", "messagetype", "eventname")
-_TIME_COLUMNS: Final = (
+TYPE_COLUMNS: Final = ("eventtype", "type", "messagetype", "eventname")
+TIME_COLUMNS: Final = (
     "occurredat",
     "occurredon",
     "occurredonutc",
@@ -138,16 +139,18 @@ def _is_binary(survey: Survey) -> bool:
     return column is not None and column.base_type == "bytea"
 
 
-def _columns(survey: Survey) -> dict[str, str]:
-    def usual(names: Sequence[str], type_begins: str) -> str:
-        fitting = (one.name for one in survey.table.columns if one.sql_type.startswith(type_begins))
-        by_letters = {re.sub(r"[^a-z]", "", name.lower()): name for name in fitting}
-        return next((by_letters[name] for name in names if name in by_letters), "")
+def column_named(columns: Iterable[TableColumn], names: Sequence[str], type_begins: str = "") -> str:
+    """Return the column with the first of `names` that occurs, ignoring case and separators; else ""."""
+    fitting = (one.name for one in columns if one.sql_type.startswith(type_begins))
+    by_letters = {re.sub(r"[^a-z]", "", name.lower()): name for name in fitting}
+    return next((by_letters[name] for name in names if name in by_letters), "")
 
+
+def _columns(survey: Survey) -> dict[str, str]:
     found = survey.connector.columns | {
-        "event_type": usual(_TYPE_COLUMNS, ""),
+        "event_type": column_named(survey.table.columns, TYPE_COLUMNS),
         "occurred_at": survey.connector.option("table.field.event.timestamp")
-        or usual(_TIME_COLUMNS, "timestamp"),
+        or column_named(survey.table.columns, TIME_COLUMNS, "timestamp"),
     }
     return {name: column for name, column in found.items() if survey.table.column(column)}
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator
 from dataclasses import dataclass
 
@@ -23,12 +24,12 @@ from outbox_pipeline.servers import lsn, row_format, trust
 from outbox_pipeline.servers.outbox_shape import Connection, read_planned
 from outbox_pipeline.servers.plan import ObjectPlan, State
 
-_NOT_TASTE = (FindingKind.LOSES_EVENTS, FindingKind.STOPS, FindingKind.EXPOSES)
+_HARMFUL = (FindingKind.LOSES_EVENTS, FindingKind.STOPS, FindingKind.EXPOSES)
 
 
 @dataclass(frozen=True, slots=True)
 class Risk:
-    """A risk of event loss and its fix: either `changes` made by `apply`, or a manual `next_step`."""
+    """A risk and its fix: either `changes` made by `apply`, or a manual `next_step`."""
 
     cause: str
     changes: tuple[str, ...] = ()
@@ -39,9 +40,9 @@ class Risk:
 class AdoptionReport:
     """The report that `outboxctl adopt` prints about an existing connector.
 
-    `same` lists what adoption leaves unchanged. `unsafe` lists the risks of event loss. `different` lists
-    other deviations from the recommended setup. `limits` lists the commands that cannot work for this
-    connector, each with the reason.
+    `same` lists what adoption leaves unchanged. `unsafe` lists what can lose events, stop delivery or expose
+    data. `different` lists other deviations from the recommended setup. `limits` lists the commands that
+    cannot work for this connector, each with the reason.
     """
 
     same: tuple[str, ...]
@@ -63,7 +64,9 @@ def build(
         conn, connector.config, lambda: client.offsets(connector.name), diverged=diverged
     )
     left = corrections.findings(survey, corrections.corrected(connector.config, description.corrections))
-    lossy = [one for one in left if one.kind is FindingKind.LOSES_EVENTS and one.code != "no-row-trigger"]
+    # apply adds the trigger. The other codes only compare the records with our own format.
+    left = [one for one in left if not re.fullmatch("no-row-trigger|contract-.*|.*-converter", one.code)]
+    lossy = [one for one in left if one.kind in _HARMFUL]
     lossy += checks.releases(debezium=survey.debezium, postgres_major=survey.postgres_major)
     if positions.offset is not None:
         lossy += [one for one in offsets.verdicts(positions) if one.severity is Severity.CRITICAL]
@@ -75,13 +78,7 @@ def build(
         else:
             for cause, change in _changes(planned, description):
                 changes.setdefault(cause, []).append(change)
-    different = [
-        one.cause + (f" ({one.kind}: see outboxctl doctor)" if one.kind in _NOT_TASTE else "")
-        for one in left
-        if one.kind is not FindingKind.LOSES_EVENTS
-        and not one.code.startswith("contract-")
-        and not one.code.endswith("-converter")
-    ]
+    different = [one.cause for one in left if one.kind not in _HARMFUL]
     different += publications.surplus(survey.publication, definition) if survey.publication else ()
     equal, limits = _limits(conn, survey, definition)
     return AdoptionReport(

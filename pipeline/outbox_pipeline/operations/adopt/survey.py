@@ -152,7 +152,6 @@ def read(
     captured = captured_table.captured_by(conn, config)
     name = _outbox_among(conn, connector, captured, table)
     described = captured_table.describe(conn, name, config) or CapturedTable(())
-    quoted = outbox_shape.OutboxShape(name).places()["table"].as_string(conn)
     slot = slots.read(conn, config["slot.name"])
     return Survey(
         connector=connector,
@@ -160,12 +159,18 @@ def read(
         postgres_major=server_major(conn),
         table_name=name,
         table=replace(described, columns=tuple(outbox_shape.read_columns(conn, name).values())),
-        untrusted_owner=next((one.owner for one in trust.find_untrusted(conn, [quoted]) if not one.what), ""),
+        untrusted_owner=untrusted_owner(conn, name),
         captured=captured,
         publication=publications.read(conn, config["publication.name"]),
         failover_slot=slot is not None and bool(slot.failover),
         used_topics=client.used_topics(connector.name),
     )
+
+
+def untrusted_owner(conn: Connection, table: TableName) -> str:
+    """Return the table's owner, or "" if that role is trusted anyway."""
+    quoted = outbox_shape.OutboxShape(table).places()["table"].as_string(conn)
+    return next((one.owner for one in trust.find_untrusted(conn, [quoted]) if not one.what), "")
 
 
 def _outbox_among(
@@ -186,7 +191,11 @@ def _outbox_among(
         )
     if len(found) > 1:
         problem = f"it captures several outboxes: {', '.join(map(str, found))}"
-        raise Refused(problem, where=where, remedy="choose one: outboxctl adopt --table SCHEMA.TABLE")
+        raise Refused(
+            problem,
+            where=where,
+            remedy=f"choose one: outboxctl adopt --connector {connector.name} --table SCHEMA.TABLE",
+        )
     return found[0]
 
 

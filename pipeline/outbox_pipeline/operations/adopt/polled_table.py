@@ -1,0 +1,154 @@
+"""Describe an outbox table that no connector reads, because the application's own poller publishes it."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator, Mapping
+from typing import Final
+
+from outbox_connectors import loading
+from outbox_connectors.connector.config_view import TableColumn
+from outbox_connectors.definition import Definition, Payload, TableName
+from outbox_connectors.record import COLUMNS
+from outbox_connectors.record_format import headers_of
+from outbox_pipeline.errors import Refused, UsageError
+from outbox_pipeline.operations.adopt import definition_text
+from outbox_pipeline.operations.adopt.definition_text import Tree, Variable
+from outbox_pipeline.operations.adopt.description import (
+    ADMIN_VARIABLE,
+    TIME_COLUMNS,
+    TYPE_COLUMNS,
+    AdoptionChoices,
+    Description,
+    column_named,
+)
+from outbox_pipeline.operations.adopt.report import AdoptionReport, Risk
+from outbox_pipeline.operations.adopt.survey import ANY_TOPIC, untrusted_owner
+from outbox_pipeline.relay import relay_objects
+from outbox_pipeline.servers import outbox_shape
+from outbox_pipeline.servers.outbox_shape import Connection
+from outbox_pipeline.servers.topic_reader import Reader, topic_pattern
+
+GUIDE: Final = "docs/how-to/replace-a-poller.md"
+
+# Common column names, lowercase and without separators.
+_TOPIC_COLUMNS: Final = ("topic", "topicname", "destination")
+_REQUIRED: Final = {
+    "id": ("id", "eventid", "messageid", "uuid"),
+    "aggregate_type": (*_TOPIC_COLUMNS, "aggregatetype", "entitytype", *TYPE_COLUMNS),
+    "aggregate_id": ("partitionkey", "messagekey", "key", "aggregateid", "entityid"),
+    "payload": ("payload", "body", "data", "eventdata", "message", "content", "value"),
+}
+_COMMENTS: Final = {
+    "pipeline": f"Written by outboxctl adopt. Next: {GUIDE}.",
+    "postgres.connector": "The relay needs only the database. The rest is for outboxctl switch --to cdc: how "
+    "Kafka Connect would reach it.",
+    "outbox.columns": "Guessed by name. aggregate_id becomes the record's key, payload its value.",
+    "kafka.topic": "Must name the topics that the poller writes to.",
+}
+
+
+def describe(
+    conn: Connection,
+    table: TableName,
+    given: Mapping[str, str],
+    topic: str | None,
+    choices: AdoptionChoices,
+    environ: Mapping[str, str],
+) -> Description:
+    """Generate the definition file for a table. Reads only the catalogs.
+
+    `given` maps standard column names to the table's; the others are guessed. `topic` is the template of the
+    topics' names. Raises UsageError if the table or a required column is not found.
+    """
+    live = outbox_shape.read_columns(conn, table)
+    if not live:
+        problem = f"database {conn.info.dbname} has no such table"
+        remedy = f"set PGDATABASE or {ADMIN_VARIABLE}; if a connector reads the table, add --connector NAME"
+        raise UsageError(problem, where=f"table {table}", remedy=remedy)
+    columns = _columns(table, live, given)
+    pipeline = choices.pipeline or re.sub(r"[^a-z0-9]+", "_", conn.info.dbname.lower())[:56]
+    names_topic = column_named([live[columns["aggregate_type"]]], _TOPIC_COLUMNS)
+    owner = untrusted_owner(conn, table)
+    tree: Tree = {
+        "pipeline": pipeline,
+        "postgres": {"admin": Variable(ADMIN_VARIABLE, ""), "connector": _login(conn, pipeline)},
+        "outbox": {
+            "table": str(table),
+            **({"owner": owner} if owner else {}),
+            "payload": Payload.BYTEA if live[columns["payload"]].base_type == "bytea" else Payload.JSONB,
+            "columns": columns,
+            "add_position": choices.add_position,
+            "add_constraints": choices.add_constraints,
+        },
+        **choices.access,
+    }
+    default = ANY_TOPIC if names_topic else f"outbox.event.{ANY_TOPIC}"
+    tree["kafka"] = {**tree["kafka"], "topic": topic or default}
+    text = definition_text.write(tree, comments=_COMMENTS)
+    return Description(text, loading.loads(text, source=f"definition of {table}", environ=environ), [])
+
+
+def _columns(table: TableName, live: Mapping[str, TableColumn], given: Mapping[str, str]) -> dict[str, str]:
+    """Map the standard column names to the table's. Pure."""
+    standard = [column.name for column in COLUMNS]
+    if unknown := [name for name in given if name not in standard]:
+        raise UsageError(f"--column {unknown[0]} is not known", remedy=f"use one of {', '.join(standard)}")
+    usual = {**_REQUIRED, "event_type": TYPE_COLUMNS}
+    found = {name: column_named(live.values(), names) for name, names in usual.items()}
+    found |= {"occurred_at": column_named(live.values(), TIME_COLUMNS, "timestamp"), **given}
+    if missing := [name for name in (*_REQUIRED, *given) if found[name] not in live]:
+        raise UsageError(
+            f"no column was found for {missing[0]}",
+            where=f"table {table}",
+            remedy=f"add --column {missing[0]}=NAME with one of: {', '.join(live)}",
+        )
+    return {name: column for name, column in found.items() if column}
+
+
+def _login(conn: Connection, pipeline: str) -> Tree:
+    return {
+        "host": Variable(
+            "OUTBOX_CDC_HOST", "localhost" if conn.info.host.startswith("/") else conn.info.host
+        ),
+        "port": Variable("OUTBOX_CDC_PORT", str(conn.info.port)),
+        "database": conn.info.dbname,
+        "user": f"{pipeline}_cdc",
+        "password": "${env:OUTBOX_CDC_PASSWORD}",
+        "role_password": Variable("OUTBOX_CDC_PASSWORD", ""),
+    }
+
+
+def report(conn: Connection, definition: Definition) -> AdoptionReport:
+    """Say which records the relay would write, and what stands in its way. Raises Unreachable."""
+    outbox, template = definition.outbox, definition.kafka.topic
+    with Reader(definition.kafka) as reader:
+        topics = reader.topics(topic_pattern(template))
+    unsafe = [
+        Risk(
+            "it is not known which rows the poller has published, so the relay refuses to start",
+            next_step=f"follow {GUIDE}; if a connector reads this table, adopt with --connector NAME instead",
+        )
+    ]
+    if not topics:
+        cause = f"no topic is named like {template}, so consumers would not get the events"
+        unsafe.append(Risk(cause, next_step="set kafka.topic to the name of the poller's topics"))
+    named = f"column {outbox.column('aggregate_type')}" if template == ANY_TOPIC else ", ".join(topics)
+    headers = ", ".join(("id", *(placed.name for placed in headers_of(definition))))
+    return AdoptionReport(
+        same=(
+            f"topics {template}: {named or 'none yet'}",
+            f"key: column {outbox.column('aggregate_id')}, as text",
+            f"value: column {outbox.column('payload')}, as PostgreSQL prints it",
+        ),
+        unsafe=tuple(unsafe),
+        different=(f"records get the headers {headers}",),
+        limits=tuple(_limits(conn, definition)),
+    )
+
+
+def _limits(conn: Connection, definition: Definition) -> Iterator[str]:
+    try:
+        relay_objects.check_adopted(conn, definition, outbox_shape.read_planned(conn, definition.outbox))
+    except Refused as error:
+        yield f"relay, switch: {error.problem}; {error.remedy}"

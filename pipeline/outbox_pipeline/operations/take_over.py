@@ -1,0 +1,134 @@
+"""Make the relay the publisher of a table that the application's own poller has published so far.
+
+A poller's records carry no id that we know, so Kafka cannot tell which rows are delivered. The owner tells,
+with a SQL condition. Those rows move to the table `<outbox>_legacy`, which no command reads or prunes: in the
+history table, `audit` would miss them in the topics. The relay publishes all rows that remain.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable
+from dataclasses import dataclass
+from functools import partial
+
+import psycopg
+from psycopg import sql
+from psycopg.rows import class_row
+
+from outbox_connectors.definition import Definition
+from outbox_pipeline.errors import Failed, Refused, UsageError
+from outbox_pipeline.ids import publisher
+from outbox_pipeline.ids.publisher import Publisher
+from outbox_pipeline.provision import pipeline_lock
+from outbox_pipeline.relay import relay_objects
+from outbox_pipeline.relay.names import relay_names
+from outbox_pipeline.servers import outbox_shape, trust
+from outbox_pipeline.servers.outbox_shape import Connection, OutboxShape
+
+BATCH_ROWS = 5000
+QUIET_SECONDS = 5.0  # how long the table is watched for a poller that still runs
+_EVERY_POSITION = 2**63 - 1
+
+
+@dataclass(frozen=True, slots=True)
+class RowCounts:
+    """How a condition divides the rows of the outbox."""
+
+    published: int = 0
+    pending: int = 0
+    unknown: int = 0  # the condition is NULL
+    last: int = 0  # the highest position
+
+
+def plan(conn: Connection, definition: Definition, condition: str) -> RowCounts | None:
+    """Count the rows that `condition` calls published, and the others. Changes nothing.
+
+    Returns None if the relay is the publisher already. Raises UsageError if PostgreSQL rejects the condition,
+    Failed if the relay is not set up, and Refused if the condition is NULL for a row or a connector is the
+    publisher.
+    """
+    shape, where = outbox_shape.read(conn, definition.outbox), f"table {definition.outbox.table}"
+    current = publisher.read_current(conn, definition)
+    if current is Publisher.RELAY:
+        return None
+    if current is Publisher.CDC or shape.is_ours:
+        raise Refused(
+            "--published is for a table that your own poller publishes (outbox.columns), without a connector",
+            where=where,
+            remedy="run outboxctl switch --to relay",
+        )
+    if not relay_objects.read(conn, relay_names(definition)).index_valid:
+        raise Failed("is not set up for a relay", where=where, remedy="run outboxctl relay --init --archive")
+    found = _count(conn, shape, condition, _EVERY_POSITION)
+    if found.unknown:
+        raise Refused(
+            f"the condition is NULL for {found.unknown:,} rows, which may or may not be published",
+            where=where,
+            remedy="make it true or false for every row, for example with IS TRUE or IS NOT NULL",
+        )
+    return found
+
+
+def take_over(
+    conn: Connection, definition: Definition, condition: str, *, say: Callable[[str], None]
+) -> RowCounts | None:
+    """Move the rows that meet `condition` out of the outbox, then record the relay as its publisher.
+
+    Blocks no writer and deletes no row. After an interruption, call it again. Returns and raises as `plan`
+    does, and raises Refused if the table changes as it does under a running poller. That check cannot notice
+    a poller that has nothing to do, or that sleeps for longer than QUIET_SECONDS.
+    """
+    with pipeline_lock.hold(conn, definition.pipeline, say=say):
+        found = plan(conn, definition, condition)
+        if found is None:
+            return None
+        shape = outbox_shape.read(conn, definition.outbox)
+        count = partial(_count, conn, shape, condition, found.last)
+        say(f"watching the table for {QUIET_SECONDS:.0f} s, to see that the poller has stopped")
+        time.sleep(QUIET_SECONDS)
+        _refuse_running_poller(shape, count(), found.published, found.pending)
+        if found.published:
+            _move(conn, definition, shape, condition, found.last)
+            _refuse_running_poller(shape, count(), 0, found.pending)
+        publisher.write(conn, definition, Publisher.RELAY, "taken over from a poller")
+        return found
+
+
+def _refuse_running_poller(shape: OutboxShape, now: RowCounts, published: int, pending: int) -> None:
+    if now.published > published or now.pending < pending:
+        raise Refused(
+            "rows are still being published: the poller runs, or the condition is true for new rows",
+            where=f"table {shape.table}",
+            remedy="stop every instance of the poller, then run this command again",
+        )
+
+
+def _condition(text: str) -> sql.SQL:
+    return outbox_shape.beside_parameters(sql.SQL(text))
+
+
+def _count(conn: Connection, shape: OutboxShape, condition: str, last: int) -> RowCounts:
+    query = shape.statement("take_over_count", condition=_condition(condition))
+    try:
+        with conn.transaction(force_rollback=True), conn.cursor(row_factory=class_row(RowCounts)) as cursor:
+            return cursor.execute(query, {"last": last}).fetchone() or RowCounts()
+    except psycopg.errors.InsufficientPrivilege:
+        raise
+    except (psycopg.ProgrammingError, psycopg.DataError, psycopg.NotSupportedError) as error:
+        raise UsageError(
+            f"--published: {error.diag.message_primary or error}",
+            remedy=f"write a condition as in a WHERE clause, on the columns {', '.join(shape.live)}",
+        ) from None
+
+
+def _move(conn: Connection, definition: Definition, shape: OutboxShape, condition: str, last: int) -> None:
+    names = relay_names(definition)
+    legacy = names.qualified(names.legacy)
+    conn.execute(shape.statement("take_over_create_legacy", legacy=legacy), {})
+    trust.refuse_first(trust.find_untrusted(conn, [legacy.as_string(conn)]))
+    move = shape.statement("switch_archive", history=legacy, columns=outbox_shape.column_list(shape.live))
+    with conn.cursor("published", withhold=True) as ids:
+        ids.execute(shape.statement("take_over_read_ids", condition=_condition(condition)), {"last": last})
+        while batch := ids.fetchmany(BATCH_ROWS):
+            conn.execute(move, {"ids": [one for (one,) in batch]})

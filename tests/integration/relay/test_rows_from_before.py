@@ -1,0 +1,91 @@
+"""A table with a history: the relay neither publishes nor deletes its rows until it is told about them."""
+
+from __future__ import annotations
+
+import os
+import re
+from collections.abc import Callable
+from pathlib import Path
+
+import pytest
+
+from fixtures.provision import Answer, run_outboxctl
+from fixtures.stack import Database, Stack
+from outbox_connectors import loading
+from outbox_connectors.errors import ExitCode
+from outbox_pipeline.operations import take_over
+from outbox_pipeline.servers import topics
+from outbox_pipeline.servers.topic_reader import Arrival, Reader
+from support.waiting import until
+
+
+def run(*arguments: str, exits: int = ExitCode.OK) -> Answer:
+    done = run_outboxctl(list(arguments), ())
+    assert done.code == exits, done.err + done.out
+    return done
+
+
+@pytest.fixture
+def polled(
+    relay_servers: Stack,
+    new_database: Callable[[Stack], Database],
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+) -> Database:
+    """A table with text ids and unusual names: rows 1 to 7 are published, 8 to 10 wait."""
+    database = new_database(relay_servers)
+    for variable, value in {**relay_servers.environ, "PGDATABASE": database.name}.items():
+        monkeypatch.setenv(variable, value)
+    for variable in ("OUTBOX_FILE", "OUTBOX_CONNECT_URL", "OUTBOX_CDC_PASSWORD"):
+        monkeypatch.delenv(variable, raising=False)
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(take_over, "QUIET_SECONDS", 0.0)
+    monkeypatch.setattr(take_over, "BATCH_ROWS", 3)
+    with database.connect() as conn:
+        conn.execute(
+            """CREATE TABLE "Messages" ("MessageId" text PRIMARY KEY, "Type" text, no int, body json,
+                sent bool);
+            INSERT INTO "Messages" SELECT 'm' || n, 'Placed', 1, to_json(n), nullif(n <= 7, false)
+            FROM generate_series(1, 10) AS n"""
+        )
+    return database
+
+
+def test_the_relay_asks_which_rows_are_published(polled: Database, pipeline_name: str) -> None:
+    adopt = (
+        "adopt",
+        "--table",
+        "Messages",
+        "--pipeline",
+        pipeline_name,
+        "--topic",
+        f"{pipeline_name}.events",
+    )
+    assert "--column aggregate_id=NAME" in run(*adopt, exits=ExitCode.USAGE).err
+    assert "no topic is named like" in run(*adopt, "--column", "aggregate_id=no", "--add-position").out
+    definition = loading.load(Path("outbox.yaml"), os.environ)
+    topics.create(definition.kafka, [definition.kafka.defaults])
+    switch = ("--json", "switch", "--to", "relay", "--published")
+    assert "relay --init" in run(*switch, "true", exits=ExitCode.FAILED).err
+    run("relay", "--init", "--shards", "1")
+
+    assert "--published CONDITION" in run("relay", "--until-empty", exits=ExitCode.REFUSED).err
+    assert "NULL for 3 rows" in run(*switch, "sent", exits=ExitCode.REFUSED).err
+    for wrong in ("", "nosuch", "no", "no / 0 = 1", 'true) AS x FROM "Messages"; DELETE FROM "Messages" --'):
+        assert "--published: " in run(*switch, wrong, exits=ExitCode.USAGE).err
+    condition = """sent IS TRUE AND "MessageId" LIKE 'm%' -- a comment"""
+    counts = {"road": "relay", "rows": 7, "pending": 3}
+    assert run(*switch, condition, "--dry-run").document() == counts
+    run("relay", "--until-empty", exits=ExitCode.REFUSED)
+
+    assert run(*switch, condition).document() == counts
+    assert run(*switch, "true").document()["rows"] == 0  # a second run leaves the relay's rows alone
+    run("relay", "--until-empty")
+    with Reader(definition.kafka) as reader:
+        reader.follow(re.compile(definition.kafka.topic))
+        arrived: list[Arrival] = []
+        while len(arrived) < 3:
+            arrived += until(lambda: reader.read(0.5), "a record")
+    assert [one.value for one in arrived] == [b"8", b"9", b"10"]
+    with polled.connect() as conn:
+        assert conn.execute('SELECT count(*), bool_and(sent) FROM "Messages_legacy"').fetchone() == (7, True)
