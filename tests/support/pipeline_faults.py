@@ -328,8 +328,8 @@ KINDS: dict[str, FaultKind] = {
     "row filter": FaultKind(
         partial(
             broken,
-            "ALTER PUBLICATION {publication} SET TABLE outbox WHERE (aggregate_id = 'none')",
-            back="ALTER PUBLICATION {publication} SET TABLE outbox",
+            "ALTER PUBLICATION {publication} SET TABLE outbox_heartbeat, outbox WHERE (aggregate_id = 'none')",
+            back="ALTER PUBLICATION {publication} SET TABLE outbox_heartbeat, outbox",
         ),
         loses=True,
     ),

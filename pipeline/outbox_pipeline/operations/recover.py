@@ -325,8 +325,8 @@ def recover(
                 apply_while_stopped(conn, client, shard, say=say)
             published += publish(shard, found.cause, until=cutover.establish(conn, shard, say=say))
         intact = [shard for shard in definition.shards if shard not in found.repaired]
-        if intact and (found.gaps or definition.outbox.add_position):
-            # A gap may be due to a missing database object, which resuming the connector would not recreate.
+        if intact:
+            # Resuming the connector would not recreate a missing object, such as the heartbeat table.
             provision.apply_postgres(conn, definition, say=say)
         connector_start.start(conn, client, definition, outdated=_is_unfinished, say=say)
         with suppress(psycopg.errors.InsufficientPrivilege):

@@ -16,7 +16,7 @@ from psycopg import sql
 from psycopg.rows import TupleRow, class_row
 
 from outbox_connectors.checks import Finding, Severity
-from outbox_connectors.findings import NextStep
+from outbox_connectors.findings import FindingKind, NextStep
 from outbox_pipeline import sql as statements
 from outbox_pipeline.servers.admin_rights import Rights
 from outbox_pipeline.servers.plan import FieldChange, ObjectPlan, State, on_one_line, text_of
@@ -82,4 +82,5 @@ def findings(live: LiveMessageRights) -> Iterator[Finding]:
                 f"(a superuser); {AFFECTED}"
             ),
             "measured on Debezium 3.7.0.Final",
+            kind=FindingKind.EXPOSES,
         )

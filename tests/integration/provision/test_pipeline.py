@@ -31,7 +31,7 @@ def test_from_nothing_to_a_proven_way_and_back(pipeline: Pipeline) -> None:
     before = pipeline.run("plan")
     assert before.code == 3
     applied = pipeline.run("apply")
-    assert (applied.code, applied.err.count("created")) == (0, 9)
+    assert (applied.code, applied.err.count("created")) == (0, 10)
     assert re.search(r"proved: the task is running \(watched for \d+\.\d s\)", applied.out)
     assert "canary went from PostgreSQL to Kafka in" in applied.out
     assert pipeline.run("plan").code == 0
@@ -65,7 +65,7 @@ def test_destroy_takes_what_apply_made_and_keeps_events(pipeline: Pipeline) -> N
     done = pipeline.run("--json", "destroy", "--yes").document()["objects"]
     assert {one["kind"]: one["action"] for one in done} == {
         "connector": "removed", "slot": "removed", "publication": "removed", "role": "removed",
-        "topic": "keep", "table": "keep",
+        "heartbeat": "removed", "topic": "keep", "table": "keep",
     }  # fmt: skip
     left = pipeline.plan()
     assert not [title for title in left if title.startswith(("table", "topic"))]
@@ -108,6 +108,7 @@ def test_destroy_leaves_alone_what_is_skipped(pipeline: Pipeline) -> None:
     assert {one["kind"]: (one["action"], one["why"]) for one in done if one["kind"] != "table"} == {
         "connector": ("keep", "--skip connect"), "topic": ("keep", "--skip kafka"),
         "slot": ("removed", ""), "publication": ("removed", ""), "role": ("removed", ""),
+        "heartbeat": ("removed", ""),
     }  # fmt: skip
 
 
@@ -243,7 +244,7 @@ def test_two_at_once_take_turns(pipeline: Pipeline) -> None:
     assert (first.returncode, second.returncode) == (0, 0), said
     assert pipeline.plan() == {}
     created = [text.count(": created") for text in said]
-    assert sorted(created) == [0, 9]
+    assert sorted(created) == [0, 10]
 
 
 @pytest.mark.slow

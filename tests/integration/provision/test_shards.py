@@ -70,7 +70,7 @@ def test_every_major_divides_the_rows_alike(sharded: Site) -> None:
 def test_a_changed_filter_is_found_and_the_remedy_restores_it(sharded: Site, row_filter: str) -> None:
     name = sharded.definition.shards[1].postgres.publication
     with sharded.admin() as conn:
-        conn.execute(f"ALTER PUBLICATION {name} SET TABLE outbox {row_filter}")
+        conn.execute(f"ALTER PUBLICATION {name} SET TABLE outbox_heartbeat, outbox {row_filter}")
         (found,) = differing(conn, sharded.definition)
         assert found.why.startswith("does not publish exactly shard 2 of 3")
         conn.execute(found.remedy)
