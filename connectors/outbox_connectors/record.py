@@ -222,6 +222,11 @@ def time_text(moment: datetime) -> str:
     return moment.astimezone(UTC).strftime("%Y-%m-%dT%H:%M:%S.%fZ").rjust(27, "0")
 
 
+def collision_key(name: str) -> str:
+    """Return what Kafka compares when it creates a topic: no two topics can have the same key."""
+    return name.replace(".", "_")
+
+
 def partition_of(key: bytes, partitions: int) -> int:
     """Compute the partition of a key as Kafka's Java producer does (and librdkafka's `murmur2_random`)."""
     return (murmur2(key) & 0x7FFFFFFF) % partitions

@@ -1,4 +1,4 @@
-"""`outboxctl dead-letters outbox`: manage rows that the relay can never publish."""
+"""`outboxctl dead-letters outbox`: manage rows that can never be published."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ _dry_run = click.option("--dry-run", is_flag=True, help="Show the dead letters a
 
 @click.group("outbox")
 def outbox() -> None:
-    """List, requeue or discard rows that the relay can never publish."""
+    """List, requeue or discard rows that can never be published."""
 
 
 @outbox.command("list")

@@ -42,11 +42,12 @@ def recover_(
     delivered_until: int | None,
     dry_run: bool,
 ) -> int:
-    """Repair a pipeline after a lost slot, a failover or a restore.
+    """Repair a pipeline after a lost slot, a failover, a restore or a bad row.
 
     Stops the connector, recreates the slot, and publishes the rows missing from Kafka in their original
-    order. Then starts the connector and compares the event ids in the outbox and the topics. If the command
-    is interrupted, run it again. Exits 5 if an event is still missing.
+    order. A row that Kafka refuses becomes a dead letter. Then starts the connector and compares the event
+    ids in the outbox and the topics. If the command is interrupted, run it again. Exits 5 if an event is
+    still missing.
     """
     definition = invocation.definition()
     begin = None if since is None else moment(since)
@@ -80,6 +81,11 @@ def recover_(
             f"duplicated {report.duplicated:,}  unexpected {report.unexpected:,}"
             f"{meanwhile(report)}"
         )
+        if done.dead_letters:
+            output.warning(
+                f"{len(done.dead_letters):,} of the rows can never be published and were set aside: "
+                "see outboxctl dead-letters outbox list"
+            )
         if report.unexpected:
             output.warning(
                 "unexpected records have no row in the outbox: their rows were pruned, or lost in a restore"

@@ -4,7 +4,8 @@ Typical causes are a lost or dropped slot, a failover and a database restore. Th
 
 1. Stop the connector.
 2. Advance its slot past all existing outbox rows, at a moment when no outbox transaction is open.
-3. Find out which of those rows are missing from the topics, by comparing ids. Publish them in order.
+3. Find out which of those rows are missing from the topics, by comparing ids. Publish them in order. A row
+   that can never be published becomes a dead letter.
 4. Start the connector, which publishes the rows written since step 2.
 
 In a sharded pipeline, only the broken shards are stopped. The others keep delivering.
@@ -30,10 +31,8 @@ from outbox_connectors.findings import Finding, Severity
 from outbox_pipeline import provision
 from outbox_pipeline import sql as statements
 from outbox_pipeline.connect import (
-    narrowed_rows,
     offsets,
     restart_guard,
-    too_large_message,
     wire_guard,
 )
 from outbox_pipeline.connect.answers import SourceOffset
@@ -49,7 +48,7 @@ from outbox_pipeline.operations.audit import AuditReport
 from outbox_pipeline.operations.replay import Selection
 from outbox_pipeline.provision import pipeline_lock, preflight, tables
 from outbox_pipeline.provision.pipeline import apply_while_stopped
-from outbox_pipeline.relay import relay_objects
+from outbox_pipeline.relay import dead_letters, relay_objects
 from outbox_pipeline.relay.names import relay_names
 from outbox_pipeline.servers import outbox_shape, row_format, shard_layout, slots
 from outbox_pipeline.servers.outbox_shape import OutboxShape
@@ -73,7 +72,7 @@ class RecoveryPlan:
     """The diagnosis of a pipeline and the steps needed to recover it.
 
     `broken` is True in two cases: the connector cannot safely resume (for example, its slot is lost), or its
-    task fails on the same message or row at every restart.
+    task has failed, which it does again at every restart if a row is the cause.
     """
 
     code: str
@@ -101,11 +100,15 @@ class RecoveryPlan:
 
 @dataclass(frozen=True, slots=True)
 class RecoveryResult:
-    """The result of a recovery: how many events were published, and the audit afterwards."""
+    """The result of a recovery: how many events were published, and the audit afterwards.
+
+    `dead_letters` maps the id of each row that was set aside to the reason.
+    """
 
     plan: RecoveryPlan
     published: int
     report: AuditReport
+    dead_letters: Mapping[str, str]
 
     @property
     def exit_code(self) -> ExitCode:
@@ -114,7 +117,12 @@ class RecoveryResult:
 
     def document(self) -> dict[str, Any]:
         """Return the result as a JSON document."""
-        return {**self.plan.document(), "published": self.published, "audit": self.report.document()}
+        return {
+            **self.plan.document(),
+            "published": self.published,
+            "dead_letters": [{"id": one, "cause": cause} for one, cause in self.dead_letters.items()],
+            "audit": self.report.document(),
+        }
 
 
 def plan(conn: Connection, client: ConnectClient, definition: Definition) -> RecoveryPlan:
@@ -164,15 +172,18 @@ def diagnose(conn: Connection, client: ConnectClient, definition: Definition) ->
     if broken and worst.code not in RECOVERABLE:
         raise Refused(worst.cause, remedy=str(worst.next_step))
     status = client.status(name) if config is not None else None
-    stopped = None if broken else too_large_message.look(conn, definition, status, positions)
-    stopped = stopped or (None if broken else narrowed_rows.look(status))
+    stopped, reason = None, ""
+    if not broken and status is not None and status.failed:
+        reason = slot_contents.why_rows_are_missing(conn, definition)
+        stopped = Finding("task_failed", Severity.CRITICAL, f"the task has failed: {status.trace_line}")
     if not (broken or stopped) and restart_guard.drops_slot(config):
         stopped = Finding("slot-drop-on-stop", Severity.CRITICAL, restart_guard.DROPS_SLOT)
     gaps = tuple(gap for gap in gap_table.open_gaps(conn, definition) if not gap.empty)
     if not broken and config is None and any(gap.code == _UNFINISHED.code for gap in gaps):
         worst, broken = Finding(EVENTS_MISSING, Severity.CRITICAL, _UNFINISHED.cause), True
     if stopped is not None:
-        _refuse_to_skip_slot(conn, client, definition, stopped.cause)
+        reason = reason or slot_contents.why_table_is_not_enough(conn, client, definition)
+        _refuse_to_skip_slot(definition, stopped.cause, reason)
         worst, broken = stopped, True
     if broken:
         connector_start.refuse_operator(definition)
@@ -184,18 +195,18 @@ def diagnose(conn: Connection, client: ConnectClient, definition: Definition) ->
     )
 
 
-def _refuse_to_skip_slot(conn: Connection, client: ConnectClient, definition: Definition, cause: str) -> None:
-    """Raise Refused if skipping the slot's unread changes could lose events.
+def _refuse_to_skip_slot(definition: Definition, cause: str, reason: str) -> None:
+    """Raise Refused if there is a `reason` why skipping the slot's unread changes could lose events.
 
     A recovery advances the slot and publishes the skipped events from the outbox table. That is safe only if
     the table has everything that the connector would have published.
     """
-    if reason := slot_contents.why_table_is_not_enough(conn, client, definition):
+    if reason:
         raise Refused(
             f"{cause}. A recovery skips the slot's unread changes and publishes them from the outbox table "
             f"instead. Here that could lose events: {reason}",
             where=f"connector {definition.connect.connector}",
-            remedy="nothing was changed; see docs/how-to/adopt.md, section 4",
+            remedy="nothing was changed; see docs/how-to/recover.md, 'A row that stops the connector'",
         )
 
 
@@ -316,7 +327,10 @@ def recover(
         say(found.cause)
         publisher.store_connector(conn, definition, "recover")
         published = 0
-        publish = partial(publish_undelivered, conn, since=since, after=delivered_until, rate=rate, say=say)
+        dead: dict[str, str] = {}
+        publish = partial(
+            publish_undelivered, conn, since=since, after=delivered_until, rate=rate, say=say, dead=dead
+        )
         for shard in found.repaired:
             _stop(conn, client, shard, say)
         for shard in found.repaired:
@@ -343,7 +357,7 @@ def recover(
             report = audited(settle_seconds=settle_seconds)
         if report.missing and report.gaps:
             _close_trimmed(conn, definition, since, delivered_until, report)
-    return RecoveryResult(found, published, report)
+    return RecoveryResult(found, published, report, dead)
 
 
 def _close_trimmed(
@@ -409,20 +423,30 @@ def publish_undelivered(
     after: int | None = None,
     rate: float = RATE,
     say: Say,
+    dead: dict[str, str] | None = None,
 ) -> int:
     """Publish the outbox rows that are missing from the topics, in order, and return their count.
 
     Events before the time `since` are skipped. `after` (exclusive) and `until` (inclusive) limit the range of
     outbox positions. Sends at most `rate` events per second, and records `cause` in the replay log. See
     `undelivered_ids` for what happens if Kafka's retention has deleted records.
+
+    A row that can never be published is moved to the dead letters; its id and the reason are added to `dead`.
     """
     ids = undelivered_ids(conn, definition, since, until, after)
     say(definition.about(f"{len(ids):,} rows are not in any topic"))
     if not ids:
         return 0
+
+    def set_aside(event_id: str, why: str) -> None:
+        dead_letters.add(conn, definition, event_id, why)
+        say(f"dead letter {event_id}: {why}")
+        if dead is not None:
+            dead[event_id] = why
+
     reason = f"recover: {cause}"
     selection = Selection(outbox_shape.values(conn, outbox_shape.read(conn, definition.outbox), ids))
-    return replay.replay(conn, definition, selection, reason, rate=rate, say=say)
+    return replay.replay(conn, definition, selection, reason, rate=rate, say=say, undeliverable=set_aside)
 
 
 def undelivered_ids(

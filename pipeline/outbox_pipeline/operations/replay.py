@@ -11,12 +11,14 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Iterator, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from datetime import datetime
+from functools import partial
 from typing import Any
 
 import psycopg
-from confluent_kafka import KafkaException, Producer
+from confluent_kafka import KafkaError, KafkaException, Producer
 from psycopg import sql
 from psycopg.rows import TupleRow, args_row
 
@@ -32,15 +34,19 @@ from outbox_pipeline.ids.publisher import Publisher
 from outbox_pipeline.provision import preflight
 from outbox_pipeline.relay import relay_objects
 from outbox_pipeline.relay.names import RelayNames, relay_names
+from outbox_pipeline.relay.poison import Fault, fault_of, why_no_topic, why_undeliverable
 from outbox_pipeline.relay.settings import producer_config
 from outbox_pipeline.servers import outbox_shape, row_format, time_limits
-from outbox_pipeline.servers.kafka import new_client
+from outbox_pipeline.servers.kafka import administrator, new_client
 from outbox_pipeline.servers.outbox_shape import EventId
 from outbox_pipeline.servers.row_format import RowFormat
+from outbox_pipeline.servers.topics import TopicNames
 
 Connection = psycopg.Connection[TupleRow]
+Undeliverable = Callable[[str, str], None]  # takes a row's id, and why it cannot be published
 CHUNK = 500
 FLUSH_SECONDS = 60.0
+_PURGED = (KafkaError._PURGE_QUEUE, KafkaError._PURGE_INFLIGHT)
 
 
 @dataclass(frozen=True, slots=True)
@@ -72,6 +78,7 @@ def replay(
     rate: float = 1000.0,
     dry_run: bool = False,
     say: Callable[[str], None] = lambda _: None,
+    undeliverable: Undeliverable | None = None,
     sleep: Callable[[float], None] = time.sleep,
     clock: Callable[[], float] = time.monotonic,
 ) -> int:
@@ -82,7 +89,8 @@ def replay(
 
     Raises UsageError if the selection or reason is empty, Refused if the connector's record format differs
     from the definition's, and Unreachable if a server does not respond. Raises Failed if Kafka rejects an
-    event, in which case earlier events remain published.
+    event, in which case earlier events remain published. With `undeliverable`, a row that is itself at fault
+    is passed to that function instead, and the rows after it are published.
     """
     if selection.ids is not None and not selection.ids:
         raise UsageError("no events are selected: the list of ids is empty", remedy="give at least one id")
@@ -105,10 +113,9 @@ def replay(
         sql.SQL(statements.get("replay_begin")).format(**log),
         {"reason": reason, "selection": str(selection)},
     ).fetchone()
-    producer, sent, started = _producer(definition, names), 0, clock()
+    producer, sent, started = _RowProducer(rows, undeliverable or _fail), 0, clock()
     for chunk in found:
-        _publish(producer, [_record(rows, row) for row in chunk])
-        sent += len(chunk)
+        sent += producer.publish(chunk)
         say(f"sent so far: {sent:,}")
         sleep(max(0.0, sent / rate - (clock() - started)))
     end = sql.SQL(statements.get("replay_end")).format(**log)
@@ -174,45 +181,95 @@ def _rows(conn: Connection, rows: RowFormat, names: RelayNames, selection: Selec
                 yield chunk
 
 
-def _record(rows: RowFormat, row: Row) -> Record:
-    try:
-        return rows.record(row)
-    except NoRecord as error:
-        remedy = "correct the row, then run the command again"
-        raise Failed(f"cannot be published: {error}", where=f"row {row.id}", remedy=remedy) from error
+def _fail(event_id: str, cause: str) -> None:
+    remedy = "correct the row, then run the command again"
+    raise Failed(f"cannot be published: {cause}", where=f"row {event_id}", remedy=remedy)
 
 
-def _producer(definition: Definition, names: RelayNames) -> Producer:
-    config = producer_config(definition, names, 0, transactions=False)
-    return new_client(
-        Producer,
-        {**config, "message.timeout.ms": int(FLUSH_SECONDS * 1000), "enable.gapless.guarantee": False},
-    )
+class _RowProducer:
+    """Publishes rows in order, and singles out those that can never be published."""
 
+    def __init__(self, rows: RowFormat, undeliverable: Undeliverable) -> None:
+        self._rows, self._undeliverable = rows, undeliverable
+        self._topics = TopicNames(administrator(rows.definition.kafka))
+        self._producer = self._new_producer()
 
-def _publish(producer: Producer, records: Sequence[Record]) -> None:
-    """Publish records and wait until all are acknowledged."""
-    errors: list[str] = []
+    def publish(self, rows: Sequence[Row]) -> int:
+        """Publish `rows`, wait for the broker, and return how many it accepted. Raises Failed.
 
-    def delivered(error: Any, _: object) -> None:
-        if error is not None:
-            errors.append(error.str())
+        One bad record fails its whole request, and the answer does not say which. So after a refusal the
+        rest is sent in groups of 1, 2, 4 and so on, until a record is refused alone.
+        """
+        waiting = [(row.id, made) for row in rows if (made := self._record(row))]
+        published, size = 0, len(waiting)
+        while waiting:
+            some, waiting = waiting[:size], waiting[size:]
+            accepted, error = self._send([made for _, made in some])
+            published += len(accepted)
+            size = size * 2 if error is None else 1
+            if error is None:
+                continue
+            if fault_of(error.code()) is not Fault.ROW:
+                problem = f"{len(some) - len(accepted)} events were not published: {error.str()}"
+                raise Failed(problem, remedy="run the command again")
+            self._producer = self._new_producer()
+            if len(some) == 1:
+                self._undeliverable(some[0][0], f"topic {some[0][1].topic} refuses it: {error.str()}")
+            else:
+                waiting = [one for at, one in enumerate(some) if at not in accepted] + waiting
+        return published
 
-    try:
-        for made in records:
-            producer.produce(
-                made.topic,
-                made.value,
-                made.key,
-                timestamp=made.timestamp_ms,
-                headers=list(made.headers),
-                on_delivery=delivered,
-            )
-        left = producer.flush(FLUSH_SECONDS)
-    except (KafkaException, SystemError) as error:
-        raise Failed(f"Kafka refuses an event: {error}") from error
-    if errors or left:
-        cause = errors[0] if errors else "Kafka does not answer"
-        raise Failed(
-            f"{len(errors) + left} events were not published: {cause}", remedy="run outboxctl replay again"
-        )
+    def _record(self, row: Row) -> Record | None:
+        cause = (why_undeliverable if self._rows.definition.follows_contract else why_no_topic)(row)
+        try:
+            if not cause:
+                made = self._rows.record(row)
+                if not (cause := self._topics.why_impossible(made.topic)):
+                    return made
+        except NoRecord as error:
+            cause = str(error)
+        self._undeliverable(row.id, cause)
+        return None
+
+    def _new_producer(self) -> Producer:
+        definition = self._rows.definition
+        config = producer_config(definition, relay_names(definition), 0, transactions=False)
+        # With one request at a time, the gapless guarantee stops the producer before a record can overtake
+        # a refused one.
+        return new_client(Producer, {**config, "max.in.flight.requests.per.connection": 1})
+
+    def _send(self, records: Sequence[Record]) -> tuple[set[int], KafkaError | None]:
+        """Send records; return the indexes of the acknowledged ones, and why the others are not."""
+        accepted: set[int] = set()
+        errors: list[KafkaError] = []
+
+        def delivered(at: int, error: KafkaError | None, _: object) -> None:
+            if error is None:
+                accepted.add(at)
+            elif error.code() not in _PURGED:
+                errors.append(error)
+
+        try:
+            for at, made in enumerate(records):
+                self._producer.produce(
+                    made.topic,
+                    made.value,
+                    made.key,
+                    timestamp=made.timestamp_ms,
+                    headers=list(made.headers),
+                    on_delivery=partial(delivered, at),
+                )
+        except KafkaException as error:
+            if error.args[0].code() != KafkaError._FATAL:
+                errors.append(error.args[0])
+        deadline = time.monotonic() + FLUSH_SECONDS
+        while len(self._producer) and time.monotonic() < deadline:
+            # A fatal error interrupts the delivery reports (see `relay.producer`); the next call goes on.
+            with suppress(KafkaException, SystemError):
+                self._producer.flush(1.0)
+        if len(accepted) == len(records):
+            return accepted, None
+        if errors and not len(self._producer):
+            return accepted, errors[0]
+        self._producer.purge()
+        return accepted, KafkaError(KafkaError._TIMED_OUT, "Kafka does not answer")

@@ -7,11 +7,16 @@ connector may also capture other tables.
 
 from __future__ import annotations
 
+import psycopg
+from psycopg import sql
+
 from outbox_connectors.definition import Definition
 from outbox_connectors.profile import render_for_oldest
+from outbox_pipeline import sql as statements
 from outbox_pipeline.connect.client import ConnectClient
 from outbox_pipeline.ids import record_sample
 from outbox_pipeline.provision import captured_table
+from outbox_pipeline.provision.tables import identifier
 from outbox_pipeline.relay import relay_objects
 from outbox_pipeline.relay.names import relay_names
 from outbox_pipeline.servers import row_format
@@ -42,3 +47,22 @@ def why_table_is_not_enough(conn: Connection, client: ConnectClient, definition:
     tables = [names.outbox, names.history] if relay_objects.read(conn, names).history else [names.outbox]
     rows = row_format.read(conn, definition)
     return record_sample.compare(conn, rows, sample, [names.qualified(table) for table in tables]).problem
+
+
+def why_rows_are_missing(conn: Connection, definition: Definition) -> str:
+    """Return why an idle slot may hold an event that has no row, as with `outbox.add(keep=False)`, or "".
+
+    Decodes the slot without advancing it. For a table with custom columns see `why_table_is_not_enough`.
+    """
+    if definition.outbox.columns is not None:
+        return ""
+    table, postgres = identifier(definition.outbox.table), definition.postgres
+    query = sql.SQL(statements.get("peek_removed_event")).format(table=table)
+    values = {"slot": postgres.slot, "publication": postgres.publication, "table": table.as_string(conn)}
+    try:
+        row = conn.execute(query, values).fetchone()
+    except psycopg.errors.ObjectInUse:
+        return "the slot is still in use, so its events cannot be compared with the table"
+    except psycopg.errors.UndefinedObject:
+        return ""  # changes from a time without the publication can never be decoded
+    return f"event {row[0]} is in the slot, and its row was deleted" if row else ""

@@ -23,6 +23,7 @@ from outbox_pipeline.errors import AccessDenied, Failed, OutboxError, Refused, U
 from outbox_pipeline.ids import publisher
 from outbox_pipeline.provision import (
     debezium_connector,
+    dotted_types,
     event_topics,
     heartbeat_table,
     indexes,
@@ -514,7 +515,8 @@ def _plan_table(conn: psycopg.Connection[TupleRow], definition: Definition) -> O
         return tables.block_untrusted(definition.outbox, found[0])
     live, today = tables.read(conn, definition.outbox.table), datetime.now(UTC).date()
     taken = tables.days_in_default(conn, live, definition.outbox, today)
-    return tables.plan(live, definition.outbox, _rights(conn, definition), today, taken)
+    planned = tables.plan(live, definition.outbox, _rights(conn, definition), today, taken)
+    return dotted_types.with_check(conn, definition, live, planned)
 
 
 def _plan_connector_grants(conn: psycopg.Connection[TupleRow], definition: Definition) -> ObjectPlan:

@@ -28,6 +28,7 @@ from outbox_pipeline.servers.kafka import Administrator, administrator
 from outbox_pipeline.servers.offset_reader import OffsetReader
 from outbox_pipeline.servers.outbox_shape import OutboxShape
 from outbox_pipeline.servers.shell_commands import shell_word
+from outbox_pipeline.servers.topics import TopicNames
 
 Connection = psycopg.Connection[TupleRow]
 
@@ -121,11 +122,13 @@ def aggregate_types(
 def event_topics(definition: Definition, types: Iterable[str] = ()) -> None:
     """Check that all event topics are readable and that the topics for the aggregate `types` are writable.
 
-    A missing topic is accepted only if the broker creates topics automatically. Raises Refused and
-    Unreachable.
+    A missing topic is accepted only if the broker creates topics automatically, or if it cannot exist: the
+    rows of such a type are refused one by one. Raises Refused and Unreachable.
     """
     admin, defaults = administrator(definition.kafka), definition.kafka.defaults
-    written = {definition.kafka.topic_of(one) for one in types}
+    names = TopicNames(admin)
+    topics = sorted(definition.kafka.topic_of(one) for one in types if one)
+    written = {topic for topic in topics if not names.why_impossible(topic)}
     named = {spec.name for spec in definition.kafka.aggregates.values()}  # Kafka hides forbidden topics
     allowed = _allowed(admin, sorted(_existing(admin, definition) | written | named))
     missing = sorted(name for name in written if allowed[name] is None)

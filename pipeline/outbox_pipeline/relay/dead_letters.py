@@ -1,4 +1,4 @@
-"""The relay's dead letters, rows that can never be published: list, requeue or discard them."""
+"""The outbox's dead letters, rows that can never be published: add, list, requeue or discard them."""
 
 from __future__ import annotations
 
@@ -13,12 +13,25 @@ from psycopg.rows import TupleRow, dict_row
 from outbox_connectors.definition import Definition
 from outbox_pipeline import sql as statements
 from outbox_pipeline.errors import Failed
-from outbox_pipeline.relay.names import identifiers, relay_names
-from outbox_pipeline.relay.worker_session import read_settings
+from outbox_pipeline.relay.names import DEFAULT_SHARDS, identifiers, relay_names
 from outbox_pipeline.servers import outbox_shape
 from outbox_pipeline.servers.row_format import RowFormat
 
 Connection = psycopg.Connection[TupleRow]
+
+
+def add(conn: Connection, definition: Definition, event_id: str, cause: str) -> None:
+    """Move a row from the outbox to the dead letters, in one transaction; later rows do not wait for it.
+
+    Creates the table of dead letters if no relay has done so.
+    """
+    adopted = "" if definition.outbox.columns is None else "_adopted"
+    with conn.transaction():
+        if not _exists(conn, definition):
+            for name in (f"relay_create_dead_letter{adopted}", "relay_create_blocking_index"):
+                conn.execute(_statement(conn, definition, name))
+        values = {"id": event_id, "cause": cause, "attempts": 1, "blocks": False}
+        conn.execute(_statement(conn, definition, f"relay_add_dead_letter{adopted}"), values)
 
 
 def find(
@@ -31,12 +44,14 @@ def find(
     after: Sequence[int] = (0, 0),
     sizes: bool = False,
 ) -> list[dict[str, Any]]:
-    """List dead letters, oldest failure first. Raises Failed if the outbox is not set up for a relay.
+    """List dead letters, oldest failure first.
 
     Each entry is a dict. To fetch the next page, pass the two numbers in the last entry's `cursor` as
     `after`. An entry's `payload_bytes` is filled in only if `sizes` is set. Its `occurred_at` is None if the
     time is outside the range of Python's datetime.
     """
+    if not _exists(conn, definition):
+        return []
     wanted = outbox_shape.read(conn, definition.outbox).parse_id(str(event_id)) if event_id else None
     values = {"id": wanted, "aggregate_id": aggregate_id, "limit": limit, "sizes": sizes}
     values["after_time"], values["after"] = after
@@ -71,15 +86,18 @@ def discard(conn: Connection, definition: Definition, ids: Sequence[str]) -> int
 
 
 def _change(conn: Connection, definition: Definition, name: LiteralString, ids: Sequence[str]) -> int:
+    if not ids:
+        return 0
     return len(conn.execute(_statement(conn, definition, name), {"ids": list(ids)}).fetchall())
 
 
-def _statement(conn: Connection, definition: Definition, name: LiteralString) -> sql.Composed:
+def _exists(conn: Connection, definition: Definition) -> bool:
     names = relay_names(definition)
-    settings = read_settings(conn, names)
-    if settings is None:
-        raise Failed(
-            f"outbox {definition.outbox.table} is not set up for a relay", remedy="run outboxctl relay --init"
-        )
+    table = names.qualified(names.dead_letter).as_string(conn)
+    return conn.execute("SELECT WHERE to_regclass(%s) IS NOT NULL", [table]).rowcount == 1
+
+
+def _statement(conn: Connection, definition: Definition, name: LiteralString) -> sql.Composed:
     rows = RowFormat(definition, outbox_shape.read(conn, definition.outbox))
-    return sql.SQL(statements.get(name)).format(**identifiers(names, rows, settings[1]))
+    places = identifiers(relay_names(definition), rows, DEFAULT_SHARDS)  # none of these statements has shards
+    return sql.SQL(statements.get(name)).format(**places)

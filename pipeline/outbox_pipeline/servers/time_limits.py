@@ -13,7 +13,6 @@ POSTGRES_CONNECT: Final = 5  # to connect to one address, unless conninfo or PGC
 SLOT_RELEASE: Final = 30.0  # for a slot's reader to release it before the slot is dropped
 SLOT_DETACH: Final = 180.0  # for a stopped connector to shut down its task and release its slot
 PEEK_FIRST: Final = 5.0  # to decode the first transaction of a slot
-PEEK_LARGEST: Final = 20.0  # to find the largest logical message in a slot
 PEEK_ALL: Final = 60.0  # to decode all transactions of a slot
 
 # Kafka

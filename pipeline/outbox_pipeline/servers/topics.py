@@ -7,6 +7,7 @@ consumer then sees them in order only if it has processed all old events first.
 
 from __future__ import annotations
 
+import re
 import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from concurrent.futures import Future
@@ -24,6 +25,7 @@ from confluent_kafka.admin import (
     TopicDescription,
 )
 
+from outbox_connectors import record
 from outbox_connectors.definition import Kafka, TopicSpec
 from outbox_pipeline.errors import Failed, UsageError
 from outbox_pipeline.servers import time_limits
@@ -51,6 +53,24 @@ class TopicState:
     config: Mapping[str, str]
     overrides: Mapping[str, str]  # the part of `config` that was set on this topic
     leaderless: int  # partitions without a leader, which cannot be written at the moment
+
+
+class TopicNames:
+    """The names of a cluster's topics, read once, and of the topics that a command is about to add."""
+
+    def __init__(self, admin: Administrator) -> None:
+        """Read the names. Raises Unreachable."""
+        seconds = time_limits.KAFKA_ADMIN
+        admin.wait(admin.client.describe_cluster(request_timeout=seconds), seconds)  # says why, if it fails
+        self._names = {record.collision_key(n): n for n in admin.client.list_topics(timeout=seconds).topics}
+
+    def why_impossible(self, topic: str) -> str:
+        """Return why no topic can have this name, or "". From then on a possible name counts as taken."""
+        legal = re.fullmatch(record.AGGREGATE_TYPE_PATTERN, topic) and len(topic) <= record.MAX_TOPIC
+        if not legal or topic in (".", ".."):
+            return f"{topic[: record.MAX_TOPIC]!r} is not a legal name for a topic"
+        taken = self._names.setdefault(record.collision_key(topic), topic)
+        return "" if taken == topic else f"topic {topic} collides with topic {taken}: Kafka takes '.' for '_'"
 
 
 def inspect(

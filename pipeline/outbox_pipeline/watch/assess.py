@@ -76,7 +76,7 @@ RULES: tuple[Rule, ...] = (
     server.wal_unbounded,
     server.slots_nearly_full,
     pins.time_running_out,  # the safety net: reported whatever the cause
-    relay.relay_dead_letters,  # left over from the time when the relay published
+    relay.relay_dead_letters,  # set aside by `recover`, or left over from a relay
     webhooks.webhook_failing,
     webhooks.webhook_lagging,
     consumer.catching_up,

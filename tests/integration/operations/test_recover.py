@@ -11,6 +11,7 @@ import pytest
 from fixtures.provision import Pipeline
 from fixtures.relay import Relayed
 from outbox_connectors.errors import ExitCode
+from outbox_connectors.record import EventFields
 from outbox_pipeline import outbox
 from outbox_pipeline.connect.registration import is_working
 from outbox_pipeline.operations import audit, recover
@@ -114,6 +115,49 @@ def test_a_slot_that_was_dropped(pipeline: Pipeline) -> None:
     pruned = pipeline.run("--json", "prune")
     assert pruned.code == ExitCode.OK, pruned.err
     assert pruned.document()["rows"] == 30
+
+
+def fail_on_a_colliding_type(pipeline: Pipeline, *, keep: bool = True) -> str:
+    """Write a row whose topic collides with an existing one, and return its id once the task has failed."""
+    pipeline.sql("ALTER TABLE outbox DROP CONSTRAINT dotted_type_is_in_kafka_aggregates")
+    event: EventFields = {"aggregate_type": "a_b", "aggregate_id": "1", "event_type": "E", "payload": {}}
+    with psycopg.connect(pipeline.site.database.conninfo) as conn:
+        outbox.add(conn, **event)
+    assert books(pipeline).missing == 0
+    event["aggregate_type"] = "a.b"
+    with psycopg.connect(pipeline.site.database.conninfo) as conn:
+        bad = outbox.add(conn, **event, keep=keep)
+    name = pipeline.site.definition.connect.connector
+    with pipeline.client() as client:
+        until(lambda: (status := client.status(name)) is not None and status.failed, "the task fails")
+    return str(bad)
+
+
+def test_a_row_that_stops_the_connector_is_set_aside(pipeline: Pipeline) -> None:
+    written = Aggregates(pipeline)
+    written.write(10)
+    bad = fail_on_a_colliding_type(pipeline)
+    written.write(20)
+    done = pipeline.run("--json", "recover")
+    assert done.code == ExitCode.OK, done.err
+    [dead] = done.document()["dead_letters"]
+    assert (dead["id"], "collides with topic" in dead["cause"]) == (bad, True)
+    written.write(5)
+    assert books(pipeline).missing == 0
+    check(pipeline, written)
+    assert "relay_dead_letters" in pipeline.run("--json", "status").out
+
+    assert pipeline.run("dead-letters", "outbox", "requeue", "--all").code == ExitCode.FAILED
+    pipeline.sql("UPDATE outbox_dead_letter SET aggregate_type = 'a_b'")
+    assert pipeline.run("dead-letters", "outbox", "requeue", "--all").code == ExitCode.OK
+    report = books(pipeline)
+    assert (report.written, report.missing) == (37, 0)
+
+
+def test_a_slot_with_an_event_that_has_no_row_is_not_skipped(pipeline: Pipeline) -> None:
+    bad = fail_on_a_colliding_type(pipeline, keep=False)
+    refused = pipeline.run("recover")
+    assert (refused.code, f"event {bad} is in the slot" in refused.err) == (ExitCode.REFUSED, True)
 
 
 def test_a_slot_that_lost_its_log(pipeline: Pipeline) -> None:

@@ -34,13 +34,21 @@ pytestmark = pytest.mark.matrix
 
 FOLDER = Path(statements.__file__).parent
 NAMES = sorted({re.sub(r"_pg\d+$", "", path.stem) for path in FOLDER.glob("*.sql")})
-OF_THE_RELAY = ("relay_", "switch_", "replay_read", "watch_relay_state", "watch_relay_oldest")
+OF_THE_RELAY = (
+    "relay_",
+    "switch_",
+    "replay_read",
+    "watch_relay_state",
+    "watch_dead_letters",
+    "watch_relay_oldest",
+)
 RELAY_QUERIES = {name for name in NAMES if name.startswith(OF_THE_RELAY) and "create" not in name}
 INSERTS = {"add_event": inserts.add_event, "add_events": inserts.add_events}
 TODAY = date(2026, 11, 29)
 BYTEA = TableName("public", "outbox_bytea")
 # What the placeholders of a statement stand for, where it is no identifier.
 LITERALS = {"slot", "verifier", "first", "behind", "operations", "aggregate_type_pattern", "comment"}
+LITERALS |= {"dotted", "underscored"}
 WORDS = {
     "webhook_status": sql.SQL("inbox_webhook_status"),
     "partition_by": sql.SQL("PARTITION BY RANGE (occurred_at)"),

@@ -11,10 +11,10 @@ from dataclasses import dataclass, replace
 
 from outbox_connectors.errors import OutboxError
 from outbox_connectors.service import backoff
-from outbox_pipeline.connect import too_large_message
 from outbox_pipeline.watch.facts import Facts
 from outbox_pipeline.watch.rules.formatting import duration
 from outbox_pipeline.watch.rules.relay import relayed
+from outbox_pipeline.watch.rules.task_failures import is_too_large
 
 FIRST_PAUSE_SECONDS = 10.0  # Connect itself needs some seconds to start a task
 LONGEST_PAUSE_SECONDS = 300.0
@@ -73,7 +73,7 @@ def failed_task(facts: Facts) -> str | None:
     traces = [task.trace_line for task in connect.tasks if task.state == "FAILED"]
     if connect.state == "FAILED":
         traces.append(connect.trace_line)
-    if not traces or any(too_large_message.is_sign(trace) for trace in traces):
+    if not traces or any(is_too_large(trace) for trace in traces):
         return None
     return traces[0] or "Connect gives no reason"
 

@@ -9,7 +9,6 @@ from __future__ import annotations
 from itertools import pairwise
 
 from outbox_connectors.findings import Finding, NextStep, Severity
-from outbox_pipeline.connect import too_large_message
 from outbox_pipeline.servers.positions import PositionCode, SlotHolder
 from outbox_pipeline.servers.slot_holder import HolderKind
 from outbox_pipeline.watch.facts import Facts, standing_since
@@ -83,7 +82,7 @@ def message_too_large(facts: Facts) -> Finding | None:
     if connect is None:
         return None
     failed = [task for task in connect.tasks if task.state == "FAILED"]
-    task = next((one for one in failed if too_large_message.is_sign(one.trace_line)), None)
+    task = next((one for one in failed if task_failures.is_too_large(one.trace_line)), None)
     if task is None:
         return None
     trace, found = task.trace_line, explained(facts, task.exceptions or (task.trace_line,))

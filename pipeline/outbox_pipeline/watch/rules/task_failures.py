@@ -138,6 +138,11 @@ def cause_of(exceptions: Sequence[str]) -> FailureCause:
     return FailureCause.UNKNOWN
 
 
+def is_too_large(trace_line: str) -> bool:
+    """Return whether the innermost cause of a failure is a record that exceeds a size or memory limit."""
+    return "RecordTooLargeException" in trace_line or "OutOfMemoryError" in trace_line
+
+
 def explain(exceptions: Sequence[str], context: FailureContext) -> ExplainedFailure:
     """Return the cause, explanation and suggested fix for a chain of exceptions.
 

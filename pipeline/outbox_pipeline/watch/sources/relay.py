@@ -87,10 +87,10 @@ class RelaySource:
             case "publisher":
                 return composed.SQL(sql.get("watch_publisher")).format(**places), None
             case "state":
-                limit = {"limit": DEAD_LETTERS_COUNTED}
-                return composed.SQL(sql.get("watch_relay_state")).format(
-                    unroutable=UNROUTABLE, **places
-                ), limit
+                return composed.SQL(sql.get("watch_relay_state")).format(**places), None
+            case "dead_letters":
+                counts = composed.SQL(sql.get("watch_dead_letters")).format(unroutable=UNROUTABLE, **places)
+                return counts, {"limit": DEAD_LETTERS_COUNTED}
         oldest = shape.statement(
             "watch_relay_oldest", rows=shape.rows(), shard_of=shard_of(self._shards), **places
         )
@@ -122,6 +122,8 @@ class RelaySource:
     def _may_send(self, rights: Mapping[str, bool]) -> tuple[str, ...]:
         names = self._names
         found = ["publisher"] if rights.get(names.publisher) else []
+        if rights.get(names.dead_letter):  # `recover` creates this table without a relay
+            found.append("dead_letters")
         if rights.get(names.settings) and rights.get(names.dead_letter):
             found.append("state")
             if self._indexed and self._shards:
@@ -132,7 +134,7 @@ class RelaySource:
         self, objects: Mapping[str, Any], answers: Mapping[str, Any], rights: Mapping[str, bool]
     ) -> RelaySample:
         stored, state = answers.get("publisher"), answers.get("state") or {}
-        ages = answers.get("oldest") or {}
+        ages, counts = answers.get("oldest") or {}, answers.get("dead_letters") or {}
         return RelaySample(
             stored=StoredPublisher(stored["publisher"], stored["why"], stored["at"]) if stored else None,
             set_up=self._names.settings in rights,
@@ -143,9 +145,9 @@ class RelaySource:
             held=frozenset(objects["held"]),
             switching=objects["switching"],
             switch_begun=bool(state.get("switch_begun")),
-            dead_letters=state.get("dead_letters"),
-            unroutable=state.get("unroutable"),
-            blocking=state.get("blocking"),
+            dead_letters=counts.get("dead_letters"),
+            unroutable=counts.get("unroutable"),
+            blocking=counts.get("blocking"),
             oldest_seconds=_age(ages.get("oldest")),
             oldest_free_seconds=_age(ages.get("oldest_free")),
         )

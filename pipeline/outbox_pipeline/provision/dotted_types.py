@@ -1,0 +1,84 @@
+"""Make the outbox table refuse an aggregate type whose topic would collide with that of another type.
+
+Kafka does not create a topic whose name differs from an existing one only by '.' against '_'
+(`org.apache.kafka.common.internals.Topic.hasCollision`), and the connector stops at such a row. A CHECK
+constraint cannot look at other rows, so it lists the types that may contain a dot. It refuses every other
+type with a dot, and the listed ones spelled with '_'.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable
+from dataclasses import replace
+from typing import Final
+
+import psycopg
+from psycopg import sql
+from psycopg.rows import TupleRow
+
+from outbox_connectors.definition import Definition
+from outbox_connectors.record import AGGREGATE_TYPE_PATTERN, collision_key
+from outbox_pipeline import sql as statements
+from outbox_pipeline.provision import tables
+from outbox_pipeline.provision.tables import LiveTable
+from outbox_pipeline.servers.plan import FieldChange, ObjectPlan, State, blocked, text_of
+
+CHECK: Final = "dotted_type_is_in_kafka_aggregates"
+_FIRST_ARRAY: Final = re.compile(r"'\{([^}]*)\}'")
+
+
+def with_check(
+    conn: psycopg.Connection[TupleRow], definition: Definition, live: LiveTable | None, planned: ObjectPlan
+) -> ObjectPlan:
+    """Return `planned`, the plan of the outbox table, with the constraint added or extended if necessary.
+
+    The constraint lists the dotted types of `kafka.aggregates` and those that the table has or allows
+    already, so that no type that works is taken from the application. Reads the whole table if the
+    constraint has to change. An adopted table and an outbox for RabbitMQ get no constraint.
+    """
+    outbox, kafka = definition.outbox, definition.kafka
+    one_topic = kafka.topic_of("") == kafka.topic
+    if planned.state is State.BLOCKED or outbox.columns is not None or definition.rabbitmq or one_topic:
+        return planned
+    allowed = _allowed(live)
+    declared = [name for name in kafka.aggregates if "." in name]
+    if allowed is not None and set(declared) <= set(allowed):
+        return planned
+    table = tables.identifier(outbox.table)
+    query = sql.SQL(statements.get("read_first_aggregate_types")).format(table=table)
+    written = [name for (name,) in conn.execute(query)] if live else []
+    spellings: dict[str, str] = {}
+    for name in (*(allowed or ()), *written, *kafka.aggregates):
+        spellings.setdefault(collision_key(name), name)
+    for name in declared:
+        if (first := spellings[collision_key(name)]) != name:
+            why = f"has the aggregate type {first}, and Kafka cannot tell its topic from that of {name}"
+            return blocked(planned.kind, planned.name, why, f"write {first} in kafka.aggregates")
+    dotted = sorted(n for n in spellings.values() if "." in n and re.fullmatch(AGGREGATE_TYPE_PATTERN, n))
+    statement = sql.SQL(statements.get("add_dotted_types_check")).format(
+        table=table,
+        check=sql.Identifier(CHECK),
+        dotted=_array(dotted),
+        underscored=_array(map(collision_key, dotted)),
+    )
+    if live is not None and not live.ours:
+        warning = f"to refuse types whose topics collide, run as {live.owner}: {text_of([statement])}"
+        return replace(planned, warnings=(*planned.warnings, " ".join(warning.split())))
+    found = (*planned.sql, statement)
+    planned = replace(planned, sql=found, statement=text_of(found))
+    if live is None:
+        return planned
+    have = "missing" if allowed is None else ", ".join(allowed) or "no dots"
+    change = FieldChange(f"check {CHECK}", have, ", ".join(dotted) or "no dots")
+    return replace(planned, state=State.DIFFERENT, changes=(*planned.changes, change))
+
+
+def _allowed(live: LiveTable | None) -> list[str] | None:
+    """Return the types that the table's constraint lists, or None if it has no such constraint."""
+    found = _FIRST_ARRAY.search(live.checks.get(CHECK, "")) if live else None
+    return [name for name in found[1].split(",") if name] if found else None
+
+
+def _array(names: Iterable[str]) -> sql.Literal:
+    return sql.Literal(f"{{{','.join(names)}}}")

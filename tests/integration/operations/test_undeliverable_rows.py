@@ -1,0 +1,97 @@
+"""A row that Kafka cannot take is refused where it is written, or set aside by a recovery."""
+
+from __future__ import annotations
+
+import secrets
+from dataclasses import replace
+
+import psycopg
+import pytest
+
+from fixtures.provision import Site, overlaid
+from fixtures.relay import Relayed
+from outbox_pipeline import outbox, provision
+from outbox_pipeline.errors import OutboxError
+from outbox_pipeline.operations import recover
+from outbox_pipeline.provision.dotted_types import CHECK
+from outbox_pipeline.relay import dead_letters
+from outbox_pipeline.servers import topics
+
+INSERT = (
+    "INSERT INTO outbox (id, aggregate_type, aggregate_id, event_type, event_version, occurred_at) "
+    "VALUES (gen_random_uuid(), %s, '1', 'E', 1, now())"
+)
+TYPES = ("order", "order_line", "order.line", "a.b_c", "a_b.c", "a_b_c")
+
+
+def apply(site: Site, *aggregates: str) -> None:
+    listed = {"kafka": {"aggregates": {name: {} for name in aggregates}}}
+    with site.admin() as conn:
+        provision.apply_postgres(conn, Site(site.database, overlaid(site.document, listed)).definition)
+
+
+def accepted(site: Site) -> set[str]:
+    found = set()
+    with site.admin() as conn:
+        for name in TYPES:
+            try:
+                with conn.transaction(force_rollback=True):
+                    conn.execute(INSERT, [name])
+                found.add(name)
+            except psycopg.errors.CheckViolation:
+                pass
+    return found
+
+
+@pytest.mark.parametrize("partition", ["none", "daily"])
+def test_of_the_types_whose_topics_collide_the_table_accepts_one(site: Site, partition: str) -> None:
+    site = Site(site.database, overlaid(site.document, {"outbox": {"partition": partition}}))
+    apply(site)
+    assert accepted(site) == {"order", "order_line", "a_b_c"}
+    apply(site, "a.b_c")
+    assert accepted(site) == {"order", "order_line", "a.b_c"}
+    apply(site, "order.line")
+    assert accepted(site) == {"order", "order.line", "a.b_c"}, "the topic of a.b_c is still there"
+
+
+def test_apply_takes_no_type_from_the_application(site: Site) -> None:
+    apply(site)
+    with site.admin() as conn:
+        conn.execute(f"ALTER TABLE outbox DROP CONSTRAINT {CHECK}")
+        for name in ("order_line", "a_b.c", "order.line"):
+            conn.execute(INSERT, [name])
+    with pytest.raises(OutboxError, match="has the aggregate type order_line"):
+        apply(site, "order.line")
+    apply(site)
+    assert accepted(site) == {"order", "order_line", "a_b.c"}
+
+
+def test_each_undeliverable_row_is_set_aside_and_the_others_arrive_in_order(relayed: Relayed) -> None:
+    kafka = relayed.definition.kafka
+    narrow = replace(kafka.defaults, name=kafka.topic_of("a_b"), config={"max.message.bytes": "5000"})
+    topics.create(kafka, [narrow])
+    bad = {  # what the cause says: the aggregate type and the payload's size
+        "collides with": ("a.b", 1),
+        "cannot be part of a topic name": ("a b", 1),
+        "Broker: Message size too large": ("a_b", 20_000),
+        "Message size too large": ("a_b", 2_000_000),
+    }
+    with relayed.site.admin() as conn:
+        conn.execute("DROP TABLE outbox_relay, outbox_dead_letter")
+        for check in (CHECK, "aggregate_type_fits_a_topic", "payload_fits_a_record"):
+            conn.execute(f"ALTER TABLE outbox DROP CONSTRAINT IF EXISTS {check}")
+        ids = {}
+        for says, (kind, size) in bad.items():
+            relayed.write(150, keys=3, aggregate_type="a_b")
+            ids[says] = str(outbox.new_id())
+            conn.execute(
+                "INSERT INTO outbox (id, aggregate_type, aggregate_id, event_type, event_version, "
+                "occurred_at, payload) VALUES (%s, %s, 'k1', 'E', 1, now(), to_jsonb(%s::text))",
+                [ids[says], kind, secrets.token_hex(size // 2)],
+            )
+        relayed.write(150, keys=3, aggregate_type="a_b")
+        assert recover.publish_undelivered(conn, relayed.definition, "test", since=None, say=print) == 750
+        causes = {one["id"]: one["cause"] for one in dead_letters.find(conn, relayed.definition)}
+    assert causes.keys() == set(ids.values())
+    assert all(says in causes[one] for says, one in ids.items()), causes
+    assert relayed.ledger().clean
