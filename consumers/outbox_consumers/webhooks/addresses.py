@@ -7,7 +7,7 @@ import socket
 from collections.abc import Callable, Sequence
 from ipaddress import IPv4Address, IPv6Address, ip_address, ip_network
 from typing import Final, TypeAlias
-from urllib.parse import urlsplit
+from urllib.parse import unquote, urlsplit
 
 from outbox_consumers.errors import UsageError
 
@@ -23,7 +23,12 @@ _NOT_PUBLIC: Final = (
     ip_network("2001::/23"),  # IETF protocol assignments, with Teredo
     ip_network("2002::/16"),  # 6to4, which can embed any IPv4 address
 )
-_CREDENTIAL: Final = re.compile(r"(token|key|secret|password|auth|sig|signature|\bcode)=", re.IGNORECASE)
+# The names of parameters that hold a credential. Most names that end in "key" or "code" do not.
+_CREDENTIAL: Final = re.compile(
+    r".*(token|secret|password|auth|signature)|(.*[._-])?sig|key|code|"
+    r".*(api|app|access|auth|client|functions|license|private|secret|signing|subscription)[._-]?key",
+    re.IGNORECASE,
+)
 
 
 def is_allowed(address: str, networks: Sequence[str] = ()) -> bool:
@@ -57,7 +62,8 @@ def check_url(url: str, *, allow_http: bool) -> None:
     if not _is_http_url(url):
         raise UsageError("the URL is malformed", remedy="write https://host/path")
     parts = urlsplit(url)
-    if "@" in parts.netloc or _CREDENTIAL.search(parts.query):
+    names = (unquote(name) for name in re.findall(r"([^&;=]+)=", parts.query))
+    if "@" in parts.netloc or any(map(_CREDENTIAL.fullmatch, names)):
         raise UsageError(
             "the URL contains a credential, which would be stored in a table",
             remedy="leave it out, and let the receiver verify the signature",

@@ -76,6 +76,7 @@ class AttemptResult:
     seconds: float = 0.0
     retry_after: float = 0.0
     too_large: bool = False
+    url: str = ""  # where the request was sent
 
     @property
     def delivered(self) -> bool:

@@ -86,9 +86,10 @@ class DeliveryQueue:
         failed = list({attempt.endpoint for attempt in attempts if not attempt.result.delivered})
         changed = []
         for row in execute(conn, self._table, "webhook_lock_health", names=names, failed=failed):
+            url = row.pop("url")  # a late answer from a URL that was replaced says nothing about this one
             health = EndpointHealth(**row)
             for attempt in attempts:
-                if attempt.endpoint == health.name:
+                if attempt.endpoint == health.name and attempt.result.url == url:
                     health = health.after(attempt.result, now, self._policy)
             values = asdict(health) | {"last_error": storable(health.last_error, conn)}
             execute(conn, self._table, "webhook_set_health", **values)

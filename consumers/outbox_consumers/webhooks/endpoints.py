@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Collection, Sequence
-from contextlib import suppress
+from contextlib import AbstractContextManager, nullcontext, suppress
 from dataclasses import asdict, dataclass
 from datetime import datetime, timedelta
 from functools import partial
@@ -22,6 +22,7 @@ from outbox_consumers.webhooks.signing_keys import check_reference
 
 ALL_EVENTS: Final = "*"
 LONGEST_OVERLAP: Final = timedelta(days=365)
+_REMOVING: Final = "its removal has begun"
 _NAME: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,99}")
 
 
@@ -72,8 +73,8 @@ class Endpoints:
         """Add an endpoint that receives future events of the given types, or of all types with `["*"]`.
 
         `secret` is a reference, `${env:NAME}` or `${file:/path}`, which the workers resolve. The call is
-        idempotent. If `replace` is set, an existing endpoint's URL and event types are updated, while its
-        state and pending deliveries are kept.
+        idempotent. If `replace` is set, an existing endpoint's URL and event types are updated, and its
+        pending deliveries are kept. An endpoint that is gone, or suspended under another URL, becomes active.
         """
         if not _NAME.fullmatch(name):
             raise UsageError(
@@ -84,12 +85,20 @@ class Endpoints:
         check_url(url, allow_http=allow_http)
         check_reference(secret)
         values = {"name": name, "url": url, "events": sorted(set(events)), "secret": secret}
-        if not self._execute("webhook_add_endpoint", **values, replace=replace).rowcount:
+        with self._atomic():
+            if replace and self._execute("webhook_forget_failures", **values).rowcount:
+                self._execute("webhook_retry_now", name=name)
+            added = self._execute("webhook_add_endpoint", **values, replace=replace).rowcount
+        if not added:
             raise UsageError(
                 f"endpoint {name} exists with different settings",
                 remedy="use --replace to change its URL and events, "
                 "or outboxctl webhooks rotate to change its secret",
             )
+
+    def _atomic(self) -> AbstractContextManager[object]:
+        """Return a transaction on an autocommit connection; any other one has the caller's transaction."""
+        return self._conn.transaction() if self._conn.autocommit else nullcontext()
 
     def find(self, names: Collection[str]) -> dict[str, Endpoint]:
         """Return the endpoints with the given names, keyed by name, omitting any that do not exist."""
@@ -134,15 +143,24 @@ class Endpoints:
         self._execute("webhook_rotate", name=name, secret=secret, overlap=overlap)
 
     def remove(self, name: str) -> None:
-        """Delete an endpoint with its waiting deliveries and dead letters. Its log stays until pruned."""
+        """Delete an endpoint with its waiting deliveries and dead letters. Its log stays until pruned.
+
+        On an autocommit connection this never makes `publish` wait: the endpoint first becomes gone, so that
+        publishers pass it by. Inside a transaction they wait from the last step until the commit.
+        """
         self.get(name)
+        self._execute("webhook_set_health", **asdict(EndpointHealth(name, "gone", last_error=_REMOVING)))
+        self._remove_jobs(name)  # the backlog, before the endpoint's row is locked
         with self._conn.transaction():
             self._execute("webhook_remove_endpoint", name=name)
-            # Retry after a deadlock: a worker that records attempts locks these jobs in another order.
-            while True:
-                with suppress(psycopg.errors.DeadlockDetected), self._conn.transaction():
-                    self._execute("webhook_remove_jobs", name=name)
-                    return
+            self._remove_jobs(name)
+
+    def _remove_jobs(self, name: str) -> None:
+        # Retry after a deadlock: a worker that records attempts locks these jobs in another order.
+        while True:
+            with suppress(psycopg.errors.DeadlockDetected), self._conn.transaction():
+                self._execute("webhook_remove_jobs", name=name)
+                return
 
     def attempts(
         self,

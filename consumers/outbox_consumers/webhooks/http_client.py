@@ -18,6 +18,7 @@ from collections.abc import Callable, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import replace
+from http import HTTPStatus
 from typing import Final, Self, TypeAlias
 
 import aiohttp
@@ -36,6 +37,7 @@ from outbox_consumers.webhooks.signing_keys import SigningKeys
 OnEnd: TypeAlias = Callable[[str, LeasedJob, AttemptResult], None]
 
 BODY_BYTES: Final = 1024  # the maximum to read from a response body
+_BAD_SIGNATURE: Final = (HTTPStatus.BAD_REQUEST, HTTPStatus.UNAUTHORIZED, HTTPStatus.FORBIDDEN)
 BODY_SECONDS: Final = 1.0
 IDLE_SECONDS: Final = 1.5  # how long an idle connection is kept; Gunicorn closes its side after 2 s
 _HEADERS: Final = {
@@ -128,11 +130,16 @@ class WebhookClient:
             result = await self._post(endpoint, event_id, body)
         except Exception as error:  # a bad URL or response must not stop deliveries to other endpoints
             result = AttemptResult(None, _detail(self._explain(error)))
-        return replace(result, seconds=time.monotonic() - begun)
+        return replace(result, seconds=time.monotonic() - begun, url=endpoint.url)
 
     async def _post(self, endpoint: Endpoint, event_id: str, body: bytes) -> AttemptResult:
         now = self._clock()
-        keys = [self._keys.get(reference, now) for reference in endpoint.secrets(now)]
+        current, *previous = endpoint.secrets(now)
+        keys, unsigned = [self._keys.get(current, now)], ""
+        try:
+            keys += [self._keys.get(reference, now) for reference in previous]
+        except OutboxError as error:  # the previous secret is often deleted once the receiver has the new one
+            unsigned = f"not signed with the previous secret: {error}"
         headers = signed_headers(keys, event_id, now, body)
         async with self._session.post(
             endpoint.url, data=body, headers=headers, allow_redirects=False
@@ -141,6 +148,8 @@ class WebhookClient:
         result = AttemptResult(response.status)
         if result.delivered:
             return result
+        if unsigned and response.status in _BAD_SIGNATURE:  # the receiver may still need it, so try again
+            return AttemptResult(None, _detail(f"{result}, {unsigned}"))
         header = response.headers.get("Retry-After", "")
         wait = retry_after_seconds(header, self._clock(), self._policy.max_retry_after)
         return replace(result, detail=_detail(start.decode(errors="replace")), retry_after=wait)

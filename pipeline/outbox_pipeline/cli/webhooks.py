@@ -115,6 +115,10 @@ def send_test(invocation: Invocation, name: str, reference: str, dry_run: bool) 
         raise UsageError(f"{reference} does not send webhooks", remedy="name a Webhooks application")
     with _endpoints(app.dsn.value, app.table) as endpoints:
         url = endpoints.get(name).url
+        state = next((row["state"] for row in endpoints.status() if row["name"] == name), "active")
+    if state != "active":
+        lost = ", and collects no events" if state == "gone" else ""
+        output.warning(f"endpoint {name} is {state}{lost}: run outboxctl webhooks resume {name}")
     if dry_run:
         _report(invocation, name, f"send a test event to {url}", dry_run)
         return ExitCode.OK
@@ -202,8 +206,8 @@ def remove(invocation: Invocation, name: str, yes: bool, dsn: str, table: str, d
     if not dry_run:
         if not yes and not confirm(invocation, f"{name}: {change}?", "webhooks remove"):
             raise click.Abort
-        with _endpoints(dsn, table) as endpoints:
-            endpoints.remove(name)
+        with consumer_database.connect(dsn, "webhooks", table) as conn:  # each step commits by itself
+            Endpoints(conn, table).remove(name)
     _report(invocation, name, change, dry_run, **backlog)
 
 

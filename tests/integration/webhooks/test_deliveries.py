@@ -18,6 +18,7 @@ import pytest
 from standardwebhooks import Webhook
 
 from fixtures.consumer import Bench
+from fixtures.provision import PROGRAM
 from fixtures.webhooks import OTHER_SECRET, POLICY, SECRET, Hooks
 from outbox_consumers.webhooks import Endpoints, InvalidSignature, verify
 from outbox_consumers.webhooks.delivery_policy import (
@@ -193,6 +194,51 @@ def test_410_ends_the_endpoint(hooks: Hooks) -> None:
     assert (hooks.receiver.data(), hooks.status()["waiting"]) == ([1], 2)
 
 
+def test_a_new_url_reactivates_an_endpoint_that_is_gone(hooks: Hooks) -> None:
+    hooks.add()
+    hooks.receiver.answer = lambda request: 410
+    hooks.publish(1)
+    with hooks.working():
+        until(lambda: hooks.status()["state"] == "gone")
+        hooks.receiver.answer = lambda request: 204
+        hooks.add(url=f"{hooks.receiver.url}/new")
+        hooks.publish(2)
+        until(hooks.drained)
+    assert hooks.receiver.data("new") == [1, 2]
+
+
+def test_a_late_410_of_the_old_url_does_not_end_the_new_one(hooks: Hooks) -> None:
+    hooks.add()
+
+    def replace_and_refuse(_: object) -> int:
+        hooks.receiver.answer = lambda request: 204
+        hooks.add(url=f"{hooks.receiver.url}/new")
+        return 410
+
+    hooks.receiver.answer = replace_and_refuse
+    hooks.publish(1)
+    with hooks.working():
+        until(lambda: hooks.drained() or hooks.status()["state"] == "gone")
+    assert (hooks.status()["state"], hooks.receiver.data("new")) == ("active", [1])
+
+
+def test_the_previous_secret_may_be_deleted_during_a_rotation(
+    hooks: Hooks, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A receiver that still expects it causes a retry, not a dead letter."""
+    hooks.add()
+    monkeypatch.setenv("NEW_SECRET", OTHER_SECRET)
+    hooks.endpoints.rotate("acme", "${env:NEW_SECRET}")
+    monkeypatch.delenv("WEBHOOK_SECRETS")
+    answers = iter([401, 204])
+    hooks.receiver.answer = lambda request: next(answers)
+    hooks.publish(1)
+    hooks.deliver()
+    assert hooks.log("outcome") == ["retry", "delivered"]
+    last = hooks.receiver.requests[-1]
+    Webhook(OTHER_SECRET).verify(last.body, last.headers)
+
+
 def test_rejected_and_oversized_events_become_dead_letters(
     hooks: Hooks, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -233,6 +279,22 @@ def test_removal_leaves_no_job_of_a_concurrent_transaction(hooks: Hooks) -> None
             until(lambda: removal.done() or hooks.conn.execute(*blocked).rowcount)
         removal.result()
     assert hooks.conn.execute("SELECT FROM inbox_job").rowcount == 0
+
+
+def test_publish_does_not_wait_for_a_removal(hooks: Hooks) -> None:
+    hooks.add()
+    hooks.add("other")
+    hooks.publish(1)
+    hooks.conn.execute("SET lock_timeout = '2s'")
+    command = ["webhooks", "remove", "acme", "--yes", "--dsn", hooks.dsn]
+    with ThreadPoolExecutor() as threads, psycopg.connect(hooks.dsn) as slow:
+        slow.execute("SELECT FROM inbox_job FOR UPDATE")  # the deletion takes as long as this transaction
+        removal = threads.submit(subprocess.call, [PROGRAM, *command])
+        waits = "SELECT FROM pg_stat_activity WHERE %s = ANY (pg_blocking_pids(pid))", [slow.info.backend_pid]
+        until(lambda: removal.done() or hooks.conn.execute(*waits).rowcount)
+        assert hooks.app().publish(hooks.conn, "OrderPlaced", 2) == 1
+    assert removal.result() == 0
+    assert hooks.conn.execute("SELECT topic FROM inbox_job").fetchall() == [("other",), ("other",)]
 
 
 @pytest.mark.slow

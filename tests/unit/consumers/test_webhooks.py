@@ -57,6 +57,9 @@ def test_an_allowed_network_allows_nothing_else() -> None:
         "https://a/\n",
         "https://u:hidden@a/",
         "https://a/?api_key=hidden",
+        "https://a/?a=1&key=hidden",
+        "https://a/?X-Amz-Signature=hidden",
+        "https://a/?accessT%6Fken=hidden",
     ],
 )
 def test_refused_urls(url: str) -> None:
@@ -174,3 +177,8 @@ def test_the_body_keeps_the_digits_of_the_payload() -> None:
 def test_a_payload_that_is_not_json_is_rejected(payload: bytes) -> None:
     with pytest.raises(Reject):
         body_of(Event("Paid", payload))
+
+
+@pytest.mark.parametrize("query", ["partition_key=1", "routingKey=a&country-code=de", "monkey=1", "q=token"])
+def test_a_parameter_that_is_no_credential_is_accepted(query: str) -> None:
+    check_url(f"https://a/?{query}", allow_http=False)
