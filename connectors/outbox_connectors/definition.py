@@ -279,6 +279,7 @@ class RabbitMQ:
     routing_key: str  # a template
     declare: bool
     management_url: str
+    queues: tuple[str, ...] = ()  # must exist and be bound to the exchange
 
     def __str__(self) -> str:
         return f"RabbitMQ at {self.host}:{self.port}"

@@ -18,4 +18,5 @@ relay:
   exchange_type: topic
   routing_key: "{aggregate_type}"  # an event for which no queue is bound becomes a dead letter
   declare: true
+  queues: []  # queues that must be bound; rows wait while one of them does not exist
   management_url: ${OUTBOX_RABBITMQ_MANAGEMENT_URL:-}  # if set, outboxctl status shows the queues

@@ -213,6 +213,9 @@ KEYS: Final = (
     Key("relay.routing_key", types.ROUTING_KEY, '"{aggregate_type}"',
         "Routing key of an event; may contain {aggregate_type}, {aggregate_id} and {event_type}."),
     Key("relay.declare", types.FLAG, "true", "Let apply and relay --init declare a durable exchange."),
+    Key("relay.queues", types.TEXTS, "",
+        "Queues that must be bound to the exchange. The relay waits while one does not exist; with "
+        "management_url, status also reports one that is not bound."),
     Key("relay.management_url", types.TEXT, "",
         "Management API, such as http://host:15672. With it, status and watch show the bound queues."),
 

@@ -13,6 +13,7 @@ from outbox_connectors.definition_file.keys import SECTIONS
 from outbox_connectors.definition_file.nodes import Section
 
 _PORTS = {"amqp": 5672, "amqps": 5671}
+_MAX_NAME_BYTES = 255
 
 
 def rabbitmq_of(section: Section) -> RabbitMQ | None:
@@ -40,7 +41,10 @@ def rabbitmq_of(section: Section) -> RabbitMQ | None:
         routing_key=section.text("routing_key"),
         declare=section.flag("declare"),
         management_url=section.text("management_url").rstrip("/"),
+        queues=section.texts("queues"),
     )
+    if any(len(name.encode()) > _MAX_NAME_BYTES for name in found.queues):
+        raise section.fault("queues", "has a name that is too long", f"AMQP allows {_MAX_NAME_BYTES} bytes")
     _check_login(section, found)
     _check_management(section, found)
     return found

@@ -11,7 +11,8 @@ from outbox_connectors.service.http_port import listen_address
 from outbox_connectors.service.signals import Stopping
 from outbox_pipeline import relay
 from outbox_pipeline.cli import Invocation, output, pass_invocation
-from outbox_pipeline.relay import relay_objects
+from outbox_pipeline.relay import dead_letters, relay_objects
+from outbox_pipeline.relay.counters import RelayCounters
 from outbox_pipeline.relay.names import DEFAULT_SHARDS, MAX_SHARDS, relay_names
 from outbox_pipeline.relay.settings import DEFAULT_BATCH, MAX_BATCH
 from outbox_pipeline.relay.wakeup import Waiter
@@ -24,7 +25,11 @@ from outbox_pipeline.servers.plan import State
 @click.option(
     "--workers", type=click.IntRange(1, 64), default=1, show_default=True, help="Number of worker processes."
 )
-@click.option("--until-empty", is_flag=True, help="Exit when the outbox is empty.")
+@click.option(
+    "--until-empty",
+    is_flag=True,
+    help="Exit when nothing more can be published; with 4 if dead letters hold events back.",
+)
 @click.option(
     "--mode",
     type=click.Choice(["delete", "archive"]),
@@ -123,14 +128,28 @@ def relay_(
             waiter=waiter,
             listen=address,
         )
-    output.progress(f"the relay ended: {stopping.received or 'no row is left'}")
+    why, code = (stopping.received, ExitCode.OK) if stopping.received else _left(invocation, settings, done)
+    output.progress(f"the relay ended: {why}")
     if invocation.json:
         output.json_document(done.document())
     else:
         output.line(
             ", ".join(f"{name.replace('_', ' ')} {count:,}" for name, count in done.document().items())
         )
-    return ExitCode.OK
+    return code
+
+
+def _left(invocation: Invocation, settings: relay.RelaySettings, done: RelayCounters) -> tuple[str, ExitCode]:
+    """Describe what a relay that found nothing more to publish has left undelivered, with the exit code."""
+    with postgres.as_admin(invocation.definition(), "outboxctl relay") as conn:
+        blocked = dead_letters.count_blocked(conn, invocation.definition())
+    see = "see outboxctl dead-letters outbox list"
+    if blocked:
+        return f"rows that wait behind dead letters: {blocked:,}; {see}", ExitCode.WARNING
+    if done.dead_letters:
+        code = ExitCode.OK if settings.on_poison is relay.OnPoison.SKIP else ExitCode.WARNING
+        return f"rows that became dead letters: {done.dead_letters:,}; {see}", code
+    return "no row is left", ExitCode.OK
 
 
 def _init(invocation: Invocation, shards: int | None, *, notify: bool, archive: bool, dry_run: bool) -> int:

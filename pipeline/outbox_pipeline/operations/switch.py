@@ -172,7 +172,7 @@ def check_to_cdc(conn: Connection, client: ConnectClient, definition: Definition
     wire_guard.refuse_other_form(definition, client)
     provision.check(conn, client, definition, error=Refused)
     if publisher.read_current(conn, definition) is Publisher.RELAY:
-        _refuse_waiting_rows(relayed.run("switch_count_waiting"))
+        _refuse_waiting_rows(relayed.run("relay_count_blocked"))
     preflight.require(_preflight_checks(relayed))
     return relayed
 

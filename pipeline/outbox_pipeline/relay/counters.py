@@ -11,7 +11,7 @@ class RelayCounters:
 
     published: int = 0  # events whose transaction committed
     batches: int = 0
-    sent_again: int = 0  # batches of a previous owner that were not in the topics
+    sent_again: int = 0  # events of a previous owner's last batch, and those that RabbitMQ did not confirm
     refused: int = 0  # batches that Kafka refused
     fenced: int = 0  # producers that were replaced, mostly because another producer fenced them
     taken: int = 0  # shards taken over

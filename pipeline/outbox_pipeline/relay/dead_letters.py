@@ -59,6 +59,12 @@ def find(
         return cursor.execute(_statement(conn, definition, "relay_list_dead_letters"), values).fetchall()
 
 
+def count_blocked(conn: Connection, definition: Definition) -> int:
+    """Count the outbox rows that wait behind a dead letter of their aggregate."""
+    row = conn.execute(_statement(conn, definition, "relay_count_blocked")).fetchone()
+    return int(row[0]) if row else 0
+
+
 def requeue(conn: Connection, definition: Definition, ids: Sequence[str]) -> int:
     """Move dead letters back to their original outbox positions, and return how many were moved.
 

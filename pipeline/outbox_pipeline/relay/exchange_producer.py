@@ -4,12 +4,18 @@ RabbitMQ may reject one message and accept the next, for example when a full que
 A later event could then overtake an earlier one. To prevent this, an event is sent only after
 RabbitMQ has confirmed the previous event of the same aggregate. Events of different aggregates are
 sent together.
+
+If one queue rejects a message (nack), the other queues keep it, and get a duplicate with each further
+attempt. So a shard limits its unconfirmed messages to a window, which is one message at first and after
+each failure, and grows with each success.
 """
 
 from __future__ import annotations
 
+import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from threading import Event, Lock
+from typing import Final
 
 from outbox_connectors.clients.amqp_message import row_message, why_unsendable
 from outbox_connectors.definition import RabbitMQ
@@ -18,16 +24,29 @@ from outbox_pipeline.errors import Unreachable
 from outbox_pipeline.relay.producer import BrokenRows
 from outbox_pipeline.relay.progress import Abandoned
 
+MAX_WINDOW: Final = 10_000
+QUEUE_CHECK_SECONDS: Final = 1.0  # between two checks that the queues of `relay.queues` exist
+_SLOWEST_WITH_PROGRESS: Final = 5  # attempts; the pause is then 1.6 s
+_DELIVERED_PER_REJECTED: Final = 4
+
 
 class Unconfirmed(Unreachable):
-    """RabbitMQ did not confirm all rows of a batch.
+    """RabbitMQ did not confirm all rows of a batch. This attempt `delivered` some and had some `rejected`."""
 
-    `progressed` is True if this attempt delivered at least one row.
-    """
-
-    def __init__(self, problem: str, *, progressed: bool) -> None:
+    def __init__(self, problem: str, *, delivered: int = 0, rejected: int = 0) -> None:
         super().__init__(problem)
-        self.progressed = progressed
+        self.delivered, self.rejected = delivered, rejected
+
+    def attempts_to_count(self, earlier: int) -> int:
+        """Return how many of the `earlier` failed attempts count towards the next pause.
+
+        The pause adapts to the reader of a full queue: it grows until the queue has room for several times as
+        many messages as it then rejects, and shrinks from there.
+        """
+        if not self.delivered:
+            return earlier
+        worthwhile = self.delivered >= _DELIVERED_PER_REJECTED * self.rejected
+        return max(0, min(earlier, _SLOWEST_WITH_PROGRESS) - (2 if worthwhile else 0))
 
 
 def rounds(rows: Iterable[Row]) -> list[list[Row]]:
@@ -52,12 +71,28 @@ class SharedExchange:
 
     def __init__(self, broker: RabbitMQ, pipeline: str, say: Callable[[str], None]) -> None:
         from outbox_pipeline.servers.rabbitmq.confirms import ConfirmingConnection
+        from outbox_pipeline.servers.rabbitmq.exchange import ExchangeClient
 
         self.broker = broker
         self.connection = ConfirmingConnection(broker, f"outboxctl relay {pipeline}", say)
         self._say = say
         self._problems: dict[int, str] = {}
         self._lock = Lock()
+        self._client, self._client_lock = ExchangeClient(broker), Lock()
+        self._next_queue_check = 0.0
+
+    def close(self) -> None:
+        """Close the connections."""
+        self.connection.close()
+        with self._client_lock:
+            self._client.close()
+
+    def require_queues(self) -> None:
+        """Raise Unreachable if a queue of `relay.queues` is missing. A success is valid for a second."""
+        with self._client_lock:
+            if time.monotonic() >= self._next_queue_check:
+                self._client.require_queues()
+                self._next_queue_check = time.monotonic() + QUEUE_CHECK_SECONDS
 
     def report_failure(self, shard: int, error: Unreachable) -> None:
         """Record a shard's error, and print it unless the same problem has already been reported.
@@ -88,6 +123,9 @@ class ExchangeProducer:
         self._exchange, self._shard = exchange, shard
         self._batch = 0
         self._delivered: set[str] = set()  # ids already delivered from the current batch
+        self._sent: set[str] = set()  # ids of the current batch that the broker may have received
+        self._window = 1
+        self.sent_again = 0  # messages; the worker reads and resets it between two calls of `send`
         self.abandoned = Event()
 
     def stuck(self, now: float) -> bool:
@@ -110,21 +148,37 @@ class ExchangeProducer:
         missing. Raises Abandoned if the relay worker is no longer waiting for this call to finish.
         """
         if n != self._batch:
-            self._batch, self._delivered = n, set()
+            self._batch, self._delivered, self._sent = n, set(), set()
+        try:
+            self._exchange.require_queues()
+        except Unreachable as error:
+            raise self._unconfirmed(error) from error
         before = len(self._delivered)
-        for some in rounds(row for row in rows if row.id not in self._delivered):
-            if self.abandoned.is_set():
-                raise Abandoned("the worker has stopped waiting")
-            messages = [row_message(row, self._exchange.broker.routing_key) for row in some]
+        for waiting in rounds(row for row in rows if row.id not in self._delivered):
+            messages = [row_message(row, self._exchange.broker.routing_key) for row in waiting]
             _refuse(rows, {one.message_id: cause for one in messages if (cause := why_unsendable(one))})
-            confirms = self._exchange.connection.publish(self._shard, messages)
-            self._delivered |= confirms.delivered
-            _refuse(rows, confirms.undeliverable)
-            if confirms.error is not None:
-                if not self.abandoned.is_set():
-                    self._exchange.report_failure(self._shard, confirms.error)
-                raise Unconfirmed(confirms.error.problem, progressed=len(self._delivered) > before)
+            while messages:
+                if self.abandoned.is_set():
+                    raise Abandoned("the worker has stopped waiting")
+                some, messages = messages[: self._window], messages[self._window :]
+                confirms = self._exchange.connection.publish(self._shard, some)
+                self.sent_again += len(confirms.sent & self._sent)
+                self._sent |= confirms.sent
+                self._delivered |= confirms.delivered
+                if confirms.error is not None:
+                    self._window = 1
+                elif len(some) == self._window:
+                    self._window = min(MAX_WINDOW, self._window + max(1, self._window // 4))
+                _refuse(rows, confirms.undeliverable)
+                if confirms.error is not None:
+                    rejected = len(confirms.sent - confirms.delivered)
+                    raise self._unconfirmed(confirms.error, len(self._delivered) - before, rejected)
         self._exchange.report_success(self._shard)
+
+    def _unconfirmed(self, error: Unreachable, delivered: int = 0, rejected: int = 0) -> Unconfirmed:
+        if not self.abandoned.is_set():
+            self._exchange.report_failure(self._shard, error)
+        return Unconfirmed(error.problem, delivered=delivered, rejected=rejected)
 
 
 def _refuse(rows: Sequence[Row], causes: Mapping[str, str]) -> None:

@@ -20,7 +20,7 @@ REPORT_SECONDS: Final = 1.0  # between two reports of a worker process to its su
 HELP: Final = {
     "published": "Events that Kafka committed or RabbitMQ confirmed.",
     "batches": "Batches that were published.",
-    "sent_again": "Batches sent again because the shard's previous worker had not delivered them.",
+    "sent_again": "Events sent again after a change of worker, or because RabbitMQ did not confirm them.",
     "refused": "Batches that the broker refused.",
     "fenced": "Producers that were fenced by another producer.",
     "taken": "Shards that were taken over.",

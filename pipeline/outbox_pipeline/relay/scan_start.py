@@ -3,6 +3,7 @@
 Deleted rows stay in the index for as long as any snapshot can see them. If a transaction stays open for ten
 minutes, a scan from the start of the index must skip ten minutes of deleted events for every batch. Workers
 avoid this by remembering a "scan start" for each shard: a position below which the shard has no rows.
+It never moves past a dead letter, which may be requeued at its old position at any time.
 
 The scan start must never move past a row that is not committed yet. A worker finds a safe limit like this:
 
@@ -86,7 +87,7 @@ class ScanStarts:
         """Set, for each shard in `lowest`, the outbox position at which future scans start.
 
         First call `settled`, which returns a position up to which no new row can appear. Only then query
-        the position of each shard's first remaining row. Pass that position, but at most the result of
+        the position of each shard's first row or dead letter. Pass that position, but at most the result of
         `settled` plus one. If you query first, a row could still be committed at a lower position, and
         scans would miss that row.
         """

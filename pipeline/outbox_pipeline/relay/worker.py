@@ -104,7 +104,7 @@ class RelayWorker:
         if self._definition.rabbitmq is None:
             return self._run()
         self._exchange = SharedExchange(self._definition.rabbitmq, self._definition.pipeline, self._say)
-        with closing(self._exchange.connection):
+        with closing(self._exchange):
             return self._run()
 
     def _run(self) -> RelayCounters:
@@ -280,6 +280,9 @@ class RelayWorker:
             if future is None or not future.done():
                 continue
             owned.future = None
+            if isinstance(owned.producer, ExchangeProducer):
+                self.counters.sent_again += owned.producer.sent_again
+                owned.producer.sent_again = 0
             try:
                 answer = future.result()
             except Fenced as error:
@@ -298,8 +301,7 @@ class RelayWorker:
             raise error
         if isinstance(error, Unconfirmed):
             self.counters.refused += 1
-            if error.progressed:
-                owned.attempts = 0
+            owned.attempts = error.attempts_to_count(owned.attempts)
         owned.pause(self._clock())
 
     def _succeeded(self, session: RelaySession, owned: ShardPublisher, answer: int | None) -> None:
@@ -310,7 +312,7 @@ class RelayWorker:
             owned.progress = resume(session.noted(owned.shard), answer)
             if owned.progress.unsent is not None:
                 owned.rows = session.noted_rows(owned.shard)
-                self.counters.sent_again += bool(owned.rows)
+                self.counters.sent_again += len(owned.rows)
                 self._check_and_send(session, owned)
             else:
                 owned.attempts = 0

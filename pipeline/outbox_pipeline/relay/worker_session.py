@@ -29,7 +29,6 @@ from outbox_pipeline.servers.row_format import RowFormat
 
 Connection = psycopg.Connection[TupleRow]
 LAST_POSITION = 2**63 - 1
-ROWS_REQUEUED = "behind"  # sent by relay_requeue_dead_letters.sql: rows were added at old positions
 
 
 @dataclass(frozen=True, slots=True)
@@ -90,18 +89,13 @@ class RelaySession:
     def notified(self) -> bool:
         """Read the notifications that have arrived, without waiting; return whether there were any."""
         self.conn.pgconn.consume_input()
-        while (found := self.conn.pgconn.notifies()) is not None:
-            self._remember(found.extra.decode())
+        while self.conn.pgconn.notifies() is not None:
+            self._notified = True
         found_any, self._notified = self._notified, False
         return found_any
 
-    def _on_notify(self, found: psycopg.Notify) -> None:
-        self._remember(found.payload)
-
-    def _remember(self, payload: str) -> None:
+    def _on_notify(self, _: psycopg.Notify) -> None:
         self._notified = True
-        if payload == ROWS_REQUEUED:
-            self._starts.forget()
 
     # -- ownership -----------------------------------------------------------------------------------
 

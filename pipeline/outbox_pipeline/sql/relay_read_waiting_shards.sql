@@ -8,12 +8,11 @@ WHERE EXISTS (
         AND o.position <= %(until)s
         AND coalesce(o.aggregate_type, '') <> ALL (%(unwritable)s::text[])
         AND (
-            (coalesce(o.aggregate_type, ''), coalesce(o.aggregate_id, '')) NOT IN (
-                SELECT coalesce(aggregate_type, ''), coalesce(aggregate_id, '') FROM {dead_letter} WHERE blocks
-            )
-            OR o.position < (
-                SELECT min(d.position) FROM {dead_letter} AS d
+            NOT EXISTS (SELECT FROM {dead_letter} WHERE blocks)
+            OR NOT EXISTS (
+                SELECT FROM {dead_letter} AS d
                 WHERE d.blocks AND d.aggregate_type = o.aggregate_type AND d.aggregate_id = o.aggregate_id
+                    AND d.position <= o.position
             )
         )
 )

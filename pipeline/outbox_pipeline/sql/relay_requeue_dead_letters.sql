@@ -1,4 +1,4 @@
--- Move dead letters back into the outbox with their ids and positions, and notify the workers to read from the beginning.
+-- Move dead letters back into the outbox with their ids and positions, and wake the workers.
 WITH gone AS (
     DELETE FROM {dead_letter} WHERE id = ANY (%(ids)s::uuid[]) RETURNING *
 ),
@@ -14,4 +14,4 @@ back AS (
     FROM gone
     RETURNING id
 )
-SELECT id, pg_notify({channel_name}, 'behind') FROM back
+SELECT id, pg_notify({channel_name}, '') FROM back

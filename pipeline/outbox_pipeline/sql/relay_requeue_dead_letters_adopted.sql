@@ -1,4 +1,4 @@
--- Move dead letters back into an outbox with custom columns, and notify the workers to read from the beginning.
+-- Move dead letters back into an outbox with custom columns, and wake the workers.
 WITH gone AS (
     DELETE FROM {dead_letter} WHERE id = ANY (%(ids)s::{id_type}[]) RETURNING original
 ),
@@ -7,4 +7,4 @@ back AS (
     SELECT {original_values} FROM gone
     RETURNING {id} AS id
 )
-SELECT id, pg_notify({channel_name}, 'behind') FROM back
+SELECT id, pg_notify({channel_name}, '') FROM back

@@ -12,15 +12,11 @@ LEFT JOIN LATERAL (
     FROM {rows} AS o
     WHERE {shard_of} = s.shard
         AND (
-            (coalesce(o.aggregate_type, ''), coalesce(o.aggregate_id, '')) NOT IN (
-                SELECT coalesce(d.aggregate_type, ''), coalesce(d.aggregate_id, '')
-                FROM {dead_letter} AS d
-                WHERE d.blocks
-            )
-            OR o.position < (
-                SELECT min(d.position)
-                FROM {dead_letter} AS d
+            NOT EXISTS (SELECT FROM {dead_letter} WHERE blocks)
+            OR NOT EXISTS (
+                SELECT FROM {dead_letter} AS d
                 WHERE d.blocks AND d.aggregate_type = o.aggregate_type AND d.aggregate_id = o.aggregate_id
+                    AND d.position <= o.position
             )
         )
     ORDER BY o.position

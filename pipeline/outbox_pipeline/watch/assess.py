@@ -91,6 +91,7 @@ RELAY_RULES: tuple[Rule, ...] = (
     rabbitmq.rabbitmq_unreachable,  # no relay can start without the broker and the exchange
     rabbitmq.exchange_unwritable,
     rabbitmq.rabbitmq_blocked,
+    rabbitmq.queue_unbound,
     rabbitmq.events_unroutable,
     relay.relay_not_running,
     relay.kafka_unreachable,

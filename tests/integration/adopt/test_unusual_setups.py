@@ -165,7 +165,7 @@ def test_rows_without_a_record_become_dead_letters_and_come_back(existing: Exist
     existing.sql("INSERT INTO outboxevent VALUES (gen_random_uuid(), 'order', 'x', 'Placed', '[1]')")
     row = existing.sql("SELECT outboxevent::text FROM outboxevent")
     existing.write(5)
-    existing.run(*relay)
+    existing.run(*relay, exits=ExitCode.WARNING)
     existing.await_delivery()
     assert "cannot expand" in existing.run("dead-letters", "outbox", "list").out
     existing.run("dead-letters", "outbox", "requeue", "--all")

@@ -16,6 +16,7 @@ from outbox_pipeline import outbox
 from outbox_pipeline.connect.registration import is_working
 from outbox_pipeline.operations import audit, recover
 from outbox_pipeline.operations.audit import AuditReport
+from outbox_pipeline.servers import topics
 from outbox_pipeline.servers.topic_reader import arrival
 from support.waiting import PATIENCE_SECONDS, until
 
@@ -123,7 +124,8 @@ def fail_on_a_colliding_type(pipeline: Pipeline, *, keep: bool = True) -> str:
     event: EventFields = {"aggregate_type": "a_b", "aggregate_id": "1", "event_type": "E", "payload": {}}
     with psycopg.connect(pipeline.site.database.conninfo) as conn:
         outbox.add(conn, **event)
-    assert books(pipeline).missing == 0
+    kafka = pipeline.site.definition.kafka
+    until(lambda: all(topics.inspect(kafka, [kafka.topic_of("a_b")]).values()), "the topic of a_b")
     event["aggregate_type"] = "a.b"
     with psycopg.connect(pipeline.site.database.conninfo) as conn:
         bad = outbox.add(conn, **event, keep=keep)

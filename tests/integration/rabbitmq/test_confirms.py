@@ -2,11 +2,16 @@
 
 from __future__ import annotations
 
+import json
+import time
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
 from typing import Any
 
 import pytest
 
-from fixtures.rabbitmq import EXCHANGE, NEEDS_RABBITMQ, ToRabbitMQ
+from fixtures.provision import Site
+from fixtures.rabbitmq import EXCHANGE, NEEDS_RABBITMQ, QUEUE, ToRabbitMQ
 from outbox_connectors.findings import NextStep
 from outbox_pipeline.relay import Mode
 from outbox_pipeline.servers import time_limits
@@ -87,6 +92,45 @@ def test_a_full_queue_loses_nothing_and_keeps_the_order(to_rabbitmq: ToRabbitMQ)
             arrived.append(str(properties.message_id))
         site.await_left(0)
     assert site.ledger_of(arrived).clean
+
+
+def test_a_queue_beside_a_full_one_gets_few_duplicates_and_they_are_counted(to_rabbitmq: ToRabbitMQ) -> None:
+    site = to_rabbitmq
+    site.bind("order", "short", {"x-max-length": 100, "x-overflow": "reject-publish"})
+    site.write(600, keys=300)
+    arrived: list[str] = []
+    with ThreadPoolExecutor() as threads, site.channel() as channel:
+        relay = threads.submit(site.until_empty)
+        while len(arrived) < 600:
+            properties: Any = until(lambda: channel.basic_get("short", auto_ack=True)[1], "a message")
+            arrived.append(str(properties.message_id))
+            time.sleep(0.01)  # a slow consumer
+    assert site.ledger_of(arrived).clean
+    healthy = site.take_ids()
+    assert site.ledger_of(dict.fromkeys(healthy)).clean
+    assert relay.result()["sent_again"] == len(healthy) - 600 < 600
+
+
+def test_rows_wait_for_a_named_queue_and_an_unbound_one_is_reported(to_rabbitmq: ToRabbitMQ) -> None:
+    named = {"queues": [QUEUE, "billing"]}
+    site = replace(to_rabbitmq, path=to_rabbitmq.changed(relay=named))
+    site.site = Site(site.site.database, json.loads(site.path.read_text()))
+    refused = site.run("relay", "--until-empty")
+    assert (refused.code, "queue billing does not exist" in refused.err) == (6, True)
+    site.bind("order", "billing")
+    managed = {"management_url": site.servers.environ["OUTBOX_RABBITMQ_MANAGEMENT_URL"]}
+    with site.relaying() as lines:
+        site.await_verdict("healthy", relay=managed)
+        site.manage("DELETE", f"bindings/{{}}/e/{EXCHANGE}/q/billing/order")
+        assert "queue billing is not bound" in site.await_verdict("events_unroutable", relay=managed)["cause"]
+        site.manage("DELETE", "queues/{}/billing")
+        site.write(100)
+        await_line(lines, "queue billing does not exist")
+        assert "queue billing does not exist" in site.await_verdict("exchange_unwritable")["cause"]
+        assert site.left() == 100
+    site.bind("order", "billing")
+    site.carry()
+    assert site.ledger_of(site.take_ids("billing")).clean
 
 
 def test_rows_wait_for_a_permission_and_for_the_exchange(to_rabbitmq: ToRabbitMQ) -> None:

@@ -43,7 +43,7 @@ def test_a_record_over_the_limit_of_its_topic(new_relayed: NewRelayed, client: d
     poison = [large("k3"), large("k5"), large("lonely")]
     insert(relayed, *poison)
     relayed.write(400, keys=7)
-    counters = relayed.until_empty()
+    counters = relayed.until_empty(code=4)
     assert counters["dead_letters"] == 3
     found = dead_letters(relayed)
     assert found.keys() == {str(event.id) for event in poison}
@@ -89,7 +89,7 @@ def test_without_transactions_a_refused_row_goes_aside_too(new_relayed: NewRelay
     relayed.write(60, keys=7)
     insert(relayed, large("lonely"))
     relayed.write(60, keys=7)
-    assert relayed.until_empty("--transactions", "off")["dead_letters"] == 1
+    assert relayed.until_empty("--transactions", "off", code=4)["dead_letters"] == 1
     ledger = relayed.ledger()
     assert ledger.missing == 0
     assert ledger.unexpected == 0
@@ -99,7 +99,7 @@ def test_a_new_producer_continues_the_search(new_relayed: NewRelayed) -> None:
     relayed = new_relayed(1, kafka={**SMALL, "client": {"compression.type": "lz4"}})
     relayed.write(7)
     insert(relayed, large("last"))
-    counters = relayed.until_empty("--transactions", "off")
+    counters = relayed.until_empty("--transactions", "off", code=4)
     assert (counters["refused"], counters["dead_letters"]) == (2, 1)  # the whole batch, then the row alone
 
 
@@ -129,7 +129,7 @@ def test_a_row_without_a_key_that_slipped_in(relayed: Relayed) -> None:
             " VALUES (gen_random_uuid(), 'order', 'Broken', 1, now())"
         )
     relayed.write(50)
-    relayed.until_empty()
+    relayed.until_empty(code=4)
     assert relayed.left() == 0
     assert [cause for cause, _, _ in dead_letters(relayed).values()] == ["aggregate_id is NULL"]
     assert relayed.ledger().clean
@@ -165,7 +165,7 @@ def test_dead_letters_go_back_to_their_places(new_relayed: NewRelayed) -> None:
     relayed.written[str(poison.id)] = ("order k3", 3)
     relayed.numbers["order k3"] += 1
     relayed.write(14, keys=7)
-    relayed.until_empty()
+    relayed.until_empty(code=4)
     assert relayed.left() == 2
     listed = json.loads(relayed.outboxctl("--json", "dead-letters", "outbox", "list").stdout)
     assert [letter["id"] for letter in listed] == [str(poison.id)]
@@ -185,8 +185,9 @@ def test_a_discarded_dead_letter_lets_its_aggregate_go_on(new_relayed: NewRelaye
     relayed = new_relayed(kafka=SMALL)
     insert(relayed, large("k3"))
     relayed.write(14, keys=7)
-    relayed.until_empty()
-    assert relayed.left() == 2
+    relayed.until_empty(code=4)
+    again = relayed.outboxctl("relay", "--until-empty")
+    assert (again.returncode, "behind dead letters: 2" in again.stderr) == (4, True)
     assert relayed.outboxctl("dead-letters", "outbox", "discard", "--all").returncode == 2
     assert relayed.outboxctl("dead-letters", "outbox", "discard", "--all", "--yes").returncode == 0
     relayed.until_empty()

@@ -27,7 +27,6 @@ from outbox_pipeline.relay.scan_start import Horizon, ScanStarts
 from outbox_pipeline.relay.settings import Mode
 from outbox_pipeline.relay.worker_session import LAST_POSITION, RelaySession
 from support.run_length import sized
-from support.waiting import until
 
 HOURS = sized(6, 24)
 EVENTS = sized(1000, 20_000)
@@ -149,18 +148,47 @@ def test_no_row_is_overlooked_whoever_commits_when(relayed: Relayed, reader: Rea
     assert lifted > 0
 
 
-def test_a_dead_letter_that_comes_back_is_below_the_start(relayed: Relayed, reader: Reader) -> None:
+@pytest.mark.parametrize("blocking", [True, False])
+def test_a_requeued_row_is_in_the_very_next_read(relayed: Relayed, reader: Reader, blocking: bool) -> None:
     with relayed.connect() as conn:
-        add(conn, relayed, 50)
+        add(conn, relayed, 7)
         first, *_ = reader.read()
-        reader.session.add_dead_letter(first, "a test", attempts=1, blocks=False)
+        reader.session.add_dead_letter(first, "a test", attempts=1, blocks=blocking)
+        add(conn, relayed, 50)
         for _ in range(3):
             reader.read()
             reader.lift()
-        assert reader.start() == 51
+        assert reader.start() == 58, "the other shard's start has moved on"
         assert dead_letters.requeue(conn, relayed.definition, [first.id]) == 1
-        # The notification to reset the scan start reaches the session a moment after that commit.
-        assert numbers(until(reader.read, "the dead letter is read")) == {first.id}
+    # Without a look at notifications, as when the requeue commits just before the read.
+    read = [
+        row.id
+        for shard in range(SHARDS)
+        for row in reader.session.next_rows(shard, 99, 100, published=None, unwritable=(), mode=Mode.DELETE)
+    ]
+    assert (read[0], len(read) > 1) == (first.id, blocking)
+
+
+def test_many_dead_letters_are_not_read_for_the_rows_of_other_aggregates(
+    relayed: Relayed, reader: Reader
+) -> None:
+    with relayed.connect() as conn:
+        conn.execute(
+            "INSERT INTO outbox_dead_letter "
+            "(id, aggregate_type, aggregate_id, position, cause, attempts, blocks) "
+            "SELECT gen_random_uuid(), 'invoice', n, -n, '', 1, true FROM generate_series(1, 20000) AS n"
+        )
+        conn.execute("ANALYZE outbox_dead_letter")
+        add(conn, relayed, 100)
+    counted = (
+        "SELECT pg_stat_get_xact_tuples_returned('outbox_dead_letter'::regclass)"
+        " + pg_stat_get_xact_tuples_returned('outbox_dead_letter_blocks'::regclass)"
+    )
+    with reader.session.conn.transaction():
+        assert reader.session.waiting(range(SHARDS), ())
+        assert len(reader.read()) == 100
+        [(tuples,)] = reader.session.conn.execute(counted)
+    assert tuples < 1000
 
 
 @pytest.fixture

@@ -43,6 +43,7 @@ class Confirms:
     Unless `error` is set, every message id is in either `delivered` or `undeliverable`.
     """
 
+    sent: set[str] = field(default_factory=set)  # written to the channel
     delivered: set[str] = field(default_factory=set)  # confirmed and not returned
     undeliverable: dict[str, str] = field(default_factory=dict)  # returned or too large, with the cause
     error: Unreachable | None = None  # the other messages may or may not be in a queue
@@ -104,6 +105,8 @@ class _ConfirmChannel:
                 channel.basic_publish(exchange, message.routing_key, message.body, _properties(message), True)
                 self._tag += 1
                 self._unconfirmed[self._tag] = message.message_id
+                if self._confirms is not None:
+                    self._confirms.sent.add(message.message_id)
         except CLIENT_ERRORS as error:
             self.fail(failure(error, self._broker))
 

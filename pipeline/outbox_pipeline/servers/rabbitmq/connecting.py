@@ -23,6 +23,10 @@ class ExchangeMissing(Unreachable):
     """The broker answers, but does not have the exchange."""
 
 
+class QueueUnusable(Unreachable):
+    """A queue of `relay.queues` does not exist, or the broker does not say whether it does."""
+
+
 def parameters(broker: RabbitMQ, name: str) -> pika.ConnectionParameters:
     """Build pika's connection parameters, loading the password and certificates.
 

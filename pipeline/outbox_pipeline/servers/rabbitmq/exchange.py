@@ -15,7 +15,13 @@ from outbox_connectors.definition import RabbitMQ
 from outbox_pipeline.errors import Unreachable
 from outbox_pipeline.servers import time_limits
 from outbox_pipeline.servers.plan import ObjectPlan, State, blocked
-from outbox_pipeline.servers.rabbitmq.connecting import CLIENT_ERRORS, ExchangeMissing, failure, parameters
+from outbox_pipeline.servers.rabbitmq.connecting import (
+    CLIENT_ERRORS,
+    ExchangeMissing,
+    QueueUnusable,
+    failure,
+    parameters,
+)
 
 KIND: Final = "exchange"
 _CLOSE_SECONDS: Final = 1.0
@@ -37,6 +43,23 @@ class ExchangeClient:
         """Raise ExchangeMissing unless the exchange exists."""
         with self._channel() as channel:
             self._declare(channel, passive=True)
+
+    def require_queues(self) -> None:
+        """Raise QueueUnusable unless each queue of `relay.queues` exists. AMQP cannot read its bindings."""
+        for name in self._broker.queues:
+            with self._channel() as channel:
+                try:
+                    self._wait(partial(channel.queue_declare, name, passive=True))
+                except exceptions.ChannelClosedByBroker as error:
+                    gone = error.reply_code == spec.NOT_FOUND
+                    raise QueueUnusable(
+                        f"queue {name} does not exist" if gone else error.reply_text,
+                        where=str(self._broker),
+                        remedy="stop any running relay, then declare and bind the queue; or remove it from "
+                        "relay.queues"
+                        if gone
+                        else "grant the user read permission on the queue",
+                    ) from error
 
     def declare(self) -> None:
         """Declare the exchange as durable."""
@@ -183,10 +206,11 @@ def declare(broker: RabbitMQ) -> None:
 
 
 def require_writable(broker: RabbitMQ) -> None:
-    """Raise Unreachable unless the configured RabbitMQ user may publish to the exchange.
+    """Raise Unreachable unless the configured RabbitMQ user may publish, and the named queues exist.
 
     RabbitMQ blocks publishers during a memory or disk alarm. Because an alarm is temporary, it does not
     make this check fail.
     """
     with closing(ExchangeClient(broker)) as client:
         client.is_blocked()
+        client.require_queues()

@@ -35,11 +35,25 @@ def rabbitmq_blocked(facts: Facts) -> Finding | None:
 
 
 def exchange_unwritable(facts: Facts) -> Finding | None:
-    """Report that the exchange, or the permission to publish to it, is missing."""
+    """Report that the exchange, the permission to publish to it, or a queue of `relay.queues` is missing."""
     broker = facts.rabbitmq
     if broker is None or not broker.unwritable:
         return None
     return _while_rows_wait(facts, VerdictKey.EXCHANGE_UNWRITABLE, broker.unwritable, NextStep(broker.remedy))
+
+
+def queue_unbound(facts: Facts) -> Finding | None:
+    """Report a queue of `relay.queues` that gets no events, although other queues may confirm them."""
+    if facts.rabbitmq is None or not facts.rabbitmq.unbound:
+        return None
+    return Finding(
+        VerdictKey.EVENTS_UNROUTABLE,
+        Severity.CRITICAL,
+        f"queue {facts.rabbitmq.unbound[0]} is not bound to exchange {facts.names.exchange}: "
+        "it misses the events that are published now",
+        NextStep("bind the queue, or remove it from relay.queues"),
+        evidence={"unbound": list(facts.rabbitmq.unbound)},
+    )
 
 
 def events_unroutable(facts: Facts) -> Finding | None:

@@ -13,7 +13,7 @@ from outbox_connectors.definition import RabbitMQ
 from outbox_pipeline.connect.answer_limits import TimedSession, limited_content
 from outbox_pipeline.errors import AccessDenied, Unreachable
 from outbox_pipeline.servers import time_limits
-from outbox_pipeline.servers.rabbitmq.connecting import ExchangeMissing
+from outbox_pipeline.servers.rabbitmq.connecting import ExchangeMissing, QueueUnusable
 from outbox_pipeline.servers.rabbitmq.exchange import ExchangeClient
 from outbox_pipeline.watch.sources.rabbitmq_sample import BoundQueue, RabbitMQSample
 
@@ -33,12 +33,16 @@ class RabbitMQSource:
         """
         try:
             found = RabbitMQSample(blocked=self._exchange.is_blocked())
-        except (ExchangeMissing, AccessDenied) as error:
+            self._exchange.require_queues()
+        except (ExchangeMissing, QueueUnusable, AccessDenied) as error:
             return RabbitMQSample(unwritable=f"{error.where}: {error.problem}", remedy=error.remedy)
         if not self._broker.management_url:
-            return found
+            note = "the queues of relay.queues exist; to check that they are bound, set relay.management_url"
+            return replace(found, queues_note=note if self._broker.queues else "")
         try:
-            return replace(found, queues=self._queues())
+            queues = self._queues()
+            unbound = sorted(set(self._broker.queues) - {one.name for one in queues})
+            return replace(found, queues=queues, unbound=tuple(unbound))
         except Unreachable as error:
             problem = str(error)
         except OSError as error:  # includes every error of requests

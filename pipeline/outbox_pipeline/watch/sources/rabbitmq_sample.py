@@ -22,7 +22,8 @@ class RabbitMQSample:
     """The state of the broker to which the relay publishes."""
 
     blocked: bool = False  # by a memory or disk alarm
-    unwritable: str = ""  # why messages are refused: the exchange or a permission is missing
+    unwritable: str = ""  # why messages are refused: the exchange, a queue or a permission is missing
     remedy: str = ""  # how to fix `unwritable`
     queues: tuple[BoundQueue, ...] | None = None  # None: the management API was not read
+    unbound: tuple[str, ...] = ()  # queues of `relay.queues` that exist without a binding to the exchange
     queues_note: str = ""  # why it could not be read

@@ -5,6 +5,6 @@ WHERE EXISTS (
     SELECT FROM {dead_letter} AS d
     WHERE d.blocks
         AND d.position <= r.position
-        AND d.aggregate_type IS NOT DISTINCT FROM r.aggregate_type
-        AND d.aggregate_id IS NOT DISTINCT FROM r.aggregate_id
+        AND d.aggregate_type = r.aggregate_type
+        AND d.aggregate_id = r.aggregate_id
 )
