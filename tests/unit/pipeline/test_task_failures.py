@@ -36,6 +36,7 @@ SEEN = {
     "producer_limit": (FailureCause.REQUEST_TOO_LARGE, APPLY),
     "converter": (FailureCause.RECORD_REFUSED, APPLY),
     "placement": (FailureCause.RECORD_REFUSED, APPLY),
+    "topic_collision": (FailureCause.TOPIC_CREATION, RECOVER),
     "smt": (FailureCause.COLUMN_MISSING, APPLY),
     "kafka_login": (FailureCause.KAFKA_LOGIN, f"{RESTART}  # first correct"),
 }

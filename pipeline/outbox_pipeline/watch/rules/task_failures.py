@@ -160,6 +160,10 @@ def explain(exceptions: Sequence[str], context: FailureContext) -> ExplainedFail
         step = _grant(context, "--operation IdempotentWrite --operation Create --cluster")
     elif cause is FailureCause.REQUEST_TOO_LARGE and not _limit_was_lowered(exceptions):
         meaning, step = "", RECOVERY
+    elif cause is FailureCause.TOPIC_CREATION and any("InvalidTopicException" in one for one in exceptions):
+        meaning, step = "a row asks for a topic that cannot exist", RECOVERY
+    elif cause in (FailureCause.RECORD_REFUSED, FailureCause.UNKNOWN):
+        step = NextStep(f"{step.advice}. If a row makes it fail again, use outboxctl recover", step.commands)
     elif cause is FailureCause.KAFKA_LOGIN and not _overridden(context):
         step = NextStep("first correct producer.sasl.* and producer.ssl.* of the worker", (RESTART,))
     if context.foreign and APPLY in step.commands:
