@@ -130,13 +130,15 @@ def relay_(
         )
     why, code = (stopping.received, ExitCode.OK) if stopping.received else _left(invocation, settings, done)
     output.progress(f"the relay ended: {why}")
+    _print_counters(invocation, done)
+    return code
+
+
+def _print_counters(invocation: Invocation, done: RelayCounters) -> None:
     if invocation.json:
         output.json_document(done.document())
     else:
-        output.line(
-            ", ".join(f"{name.replace('_', ' ')} {count:,}" for name, count in done.document().items())
-        )
-    return code
+        output.line(", ".join(f"{name.replace('_', ' ')} {n:,}" for name, n in done.document().items()))
 
 
 def _left(invocation: Invocation, settings: relay.RelaySettings, done: RelayCounters) -> tuple[str, ExitCode]:

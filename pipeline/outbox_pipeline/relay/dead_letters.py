@@ -100,7 +100,7 @@ def _change(conn: Connection, definition: Definition, name: LiteralString, ids: 
 def _exists(conn: Connection, definition: Definition) -> bool:
     names = relay_names(definition)
     table = names.qualified(names.dead_letter).as_string(conn)
-    return conn.execute("SELECT WHERE to_regclass(%s) IS NOT NULL", [table]).rowcount == 1
+    return conn.execute(statements.get("relay_find_dead_letter_table"), {"table": table}).rowcount == 1
 
 
 def _statement(conn: Connection, definition: Definition, name: LiteralString) -> sql.Composed:

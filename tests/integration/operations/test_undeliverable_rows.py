@@ -25,7 +25,7 @@ TYPES = ("order", "order_line", "order.line", "a.b_c", "a_b.c", "a_b_c")
 
 
 def apply(site: Site, *aggregates: str) -> None:
-    listed = {"kafka": {"aggregates": {name: {} for name in aggregates}}}
+    listed: dict[str, object] = {"kafka": {"aggregates": {name: {} for name in aggregates}}}
     with site.admin() as conn:
         provision.apply_postgres(conn, Site(site.database, overlaid(site.document, listed)).definition)
 

@@ -181,8 +181,8 @@ def test_many_dead_letters_are_not_read_for_the_rows_of_other_aggregates(
         conn.execute("ANALYZE outbox_dead_letter")
         add(conn, relayed, 100)
     counted = (
-        "SELECT pg_stat_get_xact_tuples_returned('outbox_dead_letter'::regclass)"
-        " + pg_stat_get_xact_tuples_returned('outbox_dead_letter_blocks'::regclass)"
+        "SELECT pg_stat_get_xact_tuples_returned('public.outbox_dead_letter'::regclass)"
+        " + pg_stat_get_xact_tuples_returned('public.outbox_dead_letter_blocks'::regclass)"
     )
     with reader.session.conn.transaction():
         assert reader.session.waiting(range(SHARDS), ())

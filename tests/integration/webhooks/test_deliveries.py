@@ -281,12 +281,13 @@ def test_removal_leaves_no_job_of_a_concurrent_transaction(hooks: Hooks) -> None
     assert hooks.conn.execute("SELECT FROM inbox_job").rowcount == 0
 
 
-def test_publish_does_not_wait_for_a_removal(hooks: Hooks) -> None:
+def test_publish_does_not_wait_for_a_removal(hooks: Hooks, tmp_path: Path) -> None:
     hooks.add()
     hooks.add("other")
     hooks.publish(1)
     hooks.conn.execute("SET lock_timeout = '2s'")
-    command = ["webhooks", "remove", "acme", "--yes", "--dsn", hooks.dsn]
+    (tmp_path / "dsn").write_text(hooks.dsn)
+    command = ["webhooks", "remove", "acme", "--yes", "--dsn", f"@{tmp_path}/dsn"]
     with ThreadPoolExecutor() as threads, psycopg.connect(hooks.dsn) as slow:
         slow.execute("SELECT FROM inbox_job FOR UPDATE")  # the deletion takes as long as this transaction
         removal = threads.submit(subprocess.call, [PROGRAM, *command])
