@@ -276,6 +276,7 @@ def consume(ours: Operator) -> None:
         "webhooks list",
         "webhooks remove acme --yes",
         *(f"dead-letters {verb} --consumer {name}" for verb in ("list", "show", "redrive", "discard --yes")),
+        *(f"parked {verb} --consumer {name}" for verb in ("list", "show", "retry", "discard --yes")),
     ):
         ours.run(line, file=False)
 

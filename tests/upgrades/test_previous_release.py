@@ -52,6 +52,7 @@ def test_connector_and_inboxes(old: Deployment, new: Deployment) -> None:
     assert old.count("SELECT count(*) FROM inbox_parked") > 0
     old.check_health()
 
+    new.shell("outboxctl apply")  # adds the heartbeat table
     new.check_health()
     new.shell("outboxctl inbox init --durable")
     new.shell("outboxctl replay --since 2020-01-01T00:00:00Z --reason 'the inbox must know these ids'")

@@ -384,6 +384,7 @@ def test_the_doctor_finds_a_sound_pipeline_and_a_sick_one(pipeline: Pipeline) ->
     codes = {found["code"] for found in sound.document()["findings"]}
     assert sound.code == 4
     exposed = {"role-physical-replication", "role-other-databases", "role-other-plugins"}  # server defaults
+    exposed.add("messages-public")
     assert exposed <= codes
     assert codes - exposed <= {"no-ticker", "wal-unbounded", "wal-sender-timeout"}
     pipeline.sql("ALTER TABLE outbox ALTER COLUMN payload SET DEFAULT '{{}}'")
