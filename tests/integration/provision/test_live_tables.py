@@ -11,8 +11,9 @@ import psycopg
 import pytest
 from psycopg import sql
 
-from fixtures.provision import Site
+from fixtures.provision import NewSite, Site
 from fixtures.relay import NewRelayed, Relayed
+from fixtures.stack import Stack
 from outbox_connectors.clients import table_locks
 from outbox_connectors.definition import TableName
 from outbox_pipeline import outbox, provision
@@ -148,3 +149,18 @@ def test_the_transaction_in_the_way_is_named(site: Site, monkeypatch: pytest.Mon
                 lock()
             writer.execute("COMMIT")
             lock()
+
+
+def test_an_existing_partitioned_table_is_published_under_its_own_name(
+    new_site: NewSite, postgres: Stack
+) -> None:
+    """The connector captures only that name, so rows under a partition's name would never arrive."""
+    site = new_site(postgres, outbox={"columns": {"id": "id"}})
+    with site.admin() as conn:
+        conn.execute(
+            """CREATE TABLE outbox (id bigint, aggregate_type text, aggregate_id text, payload jsonb)
+            PARTITION BY RANGE (id); CREATE TABLE outbox_rest PARTITION OF outbox DEFAULT"""
+        )
+        provision.apply_postgres(conn, site.definition)
+        published = {name for (name,) in conn.execute("SELECT tablename FROM pg_publication_tables")}
+    assert published & {"outbox", "outbox_rest"} == {"outbox"}
