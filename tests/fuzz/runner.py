@@ -1,6 +1,6 @@
 """Run a check on generated examples, each within limits of time and memory.
 
-In `make test` a fuzzer checks the same examples every time, and stops early when its share of two minutes is
+In a test run a fuzzer checks the same examples every time, and stops early when its share of two minutes is
 used up. In `make soak` it checks examples chosen by OUTBOX_SEED for its share of an hour.
 
 A busy machine must not look like a hang. So an example has 10 s of processor time, and the usual patience of

@@ -1,6 +1,6 @@
 """Four workers, killed and frozen, servers killed, sessions cut, records refused: every event once, in order.
 
-The short form is for `make test`, the long one (100,000 events, a worker frozen for a minute, every
+The short form is for `make test-slow`, the long one (100,000 events, a worker frozen for a minute, every
 calamity several times) for `make soak`: the code is the same.
 """
 
