@@ -45,7 +45,8 @@ def test_plan_and_apply_create_outbox_and_exchange(unapplied: ToRabbitMQ) -> Non
     assert "create it, or set relay.declare" in site.run("apply", relay={"declare": False}).err
     assert site.run("apply", "--dry-run").code == 3
     planned = site.run("--json", "plan").document()["objects"]
-    assert [one["kind"] for one in planned if one["state"] == "missing"] == ["table", "relay", "exchange"]
+    missing = [one["kind"] for one in planned if one["state"] == "missing"]
+    assert missing == ["table", "relay", "index", "exchange"]
     assert "bind queues" in site.run("apply").err
     assert "inequivalent arg 'type'" in site.run("plan", relay={"exchange_type": "fanout"}).out
     assert site.await_verdict("relay_not_running")["unseen"] == []
