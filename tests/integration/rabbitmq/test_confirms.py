@@ -94,6 +94,7 @@ def test_a_full_queue_loses_nothing_and_keeps_the_order(to_rabbitmq: ToRabbitMQ)
     assert site.ledger_of(arrived).clean
 
 
+@pytest.mark.slow
 def test_a_queue_beside_a_full_one_gets_few_duplicates_and_they_are_counted(to_rabbitmq: ToRabbitMQ) -> None:
     site = to_rabbitmq
     site.bind("order", "short", {"x-max-length": 100, "x-overflow": "reject-publish"})
