@@ -23,7 +23,7 @@ from outbox_consumers.errors import UsageError
 from outbox_consumers.event import Event
 from outbox_consumers.failures import dead_jobs
 from outbox_consumers.failures.dead_jobs import DeadJob
-from outbox_consumers.failures.dead_letter import DeadLetterFilter
+from outbox_consumers.failures.dead_letter import JOB, DeadLetterFilter, find
 from outbox_consumers.handlers.optional_tracing import traced_routes
 from outbox_consumers.handlers.retry import RetryStrategy
 from outbox_consumers.handlers.routes import (
@@ -275,9 +275,7 @@ class DurableInbox(JobApplication):
     ) -> list[DeadJob]:
         """List dead jobs in the order in which they died."""
         wanted = DeadLetterFilter(consumer=self.name, event_type=event_type, limit=limit)
-        return [
-            dead_jobs.dead_job(found, self._layout) for found in dead_jobs.find(conn, wanted, self._table)
-        ]
+        return [dead_jobs.dead_job(found, self._layout) for found in find(conn, wanted, self._table, JOB)]
 
     def redrive(self, conn: psycopg.Connection[Any], jobs: Sequence[DeadJob]) -> int:
         """Put dead jobs back in the queue with their attempt counts reset, and return the number of jobs.

@@ -6,25 +6,31 @@ import heapq
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from datetime import timedelta
-from typing import Any, Final
+from typing import Any
 
 import psycopg
 
-from outbox_consumers.failures import dead_jobs, dead_letter, parked
-from outbox_consumers.failures.dead_letter import DeadLetterFilter, ListCursor
+from outbox_consumers.failures import dead_jobs, dead_letter
+from outbox_consumers.failures.dead_letter import (
+    EPOCH,
+    EVENT,
+    JOB,
+    PARKED,
+    REDRIVE_SHIFT,
+    DeadLetterFilter,
+    ListCursor,
+)
 
-EVENT: Final = "event"
-JOB: Final = "job"
 
+def find(
+    conn: psycopg.Connection[Any], wanted: DeadLetterFilter, table: str, kinds: Sequence[str] = (EVENT, JOB)
+) -> list[dict[str, Any]]:
+    """List dead letters and dead jobs, or parked events, without payloads and headers, the oldest first.
 
-def find(conn: psycopg.Connection[Any], wanted: DeadLetterFilter, table: str) -> list[dict[str, Any]]:
-    """List dead letters and dead jobs without payloads and headers, the oldest first.
-
-    Each entry has a `kind` ("event" or "job") and a pagination `cursor` for fetching the entries after it.
+    Each entry has a `kind` and a pagination `cursor` for fetching the entries after it.
     """
-    letters = [{"kind": EVENT} | one for one in dead_letter.find(conn, wanted, table, whole=False)]
-    jobs = [{"kind": JOB} | one for one in dead_jobs.find(conn, wanted, table, whole=False)]
-    found = list(heapq.merge(letters, jobs, key=lambda one: one["last_failed_at"]))[: wanted.limit]
+    lists = [dead_letter.find(conn, wanted, table, kind, whole=False) for kind in kinds]
+    found = list(heapq.merge(*lists, key=lambda one: one["last_failed_at"]))[: wanted.limit]
     cursor = wanted.after
     for one in found:
         one["cursor"] = cursor = _after(one, cursor)
@@ -34,17 +40,20 @@ def find(conn: psycopg.Connection[Any], wanted: DeadLetterFilter, table: str) ->
 def _after(entry: dict[str, Any], before: ListCursor) -> ListCursor:
     if entry["kind"] == EVENT:
         return replace(before, letter=entry["position"])
-    microseconds = (entry["last_failed_at"] - dead_jobs.EPOCH) // timedelta(microseconds=1)
+    if entry["kind"] == PARKED:
+        return replace(before, job=entry["position"] + REDRIVE_SHIFT)
+    microseconds = (entry["last_failed_at"] - EPOCH) // timedelta(microseconds=1)
     return ListCursor(before.letter, entry["position"], microseconds)
 
 
 def read_whole(
     conn: psycopg.Connection[Any], found: Sequence[dict[str, Any]], table: str
 ) -> Iterator[dict[str, Any]]:
-    """Yield each entry from `find` or `parked.find` with its payload and headers, if it still exists."""
+    """Yield each entry from `find` with its payload and headers, skipping entries deleted since then."""
     for entry in found:
-        read = {EVENT: dead_letter.find, JOB: dead_jobs.find}.get(entry["kind"], parked.find)
-        for whole in read(conn, DeadLetterFilter(position=entry["position"]), table, whole=True):
+        for whole in dead_letter.find(
+            conn, DeadLetterFilter(position=entry["position"]), table, entry["kind"]
+        ):
             yield entry | whole
 
 

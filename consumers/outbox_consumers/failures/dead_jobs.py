@@ -1,22 +1,19 @@
-"""Administration of the dead jobs of durable inboxes: find, redrive, discard."""
+"""Administration of the dead jobs of durable inboxes: redrive and discard."""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass
-from datetime import UTC, datetime, timedelta
-from typing import Any, Final
+from datetime import datetime
+from typing import Any
 
 import psycopg
-from psycopg.rows import dict_row
 
 from outbox_consumers.event import Event
-from outbox_consumers.failures.dead_letter import DeadLetterFilter, event_of, values_of
+from outbox_consumers.failures.dead_letter import event_of
 from outbox_consumers.inbox import job_tables
 from outbox_consumers.inbox.claims import cursor_of
 from outbox_consumers.records.record_layout import RecordLayout
-
-EPOCH: Final = datetime.fromtimestamp(0, UTC)
 
 
 @dataclass(frozen=True, slots=True)
@@ -41,19 +38,6 @@ def dead_job(found: dict[str, Any], layout: RecordLayout | None) -> DeadJob:
         found["last_failed_at"],
         found["error"],
     )
-
-
-def find(
-    conn: psycopg.Connection[Any], wanted: DeadLetterFilter, table: str, *, whole: bool = True
-) -> list[dict[str, Any]]:
-    """Read dead jobs in the order in which they died, with the same columns as dead letters.
-
-    If `whole` is false, payloads and headers are left out, and very long keys and types are truncated.
-    """
-    cursor = psycopg.Cursor(conn, row_factory=dict_row)
-    after_time = EPOCH + timedelta(microseconds=wanted.after.job_microseconds)
-    values = values_of(wanted) | {"whole": whole, "after": wanted.after.job, "after_time": after_time}
-    return cursor.execute(job_tables.compose("durable_list_dead", table), values, prepare=False).fetchall()
 
 
 def redrive(conn: psycopg.Connection[Any], positions: Sequence[int], table: str, rate: float = 0) -> int:

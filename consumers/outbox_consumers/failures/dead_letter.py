@@ -10,8 +10,8 @@ from __future__ import annotations
 import logging
 from base64 import b64decode, b64encode
 from collections.abc import Sequence
-from dataclasses import dataclass, field
-from datetime import UTC, datetime
+from dataclasses import asdict, dataclass, field
+from datetime import UTC, datetime, timedelta
 from typing import Any, Final, Protocol
 from uuid import UUID
 
@@ -32,6 +32,10 @@ from outbox_consumers.records.record_layout import RecordLayout
 
 log = logging.getLogger("outbox_consumers")
 
+EVENT: Final = "event"  # the kinds that `find` lists: dead letters, dead jobs and parked events
+JOB: Final = "job"
+PARKED: Final = "parked"
+EPOCH: Final = datetime.fromtimestamp(0, UTC)
 MAX_ERROR_CHARACTERS: Final = 8192
 # A redriven event's position in the job table is its position as a dead letter minus this number. It thus
 # comes before the events of its key that are parked, all of which arrived later. If it fails again, it gets
@@ -292,7 +296,8 @@ class ListCursor:
 
     The two kinds are in separate tables, so the cursor remembers the last row listed from each. `letter` is
     the row id of the last dead letter. Dead jobs are sorted by when they died, so the last one is identified
-    by both that time (`job_microseconds`) and its row id (`job`).
+    by both that time (`job_microseconds`) and its row id (`job`). For parked events, `job` is the row id
+    plus REDRIVE_SHIFT, which is never negative.
     """
 
     letter: int = 0
@@ -322,27 +327,23 @@ class DeadLetterFilter:
 
 
 def find(
-    conn: psycopg.Connection[Any], wanted: DeadLetterFilter, table: str, *, whole: bool = True
+    conn: psycopg.Connection[Any],
+    wanted: DeadLetterFilter,
+    table: str,
+    kind: str = EVENT,
+    *,
+    whole: bool = True,
 ) -> list[dict[str, Any]]:
-    """Return the matching dead letters, oldest first, with payloads and headers if `whole` is true."""
-    cursor = psycopg.Cursor(conn, row_factory=dict_row)
-    statement = sql.compose("list_dead_letters", dead_letter=sql.dead_letter(table))
-    values = values_of(wanted) | {"whole": whole, "after": wanted.after.letter}
-    return cursor.execute(statement, values, prepare=False).fetchall()
-
-
-def values_of(wanted: DeadLetterFilter) -> dict[str, object]:
-    """Convert a dead letter filter to a dict of SQL query parameters."""
-    return {
-        "consumer": wanted.consumer,
-        "event_type": wanted.event_type,
+    """Return the matching rows of one kind, oldest first, with payloads and headers if `whole` is true."""
+    after = {EVENT: wanted.after.letter, JOB: wanted.after.job, PARKED: wanted.after.job - REDRIVE_SHIFT}
+    values = asdict(wanted) | {
         "key": None if wanted.key is None else wanted.key.encode(),
-        "event_id": wanted.event_id,
-        "since": wanted.since,
-        "error": wanted.error,
-        "limit": wanted.limit,
-        "position": wanted.position,
+        "after": after[kind],
+        "after_time": EPOCH + timedelta(microseconds=wanted.after.job_microseconds),
     }
+    statement = sql.compose("list_failed", **sql.tables(table))
+    values |= {"kind": kind, "whole": whole, "suffix": PARKED_SUFFIX}
+    return psycopg.Cursor(conn, row_factory=dict_row).execute(statement, values, prepare=False).fetchall()
 
 
 def redrive(conn: psycopg.Connection[Any], positions: Sequence[int], table: str, rate: float) -> int:

@@ -21,14 +21,11 @@ from outbox_consumers.event import Event
 from outbox_consumers.failures.dead_letter import (
     NO_FAILURES,
     REDRIVE_SHIFT,
-    DeadLetterFilter,
     FailureHistory,
-    ListCursor,
     describe,
     event_of,
     row,
     storable,
-    values_of,
 )
 from outbox_consumers.handlers.routes import REJECT_STALE
 from outbox_consumers.identity import IdentityRules
@@ -187,20 +184,7 @@ def _fence(parked: ParkedEvent) -> dict[str, int]:
     return {"position": parked.position, "token": parked.crashes + 1}
 
 
-# -- Administration: list, retry, discard ------------------------------------------------------------------
-
-
-def find(
-    conn: psycopg.Connection[Any], wanted: DeadLetterFilter, table: str, *, whole: bool = False
-) -> list[dict[str, Any]]:
-    """List parked events like `administration.find`, those of one key in the order of their handling."""
-    cursor = psycopg.Cursor(conn, row_factory=dict_row)
-    after = wanted.after.job - REDRIVE_SHIFT  # a cursor has no negative numbers
-    values = values_of(wanted) | {"whole": whole, "after": after, "suffix": PARKED_SUFFIX}
-    return [
-        one | {"kind": "parked", "cursor": ListCursor(job=one["position"] + REDRIVE_SHIFT)}
-        for one in cursor.execute(job_tables.compose("parked_list", table), values, prepare=False)
-    ]
+# -- Administration: retry, discard ------------------------------------------------------------------------
 
 
 def retry(conn: psycopg.Connection[Any], found: Sequence[dict[str, Any]], table: str) -> None:

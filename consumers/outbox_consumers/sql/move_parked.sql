@@ -1,4 +1,4 @@
--- If an earlier version's table of parked events exists, move its rows, rights and policies to the job table and drop it.
+-- If an earlier version's table of parked events exists, move its rows and policies to the job table and drop it.
 DO $move$
 DECLARE
     parked regclass := to_regclass({parked_name});
@@ -21,12 +21,6 @@ BEGIN
            event_id, event_type, topic, partition, "offset", key, payload, headers, attempts, error
     FROM {parked}
     ORDER BY position;
-    FOR one IN
-        SELECT privilege_type, grantee FROM pg_class, aclexplode(relacl) WHERE oid = parked AND grantee <> relowner
-    LOOP
-        EXECUTE format('GRANT %s ON %s TO %s', one.privilege_type, job,
-                       CASE one.grantee WHEN 0 THEN 'PUBLIC' ELSE one.grantee::regrole::text END);
-    END LOOP;
     FOR one IN
         SELECT polname, polpermissive, polroles[1]::regrole AS role, pg_get_expr(polqual, polrelid) AS rule
         FROM pg_policy WHERE polrelid = parked AND starts_with(polname, 'outbox_')

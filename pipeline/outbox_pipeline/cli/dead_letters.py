@@ -28,6 +28,7 @@ from outbox_pipeline.cli.finite_range import FiniteRange
 from outbox_pipeline.cli.moments import moment
 from outbox_pipeline.cli.secret_options import dsn_option
 
+_PARKED = (dead_letter.PARKED,)
 _OPTIONS = (
     dsn_option,
     click.option("--table", default=DEFAULT_TABLE, show_default=True, help="Name of the inbox table."),
@@ -216,7 +217,7 @@ def list_parked(invocation: Invocation, dsn: str, table: str, wanted: dead_lette
     """List parked events, those of one key in the order in which they will be handled. Reads no payloads."""
     with _session(dsn, "parked list", table) as conn:
         paging.print_page(
-            lambda limit: parked.find(conn, replace(wanted, limit=limit), table),
+            lambda limit: administration.find(conn, replace(wanted, limit=limit), table, _PARKED),
             lambda found: _print_list(invocation, found, f"parked events of {_inbox(conn, table)}"),
             wanted.limit,
         )
@@ -229,7 +230,7 @@ def show_parked(invocation: Invocation, dsn: str, table: str, wanted: dead_lette
     """Show parked events in full: record, error, headers and payload."""
     with _session(dsn, "parked show", table) as conn:
         paging.print_page(
-            lambda limit: parked.find(conn, replace(wanted, limit=limit), table),
+            lambda limit: administration.find(conn, replace(wanted, limit=limit), table, _PARKED),
             lambda found: _print_whole(invocation, administration.read_whole(conn, found, table)),
             wanted.limit,
         )
@@ -247,7 +248,7 @@ def retry_parked(
     A running consumer handles them within about a second.
     """
     with _session(dsn, "parked retry", table) as conn, conn.transaction():
-        found = parked.find(conn, wanted, table)
+        found = administration.find(conn, wanted, table, _PARKED)
         if not dry_run:
             parked.retry(conn, found, table)
     _say(invocation, found, "parked events", "retried", dry_run)
@@ -271,7 +272,7 @@ def discard_parked(
     Their ids stay in the inbox, so these events are skipped if they arrive again.
     """
     with _session(dsn, "parked discard", table) as conn:
-        found = parked.find(conn, wanted, table)
+        found = administration.find(conn, wanted, table, _PARKED)
         if found and not dry_run:
             question = f"Delete {len(found)} parked events permanently? They have not been handled."
             if not yes and not confirm(invocation, question, "parked discard"):

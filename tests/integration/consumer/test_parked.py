@@ -14,7 +14,7 @@ from psycopg.conninfo import make_conninfo
 from fixtures.consumer import Bench, running, write_effect
 from fixtures.stack import Database, Stack
 from outbox_consumers import Consumer, DurableInbox, Event, Reject, RetryStrategy
-from outbox_consumers.failures import dead_letter, parked
+from outbox_consumers.failures import dead_letter
 from outbox_consumers.failures.dead_letter import DeadLetterFilter
 from outbox_consumers.failures.parked import Parked
 from outbox_consumers.handlers.routes import Route, Routes
@@ -43,8 +43,7 @@ FROM (VALUES (1, 'billing', 'k'::bytea), (2, 'billing', 'k'), (3, 'billing', rep
 ALTER TABLE inbox_parked ENABLE ROW LEVEL SECURITY;
 CREATE POLICY outbox_all_roles ON inbox_parked USING (true);
 CREATE POLICY outbox_of_the_role ON inbox_parked AS RESTRICTIVE TO the_role
-USING (consumer IN ('billing', 'x'));
-GRANT SELECT, INSERT, UPDATE, DELETE ON inbox_parked TO the_role
+USING (consumer IN ('billing', 'x'))
 """
 
 
@@ -212,7 +211,7 @@ def test_the_work_for_one_event_does_not_grow_with_a_queue(
 
 @pytest.mark.matrix
 @pytest.mark.parametrize("as_sql", [False, True])
-def test_init_moves_the_rows_rights_and_policies_of_the_old_table(
+def test_init_moves_the_rows_and_policies_of_the_old_table(
     own_roles: Callable[[Stack, str], None],
     new_database: Callable[[Stack], Database],
     server: Stack,
@@ -228,11 +227,12 @@ def test_init_moves_the_rows_rights_and_policies_of_the_old_table(
         owner.execute(OLD_TABLE.replace(" the_role", f" {pipeline_name}").encode())
         for _ in range(2):
             capsys.readouterr()
-            outboxctl(database.conninfo, "inbox init --sql" if as_sql else "inbox init")
+            outboxctl(database.conninfo, f"inbox init --grant {pipeline_name}" + " --sql" * as_sql)
             if as_sql:
                 owner.execute(capsys.readouterr().out.encode())
         assert schema.missing_tables(owner, ["inbox_parked"])
-        assert [one["attempts"] for one in parked.find(owner, DeadLetterFilter(), "inbox")] == [5, 4, 3, 2, 1]
+        moved = dead_letter.find(owner, DeadLetterFilter(), "inbox", dead_letter.PARKED)
+        assert [one["attempts"] for one in moved] == [5, 4, 3, 2, 1]
     login = make_conninfo(database.conninfo, user=pipeline_name, password="test")
     with psycopg.connect(login, autocommit=True) as conn:
         assert conn.execute("TABLE inbox_job").rowcount == 4
