@@ -257,7 +257,7 @@ class JobWorker(RegisteredWorker):
         This is also safe when the outcome of a COMMIT is unknown. If the transaction did commit, the job is
         already done and the update matches no row.
         """
-        if is_transient(error):
+        if is_transient(error, connected=self._session.usable()):
             self._counters.transient += 1
             log.warning("%r: %s; trying again soon", job.event, describe(error), extra=about(job.event))
             self._give_back([job], TRANSIENT.delay(1, self._time.random()))

@@ -47,7 +47,7 @@ def unless_fatal(failure: Failure) -> Failure:
 def _kind(error: Exception, connected: bool) -> FailureKind:
     if isinstance(error, InboxUnusable | Stopped):
         return FailureKind.FATAL
-    if is_transient(error):
+    if is_transient(error, connected=connected):
         return FailureKind.TRANSIENT if connected else FailureKind.OUTAGE
     if isinstance(error, CrashedTooOften):
         return FailureKind.CRASH

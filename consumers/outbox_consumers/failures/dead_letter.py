@@ -25,7 +25,6 @@ from outbox_connectors.clients.record_headers import Headers
 from outbox_consumers import sql
 from outbox_consumers.errors import TooManyDeadLetters
 from outbox_consumers.event import Event, about
-from outbox_consumers.inbox.schema import PARKED_SUFFIX
 from outbox_consumers.processes.counters import ConsumerCounters
 from outbox_consumers.records.mapped_event import MappedEvent
 from outbox_consumers.records.record_layout import RecordLayout
@@ -338,11 +337,13 @@ def find(
     after = {EVENT: wanted.after.letter, JOB: wanted.after.job, PARKED: wanted.after.job - REDRIVE_SHIFT}
     values = asdict(wanted) | {
         "key": None if wanted.key is None else wanted.key.encode(),
+        "event_type": wanted.event_type and storable(wanted.event_type, conn),
+        "error": wanted.error and storable(wanted.error, conn),
         "after": after[kind],
         "after_time": EPOCH + timedelta(microseconds=wanted.after.job_microseconds),
     }
     statement = sql.compose("list_failed", **sql.tables(table))
-    values |= {"kind": kind, "whole": whole, "suffix": PARKED_SUFFIX}
+    values |= {"kind": kind, "whole": whole, "suffix": sql.PARKED_SUFFIX}
     return psycopg.Cursor(conn, row_factory=dict_row).execute(statement, values, prepare=False).fetchall()
 
 
@@ -356,7 +357,7 @@ def redrive(conn: psycopg.Connection[Any], positions: Sequence[int], table: str,
     """
     statement = sql.compose("redrive_dead_letters", dead_letter=sql.dead_letter(table), job=sql.job(table))
     values = {"positions": list(positions), "interval": 1 / rate if rate else 0}
-    return conn.execute(statement, values | {"shift": REDRIVE_SHIFT, "suffix": PARKED_SUFFIX}).rowcount
+    return conn.execute(statement, values | {"shift": REDRIVE_SHIFT, "suffix": sql.PARKED_SUFFIX}).rowcount
 
 
 def discard(conn: psycopg.Connection[Any], positions: Sequence[int], table: str) -> int:

@@ -21,8 +21,11 @@ def destination(kind: FailureKind, on_failure: OnFailure, *, exhausted: bool) ->
     """Decide whether to retry, park or dead-letter a failed event, or to stop the consumer.
 
     `exhausted` means that the event has no attempts left. An outage or a transient error is not the event's
-    fault, so it always leads to a retry.
+    fault, so it leads to a retry. For a transient error, `exhausted` means that it keeps recurring: an event
+    that may be parked then stops blocking its partition.
     """
+    if kind is FailureKind.TRANSIENT and on_failure == "park" and exhausted:
+        return Destination.PARKED
     if kind in (FailureKind.OUTAGE, FailureKind.TRANSIENT):
         return Destination.RETRY
     if kind is FailureKind.REJECTED:

@@ -32,9 +32,9 @@ from outbox_consumers.identity import IdentityRules
 from outbox_consumers.inbox import job_tables
 from outbox_consumers.inbox.claims import claim, cursor_of
 from outbox_consumers.inbox.key_order import KeyQueues, queue_of
-from outbox_consumers.inbox.schema import PARKED_SUFFIX
 from outbox_consumers.records.mapped_event import MappedEvent, read_event
 from outbox_consumers.records.record_layout import RecordLayout
+from outbox_consumers.sql import PARKED_SUFFIX
 
 TAKEN_SECONDS: Final = 2.0  # until an event is due again if its attempt leaves no result
 _STATEMENTS: Final = (

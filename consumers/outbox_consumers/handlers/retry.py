@@ -73,11 +73,17 @@ class RetryStrategy:
 TRANSIENT = RetryStrategy(linear_wait=0.2, exponential_wait=0, max_wait=5.0, jitter=0.5)
 
 
-def is_transient(error: BaseException) -> bool:
-    """Return whether the error is transient: deadlock, timeout, lost connection, server restart."""
+def is_transient(error: BaseException, *, connected: bool = False) -> bool:
+    """Return whether the error is transient: deadlock, timeout, lost connection, server restart.
+
+    `connected` says that our own connection still works. An error of the client is then the handler's own,
+    such as too many parameters or a failure of another connection.
+    """
     if not isinstance(error, psycopg.Error):
         return isinstance(error, ReadOnlyDatabase | NotDelivered)
     state = error.sqlstate
+    if state is None and connected:
+        return False
     if state is None:
         # Raised by the client: the connection is lost. PipelineAborted only follows another error.
         return isinstance(error, psycopg.OperationalError) and not isinstance(error, PipelineAborted)

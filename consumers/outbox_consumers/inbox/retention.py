@@ -257,20 +257,19 @@ def forget(
 
     Pass either `ids`, or a time range from `since` (inclusive) to `until` (exclusive). The range refers to
     the timestamp inside UUIDv7 ids, and never selects other ids. The deletion is logged with `reason` in the
-    inbox's journal table.
+    inbox's journal table. The ids of dead letters, parked events and unfinished jobs are kept.
 
     Runs in the caller's transaction. Returns the number of ids deleted.
     """
-    if ids:
-        values: dict[str, object] = {"consumer": consumer, "ids": list(ids)}
-        forgotten = conn.execute(sql.compose("forget_ids", inbox=sql.table(table)), values).rowcount
-        what = f"{len(ids)} ids"
-    else:
-        first = first_id(since) if since else UUID(int=0)
-        behind = first_id(until) if until else UUID(int=2**128 - 1)
-        values = {"consumer": consumer, "first": first, "behind": behind}
-        forgotten = conn.execute(sql.compose("forget_range", inbox=sql.table(table)), values).rowcount
-        what = f"from {since or 'the beginning'} to {until or 'now'}"
+    values = {
+        "consumer": consumer,
+        "parked": consumer + sql.PARKED_SUFFIX,
+        "ids": list(ids) or None,
+        "first": first_id(since) if since else UUID(int=0),
+        "behind": first_id(until) if until else UUID(int=2**128 - 1),
+    }
+    forgotten = conn.execute(sql.compose("forget_ids", **sql.tables(table)), values, prepare=False).rowcount
+    what = f"{len(ids)} ids" if ids else f"from {since or 'the beginning'} to {until or 'now'}"
     detail = f"{forgotten} events of {consumer} ({what}): {reason}"
     note = {"action": "forgotten", "before": None, "detail": detail, "consumer": consumer}
     conn.execute(sql.compose("add_journal", journal=sql.journal(table)), note)

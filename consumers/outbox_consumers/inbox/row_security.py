@@ -19,7 +19,7 @@ from psycopg.sql import SQL, Composable, Identifier, Literal
 from outbox_consumers import sql
 from outbox_consumers.errors import InboxUnusable, UsageError
 from outbox_consumers.inbox.claims import claim, cursor_of
-from outbox_consumers.inbox.schema import PARKED_SUFFIX, Step
+from outbox_consumers.inbox.schema import Step
 
 _SUFFIXES: Final = ("", "_dead_letter", "_job", "_journal", "_member", "_attempt", "_group")
 
@@ -36,7 +36,7 @@ def steps(table: str, roles: Sequence[str], consumers: Sequence[str], *, jobs: b
     found: list[Step] = []
     for suffix in _SUFFIXES + (("_worker",) if jobs else ()):
         name = table + suffix
-        ends = ("", PARKED_SUFFIX) if suffix == "_job" else ("",)
+        ends = ("", sql.PARKED_SUFFIX) if suffix == "_job" else ("",)
         names = SQL(", ").join(Literal(consumer + end) for consumer in consumers for end in ends)
         create = "create_journal_policy" if suffix == "_journal" else "create_consumer_policy"
         statements = [*_replace_policy("create_open_policy", name, "outbox_all_roles")]

@@ -19,7 +19,6 @@ from outbox_consumers.inbox.claims import DEFAULT_TABLE
 from outbox_consumers.inbox.retention import AHEAD, create_day
 
 RELATIONS = ("table", "partition", "index", "view")  # steps of other kinds are applied anew each time
-PARKED_SUFFIX: Final = " (parked)"  # follows the consumer's name in the job table's rows of parked events
 # Maps the kind of job that an index covers to the statement that creates the index.
 INDEXES: Final = {
     "ready": "durable_create_ready_index",
@@ -78,7 +77,11 @@ def _job_steps(table: str) -> Iterator[Step]:
     yield Step("table", f"{table}_job", _filled("durable_create_job", {"job": job}))
     for statement, name in zip(INDEXES.values(), index_names(table), strict=True):
         yield Step("index", name, _filled(statement, {"job": job, "index": Identifier(name)}))
-    texts = {"job_name": job.as_string(None), "parked_name": parked.as_string(None), "suffix": PARKED_SUFFIX}
+    texts = {
+        "job_name": job.as_string(None),
+        "parked_name": parked.as_string(None),
+        "suffix": sql.PARKED_SUFFIX,
+    }
     parts = {"job": job, "parked": parked, **{name: Literal(text) for name, text in texts.items()}}
     yield Step("rows", f"{table}_parked", _filled("move_parked", parts))
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 from datetime import UTC, datetime
+from typing import Final
 
 from confluent_kafka import Message
 
@@ -23,6 +24,8 @@ from outbox_consumers.loop.transaction import Committed, EventTransaction
 from outbox_consumers.processes.counters import ConsumerCounters
 
 log = logging.getLogger("outbox_consumers")
+
+SETBACKS_BEFORE_PARKING: Final = 3
 
 
 class OneByOne:
@@ -127,11 +130,10 @@ class OneByOne:
             self._counters.transient += 1
             history = FailureHistory(history.attempts, history.setbacks + 1, since)
             delay = TRANSIENT.delay(history.setbacks, self._clock.random())
-            self._hold(event, failure.error, history, delay)
-            return False
-        self._counters.failures += 1
-        history = FailureHistory(history.attempts + 1, history.setbacks, since)
-        delay = self._strategy.delay(history.attempts, self._clock.random())
+        else:
+            self._counters.failures += 1
+            history = FailureHistory(history.attempts + 1, history.setbacks, since)
+            delay = self._strategy.delay(history.attempts, self._clock.random())
         error = failure.error
         try:
             if self._move(event, failure, history, delay):
@@ -153,6 +155,8 @@ class OneByOne:
         """
         route: Route = event._route
         exhausted = route.gives_up(history.attempts, self._strategy)
+        if failure.kind is FailureKind.TRANSIENT:
+            exhausted = history.setbacks >= SETBACKS_BEFORE_PARKING
         match destination(failure.kind, route.on_failure, exhausted=exhausted):
             case Destination.RETRY:
                 return False

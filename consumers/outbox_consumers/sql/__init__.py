@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
-from typing import LiteralString
+from typing import Final, LiteralString
 
 from psycopg import sql
 
 from outbox_connectors.clients import statements
+
+PARKED_SUFFIX: Final = " (parked)"  # follows the consumer's name in the job table's rows of parked events
 
 
 def get(name: str, server_major: int = 0) -> LiteralString:

@@ -214,7 +214,7 @@ def parked_events() -> None:
 @_filters
 @pass_invocation
 def list_parked(invocation: Invocation, dsn: str, table: str, wanted: dead_letter.DeadLetterFilter) -> None:
-    """List parked events, those of one key in the order in which they will be handled. Reads no payloads."""
+    """List parked events, in order per key. Reads no payloads."""
     with _session(dsn, "parked list", table) as conn:
         paging.print_page(
             lambda limit: administration.find(conn, replace(wanted, limit=limit), table, _PARKED),
@@ -227,7 +227,7 @@ def list_parked(invocation: Invocation, dsn: str, table: str, wanted: dead_lette
 @_filters
 @pass_invocation
 def show_parked(invocation: Invocation, dsn: str, table: str, wanted: dead_letter.DeadLetterFilter) -> None:
-    """Show parked events in full: record, error, headers and payload."""
+    """Show parked events in full, with headers and payload."""
     with _session(dsn, "parked show", table) as conn:
         paging.print_page(
             lambda limit: administration.find(conn, replace(wanted, limit=limit), table, _PARKED),
@@ -243,7 +243,7 @@ def show_parked(invocation: Invocation, dsn: str, table: str, wanted: dead_lette
 def retry_parked(
     invocation: Invocation, dsn: str, table: str, wanted: dead_letter.DeadLetterFilter, dry_run: bool
 ) -> None:
-    """Retry parked events without waiting for their delay. They keep their order per key.
+    """Retry parked events now. They keep their order per key.
 
     A running consumer handles them within about a second.
     """

@@ -172,12 +172,12 @@ def _show_queues(queues: list[dict[str, Any]]) -> None:
 def _parked(states: dict[str, dict[str, durable.Count]]) -> list[dict[str, Any]]:
     return [
         {
-            "consumer": consumer.removesuffix(schema.PARKED_SUFFIX),
+            "consumer": consumer.removesuffix(sql.PARKED_SUFFIX),
             "events": sum(count.jobs for count in counts.values()),
             "oldest_seconds": round(max(count.oldest for count in counts.values()), 3),
         }
         for consumer, counts in states.items()
-        if consumer.endswith(schema.PARKED_SUFFIX)
+        if consumer.endswith(sql.PARKED_SUFFIX)
     ]
 
 
@@ -193,7 +193,7 @@ def _queues(states: dict[str, dict[str, durable.Count]], workers: dict[str, int]
             },
         }
         for consumer in sorted({*states, *workers})
-        if not consumer.endswith(schema.PARKED_SUFFIX)
+        if not consumer.endswith(sql.PARKED_SUFFIX)
     ]
 
 
@@ -324,6 +324,10 @@ def forget(
         output.json_document({"forgotten": forgotten, "applied": not dry_run})
         return
     output.line(f"{forgotten} events " + ("would be forgotten" if dry_run else "forgotten"))
+    if forgotten != len(ids):
+        output.progress(
+            "dead letters, parked events and unfinished jobs are never forgotten: redrive or discard them"
+        )
     if forgotten:
         output.progress(
             "Kafka does not deliver them again by itself: publish them again with outboxctl replay, "

@@ -10,6 +10,7 @@ from typing import Any
 import psycopg
 import pytest
 from psycopg.conninfo import make_conninfo
+from psycopg.errors import QueryCanceled
 
 from fixtures.consumer import Bench, running, write_effect
 from fixtures.stack import Database, Stack
@@ -138,6 +139,28 @@ def test_a_lost_connection_is_no_crash(bench: Bench) -> None:
     assert seen == [[(1,)], [(1,)]]
 
 
+@pytest.mark.parametrize(
+    "fault", [psycopg.OperationalError("of another connection"), QueryCanceled()], ids=repr
+)
+def test_an_error_that_only_looks_temporary_does_not_block_other_keys(bench: Bench, fault: Exception) -> None:
+    for number in 1, 2:
+        bench.send({"n": number}, key=str(number), partition=0)
+    bench.flush()
+    with running(parking(bench, {1: fault})):
+        until(bench.effects)
+    assert bench.effects() == [2]
+    assert bench.query("SELECT attempts > 0 FROM inbox_job") == [(not isinstance(fault, QueryCanceled),)]
+
+
+def test_events_that_are_parked_or_dead_are_not_forgotten(bench: Bench) -> None:
+    with running(parking(bench, {2: Reject("no"), 3: LookupError()})) as app:
+        send(bench, 1, 2, 3, 4)
+        until(lambda: app.counters.parked == 2)
+    for selection in f"--id {bench.sent[1]} --id {bench.sent[2]}", "--since 2020-01-01":
+        outboxctl(bench.dsn, f"inbox forget --consumer billing --reason test --yes {selection}")
+    assert {one for (one,) in bench.query("SELECT event_id FROM inbox")} == set(bench.sent[1:])
+
+
 def test_the_commands_of_the_guide(bench: Bench, capsys: pytest.CaptureFixture[str]) -> None:
     def printed(command: str) -> Any:
         capsys.readouterr()
@@ -177,6 +200,7 @@ def test_only_current_events_of_the_key_wait_and_jobs_are_separate(database: Dat
         assert DurableInbox("billing").status(conn).keys() == {"ready"}
 
 
+@pytest.mark.slow
 @pytest.mark.matrix
 @pytest.mark.parametrize("analyzed", [False, True])
 def test_the_work_for_one_event_does_not_grow_with_a_queue(
