@@ -185,6 +185,9 @@ def maintain(conn: psycopg.Connection[Any], table: str, todo: RetentionPlan) -> 
     locked = [sql.table(table)]
     for day in todo.create:
         table_locks.run(conn, locked, partial(conn.execute, create_day(table, day)))
+    renew = sql.compose("renew_claims", **sql.tables(table))
+    for consumer in todo.consumers:
+        table_locks.run(conn, locked, partial(conn.execute, renew, {"consumer": consumer}))
     for partition in todo.drop:
         table_locks.run(conn, locked, partial(_drop, conn, table, partition, todo))
     total = 0

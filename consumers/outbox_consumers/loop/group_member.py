@@ -24,7 +24,7 @@ import psycopg
 from confluent_kafka import Consumer, KafkaError, KafkaException, Message, TopicPartition
 
 from outbox_connectors.clients.kafka_refusals import missing_acl
-from outbox_consumers.errors import Failed, FencedConsumer, Unreachable
+from outbox_consumers.errors import Failed, FencedConsumer, ReadOnlyDatabase, Unreachable
 from outbox_consumers.failures.dead_letter import describe
 from outbox_consumers.loop.offsets import Offsets
 from outbox_consumers.loop.topic_listing import TopicListing, refused_client
@@ -126,6 +126,7 @@ class GroupMember:
             "partition.assignment.strategy", ""
         )
         self._fetching = False  # stays true after an exception, which may have lost records
+        self._fatal: Failed | None = None  # met in a callback, raised by the next fetch
         self._check_at = 0.0
         self._rejoin_at = math.inf
         self._next: dict[Partition, int] = {}  # the stored offset, or -1, of each partition that may be read
@@ -179,6 +180,8 @@ class GroupMember:
         more. Raises FencedConsumer or Unreachable for permanent errors, and Stopped for records that expired
         unread. Call it between transactions.
         """
+        if self._fatal is not None:
+            raise self._fatal
         if self._clock() >= self._rejoin_at:
             self._rejoin()
         client = self._required()
@@ -371,6 +374,8 @@ class GroupMember:
         except Exception as error:
             log.warning("cannot tell where to read %s; joining the group again: %s", names, describe(error))
             self._give_up(names, RETRY_SECONDS)
+            if not isinstance(error, KafkaException | psycopg.OperationalError | ReadOnlyDatabase):
+                self._fatal = Failed(f"cannot tell where to read: {describe(error)}", where=self._where)
         log.info("assigned %s", names)
 
     def _position(self, client: Consumer, partitions: list[TopicPartition]) -> None:

@@ -8,7 +8,6 @@ metadata. The table `<inbox>_group` says where the group began, which counts if 
 from __future__ import annotations
 
 import logging
-import time
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Final, Literal, TypeAlias, get_args
@@ -16,6 +15,7 @@ from typing import Any, Final, Literal, TypeAlias, get_args
 from confluent_kafka import Consumer, KafkaError, KafkaException, TopicPartition
 from psycopg.types.json import Jsonb
 
+from outbox_connectors.clients.watermarks import watermarks
 from outbox_consumers import sql
 from outbox_consumers.errors import Stopped, UsageError
 from outbox_consumers.handlers.session import ConsumerSession, Database
@@ -29,7 +29,6 @@ Start: TypeAlias = Literal["earliest", "latest"]
 Expired: TypeAlias = Literal["stop", "continue"]
 
 REQUEST_SECONDS: Final = 10.0
-_RETRY_SECONDS: Final = 0.1
 _MARK: Final = "topic_id="
 
 
@@ -110,7 +109,7 @@ class Offsets:
         `refused` says that the client has given up this offset. Raises Stopped for records that expired
         unread, unless the rules say to continue.
         """
-        low, _ = _watermarks(client, place.topic, place.partition)
+        low, _ = watermarks(client, place.topic, place.partition, REQUEST_SECONDS)
         name, lost = f"{place.topic}/{place.partition}", low - place.offset if place.offset >= 0 else 0
         if lost <= 0 and not refused:
             return False
@@ -136,7 +135,7 @@ class Offsets:
 
     def _add(self, client: Consumer, topics: dict[str, tuple[str, int]], *, latest: bool) -> None:
         starts = {
-            name: [topic_id, [_watermarks(client, name, number)[latest] for number in range(count)]]
+            name: [topic_id, [watermarks(client, name, n, REQUEST_SECONDS)[latest] for n in range(count)]]
             for name, (topic_id, count) in topics.items()
         }
         self._starts = self._query("add_group_starts", starts=Jsonb(starts))
@@ -156,15 +155,3 @@ def _checked(places: Sequence[TopicPartition]) -> Sequence[TopicPartition]:
         if place.error is not None:
             raise KafkaException(place.error)
     return places
-
-
-def _watermarks(client: Consumer, topic: str, partition: int) -> tuple[int, int]:
-    """Return the first offset and the end of a partition. A new partition has no leader for a moment."""
-    end = time.monotonic() + REQUEST_SECONDS
-    while True:
-        try:
-            return client.get_watermark_offsets(TopicPartition(topic, partition), REQUEST_SECONDS)
-        except KafkaException:
-            if time.monotonic() > end:
-                raise
-            time.sleep(_RETRY_SECONDS)

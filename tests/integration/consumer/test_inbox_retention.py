@@ -199,6 +199,19 @@ def test_a_running_consumer_knows_at_once_what_was_forgotten(bench: Bench) -> No
     assert bench.query("SELECT event_id FROM inbox_dead_letter") == [(old,)]
 
 
+def test_the_id_of_a_dead_letter_does_not_expire(bench: Bench) -> None:
+    """It may be redriven at any time, and is then an event that was handled today."""
+    dead = bench.send({}, kind="Unknown", id=uuid4())
+    bench.send({"n": 1}, id=uuid4())
+    bench.flush()
+    with running(bench.applying(unknown="dead_letter")) as app:
+        until(lambda: app.counters.processed + app.counters.dead_letters == 2)
+    with bench.database.connect() as conn:
+        conn.execute("UPDATE inbox SET received_at = now() - interval '20 days'")
+        assert expire(conn) == 1
+    assert bench.query("SELECT event_id FROM inbox WHERE received_at > now() - interval '1 day'") == [(dead,)]
+
+
 def test_claim_has_the_consumer_s_policies_for_a_stale_id(database: Database) -> None:
     old, new = id_of(NOW - 30 * DAY), uuid7()
     with database.connect() as conn:

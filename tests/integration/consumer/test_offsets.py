@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from typing import Any
 
@@ -14,7 +15,7 @@ from confluent_kafka.admin import AdminClient, NewPartitions
 from fixtures.consumer import Bench, create_topic, make_bench, running, write_effect
 from fixtures.stack import Database, Stack
 from outbox_consumers import Consumer, DurableInbox, durable
-from outbox_consumers.errors import Stopped, UsageError
+from outbox_consumers.errors import Failed, Stopped, UsageError
 from outbox_consumers.inbox import schema
 from outbox_consumers.webhooks import Webhooks
 from support.kafka_admin import administrator
@@ -133,7 +134,6 @@ def test_expired_records_stop_the_consumer_until_it_may_continue(bench: Bench, a
     assert metrics["outbox_consumer_expired_total"] == 4
 
 
-@pytest.mark.slow
 def test_every_reader_stops_at_expired_records(bench: Bench, admin: AdminClient) -> None:
     send(bench, range(1))
     consume(bench, 0)
@@ -184,6 +184,20 @@ def test_an_offset_beyond_the_end_starts_the_partition_again(bench: Bench) -> No
         client.commit(offsets=[TopicPartition(bench.topic, 0, 50)], asynchronous=False)
     consume(bench, 2, start="latest")
     assert (bench.effects(), committed(bench)[0]) == ([0, 1, 2], 3)
+
+
+def test_a_start_that_cannot_be_recorded_stops_the_consumer(bench: Bench) -> None:
+    app = bench.applying(topics=[f"^{bench.topic}"])
+    with ThreadPoolExecutor() as threads:
+        run = threads.submit(app.run)
+        until(lambda: committed(bench) == [0, 0])
+        bench.run("DROP TABLE inbox_group")
+        create_topic(bench.server, f"{bench.topic}.later")
+        try:
+            with pytest.raises(Failed, match="cannot tell where to read: UndefinedTable"):
+                run.result(PATIENCE_SECONDS)
+        finally:
+            app.stop()
 
 
 def test_the_offset_passes_markers_and_aborted_records_but_no_failing_event(bench: Bench) -> None:
