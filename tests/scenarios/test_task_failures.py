@@ -31,7 +31,7 @@ from outbox_pipeline.servers import topics
 from outbox_pipeline.watch.rules.task_failures import FailureCause
 from outbox_pipeline.watch.verdict import VerdictKey
 from support.kafka_admin import administrator
-from support.kafka_tools import kafka_acls
+from support.kafka_tools import kafka_tools
 from support.waiting import until
 
 pytestmark = [pytest.mark.stack, pytest.mark.slow, pytest.mark.timeout(1800)]
@@ -248,7 +248,7 @@ def follow(
     """Paste a step into a shell, in the folder of the definition file."""
     folder = scene.file.parent
     (folder / "bin").mkdir(exist_ok=True)
-    kafka_acls(folder / "bin", scene.stack.name)
+    kafka_tools(folder / "bin", scene.stack.name)
     done = subprocess.run(
         ["sh", "-c", step],
         cwd=folder,

@@ -10,13 +10,15 @@ from local_stack.instance import load
 from local_stack.layout import Layout
 from local_stack.programs import ensure_kafka
 
+TOOLS = {"kafka-acls.sh": "AclCommand", "kafka-console-consumer.sh": "consumer.ConsoleConsumer"}
 
-def kafka_acls(folder: Path, stack: str) -> None:
-    """Put `kafka-acls.sh` into a folder, which is then set on the PATH."""
+
+def kafka_tools(folder: Path, stack: str) -> None:
+    """Put the tools into a folder, which is then set on the PATH."""
     instance = load(Layout(), stack)
-    command = java.tool(
-        instance, ensure_kafka(instance.layout, lambda line: None), "org.apache.kafka.tools.AclCommand"
-    )
-    tool = folder / "kafka-acls.sh"
-    tool.write_text(f'#!/bin/sh\nexec {shlex.join(command)} "$@"\n')
-    tool.chmod(0o755)
+    kafka = ensure_kafka(instance.layout, lambda line: None)
+    folder.mkdir(exist_ok=True)
+    for name, main in TOOLS.items():
+        command = java.tool(instance, kafka, f"org.apache.kafka.tools.{main}")
+        (folder / name).write_text(f'#!/bin/sh\nexec {shlex.join(command)} "$@"\n')
+        (folder / name).chmod(0o755)

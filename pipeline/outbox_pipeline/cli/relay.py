@@ -33,9 +33,7 @@ from outbox_pipeline.servers.plan import State
 @click.option(
     "--mode",
     type=click.Choice(["delete", "archive"]),
-    default="delete",
-    show_default=True,
-    help="Delete published rows, or move them to the history table.",
+    help="Delete published rows, or move them to the history table.  [default: archive if there is one]",
 )
 @click.option(
     "--on-poison",
@@ -73,14 +71,16 @@ from outbox_pipeline.servers.plan import State
     help=f"With --init: number of shards, which limits the number of workers.  [default: {DEFAULT_SHARDS}]",
 )
 @click.option("--no-notify", is_flag=True, help="With --init: omit the trigger that notifies the workers.")
-@click.option("--archive", is_flag=True, help="With --init: create the history table for --mode archive.")
+@click.option(
+    "--archive", is_flag=True, help="With --init: create the history table, so that the relay archives."
+)
 @click.option("--dry-run", is_flag=True, help="With --init: show the plan and change nothing.")
 @pass_invocation
 def relay_(
     invocation: Invocation,
     workers: int,
     until_empty: bool,
-    mode: str,
+    mode: str | None,
     on_poison: str,
     transactions: str,
     batch: int,
@@ -106,7 +106,7 @@ def relay_(
     settings = relay.RelaySettings(
         workers=workers,
         batch=batch,
-        mode=relay.Mode(mode),
+        mode=relay.Mode(mode) if mode else _stored_mode(invocation),
         transactions=transactions == "on",
         on_poison=relay.OnPoison(on_poison),
         until_empty=until_empty,
@@ -152,6 +152,14 @@ def _left(invocation: Invocation, settings: relay.RelaySettings, done: RelayCoun
         code = ExitCode.OK if settings.on_poison is relay.OnPoison.SKIP else ExitCode.WARNING
         return f"rows that became dead letters: {done.dead_letters:,}; {see}", code
     return "no row is left", ExitCode.OK
+
+
+def _stored_mode(invocation: Invocation) -> relay.Mode:
+    """Return ARCHIVE if the outbox has a history table: a forgotten option must not delete its events."""
+    definition = invocation.definition()
+    with postgres.as_admin(definition, "outboxctl relay") as conn:
+        archives = relay_objects.read(conn, relay_names(definition)).history
+    return relay.Mode.ARCHIVE if archives else relay.Mode.DELETE
 
 
 def _init(invocation: Invocation, shards: int | None, *, notify: bool, archive: bool, dry_run: bool) -> int:

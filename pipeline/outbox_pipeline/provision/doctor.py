@@ -217,7 +217,7 @@ def _transaction_findings(conn: psycopg.Connection[TupleRow]) -> Iterator[Findin
     old = [writer for writer in slots.open_writers(conn) if writer.age_seconds > LONG_TRANSACTION_SECONDS]
     if old:
         cause = f"{old[0]} has an open write transaction: the slot keeps all WAL since it began"
-        remedy = f"look up pid {old[0].pid} in pg_stat_activity, and have its application commit or roll back"
+        remedy = "have its application, or its transaction manager, commit it or roll it back"
         yield Finding(
             "long-transaction", Severity.WARNING, cause, NextStep(remedy), "PostgreSQL docs, restart_lsn"
         )

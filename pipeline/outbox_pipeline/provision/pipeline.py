@@ -514,6 +514,8 @@ def _plan_table(conn: psycopg.Connection[TupleRow], definition: Definition) -> O
     if found := trust.find_untrusted_of_outbox(conn, definition.outbox.table, definition.outbox.owner):
         return tables.block_untrusted(definition.outbox, found[0])
     live, today = tables.read(conn, definition.outbox.table), datetime.now(UTC).date()
+    if live is None and (renamed := tables.block_renamed(conn, definition)):
+        return renamed
     taken = tables.days_in_default(conn, live, definition.outbox, today)
     planned = tables.plan(live, definition.outbox, _rights(conn, definition), today, taken)
     return dotted_types.with_check(conn, definition, live, planned)

@@ -24,8 +24,9 @@ from psycopg import sql
 from psycopg.rows import TupleRow, class_row
 
 from outbox_connectors import record
-from outbox_connectors.definition import Outbox, Partitioning, Payload, TableName
+from outbox_connectors.definition import Definition, Outbox, Partitioning, Payload, TableName
 from outbox_pipeline import sql as statements
+from outbox_pipeline.ids.relay_names import relay_names
 from outbox_pipeline.servers.admin_rights import Rights
 from outbox_pipeline.servers.plan import ChangeKind, FieldChange, ObjectPlan, State, blocked, quoted, text_of
 from outbox_pipeline.servers.trust import Untrusted
@@ -74,6 +75,25 @@ def read(conn: psycopg.Connection[TupleRow], table: TableName) -> LiveTable | No
 def identifier(table: TableName) -> sql.Identifier:
     """Quote a table's name."""
     return sql.Identifier(table.schema, table.name)
+
+
+def block_renamed(conn: psycopg.Connection[TupleRow], definition: Definition) -> ObjectPlan | None:
+    """Return a blocked plan if the missing outbox table lives on under another name, otherwise None.
+
+    An empty table in its place would look healthy while the application writes to the other one.
+    """
+    names = relay_names(definition)
+    known_by = {
+        "publications": [shard.postgres.publication for shard in definition.shards],
+        "relay_index": names.qualified(names.index).as_string(conn),
+    }
+    row = conn.execute(statements.get("read_renamed_outbox"), known_by).fetchone()
+    if row is None:
+        return None
+    why = f"does not exist: this pipeline's outbox is now called {row[0]}"
+    return blocked(
+        KIND, str(definition.outbox.table), why, "rename it back, or write that name into outbox.table"
+    )
 
 
 def days_in_default(

@@ -128,7 +128,8 @@ def judge(layout: ShardLayout, count: int) -> Finding | None:
     if live != count:
         cause = f"postgres.shards is {count}, but the live pipeline has {live}"
         step = NextStep(
-            f"change the live pipeline, or else set postgres.shards: {live}", (f"outboxctl reshard {count}",)
+            f"set postgres.shards: {live}; or, to change the live pipeline, reshard without --dry-run",
+            (f"outboxctl reshard {count} --dry-run",),
         )
         return Finding(SHARDS_DIFFER, Severity.CRITICAL, cause, step)
     return None

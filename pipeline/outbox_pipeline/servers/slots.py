@@ -75,14 +75,16 @@ class OpenWriter:
     Until it finishes, it blocks the creation of new slots and forces existing slots to retain WAL.
     """
 
-    pid: int
+    pid: int | None  # None: a prepared transaction belongs to no process
+    gid: str | None  # the name of a prepared transaction
     user: str
     application: str
     age_seconds: float
 
     def __str__(self) -> str:
         application = f", {self.application}" if self.application else ""
-        return f"pid {self.pid} ({self.user}{application}, open for {self.age_seconds:.0f} s)"
+        who = f"pid {self.pid}" if self.gid is None else f"prepared transaction {self.gid!r}"
+        return f"{who} ({self.user}{application}, open for {self.age_seconds:.0f} s)"
 
 
 def read(conn: psycopg.Connection[TupleRow], name: str) -> LiveSlot | None:

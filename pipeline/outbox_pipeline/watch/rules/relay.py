@@ -127,7 +127,8 @@ def relay_not_running(facts: Facts) -> Finding | None:
         severity_by_wait(facts, relay),
         f"the relay publishes outbox {facts.names.table}, but none of its workers runs{longest_wait(relay)}",
         NextStep(
-            "keep the relay running, as a service", (START,) if relay.set_up else (f"{START} --init", START)
+            "start the relay with the options it had, and keep it running as a service",
+            (START,) if relay.set_up else (f"{START} --init", START),
         ),
         evidence={"workers": 0, "shards": relay.shards, "oldest_seconds": relay.oldest_seconds},
     )

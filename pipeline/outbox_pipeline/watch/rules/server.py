@@ -219,12 +219,16 @@ def catalog_xmin_old(facts: Facts) -> Finding | None:
     age = slot.catalog_xmin_age
     if age < limits.catalog_xmin_warn:
         return None
+    holders = facts.postgres.holders if facts.postgres else ()
+    holder = next((one for one in holders if (one.xid_age or 0) >= limits.catalog_xmin_warn), None)
     return Finding(
         VerdictKey.CATALOG_XMIN_OLD,
         Severity.CRITICAL if age >= limits.catalog_xmin_critical else Severity.WARNING,
         f"the catalog_xmin of slot {slot.name} is {number(age / 1e6)} million transactions old: the system "
         "catalogs bloat, query plans get worse, and in the end PostgreSQL stops to avoid wraparound",
-        look_at_connector("catalog_xmin is released when the slot is consumed or dropped"),
+        look_at(holder)
+        if holder
+        else look_at_connector("catalog_xmin is released when the slot is consumed or dropped"),
         evidence={"catalog_xmin_age": age},
     )
 

@@ -1,0 +1,133 @@
+"""Every verdict in every mode: cause it, paste what `status` prints until it is ok, and compare the ids.
+
+The cases are in `support.printed_step_cases`. An ordinary run plays some of them in one mode each;
+OUTBOX_LONG=1 plays all.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from contextlib import closing
+
+import pytest
+
+from fixtures.stack import Stack
+from outbox_pipeline.watch.assess import RELAY_RULES, RULES
+from outbox_pipeline.watch.verdict import VerdictKey as Key
+from support.operated_pipeline import Mode, OperatedPipeline
+from support.printed_step_cases import ALL, CAPTURED, CASES, RELAYED, TESTS, StepCase
+from support.run_length import LONG
+from support.waiting import until
+
+WITHOUT_A_STEP = {Key.CATCHING_UP, Key.UNPROVEN, Key.HEALTHY, Key.IDLE}
+# These need other servers or programs, and their steps are the same in every mode.
+FOLLOWED_ELSEWHERE = {
+    Key.RABBITMQ_UNREACHABLE: "test_messages_without_a_confirm_are_sent_again",
+    Key.RABBITMQ_BLOCKED: "test_rows_wait_while_an_alarm_blocks_publishers",
+    Key.EXCHANGE_UNWRITABLE: "test_rows_wait_for_a_permission_and_for_the_exchange",
+    Key.EVENTS_UNROUTABLE: "test_returned_events_are_dead_letters_until_a_queue_is_bound",
+    Key.WEBHOOK_FAILING: "test_status_names_the_endpoint_and_its_next_steps_work",
+    Key.WEBHOOK_LAGGING: "test_status_names_the_endpoint_and_its_next_steps_work",
+}
+# Without a case so far.
+OPEN = {
+    # Only a running watch finds it. test_verdicts_arrival.py follows its step with one connector.
+    Key.EVENTS_NOT_ARRIVING: CAPTURED,
+    Key.RELAY_DEAD_LETTERS: CAPTURED,
+}
+
+
+def modes_of(verdict: Key) -> set[Mode]:
+    """Return the modes in which a rule can give this verdict."""
+    captured = verdict in {rule.__name__ for rule in RULES}
+    relayed = verdict in {rule.__name__ for rule in RELAY_RULES}
+    assert captured or relayed, "a rule is named after its verdict"
+    return {*(CAPTURED if captured else ()), *(RELAYED if relayed else ())}
+
+
+@pytest.mark.parametrize("verdict", sorted(set(Key) - WITHOUT_A_STEP))
+def test_a_verdict_has_a_case_in_every_mode(verdict: Key) -> None:
+    if verdict in FOLLOWED_ELSEWHERE:
+        file = "webhooks/test_command.py" if verdict.startswith("webhook") else "rabbitmq/test_confirms.py"
+        source, test = (TESTS / "integration" / file).read_text(), FOLLOWED_ELSEWHERE[verdict]
+        assert verdict.value in source.partition(f"def {test}(")[2].partition("\ndef ")[0]
+        return
+    played = {mode for case in CASES if case.verdict is verdict for mode in case.modes}
+    assert modes_of(verdict) - played == set(OPEN.get(verdict, ()))
+
+
+class SharedPipeline:
+    """One pipeline at a time, which the cases of a mode share."""
+
+    def __init__(self, stack: Stack, folders: pytest.TempPathFactory) -> None:
+        self._stack, self._folders = stack, folders
+        self._pipeline: OperatedPipeline | None = None
+
+    def get(self, mode: Mode) -> OperatedPipeline:
+        if self._pipeline is None or self._pipeline.mode is not mode:
+            self.close()
+            self._pipeline = OperatedPipeline(self._stack, self._folders.mktemp("steps"), mode)
+            self._pipeline.set_up()
+        return self._pipeline
+
+    def close(self) -> None:
+        pipeline, self._pipeline = self._pipeline, None
+        if pipeline is not None:
+            pipeline.close()
+
+
+@pytest.fixture(scope="module")
+def shared(stack: Stack, tmp_path_factory: pytest.TempPathFactory) -> Iterator[SharedPipeline]:
+    with closing(SharedPipeline(stack, tmp_path_factory)) as pipelines:
+        yield pipelines
+
+
+@pytest.fixture
+def pipeline(
+    shared: SharedPipeline, mode: Mode, case: StepCase, request: pytest.FixtureRequest
+) -> Iterator[OperatedPipeline]:
+    """The mode's pipeline. It is replaced after a case that failed, or that changed its mode."""
+    failures, fit = request.session.testsfailed, False
+    try:
+        yield shared.get(mode)
+        fit = not case.last and request.session.testsfailed == failures
+    finally:
+        if not fit:
+            shared.close()
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(900)
+@pytest.mark.parametrize(
+    ("mode", "case"),
+    [
+        pytest.param(mode, case, id=f"{mode}-{case.verdict}-{case.play.__name__}")
+        for mode in ALL
+        for case in CASES
+        if mode in case.modes and (LONG or mode is case.always)
+    ],
+)
+def test_the_printed_step_ends_the_fault(pipeline: OperatedPipeline, mode: Mode, case: StepCase) -> None:
+    followed = []
+
+    def follow(during: Callable[[], object] = lambda: None) -> str:
+        step = pipeline.await_verdict(case.verdict, during)["next_step"]
+        assert step["advice"]
+        assert "outboxctl " not in step["advice"]
+        assert step["commands"] or case.person, "without a command, the case must say what the person does"
+        followed.append(step)
+        return pipeline.paste(step["commands"])
+
+    with pipeline.case():
+        pipeline.write()
+        pipeline.follow_until_ok()
+        case.play(pipeline, follow)
+        assert followed
+        pipeline.follow_until_ok()
+        pipeline.write()
+    written = list(pipeline.written)
+    until(lambda: not pipeline.missing(written[-4:]), "the last event of each aggregate")
+    assert pipeline.missing(written) == []
+    if mode is Mode.RELAY and not case.last:
+        kept = pipeline.sql("SELECT id::text FROM {table} UNION ALL SELECT id::text FROM {table}_history")
+        assert set(written) - {event_id for (event_id,) in kept} == set(), "the relay archives as before"

@@ -1,0 +1,333 @@
+"""A pipeline under load, and an operator who asks `outboxctl status` and pastes what it prints."""
+
+from __future__ import annotations
+
+import os
+import secrets
+import shlex
+import signal
+import subprocess
+import sys
+import threading
+import time
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import ExitStack, chdir, closing, contextmanager, suppress
+from dataclasses import replace
+from enum import StrEnum
+from pathlib import Path
+from typing import Any
+from unittest import mock
+from uuid import uuid4
+
+import psycopg
+import yaml
+from confluent_kafka import OFFSET_BEGINNING, Consumer, KafkaError, TopicPartition
+from psycopg import sql
+
+from fixtures.existing_outbox import DEBEZIUM_DEFAULT, ExistingOutbox
+from fixtures.provision import Answer, overlaid, run_outboxctl
+from fixtures.stack import Database, Stack, _drop, run
+from outbox_connectors.definition import Definition
+from outbox_connectors.errors import ExitCode
+from outbox_connectors.loading import load
+from outbox_pipeline.cli import status as status_command
+from outbox_pipeline.connect.client import ConnectClient
+from outbox_pipeline.operations.adopt.access import server_access
+from outbox_pipeline.servers.topic_reader import Reader
+from outbox_pipeline.watch import one_shot
+from outbox_pipeline.watch.thresholds import MIB, Thresholds
+from outbox_pipeline.watch.verdict import VerdictKey
+from support.crash_pipelines import DEFINITION
+from support.kafka_tools import kafka_tools
+from support.waiting import PATIENCE_SECONDS, until
+
+# A slow machine is no fault. A case lowers the threshold that it is about.
+UNHURRIED = Thresholds(stuck=3600.0, stalled_critical=3600.0, quiet_bytes=2 * MIB)
+SAMPLE_SECONDS = 10.0
+STEADY_SECONDS = 5.0  # an operator acts on a further verdict only if it stays for so long
+# These commands change nothing, and their exit code says what they found.
+LOOKS = ("connectors status", "doctor", "plan", "audit")
+FOUND = (ExitCode.DIFFERENT, ExitCode.WARNING, ExitCode.CRITICAL, ExitCode.UNREACHABLE)
+SERVICES = ("relay", "watch", "watch --tick-only")
+
+
+class Mode(StrEnum):
+    """How an outbox is published."""
+
+    CONNECTOR = "connector"
+    SHARDS = "shards"
+    RELAY = "relay"
+    ADOPTED = "adopted"
+
+
+class OperatedPipeline:
+    """A pipeline in a database of its own. `written` holds the id of every committed event."""
+
+    def __init__(self, stack: Stack, folder: Path, mode: Mode) -> None:
+        self.stack, self.folder, self.mode = stack, folder, mode
+        self.name = f"s{secrets.token_hex(4)}"
+        self.database = Database(self.name, stack.conninfo(self.name), stack)
+        self.file = folder / "my shop.yaml"  # not the default, and in need of quotes
+        self.client = ConnectClient(server_access(stack.connect_url, stack.kafka, None).connect)
+        self.table = "outboxevent" if mode is Mode.ADOPTED else "outbox"  # where the application writes
+        self.topic = f"{self.name}.event.order"
+        self.written: list[str] = []
+        self.writing = threading.Event()
+        self.thresholds = UNHURRIED
+        self.afterwards = ExitStack()  # what a case leaves to be undone
+        self.services: dict[subprocess.Popen[bytes], str] = {}
+        self._pasted: list[list[str]] = []
+        # No variable leads to the server or to the definition: the commands must name them.
+        self._environ = {
+            "PATH": f"{folder / 'bin'}:{Path(sys.executable).parent}:{os.environ['PATH']}",
+            "HOME": str(folder),
+            **{key: stack.environ[key] for key in ("PGPASSWORD", "OUTBOX_CDC_PASSWORD")},
+        }
+
+    # -- setting up and taking down
+
+    def set_up(self) -> None:
+        """Create the pipeline, and start the relay or the ticker."""
+        with psycopg.connect(self.stack.conninfo(), autocommit=True) as conn:
+            conn.execute(sql.SQL("CREATE DATABASE {}").format(sql.Identifier(self.name)))
+        kafka_tools(self.folder / "bin", self.stack.name)
+        if self.mode is Mode.ADOPTED:
+            self._adopt()
+        else:
+            self.file.write_text(DEFINITION.format(name=self.name, database=self.name, **self.stack.environ))
+            self.edit(connect={"config": {"poll.interval.ms": 50}})
+        shards = 2 if self.mode is Mode.SHARDS else 1
+        self.edit(postgres={"admin": self.database.conninfo, "shards": shards}, watch={"ticker": "1s"})
+        if self.mode is Mode.RELAY:
+            self.run("relay", "--init", "--archive", "--shards", "4")
+            self.start("relay --mode archive")
+        else:
+            self.run("apply")
+            self.start("watch --tick-only")
+
+    def _adopt(self) -> None:
+        with Reader(server_access(self.stack.connect_url, self.stack.kafka, None).kafka) as reader:
+            existing = ExistingOutbox(self.name, self.database, self.client, reader)
+            existing.start(DEBEZIUM_DEFAULT, {"publication.autocreate.mode": "filtered"})
+        self.written += [event_id for _, event_id in existing.written]
+        with mock.patch.dict(os.environ, self.stack.environ):
+            self.run("adopt", "--connector", self.name, "--add-position")
+
+    def close(self) -> None:
+        """Start the servers that a case has left stopped, and remove the pipeline."""
+        self.kill(*SERVICES)
+        run(self.stack.name, "up")
+        with self.client:
+            for name in self.client.names():
+                if name.startswith(self.name):
+                    self.client.delete(name)
+        _drop(self.stack, self.name)
+        with psycopg.connect(self.stack.conninfo(), autocommit=True) as conn:
+            conn.execute(sql.SQL("DROP ROLE IF EXISTS {}").format(sql.Identifier(f"{self.name}_cdc")))
+
+    @property
+    def definition(self) -> Definition:
+        return load(self.file, self._environ)
+
+    @property
+    def shard(self) -> Definition:
+        """The shard that faults are aimed at."""
+        return self.definition.shards[-1]
+
+    @property
+    def connector(self) -> str:
+        return self.shard.connect.connector
+
+    def edit(self, **sections: Mapping[str, Any]) -> None:
+        """Change the definition file."""
+        self.file.write_text(yaml.safe_dump(overlaid(yaml.safe_load(self.file.read_text()), sections)))
+
+    def sql(self, text: str, *values: object) -> list[Any]:
+        """Run a statement as the superuser; `{table}`, `{slot}` and `{publication}` are filled in."""
+        names = self.shard.postgres
+        statement = text.format(table=self.table, slot=names.slot, publication=names.publication)
+        with self.database.connect() as conn:
+            cursor = conn.execute(statement.encode(), values or None)
+            return cursor.fetchall() if cursor.description is not None else []
+
+    def set(self, **settings: str) -> None:
+        """Change settings of the server until the case ends."""
+        for name, value in settings.items():
+            self.sql(f"ALTER SYSTEM SET {name} = '{value}'")
+        self.sql("SELECT pg_reload_conf()")
+
+    # -- the application
+
+    def write(self, payload: str = "{}") -> None:
+        """Commit four events of different aggregates."""
+        ids = [uuid4() for _ in range(4)]
+        columns = "aggregate_type, aggregate_id, event_type, payload, event_version, occurred_at"
+        values = "'order', n::text, 'Placed', %s::jsonb, 1, now()"
+        if self.mode is Mode.ADOPTED:
+            columns, values = (
+                "aggregatetype, aggregateid, type, payload",
+                "'order', n::text, 'Placed', %s::jsonb",
+            )
+        insert = sql.SQL("INSERT INTO {} (id, {}) SELECT id, {} FROM unnest(%s) WITH ORDINALITY AS e(id, n)")
+        with self.database.connect() as conn:
+            conn.execute(
+                insert.format(sql.Identifier(self.table), sql.SQL(columns), sql.SQL(values)), (payload, ids)
+            )
+        self.written += map(str, ids)
+
+    @contextmanager
+    def loaded(self) -> Iterator[None]:
+        """Write events twice a second while `writing` is set, through every outage."""
+        stop = threading.Event()
+
+        def go() -> None:
+            while not stop.wait(0.5):
+                if self.writing.is_set():
+                    with suppress(psycopg.Error):
+                        self.write()
+
+        self.writing.set()
+        thread = threading.Thread(target=go, daemon=True)
+        thread.start()
+        try:
+            yield
+        finally:
+            stop.set()
+            thread.join(PATIENCE_SECONDS)
+
+    def missing(self, ids: list[str]) -> list[str]:
+        """Return those of `ids` that a read_committed consumer does not find in the topic."""
+        settings = {"bootstrap.servers": self.stack.kafka, "group.id": "ids", "enable.partition.eof": True}
+        found = set()
+        with closing(Consumer({**settings, "enable.auto.commit": False})) as consumer:
+            unread = set(consumer.list_topics(self.topic, PATIENCE_SECONDS).topics[self.topic].partitions)
+            consumer.assign([TopicPartition(self.topic, number, OFFSET_BEGINNING) for number in unread])
+            while unread:
+                record = consumer.poll(PATIENCE_SECONDS)
+                assert record is not None
+                if (error := record.error()) is None:
+                    found.add(dict(record.headers() or [])["id"])
+                elif error.code() == KafkaError._PARTITION_EOF:
+                    unread.discard(record.partition())
+        return [one for one in ids if one.encode() not in found]
+
+    # -- the operator
+
+    def run(self, *arguments: str, exits: int | None = ExitCode.OK) -> Answer:
+        """Run `outboxctl` in this process, with the thresholds of the case."""
+        with (
+            chdir(self.folder),
+            mock.patch.dict(os.environ, self._environ),
+            mock.patch.object(status_command, "thresholds_of", return_value=self.thresholds),
+            mock.patch.multiple(one_shot, FIRST_SECONDS=SAMPLE_SECONDS, LOOK_SECONDS=2 * SAMPLE_SECONDS),
+        ):
+            done = run_outboxctl(["-f", self.file.name, *arguments], (self._environ["PGPASSWORD"],))
+        assert exits in (None, done.code), done.err + done.out
+        return done
+
+    def status(self) -> dict[str, Any]:
+        return self.run("--json", "status", "--interval", "0.5", exits=None).document()
+
+    def lower(self, **thresholds: Any) -> None:
+        """Lower thresholds for this case, so that its verdict takes seconds instead of minutes."""
+        self.thresholds = replace(self.thresholds, **thresholds)
+
+    def forget(self) -> None:
+        """Remove the samples that `status` remembers, which otherwise takes minutes."""
+        for file in self.folder.glob(".*/**/*"):
+            if file.is_file():
+                file.unlink()
+
+    def await_verdict(self, key: VerdictKey, during: Callable[[], object] = lambda: None) -> dict[str, Any]:
+        """Ask for the status until it has this verdict; `during` goes on between two questions."""
+        said: list[str] = []
+
+        def ask() -> dict[str, Any]:
+            during()
+            return found if (found := self._told(said))["verdict"] == key else {}
+
+        return until(ask, key, pause_seconds=0.5)
+
+    def _told(self, said: list[str]) -> dict[str, Any]:
+        found = self.status()
+        if said[-1:] != [found["verdict"]]:
+            print(f"{time.strftime('%X')} {found['verdict']}: {found['cause']}\n  {found['next_step']}")
+        said.append(found["verdict"])
+        return found
+
+    def paste(self, commands: list[str]) -> str:
+        """Paste commands into a shell, and return their output. None may fail or be refused."""
+        self._pasted.append(commands)
+        shown = ""
+        for command in commands:
+            words = shlex.split(command)
+            assert "#" not in words
+            print(time.strftime("%X"), "$", command)
+            if (what := " ".join(words[3:])) in SERVICES:
+                self._spawn(command, what)
+                continue
+            done = subprocess.run(
+                ["bash", "-c", command],
+                cwd=self.folder,
+                env=self._environ,
+                stdin=subprocess.DEVNULL,
+                capture_output=True,
+                text=True,
+                check=False,
+                timeout=PATIENCE_SECONDS,
+            )
+            assert done.returncode in (0, *(FOUND if what in LOOKS else ())), done.stdout + done.stderr
+            shown += done.stdout
+        return shown
+
+    def start(self, service: str) -> None:
+        """Start a long-running command of outboxctl."""
+        self._spawn(f"outboxctl -f {shlex.quote(self.file.name)} {service}", service.split()[0])
+
+    def _spawn(self, command: str, service: str) -> None:
+        shell = ["bash", "-c", f"exec {command}"]
+        process = subprocess.Popen(shell, cwd=self.folder, env=self._environ, start_new_session=True)
+        self.services[process] = service
+
+    def kill(self, *services: str) -> None:
+        """Kill the long-running commands of these names, with their workers."""
+        for process in [process for process, service in self.services.items() if service in services]:
+            if process.poll() is None:
+                os.killpg(process.pid, signal.SIGKILL)
+            process.wait()
+            del self.services[process]
+
+    def follow_until_ok(self, during: Callable[[], object] = lambda: None) -> None:
+        """Paste each further step once, until `status` has nothing to report twice in a row."""
+        said: list[str] = []
+        since, good = time.monotonic(), 0
+
+        def ok() -> bool:
+            nonlocal since, good
+            during()
+            found = self._told(said)
+            assert not [note for note in found["notes"] if "apply" in note and found["publisher"] == "relay"]
+            commands = found["next_step"]["commands"]
+            good = good + 1 if found["severity"] == "ok" else 0
+            if said[-2:-1] != said[-1:]:
+                since = time.monotonic()
+            elif found["verdict"] == VerdictKey.CONSUMER_FLAPPING:  # about the restarts of the repair
+                self.forget()
+            elif not good and commands not in self._pasted and time.monotonic() - since > STEADY_SECONDS:
+                self.paste(commands)
+            return good > 1
+
+        until(ok, "a status without a finding", pause_seconds=0.5)
+
+    @contextmanager
+    def case(self) -> Iterator[None]:
+        """Begin without a past, and undo at the end what the case has left."""
+        self.thresholds, self._pasted = UNHURRIED, []
+        self.forget()
+        try:
+            with self.afterwards, self.loaded():
+                yield
+        finally:
+            run(self.stack.name, "up")
+            self.sql("ALTER SYSTEM RESET ALL")
+            self.sql("SELECT pg_reload_conf()")

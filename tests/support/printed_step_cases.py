@@ -1,0 +1,612 @@
+"""How each verdict is caused on a whole pipeline, and what a person does beyond pasting its step.
+
+A case gets the pipeline and `follow`, which waits for the verdict, pastes the printed commands and returns
+their output. What comes after that call is what the person does.
+"""
+
+from __future__ import annotations
+
+import json
+import secrets
+import subprocess
+import sys
+import threading
+from collections.abc import Callable, Iterator
+from contextlib import closing, contextmanager, suppress
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import Protocol
+
+import psycopg
+import requests
+from confluent_kafka import Consumer, KafkaException
+
+from outbox_pipeline.relay.names import relay_names
+from outbox_pipeline.relay.worker_session import RelaySession
+from outbox_pipeline.servers import topics
+from outbox_pipeline.watch.thresholds import MIB
+from outbox_pipeline.watch.verdict import VerdictKey as Key
+from support.kafka_admin import administrator
+from support.operated_pipeline import Mode, OperatedPipeline
+from support.replication_client import Manner, ReplicationClient
+from support.waiting import PATIENCE_SECONDS, until
+
+CAPTURED = (Mode.CONNECTOR, Mode.SHARDS, Mode.ADOPTED)
+RELAYED = (Mode.RELAY,)
+ALL = tuple(Mode)
+TESTS = Path(__file__).parents[1]
+
+
+class Follow(Protocol):
+    def __call__(self, during: Callable[[], object] = ...) -> str: ...
+
+
+Play = Callable[[OperatedPipeline, Follow], None]
+
+
+@dataclass(frozen=True, slots=True)
+class StepCase:
+    """One way to a verdict and out of it."""
+
+    verdict: Key
+    modes: tuple[Mode, ...]
+    play: Play
+    always: Mode | None  # the mode of every test run; the others run with OUTBOX_LONG=1
+    person: str  # what the person decides and does; empty: pasting is enough
+    last: bool  # it leaves the pipeline in another mode
+
+
+CASES: list[StepCase] = []
+
+
+def case(
+    verdict: Key, modes: tuple[Mode, ...], always: Mode | None = None, *, person: str = "", last: bool = False
+) -> Callable[[Play], Play]:
+    def register(play: Play) -> Play:
+        CASES.append(StepCase(verdict, modes, play, always, person, last))
+        return play
+
+    return register
+
+
+# -- the means
+
+
+def stop_connector(p: OperatedPipeline) -> None:
+    """Stop it after it has stored an offset, and write events that it has not seen."""
+    until(lambda: p.client.offsets(p.connector), "a stored offset")
+    p.client.stop(p.connector)
+    until(lambda: not p.sql("SELECT FROM pg_replication_slots WHERE slot_name = '{slot}' AND active"))
+    p.write()
+
+
+def reconfigure(p: OperatedPipeline, changes: dict[str, str]) -> None:
+    p.client.put_config(p.connector, {**(p.client.config(p.connector) or {}), **changes})
+
+
+def end_replication(p: OperatedPipeline) -> None:
+    p.sql("SELECT pg_terminate_backend(active_pid) FROM pg_replication_slots WHERE slot_name = '{slot}'")
+
+
+def next_segment(p: OperatedPipeline) -> None:
+    """Move the end of the WAL on by up to 16 MB."""
+    p.sql("SELECT pg_current_xact_id()")
+    p.sql("SELECT pg_switch_wal()")
+
+
+def wal_end(p: OperatedPipeline) -> int:
+    return int(p.sql("SELECT pg_current_wal_lsn() - '0/0'")[0][0])
+
+
+def let_slots_advance(p: OperatedPipeline) -> None:
+    """Log the running transactions, which the server does every 15 s by itself."""
+    p.sql("SELECT pg_log_standby_snapshot()")
+
+
+def pass_the_cap(p: OperatedPipeline) -> None:
+    stop_connector(p)
+    p.set(max_slot_wal_keep_size="64MB")
+    while p.sql("SELECT FROM pg_replication_slots WHERE slot_name = '{slot}' AND safe_wal_size > -16e6"):
+        next_segment(p)
+        let_slots_advance(p)
+
+
+def open_transaction(p: OperatedPipeline) -> psycopg.Connection:
+    conn = p.afterwards.enter_context(closing(psycopg.connect(p.database.conninfo)))
+    conn.execute("SELECT pg_current_xact_id()")
+    return conn
+
+
+def end_if_shown(p: OperatedPipeline, conn: psycopg.Connection, shown: str) -> None:
+    assert str(conn.info.backend_pid) in shown
+    conn.rollback()
+    p.follow_until_ok(lambda: let_slots_advance(p))
+
+
+def other_slot(p: OperatedPipeline, name: str) -> Callable[[], object]:
+    """Create somebody else's slot, and return the function that drops it."""
+    p.sql("SELECT pg_create_physical_replication_slot(%s, true)", name)
+
+    def drop() -> None:
+        p.sql(
+            "SELECT pg_drop_replication_slot(slot_name) FROM pg_replication_slots WHERE slot_name = %s", name
+        )
+
+    p.afterwards.callback(drop)
+    return drop
+
+
+def read_slot(p: OperatedPipeline, user: str, application: str) -> ReplicationClient:
+    """Take the slot from the connector, which goes on trying to get it back."""
+    stop_connector(p)
+    names, environ = p.shard.postgres, p.stack.environ
+    password = environ["PGPASSWORD" if user == environ["PGUSER"] else "OUTBOX_CDC_PASSWORD"]
+    conninfo = p.stack.conninfo(p.name, user=user, password=password)
+    client = ReplicationClient(conninfo, names.slot, names.publication, Manner.NEVER_CONFIRMS, application)
+    p.afterwards.callback(client.close)
+    p.client.resume(p.connector)
+    return client
+
+
+def edit_for_now(p: OperatedPipeline, **sections: dict[str, object]) -> None:
+    p.afterwards.callback(p.file.write_text, p.file.read_text())
+    p.edit(**sections)
+
+
+def killed_at(p: OperatedPipeline, program: str, *arguments: str) -> None:
+    command = [sys.executable, "-m", f"programs.{program}_killed_at", str(p.file), *arguments]
+    done = subprocess.run(command, cwd=TESTS, env=p.stack.environ, capture_output=True, check=False)
+    assert done.returncode == -9, done.stderr
+
+
+def limit_topic(p: OperatedPipeline, size: int) -> None:
+    topics.alter_config(p.definition.kafka, {p.topic: {"max.message.bytes": str(size)}})
+
+
+def write_large(p: OperatedPipeline) -> None:
+    p.write(json.dumps({"text": secrets.token_hex(20_000)}))
+
+
+@contextmanager
+def consumer_group(p: OperatedPipeline, group: str, working: threading.Event) -> Iterator[None]:
+    """Run a consumer that gets no further than offset 1 unless `working` is set."""
+    stop = threading.Event()
+    settings = {"group.id": group, "auto.offset.reset": "earliest", "enable.auto.commit": False}
+
+    def read() -> None:
+        with closing(Consumer({"bootstrap.servers": p.stack.kafka, **settings})) as consumer:
+            consumer.subscribe([p.topic])
+            while not stop.is_set():
+                for record in consumer.consume(1000, 0.2):
+                    if record.error() is None and (working.is_set() or record.offset() == 0):
+                        with suppress(KafkaException):
+                            consumer.commit(message=record)
+
+    thread = threading.Thread(target=read, daemon=True)
+    thread.start()
+    try:
+        yield
+    finally:
+        stop.set()
+        thread.join()
+
+
+# -- slot and offset
+
+
+@case(Key.SLOT_LOST, CAPTURED, Mode.SHARDS)
+def a_checkpoint_after_the_cap(p: OperatedPipeline, follow: Follow) -> None:
+    pass_the_cap(p)
+    p.sql("CHECKPOINT")
+    p.set(max_slot_wal_keep_size="1GB")
+    follow()
+
+
+@case(Key.RESCUE_WINDOW, CAPTURED)
+def no_checkpoint_yet_after_the_cap(p: OperatedPipeline, follow: Follow) -> None:
+    p.sql("CHECKPOINT")
+    pass_the_cap(p)
+    follow()
+    p.sql("CHECKPOINT")
+    assert p.status()["verdict"] != Key.SLOT_LOST
+
+
+@case(Key.SLOT_MISSING, CAPTURED, Mode.ADOPTED)
+def slot_dropped(p: OperatedPipeline, follow: Follow) -> None:
+    stop_connector(p)
+    p.sql("SELECT pg_drop_replication_slot('{slot}')")
+    follow()
+
+
+@case(Key.SLOT_FOREIGN, CAPTURED, person="learns that nobody needs the slot, and drops it")
+def slot_of_another_plugin(p: OperatedPipeline, follow: Follow) -> None:
+    stop_connector(p)
+    p.sql("SELECT pg_drop_replication_slot('{slot}')")
+    p.sql("SELECT pg_create_logical_replication_slot('{slot}', 'test_decoding')")
+    assert "test_decoding" in follow()
+    p.sql("SELECT pg_drop_replication_slot('{slot}')")
+
+
+@case(Key.OFFSET_BEHIND_SLOT, CAPTURED)
+def slot_created_again(p: OperatedPipeline, follow: Follow) -> None:
+    stop_connector(p)
+    p.sql("SELECT pg_drop_replication_slot('{slot}')")
+    p.sql("SELECT pg_create_logical_replication_slot('{slot}', 'pgoutput')")
+    follow()
+
+
+@case(Key.OFFSET_AHEAD_OF_SLOT, CAPTURED)
+def offset_beyond_the_wal(p: OperatedPipeline, follow: Follow) -> None:
+    stop_connector(p)
+    p.client.set_offset(p.connector, wal_end(p) + 1024 * MIB)
+    follow()
+
+
+@case(Key.HISTORY_DIVERGED, CAPTURED)
+def wal_passes_such_an_offset(p: OperatedPipeline, follow: Follow) -> None:
+    stop_connector(p)
+    p.client.set_offset(p.connector, offset := wal_end(p) + 8 * MIB)
+    p.await_verdict(Key.OFFSET_AHEAD_OF_SLOT)
+    while wal_end(p) <= offset:
+        next_segment(p)
+    follow()
+
+
+@case(Key.OFFSET_UNREADABLE, CAPTURED)
+def text_as_offset(p: OperatedPipeline, follow: Follow) -> None:
+    stop_connector(p)
+    body = {"offsets": [{"partition": {"server": p.shard.topic_prefix}, "offset": {"lsn": "nonsense"}}]}
+    url = f"{p.stack.connect_url}/connectors/{p.connector}/offsets"
+    requests.patch(url, json=body, timeout=PATIENCE_SECONDS).raise_for_status()
+    follow()
+
+
+# -- table and publication
+
+
+@case(Key.PUBLICATION_MISSING, CAPTURED)
+def publication_dropped(p: OperatedPipeline, follow: Follow) -> None:
+    p.sql("DROP PUBLICATION {publication}")
+    p.write()
+    follow()
+
+
+@case(Key.TABLE_NOT_PUBLISHED, CAPTURED, Mode.SHARDS)
+def table_left_out(p: OperatedPipeline, follow: Follow) -> None:
+    p.sql("ALTER PUBLICATION {publication} DROP TABLE {table}")
+    p.write()
+    follow()
+
+
+@case(Key.TABLE_MISSING, ALL, Mode.CONNECTOR, person="finds the table in the list, and renames it back")
+def table_renamed(p: OperatedPipeline, follow: Follow) -> None:
+    name = p.table
+    p.sql("ALTER TABLE {table} RENAME TO outbox_v2")
+    p.table = "outbox_v2"
+    p.write()
+    assert "outbox_v2" in follow()
+    assert p.run(*(("relay", "--init") if p.mode is Mode.RELAY else ("apply",)), exits=None).code
+    assert p.status()["verdict"] == Key.TABLE_MISSING, "no empty table has silenced the alarm"
+    p.sql(f"ALTER TABLE outbox_v2 RENAME TO {name}")
+    p.table = name
+
+
+# -- the connector
+
+
+@case(Key.CONNECTOR_STOPPED, CAPTURED, Mode.SHARDS)
+def stopped(p: OperatedPipeline, follow: Follow) -> None:
+    stop_connector(p)
+    follow()
+
+
+@case(Key.CONNECTOR_PAUSED, CAPTURED, Mode.ADOPTED)
+def paused(p: OperatedPipeline, follow: Follow) -> None:
+    p.client.pause(p.connector)
+    follow()
+
+
+@case(Key.CONSUMER_DOWN, CAPTURED, Mode.CONNECTOR)
+def deleted(p: OperatedPipeline, follow: Follow) -> None:
+    stop_connector(p)
+    p.client.delete(p.connector)
+    follow()
+
+
+@case(Key.SLOT_TAKEN, CAPTURED, Mode.CONNECTOR)
+def another_client_reads(p: OperatedPipeline, follow: Follow) -> None:
+    read_slot(p, p.stack.environ["PGUSER"], "pg_recvlogical")
+    follow()
+
+
+@case(Key.TASK_FAILED, CAPTURED)  # every cause, without shards: tests/scenarios/test_task_failures.py
+def wrong_converter(p: OperatedPipeline, follow: Follow) -> None:
+    reconfigure(p, {"value.converter": "org.apache.kafka.connect.converters.ByteArrayConverter"})
+    follow()
+
+
+@case(Key.MESSAGE_TOO_LARGE, CAPTURED)
+def topic_limit_lowered(p: OperatedPipeline, follow: Follow) -> None:
+    limit_topic(p, 10_000)
+    write_large(p)
+    follow()
+
+
+@case(Key.CONFIGURATION_DRIFT, CAPTURED)
+def errors_tolerated(p: OperatedPipeline, follow: Follow) -> None:
+    reconfigure(p, {"errors.tolerance": "all"})
+    follow()
+
+
+@case(Key.EVENTS_MISSING, CAPTURED, Mode.CONNECTOR)
+def route_changed(p: OperatedPipeline, follow: Follow) -> None:
+    elsewhere = f"{p.name}.elsewhere"
+    topics.create(p.definition.kafka, [replace(p.definition.kafka.defaults, name=elsewhere)])
+    reconfigure(p, {"transforms.outbox.route.topic.replacement": elsewhere})
+    follow()
+
+
+@case(Key.SINK_NOT_ACKING, CAPTURED, Mode.CONNECTOR)
+def topic_deleted(p: OperatedPipeline, follow: Follow) -> None:
+    admin = administrator(p.definition.kafka.client)
+    admin.delete_topics([p.topic], operation_timeout=10)[p.topic].result()
+    follow()
+
+
+@case(Key.HEARTBEAT_MISSING, CAPTURED, Mode.CONNECTOR)
+def quiet_outbox_without_ticker(p: OperatedPipeline, follow: Follow) -> None:
+    p.kill("watch")
+    p.writing.clear()
+    p.lower(stuck=6.0)
+    follow(lambda: next_segment(p))
+    p.lower(stuck=3600.0)
+    end = wal_end(p)
+    moved = (
+        "SELECT FROM pg_replication_slots WHERE slot_name = '{slot}' AND confirmed_flush_lsn - '0/0' >= %s"
+    )
+    until(lambda: p.sql(moved, end), "a tick")
+
+
+@case(Key.CONSUMER_FROZEN, CAPTURED, person="gets no answer from Connect, and restarts the worker")
+def worker_frozen(p: OperatedPipeline, follow: Follow) -> None:
+    p.set(wal_sender_timeout="0")  # or the server soon ends the session
+    p.lower(frozen=15.0)
+    with p.stack.frozen("connect", then_kill=True):
+        follow()
+
+
+@case(Key.CONSUMER_FLAPPING, CAPTURED, person="finds in the log who ends the sessions, and stops that")
+def sessions_ended_again_and_again(p: OperatedPipeline, follow: Follow) -> None:
+    def end_once_seen() -> None:
+        if p.status()["slot"]["active"]:
+            end_replication(p)
+
+    follow(end_once_seen)
+
+
+@case(Key.DECODE_LOOP, CAPTURED, person="starts the connector, which now has the time that it needs")
+def decoding_interrupted(p: OperatedPipeline, follow: Follow) -> None:
+    stop_connector(p)
+    p.client.delete(p.connector)
+    p.set(logical_decoding_work_mem="64kB")
+    p.sql("CREATE TABLE large AS SELECT generate_series(1, 5000)")
+    peek = (
+        "SELECT count(*) FROM pg_logical_slot_peek_binary_changes('{slot}', NULL, NULL,"
+        " 'proto_version', '1', 'publication_names', '{publication}')"
+    )
+    follow(lambda: p.sql(peek))
+    assert p.sql("SHOW wal_sender_timeout") == [("10min",)]
+    p.run("connectors", "register")
+
+
+@case(Key.TIME_RUNNING_OUT, CAPTURED, person="finds the consumer that confirms nothing, and restarts it")
+def nothing_confirmed_under_a_small_cap(p: OperatedPipeline, follow: Follow) -> None:
+    client = read_slot(p, p.shard.postgres.connector.user, "Debezium Streaming")
+    follow(lambda: next_segment(p))
+    client.close()
+
+
+# -- the servers
+
+
+@case(Key.CONNECT_UNREACHABLE, CAPTURED, Mode.CONNECTOR, person="starts the worker")
+def worker_killed(p: OperatedPipeline, follow: Follow) -> None:
+    p.stack.kill("connect")
+    follow()
+    p.stack.start("connect")
+
+
+@case(Key.KAFKA_UNREACHABLE, ALL, person="starts the broker")
+def broker_killed(p: OperatedPipeline, follow: Follow) -> None:
+    if p.mode is not Mode.RELAY:
+        stop_connector(p)  # or the verdict is sink_not_acking, for as long as it holds the slot
+    p.stack.kill("kafka")
+    follow()
+    p.stack.start("kafka")
+
+
+@case(Key.POSTGRES_UNREACHABLE, ALL, person="starts the server")
+def postgres_stopped(p: OperatedPipeline, follow: Follow) -> None:
+    p.stack.stop("postgres")
+    follow()
+    p.stack.start("postgres")
+
+
+@case(Key.FAILOVER_NOT_READY, CAPTURED, person="takes the standby out of synchronized_standby_slots")
+def standby_gone(p: OperatedPipeline, follow: Follow) -> None:
+    if p.mode is Mode.ADOPTED:  # its slot was created without failover
+        edit_for_now(p, postgres={"failover": True})
+        assert "failover" in follow()
+        stop_connector(p)
+        p.run("apply")
+    other_slot(p, "standby_1")
+    p.set(synchronized_standby_slots="standby_1")
+    follow()
+    p.set(synchronized_standby_slots="")
+
+
+@case(Key.PINNED_BY_TRANSACTION, CAPTURED, person="has the program end its transaction")
+def transaction_left_open(p: OperatedPipeline, follow: Follow) -> None:
+    p.lower(pinned=1.0, pinned_bytes=4 * MIB, quiet_bytes=64 * MIB)
+    conn = open_transaction(p)
+    next_segment(p)
+    end_if_shown(p, conn, follow(lambda: let_slots_advance(p)))
+
+
+@case(Key.OUTBOX_NOT_VACUUMABLE, ALL, person="has the program end its transaction")
+def dead_rows_behind_a_transaction(p: OperatedPipeline, follow: Follow) -> None:
+    p.lower(dead_rows=1, dead_ratio=0.0, vacuum_holder=3.0)
+    conn = open_transaction(p)
+    if p.mode is not Mode.RELAY:  # which deletes rows all the time
+        p.sql("DELETE FROM {table} WHERE id = %s", p.written[0])
+        p.written.pop(0)
+    end_if_shown(p, conn, follow())
+
+
+@case(Key.CATALOG_XMIN_OLD, CAPTURED, person="has the program end its transaction")
+def many_transactions_behind_an_open_one(p: OperatedPipeline, follow: Follow) -> None:
+    p.lower(catalog_xmin_warn=2000)
+    conn = open_transaction(p)
+    p.sql("DO 'BEGIN FOR n IN 1..2000 LOOP PERFORM pg_current_xact_id(); ROLLBACK; END LOOP; END'")
+    end_if_shown(p, conn, follow())
+
+
+@case(Key.UNEXPLAINED_WAL, ALL)
+def wal_kept_until_the_next_checkpoint(p: OperatedPipeline, follow: Follow) -> None:
+    p.set(wal_keep_size="4GB", min_wal_size="32MB", max_wal_size="32MB")
+    for _ in range(p.sql("SELECT count(*) FROM pg_ls_waldir()")[0][0] + 12):  # beyond the recycled segments
+        next_segment(p)
+    p.follow_until_ok(lambda: let_slots_advance(p))
+    p.sql("CHECKPOINT")
+    p.set(wal_keep_size="0")
+    p.lower(unexplained_bytes=64 * MIB)
+    follow()
+
+
+@case(Key.WAL_UNBOUNDED, CAPTURED, Mode.ADOPTED)
+def no_cap(p: OperatedPipeline, follow: Follow) -> None:
+    p.set(max_slot_wal_keep_size="-1")
+    follow()
+
+
+@case(Key.WAL_KEPT_BY_OTHER_SLOT, CAPTURED, person="asks the slot's owner, who drops it")
+def forgotten_slot_on_a_small_disk(p: OperatedPipeline, follow: Follow) -> None:
+    p.set(max_slot_wal_keep_size="-1")
+    edit_for_now(p, watch={"disk_free_from": str(300 * MIB)})
+    drop = other_slot(p, "forgotten")
+
+    def write() -> None:
+        next_segment(p)
+        let_slots_advance(p)
+
+    assert "forgotten" in follow(write)
+    drop()
+
+
+@case(Key.SLOTS_NEARLY_FULL, ALL, Mode.RELAY, person="asks the owners of unused slots, who drop them")
+def many_unused_slots(p: OperatedPipeline, follow: Follow) -> None:
+    free = "SELECT current_setting('max_replication_slots')::int - count(*) FROM pg_replication_slots"
+    drops = [other_slot(p, f"unused_{number}") for number in range(p.sql(free)[0][0] - 1)]
+    assert "unused_0" in follow()
+    for drop in drops:
+        drop()
+
+
+# -- consumer groups
+
+
+@case(Key.GROUP_STOPPED, ALL, person="starts the consumer")
+def consumer_not_started(p: OperatedPipeline, follow: Follow) -> None:
+    edit_for_now(p, watch={"groups": [group := f"{p.name}-stopped"]})
+    follow()
+    (working := threading.Event()).set()
+    p.afterwards.enter_context(consumer_group(p, group, working))
+
+
+@case(Key.GROUP_LAGGING, ALL, person="looks at the record, and corrects the handler")
+def handler_blocks(p: OperatedPipeline, follow: Follow) -> None:
+    edit_for_now(p, watch={"groups": [group := f"{p.name}-stuck"]})
+    p.lower(group_stuck=5.0)
+    p.afterwards.enter_context(consumer_group(p, group, working := threading.Event()))
+    shown = follow()
+    assert any(event_id in shown for event_id in p.written)
+    working.set()
+
+
+# -- the relay
+
+
+@case(Key.RELAY_NOT_RUNNING, RELAYED, Mode.RELAY)
+def relay_killed(p: OperatedPipeline, follow: Follow) -> None:
+    p.kill("relay")
+    follow()
+
+
+@case(Key.RELAY_SHARD_UNOWNED, RELAYED, Mode.RELAY, person="stops the old worker")
+def worker_takes_no_shard(p: OperatedPipeline, follow: Follow) -> None:
+    p.kill("relay")
+    p.lower(relay_unowned=2.0)
+    with closing(RelaySession.open(p.definition, relay_names(p.definition), 4)) as stuck:
+        assert stuck.try_enter()
+        stuck.conn.execute("SET idle_session_timeout = 0")
+        follow()
+
+
+@case(Key.RELAY_BEHIND, RELAYED, person="finds in the relay's log what Kafka refuses, and allows it")
+def kafka_takes_nothing(p: OperatedPipeline, follow: Follow) -> None:
+    p.lower(relay_behind=5.0)
+    acl = f"--bootstrap-server {p.stack.kafka} --topic {p.topic}"
+    acl += " --operation Describe --allow-principal 'User:*'"
+    p.paste([f"kafka-acls.sh --add {acl}"])
+    follow()
+    p.paste([f"kafka-acls.sh --remove --force {acl}"])
+    p.lower(relay_behind=60.0)
+
+
+@case(Key.RELAY_DEAD_LETTERS, RELAYED, Mode.RELAY, person="raises the topic's limit, and requeues the events")
+def rows_above_the_topics_limit(p: OperatedPipeline, follow: Follow) -> None:
+    limit_topic(p, 10_000)
+    write_large(p)
+    until(lambda: len(p.sql("SELECT FROM {table}_dead_letter")) == 4, "the dead letters")
+    assert "large" in follow()
+    p.run("relay", "--init")
+    p.run("dead-letters", "outbox", "requeue", "--all")
+
+
+# -- another publisher, another number of shards
+
+
+@case(Key.SHARDS_DIFFER, CAPTURED, Mode.SHARDS, person="writes the live number into the definition")
+def definition_changed_alone(p: OperatedPipeline, follow: Follow) -> None:
+    live = p.definition.postgres.shards
+    p.edit(postgres={"shards": live + 1})
+    follow()
+    p.edit(postgres={"shards": live})
+
+
+@case(Key.RESHARD_UNFINISHED, CAPTURED, person="writes the new number into the definition", last=True)
+def reshard_killed(p: OperatedPipeline, follow: Follow) -> None:
+    count = p.definition.postgres.shards + 1
+    killed_at(p, "reshard", str(count), "cut over")
+    follow()
+    p.edit(postgres={"shards": count})
+
+
+@case(Key.SWITCH_UNFINISHED, ALL, last=True)
+def switch_killed(p: OperatedPipeline, follow: Follow) -> None:
+    p.run("relay", "--init", "--archive")
+    killed_at(p, "switch", *(("cdc", "fence set") if p.mode is Mode.RELAY else ("relay", "slot dropped")))
+    follow()
+
+
+@case(Key.TWO_PUBLISHERS, ALL, Mode.CONNECTOR, last=True)
+def slot_created_beside_the_relay(p: OperatedPipeline, follow: Follow) -> None:
+    if p.mode is Mode.RELAY:
+        p.sql("SELECT pg_create_logical_replication_slot('{slot}', 'pgoutput')")
+    else:
+        p.run("relay", "--init", "--archive")
+        p.run("switch", "--to", "relay")
+        p.start("relay")
+        p.follow_until_ok()
+        p.client.resume(p.connector)
+    follow()
