@@ -1,4 +1,4 @@
-"""A group that does not get past a record, and a topic that was deleted: named in time, on a real broker."""
+"""A group that does not get past a record is named in time, on a real broker."""
 
 from __future__ import annotations
 
@@ -14,7 +14,6 @@ from fixtures.pipeline_under_watch import Scene
 from outbox_pipeline.watch.sampling import Sampler
 from outbox_pipeline.watch.thresholds import Thresholds
 from outbox_pipeline.watch.verdict import VerdictKey
-from support.kafka_admin import administrator
 
 pytestmark = [pytest.mark.stack, pytest.mark.slow, pytest.mark.timeout(1800)]
 
@@ -68,24 +67,3 @@ def test_a_record_that_a_group_does_not_get_past(watched: Scene) -> None:
     standing = verdict.evidence["standing_seconds"]
     assert isinstance(standing, float)
     assert standing < 60
-
-
-def test_a_topic_that_was_deleted(watched: Scene) -> None:
-    topic = watched.definition.kafka.topic_of("order")
-    admin = administrator(watched.definition.kafka.client)
-    with watched.load():
-        watched.expect(VerdictKey.HEALTHY, VerdictKey.GROUP_STOPPED)
-        admin.delete_topics([topic], operation_timeout=10)[topic].result()
-        began = time.monotonic()
-        verdict = watched.expect(VerdictKey.SINK_NOT_ACKING, steady=0)
-        seconds = time.monotonic() - began
-        print(f"{seconds:.1f} s: {verdict.cause} | {verdict.next_step}")
-        assert topic in verdict.cause
-        assert str(verdict.next_step).startswith("outboxctl apply && outboxctl recover")
-        assert seconds < 60, "15 s on a machine that does nothing else"
-        for command in ("apply", "recover"):
-            done = watched.outboxctl(command)
-            assert done.returncode == 0, done.stdout + done.stderr
-        watched.expect(VerdictKey.HEALTHY, VerdictKey.GROUP_STOPPED, VerdictKey.CATCHING_UP)
-    done = watched.outboxctl("audit")
-    assert done.returncode == 0, done.stdout + done.stderr

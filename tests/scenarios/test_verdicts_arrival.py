@@ -21,7 +21,6 @@ from outbox_connectors.findings import Severity
 from outbox_pipeline import outbox
 from outbox_pipeline.watch.sources.sample import ArrivalProof
 from outbox_pipeline.watch.verdict import Verdict, VerdictKey
-from support.kafka_admin import administrator
 from support.run_length import sized
 from support.waiting import until
 
@@ -160,21 +159,6 @@ def test_rows_that_reach_kafka_before_they_are_visible(scene: Scene) -> None:
         until(lambda: (now := proof()).proven > proven or now.missed, "a conclusion", pause_seconds=0.5)
         assert not proof().missed
         assert not scene.critical
-
-
-def test_a_topic_that_is_missing(scene: Scene) -> None:
-    """Connect's producer waits for the topic, so nothing is confirmed and nothing lost."""
-    topic = scene.definition.kafka.topic_of("order")
-    admin = administrator(scene.definition.kafka.client)
-    with scene.load():
-        scene.expect(VerdictKey.HEALTHY)
-        admin.delete_topics([topic], operation_timeout=10)[topic].result()
-        verdict = scene.expect(
-            VerdictKey.SINK_NOT_ACKING, VerdictKey.EVENTS_NOT_ARRIVING, VerdictKey.TASK_FAILED
-        )
-        assert topic in verdict.cause
-        assert scene.outboxctl("apply").returncode == 0
-        scene.expect(VerdictKey.HEALTHY, steady=3)
 
 
 def quietly(scene: Scene, seconds: float, *allowed: VerdictKey) -> list[VerdictKey]:

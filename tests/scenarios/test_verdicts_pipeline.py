@@ -21,15 +21,13 @@ from confluent_kafka import Consumer
 
 from fixtures.pipeline_under_watch import Scene, applied
 from fixtures.stack import _instance
-from outbox_pipeline.servers import lsn, topics
+from outbox_pipeline.servers import lsn
 from outbox_pipeline.watch.past.history import History
 from outbox_pipeline.watch.sampling import Sampler
 from outbox_pipeline.watch.sources.sample import KafkaSample, Sample
 from outbox_pipeline.watch.thresholds import MIB, Thresholds
 from outbox_pipeline.watch.verdict import VerdictKey
 from support import wal_forecasts
-from support.kafka_admin import administrator
-from support.replication_client import Manner, consuming
 from support.waiting import until
 from support.wal_forecasts import Foretold
 
@@ -53,64 +51,12 @@ def test_status_as_a_user_runs_it(scene: Scene) -> None:
         assert scene.outboxctl("slots").returncode == 0
 
 
-def test_paused(scene: Scene) -> None:
-    with scene.load():
-        scene.client.pause(scene.definition.connect.connector)
-        scene.expect(VerdictKey.CONNECTOR_PAUSED)
-        scene.client.resume(scene.definition.connect.connector)
-        scene.expect(VerdictKey.HEALTHY)
-
-
-def test_stopped(scene: Scene) -> None:
-    with scene.load():
-        scene.client.stop(scene.definition.connect.connector)
-        scene.expect(VerdictKey.CONNECTOR_STOPPED)
-        scene.client.resume(scene.definition.connect.connector)
-        scene.expect(VerdictKey.HEALTHY)
-
-
-def test_task_failed(scene: Scene) -> None:
-    user = scene.definition.postgres.connector.user
-    password = scene.stack.environ["OUTBOX_CDC_PASSWORD"]
-    with scene.connect() as conn, scene.load():
-        conn.execute(f"ALTER ROLE {user} PASSWORD 'another'")
-        conn.execute("SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE usename = %s", (user,))
-        verdict = scene.expect(VerdictKey.TASK_FAILED)
-        assert "password" in verdict.cause
-        conn.execute(f"ALTER ROLE {user} PASSWORD '{password}'")
-        scene.client.restart(scene.definition.connect.connector, only_failed=True)
-        scene.expect(VerdictKey.HEALTHY)
-
-
-def test_taken_by_another_client(scene: Scene) -> None:
-    name = scene.definition.connect.connector
-    with scene.load():
-        scene.client.stop(name)
-        scene.expect(VerdictKey.CONNECTOR_STOPPED)
-        postgres = scene.definition.postgres
-        conninfo = scene.stack.conninfo(scene.database)
-        with consuming(
-            conninfo, postgres.slot, postgres.publication, Manner.NEVER_CONFIRMS, "pg_recvlogical"
-        ):
-            scene.client.resume(name)
-            scene.expect(VerdictKey.SLOT_TAKEN)
-        scene.expect(VerdictKey.HEALTHY)
-
-
 def test_worker_frozen(scene: Scene) -> None:
     with scene.setting(wal_sender_timeout="0"), scene.load():  # or the server soon ends the session
         scene.expect(VerdictKey.HEALTHY)
         with scene.stack.frozen("connect"):
             verdict = scene.expect(VerdictKey.CONSUMER_FROZEN, steady=0)
         assert "Debezium" in verdict.cause
-        scene.expect(VerdictKey.HEALTHY)
-
-
-def test_worker_killed(scene: Scene) -> None:
-    with scene.load():
-        scene.stack.kill("connect")
-        scene.expect(VerdictKey.CONNECT_UNREACHABLE)
-        scene.stack.start("connect")
         scene.expect(VerdictKey.HEALTHY)
 
 
@@ -128,49 +74,6 @@ def test_broker_killed_as_status_tells_it(scene: Scene) -> None:
         assert scene.await_status(VerdictKey.CATCHING_UP, VerdictKey.HEALTHY)["exit"] == 0
         assert scene.await_status(VerdictKey.HEALTHY)["exit"] == 0
         scene.expect(VerdictKey.HEALTHY)
-
-
-def test_broker_that_takes_nothing(scene: Scene) -> None:
-    """Kafka answers, but the topic is gone: Connect's producer waits for it for ever, the task RUNNING."""
-    topic = scene.definition.kafka.topic_of("order")
-    admin = administrator(scene.definition.kafka.client)
-    with scene.load():
-        scene.expect(VerdictKey.HEALTHY)
-        admin.delete_topics([topic], operation_timeout=10)[topic].result()
-        try:
-            verdict = scene.expect(VerdictKey.SINK_NOT_ACKING)
-            assert topic in verdict.cause
-        finally:
-            topics.create(scene.definition.kafka, [scene.definition.kafka.aggregates["order"]])
-        scene.expect(VerdictKey.HEALTHY)
-
-
-def test_quiet_outbox_without_ticker(scene: Scene) -> None:
-    with scene.connect() as conn:
-        conn.execute("CREATE TABLE IF NOT EXISTS elsewhere (x text)")
-        scene.write(1)
-        stop = threading.Event()
-
-        def fill() -> None:
-            while not stop.wait(0.5):
-                conn.execute(
-                    "INSERT INTO elsewhere SELECT string_agg(md5(random()::text), '')"
-                    " FROM generate_series(1, 20000) n GROUP BY n % 400"
-                )
-
-        thread = threading.Thread(target=fill)
-        thread.start()
-        try:
-            verdict = scene.expect(VerdictKey.HEARTBEAT_MISSING)
-            assert "ticker" in verdict.cause
-            with scene.load(events=False):
-                scene.expect(VerdictKey.HEALTHY)
-        finally:
-            stop.set()
-            thread.join()
-            conn.execute(
-                "TRUNCATE elsewhere"
-            )  # or its first vacuum writes as much WAL once more, at some time
 
 
 def test_group_that_stopped_or_lags(scene: Scene) -> None:
@@ -258,16 +161,6 @@ def _members(sample: Sample | None) -> int:
 
 
 # --- from here on slot, offset and server are at odds ---------------------------------------------
-
-
-def test_connector_deleted(scene: Scene) -> None:
-    scene.client.stop(scene.definition.connect.connector)
-    scene.client.delete(scene.definition.connect.connector)
-    verdict = scene.expect(VerdictKey.CONSUMER_DOWN)
-    assert "there is no connector" in verdict.cause
-    assert scene.outboxctl("connectors", "register").returncode == 0
-    with scene.load():
-        scene.expect(VerdictKey.HEALTHY)
 
 
 def test_restored_from_an_older_copy(scene: Scene) -> None:

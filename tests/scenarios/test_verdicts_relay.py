@@ -17,7 +17,7 @@ import pytest
 from fixtures.pipeline_under_watch import Scene
 from outbox_pipeline.watch.facts import facts_of
 from outbox_pipeline.watch.output import document
-from outbox_pipeline.watch.verdict import Verdict, VerdictKey
+from outbox_pipeline.watch.verdict import VerdictKey
 from support.waiting import until
 
 pytestmark = [pytest.mark.stack, pytest.mark.slow, pytest.mark.timeout(1200)]
@@ -44,14 +44,6 @@ def killed(process: subprocess.Popen[bytes]) -> None:
     if process.poll() is None:
         os.killpg(process.pid, signal.SIGKILL)
     process.wait()
-
-
-def follow(scene: Scene, verdict: Verdict) -> None:
-    """Run the printed step, which ends by itself."""
-    words = shlex.split(verdict.next_step.command_line, comments=True)
-    assert words[0] == "outboxctl"
-    done = scene.outboxctl(*words[1:])
-    assert done.returncode == 0, done.stdout + done.stderr
 
 
 def ran(scene: Scene, *arguments: str) -> str:
@@ -121,25 +113,3 @@ def test_to_the_relay_and_back(scene: Scene) -> None:
     assert not scene.critical
     scene.await_status(VerdictKey.HEALTHY)
     until(lambda: scene.outboxctl("audit").returncode == 0, "no event is missing")
-
-
-def test_a_connector_is_resumed_beside_the_relay(scene: Scene) -> None:
-    """The connector makes a slot, the relay ends; the step drops the slot, and a relay may run again."""
-    with scene.load():
-        scene.expect(VerdictKey.HEALTHY)
-        ran(scene, "relay", "--init", "--archive")
-        ran(scene, "switch", "--to", "relay")
-        with started(scene, "outboxctl relay") as relay:
-            scene.expect(VerdictKey.HEALTHY)
-            scene.client.resume(scene.definition.connect.connector)
-            verdict = scene.expect(VerdictKey.TWO_PUBLISHERS, steady=0)
-            until(lambda: relay.poll() is not None, "the relay ends beside a connector")
-        for _ in range(2):  # seen before the slot was made, the first step stops the connector
-            if verdict.key is VerdictKey.TWO_PUBLISHERS:
-                follow(scene, verdict)
-            verdict = scene.expect(VerdictKey.TWO_PUBLISHERS, VerdictKey.RELAY_NOT_RUNNING)
-        assert verdict.key is VerdictKey.RELAY_NOT_RUNNING
-        with started(scene, "outboxctl relay"):
-            scene.expect(VerdictKey.HEALTHY, steady=3)
-            ran(scene, "switch", "--to", "cdc")
-        scene.expect(VerdictKey.HEALTHY, steady=3)

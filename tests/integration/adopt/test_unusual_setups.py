@@ -55,6 +55,26 @@ def test_looking_needs_only_name_and_address(
 
 
 @pytest.mark.slow
+def test_the_steps_printed_without_a_file_can_be_pasted(existing: ExistingOutbox) -> None:
+    existing.start(DEBEZIUM_DEFAULT)
+
+    def follow(verdict: str, *options: str) -> None:
+        found = existing.run(*options, "--json", "status", "--interval", "0.2", exits=None).document()
+        assert found["verdict"] == verdict
+        for command in found["next_step"]["commands"]:
+            existing.run(*shlex.split(command)[1:])
+
+    look = ("--connector", existing.name, "--url", existing.database.server.connect_url.rstrip("/") + "/")
+    existing.client.pause(existing.name)
+    follow("connector_paused", *look)
+    existing.write(1)
+    existing.await_delivery()
+    existing.sql("DROP PUBLICATION dbz_publication")
+    follow("publication_missing", *look)  # its repair needs a definition file
+    assert Path(f"{existing.name}.yaml").exists()
+
+
+@pytest.mark.slow
 def test_names_that_are_references_stay_references(existing: ExistingOutbox) -> None:
     names = {
         "slot.name": existing.name,

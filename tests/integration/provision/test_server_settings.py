@@ -217,3 +217,21 @@ def test_the_lock_goes_with_its_session(new_database: Callable[[Stack], Database
         first.close()
         with pipeline_lock.hold(second, "shop", say=lambda _: None):
             pass
+
+
+def test_a_prepared_transaction_that_holds_the_slot_up_is_named_and_no_bystander(
+    new_site: NewSite, small_server: Callable[[int], Stack], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(provision.pipeline, "OPEN_TRANSACTIONS_SECONDS", 0.5)
+    place = new_site(small_server(18))
+    with place.database.connect() as other, place.admin() as conn:
+        other.execute("BEGIN; CREATE TABLE unfinished (id int); PREPARE TRANSACTION 'order 17'")
+        try:
+            with other.transaction(force_rollback=True):
+                other.execute("CREATE TABLE innocent (id int)")
+                with pytest.raises(Failed) as refused:
+                    provision.apply_postgres(conn, place.definition)
+        finally:
+            other.execute("ROLLBACK PREPARED 'order 17'")
+        assert "cannot be created while prepared transaction 'order 17'" in refused.value.problem
+        provision.apply_postgres(conn, place.definition)
