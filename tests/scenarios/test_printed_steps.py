@@ -33,7 +33,6 @@ FOLLOWED_ELSEWHERE = {
 OPEN = {
     # Only a running watch finds it. test_verdicts_arrival.py follows its step with one connector.
     Key.EVENTS_NOT_ARRIVING: CAPTURED,
-    Key.RELAY_DEAD_LETTERS: CAPTURED,
 }
 
 

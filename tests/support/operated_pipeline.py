@@ -158,22 +158,25 @@ class OperatedPipeline:
 
     # -- the application
 
-    def write(self, payload: str = "{}") -> None:
-        """Commit four events of different aggregates."""
+    def write(self, payload: str = "{}", aggregate_type: str = "order") -> list[str]:
+        """Commit four events of different aggregates, and return their ids. Orders must arrive."""
         ids = [uuid4() for _ in range(4)]
         columns = "aggregate_type, aggregate_id, event_type, payload, event_version, occurred_at"
-        values = "'order', n::text, 'Placed', %s::jsonb, 1, now()"
+        values = "%s, n::text, 'Placed', %s::jsonb, 1, now()"
         if self.mode is Mode.ADOPTED:
             columns, values = (
                 "aggregatetype, aggregateid, type, payload",
-                "'order', n::text, 'Placed', %s::jsonb",
+                "%s, n::text, 'Placed', %s::jsonb",
             )
         insert = sql.SQL("INSERT INTO {} (id, {}) SELECT id, {} FROM unnest(%s) WITH ORDINALITY AS e(id, n)")
         with self.database.connect() as conn:
             conn.execute(
-                insert.format(sql.Identifier(self.table), sql.SQL(columns), sql.SQL(values)), (payload, ids)
+                insert.format(sql.Identifier(self.table), sql.SQL(columns), sql.SQL(values)),
+                (aggregate_type, payload, ids),
             )
-        self.written += map(str, ids)
+        if aggregate_type == "order":
+            self.written += map(str, ids)
+        return list(map(str, ids))
 
     @contextmanager
     def loaded(self) -> Iterator[None]:
@@ -226,7 +229,9 @@ class OperatedPipeline:
         return done
 
     def status(self) -> dict[str, Any]:
-        return self.run("--json", "status", "--interval", "0.5", exits=None).document()
+        found = self.run("--json", "status", "--interval", "0.5", exits=None).document()
+        assert "error" not in found, found
+        return found
 
     def lower(self, **thresholds: Any) -> None:
         """Lower thresholds for this case, so that its verdict takes seconds instead of minutes."""

@@ -338,8 +338,19 @@ def errors_tolerated(p: OperatedPipeline, follow: Follow) -> None:
     follow()
 
 
-@case(Key.EVENTS_MISSING, CAPTURED, Mode.CONNECTOR)
-def route_changed(p: OperatedPipeline, follow: Follow) -> None:
+@case(Key.EVENTS_MISSING, CAPTURED)
+def table_left_out_for_a_while(p: OperatedPipeline, follow: Follow) -> None:
+    p.sql("ALTER PUBLICATION {publication} DROP TABLE {table}")
+    repair, _ = p.await_verdict(Key.TABLE_NOT_PUBLISHED)["next_step"]["commands"]
+    p.write()
+    p.paste([repair])
+    follow()
+
+
+@case(Key.EVENTS_MISSING, (Mode.CONNECTOR,), Mode.CONNECTOR)
+def route_changed_under_a_watch(p: OperatedPipeline, follow: Follow) -> None:
+    p.kill("watch")
+    p.start("watch --interval 1")
     elsewhere = f"{p.name}.elsewhere"
     topics.create(p.definition.kafka, [replace(p.definition.kafka.defaults, name=elsewhere)])
     reconfigure(p, {"transforms.outbox.route.topic.replacement": elsewhere})
@@ -365,6 +376,16 @@ def quiet_outbox_without_ticker(p: OperatedPipeline, follow: Follow) -> None:
         "SELECT FROM pg_replication_slots WHERE slot_name = '{slot}' AND confirmed_flush_lsn - '0/0' >= %s"
     )
     until(lambda: p.sql(moved, end), "a tick")
+
+
+@case(Key.HEARTBEAT_MISSING, (Mode.CONNECTOR,))
+def heartbeat_table_left_out(p: OperatedPipeline, follow: Follow) -> None:
+    p.sql("ALTER PUBLICATION {publication} DROP TABLE {table}_heartbeat")
+    p.writing.clear()
+    p.lower(stuck=6.0)
+    follow(lambda: next_segment(p))
+    p.lower(stuck=3600.0)
+    assert p.status()["tick"]["allowed"]
 
 
 @case(Key.CONSUMER_FROZEN, CAPTURED, person="gets no answer from Connect, and restarts the worker")
@@ -561,6 +582,16 @@ def kafka_takes_nothing(p: OperatedPipeline, follow: Follow) -> None:
     follow()
     p.paste([f"kafka-acls.sh --remove --force {acl}"])
     p.lower(relay_behind=60.0)
+
+
+@case(Key.RELAY_DEAD_LETTERS, CAPTURED, person="discards the event")
+def topic_name_collides(p: OperatedPipeline, follow: Follow) -> None:
+    topics.create(p.definition.kafka, [replace(p.definition.kafka.defaults, name=f"{p.topic}_line")])
+    p.sql("ALTER TABLE {table} DROP CONSTRAINT IF EXISTS dotted_type_is_in_kafka_aggregates")
+    undeliverable = p.write(aggregate_type="order.line")
+    p.paste(p.await_verdict(Key.TASK_FAILED)["next_step"]["commands"])
+    assert undeliverable[0] in follow()
+    p.run("dead-letters", "outbox", "discard", "--all", "--yes")
 
 
 @case(Key.RELAY_DEAD_LETTERS, RELAYED, Mode.RELAY, person="raises the topic's limit, and requeues the events")

@@ -149,9 +149,7 @@ def test_rows_wait_for_a_permission_and_for_the_exchange(to_rabbitmq: ToRabbitMQ
         site.manage("DELETE", f"exchanges/{{}}/{EXCHANGE}")
         site.write(100)
         await_line(lines, f"exchange {EXCHANGE} does not exist")
-        assert (
-            "run outboxctl apply and bind" in site.await_verdict("exchange_unwritable")["next_step"]["advice"]
-        )
+        assert site.await_verdict("exchange_unwritable")["next_step"]["commands"][0].endswith(" apply")
         assert (site.left(), len(lines)) == (100, 3)
     assert site.run("apply").code == 0
     site.bind("order")

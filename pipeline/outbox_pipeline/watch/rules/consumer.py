@@ -9,7 +9,7 @@ from __future__ import annotations
 from itertools import pairwise
 
 from outbox_connectors.findings import Finding, NextStep, Severity
-from outbox_pipeline.servers.positions import PositionCode, SlotHolder
+from outbox_pipeline.servers.positions import SET_UP, PositionCode, SlotHolder
 from outbox_pipeline.servers.slot_holder import HolderKind
 from outbox_pipeline.watch.facts import Facts, standing_since
 from outbox_pipeline.watch.past.sessions import restarts_of
@@ -475,11 +475,17 @@ def heartbeat_missing(facts: Facts) -> Finding | None:
         urgency(facts, Severity.WARNING),
         f"slot {slot.name} does not advance, because the outbox is quiet and {who}; other tables or "
         f"databases keep writing WAL{waiting(facts)}{time_left(facts)}; the next event will advance the slot",
-        NextStep("keep the watch running, as a service: it sends the ticks", ("outboxctl watch",))
-        if facts.names.ticker and not facts.sample.no_tick
-        else NextStep("find out why the connector gets no heartbeat", ("outboxctl doctor",)),
+        _bring_ticks_back(facts),
         evidence={"still_seconds": facts.confirmed_still, "flush_lag": lag, "tickers": 0},
     )
+
+
+def _bring_ticks_back(facts: Facts) -> NextStep:
+    if facts.names.ticker and not facts.sample.no_tick:
+        return NextStep("keep the watch running, as a service: it sends the ticks", ("outboxctl watch",))
+    if facts.sample.no_tick and not facts.sample.foreign:
+        return SET_UP
+    return NextStep("find out why the connector gets no heartbeat", ("outboxctl doctor",))
 
 
 def catching_up(facts: Facts) -> Finding | None:

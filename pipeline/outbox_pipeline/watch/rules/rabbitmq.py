@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from outbox_connectors.findings import Finding, NextStep, Severity
+from outbox_pipeline.servers.positions import APPLY
 from outbox_pipeline.watch.facts import Facts
 from outbox_pipeline.watch.rules import relay, since
 from outbox_pipeline.watch.rules.formatting import count
@@ -39,7 +40,10 @@ def exchange_unwritable(facts: Facts) -> Finding | None:
     broker = facts.rabbitmq
     if broker is None or not broker.unwritable:
         return None
-    return _while_rows_wait(facts, VerdictKey.EXCHANGE_UNWRITABLE, broker.unwritable, NextStep(broker.remedy))
+    step = NextStep(broker.remedy)
+    if broker.declarable:
+        step = NextStep("first stop any running relay; bind the queues before you start it again", (APPLY,))
+    return _while_rows_wait(facts, VerdictKey.EXCHANGE_UNWRITABLE, broker.unwritable, step)
 
 
 def queue_unbound(facts: Facts) -> Finding | None:

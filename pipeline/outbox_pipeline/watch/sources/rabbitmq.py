@@ -35,7 +35,10 @@ class RabbitMQSource:
             found = RabbitMQSample(blocked=self._exchange.is_blocked())
             self._exchange.require_queues()
         except (ExchangeMissing, QueueUnusable, AccessDenied) as error:
-            return RabbitMQSample(unwritable=f"{error.where}: {error.problem}", remedy=error.remedy)
+            declarable = isinstance(error, ExchangeMissing) and self._broker.declare
+            return RabbitMQSample(
+                unwritable=f"{error.where}: {error.problem}", remedy=error.remedy, declarable=declarable
+            )
         if not self._broker.management_url:
             note = "the queues of relay.queues exist; to check that they are bound, set relay.management_url"
             return replace(found, queues_note=note if self._broker.queues else "")

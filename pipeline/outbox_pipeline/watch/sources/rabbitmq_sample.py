@@ -24,6 +24,7 @@ class RabbitMQSample:
     blocked: bool = False  # by a memory or disk alarm
     unwritable: str = ""  # why messages are refused: the exchange, a queue or a permission is missing
     remedy: str = ""  # how to fix `unwritable`
+    declarable: bool = False  # the exchange is missing, and `outboxctl apply` may declare it
     queues: tuple[BoundQueue, ...] | None = None  # None: the management API was not read
     unbound: tuple[str, ...] = ()  # queues of `relay.queues` that exist without a binding to the exchange
     queues_note: str = ""  # why it could not be read
