@@ -14,8 +14,9 @@ import pytest
 from fixtures.stack import Stack
 from outbox_pipeline.watch.assess import RELAY_RULES, RULES
 from outbox_pipeline.watch.verdict import VerdictKey as Key
+from support.fault_causes import TESTS
 from support.operated_pipeline import Mode, OperatedPipeline
-from support.printed_step_cases import ALL, CAPTURED, CASES, RELAYED, TESTS, StepCase
+from support.printed_step_cases import ALL, CAPTURED, CASES, RELAYED, StepCase
 from support.run_length import LONG
 from support.waiting import until
 

@@ -6,35 +6,44 @@ their output. What comes after that call is what the person does.
 
 from __future__ import annotations
 
-import json
-import secrets
-import subprocess
-import sys
 import threading
-from collections.abc import Callable, Iterator
-from contextlib import closing, contextmanager, suppress
+from collections.abc import Callable
+from contextlib import closing
 from dataclasses import dataclass, replace
-from pathlib import Path
 from typing import Protocol
 
-import psycopg
 import requests
-from confluent_kafka import Consumer, KafkaException
 
 from outbox_pipeline.relay.names import relay_names
 from outbox_pipeline.relay.worker_session import RelaySession
 from outbox_pipeline.servers import topics
 from outbox_pipeline.watch.thresholds import MIB
 from outbox_pipeline.watch.verdict import VerdictKey as Key
+from support.fault_causes import (
+    consumer_group,
+    edit_for_now,
+    end_if_shown,
+    end_replication,
+    killed_at,
+    let_slots_advance,
+    limit_topic,
+    next_segment,
+    open_transaction,
+    other_slot,
+    pass_the_cap,
+    read_slot,
+    reconfigure,
+    stop_connector,
+    wal_end,
+    write_large,
+)
 from support.kafka_admin import administrator
 from support.operated_pipeline import Mode, OperatedPipeline
-from support.replication_client import Manner, ReplicationClient
 from support.waiting import PATIENCE_SECONDS, until
 
 CAPTURED = (Mode.CONNECTOR, Mode.SHARDS, Mode.ADOPTED)
 RELAYED = (Mode.RELAY,)
 ALL = tuple(Mode)
-TESTS = Path(__file__).parents[1]
 
 
 class Follow(Protocol):
@@ -67,128 +76,6 @@ def case(
         return play
 
     return register
-
-
-# -- the means
-
-
-def stop_connector(p: OperatedPipeline) -> None:
-    """Stop it after it has stored an offset, and write events that it has not seen."""
-    until(lambda: p.client.offsets(p.connector), "a stored offset")
-    p.client.stop(p.connector)
-    until(lambda: not p.sql("SELECT FROM pg_replication_slots WHERE slot_name = '{slot}' AND active"))
-    p.write()
-
-
-def reconfigure(p: OperatedPipeline, changes: dict[str, str]) -> None:
-    p.client.put_config(p.connector, {**(p.client.config(p.connector) or {}), **changes})
-
-
-def end_replication(p: OperatedPipeline) -> None:
-    p.sql("SELECT pg_terminate_backend(active_pid) FROM pg_replication_slots WHERE slot_name = '{slot}'")
-
-
-def next_segment(p: OperatedPipeline) -> None:
-    """Move the end of the WAL on by up to 16 MB."""
-    p.sql("SELECT pg_current_xact_id()")
-    p.sql("SELECT pg_switch_wal()")
-
-
-def wal_end(p: OperatedPipeline) -> int:
-    return int(p.sql("SELECT pg_current_wal_lsn() - '0/0'")[0][0])
-
-
-def let_slots_advance(p: OperatedPipeline) -> None:
-    """Log the running transactions, which the server does every 15 s by itself."""
-    p.sql("SELECT pg_log_standby_snapshot()")
-
-
-def pass_the_cap(p: OperatedPipeline) -> None:
-    stop_connector(p)
-    p.set(max_slot_wal_keep_size="64MB")
-    while p.sql("SELECT FROM pg_replication_slots WHERE slot_name = '{slot}' AND safe_wal_size > -16e6"):
-        next_segment(p)
-        let_slots_advance(p)
-
-
-def open_transaction(p: OperatedPipeline) -> psycopg.Connection:
-    conn = p.afterwards.enter_context(closing(psycopg.connect(p.database.conninfo)))
-    conn.execute("SELECT pg_current_xact_id()")
-    return conn
-
-
-def end_if_shown(p: OperatedPipeline, conn: psycopg.Connection, shown: str) -> None:
-    assert str(conn.info.backend_pid) in shown
-    conn.rollback()
-    p.follow_until_ok(lambda: let_slots_advance(p))
-
-
-def other_slot(p: OperatedPipeline, name: str) -> Callable[[], object]:
-    """Create somebody else's slot, and return the function that drops it."""
-    p.sql("SELECT pg_create_physical_replication_slot(%s, true)", name)
-
-    def drop() -> None:
-        p.sql(
-            "SELECT pg_drop_replication_slot(slot_name) FROM pg_replication_slots WHERE slot_name = %s", name
-        )
-
-    p.afterwards.callback(drop)
-    return drop
-
-
-def read_slot(p: OperatedPipeline, user: str, application: str) -> ReplicationClient:
-    """Take the slot from the connector, which goes on trying to get it back."""
-    stop_connector(p)
-    names, environ = p.shard.postgres, p.stack.environ
-    password = environ["PGPASSWORD" if user == environ["PGUSER"] else "OUTBOX_CDC_PASSWORD"]
-    conninfo = p.stack.conninfo(p.name, user=user, password=password)
-    client = ReplicationClient(conninfo, names.slot, names.publication, Manner.NEVER_CONFIRMS, application)
-    p.afterwards.callback(client.close)
-    p.client.resume(p.connector)
-    return client
-
-
-def edit_for_now(p: OperatedPipeline, **sections: dict[str, object]) -> None:
-    p.afterwards.callback(p.file.write_text, p.file.read_text())
-    p.edit(**sections)
-
-
-def killed_at(p: OperatedPipeline, program: str, *arguments: str) -> None:
-    command = [sys.executable, "-m", f"programs.{program}_killed_at", str(p.file), *arguments]
-    done = subprocess.run(command, cwd=TESTS, env=p.stack.environ, capture_output=True, check=False)
-    assert done.returncode == -9, done.stderr
-
-
-def limit_topic(p: OperatedPipeline, size: int) -> None:
-    topics.alter_config(p.definition.kafka, {p.topic: {"max.message.bytes": str(size)}})
-
-
-def write_large(p: OperatedPipeline) -> None:
-    p.write(json.dumps({"text": secrets.token_hex(20_000)}))
-
-
-@contextmanager
-def consumer_group(p: OperatedPipeline, group: str, working: threading.Event) -> Iterator[None]:
-    """Run a consumer that gets no further than offset 1 unless `working` is set."""
-    stop = threading.Event()
-    settings = {"group.id": group, "auto.offset.reset": "earliest", "enable.auto.commit": False}
-
-    def read() -> None:
-        with closing(Consumer({"bootstrap.servers": p.stack.kafka, **settings})) as consumer:
-            consumer.subscribe([p.topic])
-            while not stop.is_set():
-                for record in consumer.consume(1000, 0.2):
-                    if record.error() is None and (working.is_set() or record.offset() == 0):
-                        with suppress(KafkaException):
-                            consumer.commit(message=record)
-
-    thread = threading.Thread(target=read, daemon=True)
-    thread.start()
-    try:
-        yield
-    finally:
-        stop.set()
-        thread.join()
 
 
 # -- slot and offset

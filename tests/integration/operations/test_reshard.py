@@ -141,7 +141,7 @@ def test_interrupted_after_every_step(own_pipeline: Pipeline) -> None:
 def test_refusals_and_a_slot_lost_after_the_cutover(own_pipeline: Pipeline) -> None:
     one, two = own_pipeline, own_pipeline.changed(postgres={"shards": 2})
     with under_load(one, may_repeat=True) as site:
-        assert refusal(two, "apply").endswith("outboxctl reshard 2")
+        assert "outboxctl reshard 2 --dry-run" in refusal(two, "apply")
         verdict(two, "shards_differ")
         assert "max_replication_slots is 64, " in refusal(one, "reshard", "64")
         with one.site.admin() as conn, pipeline_lock.hold(conn, site.definition.pipeline, say=print):

@@ -240,7 +240,7 @@ def test_a_slot_with_another_plugin(place: Site) -> None:
     assert planned(place, "publication").warnings == (), "it reads nothing through the publication"
     error = refusal(place)
     assert "is not this pipeline's: plugin is test_decoding, expected pgoutput" in error.problem
-    assert "pg_drop_replication_slot" in error.remedy
+    assert "whether it may be dropped" in error.remedy
 
 
 def test_a_slot_in_another_database(place: Site, postgres: Stack) -> None:

@@ -94,7 +94,7 @@ def test_the_watch_sees_the_rows_and_the_filter_of_its_shard(sharded: Site) -> N
 def test_an_outdated_definition_creates_no_slot_and_admits_no_relay(sharded: Site) -> None:
     outdated = sharded.definition.with_shards(1)
     with sharded.admin() as conn:
-        with pytest.raises(Refused, match=r"the live pipeline has 3; .* outboxctl reshard 1"):
+        with pytest.raises(Refused, match=r"the live pipeline has 3; .* set postgres.shards: 3"):
             provision.apply_postgres(conn, outdated)
         with pytest.raises(Refused, match=r"_1of3: .* has a slot"):
             publisher.admit_relay(conn, outdated)
