@@ -212,7 +212,9 @@ def _refusal(conn: psycopg.Connection, site: Site, name: str) -> str:
     text = statements.get(name, server_major(conn))
     if name in RELAY_QUERIES:
         return _prepared(conn, _of_relay(name, row_format.read(conn, site.definition)))
-    return _prepared(conn, _filled(text, OutboxShape(site.definition.outbox.table)))
+    definition = site.definition
+    table = definition.heartbeat_table if name.startswith("heartbeat_") else definition.outbox.table
+    return _prepared(conn, _filled(text, OutboxShape(table)))
 
 
 def _prepared(conn: psycopg.Connection, filled: sql.Composable) -> str:
