@@ -83,7 +83,7 @@ def recover_(
         )
         if done.dead_letters:
             output.warning(
-                f"{len(done.dead_letters):,} of the rows can never be published and were set aside: "
+                f"rows set aside because they can never be published: {len(done.dead_letters):,}; "
                 "see outboxctl dead-letters outbox list"
             )
         if report.unexpected:

@@ -18,6 +18,7 @@ from outbox_pipeline.watch.proof.proof import (
     watch_for,
 )
 from outbox_pipeline.watch.sources.recent import RecentEvent, RecentEvents, Visibility, read
+from outbox_pipeline.watch.sources.relay_sample import RelaySample
 from outbox_pipeline.watch.sources.sample import ArrivalProof, KafkaSample, PostgresSample, Slot
 from support.watch_samples import KAFKA, NOW, PARTITION, POSTGRES, SERVER, SLOT, WAL
 
@@ -49,6 +50,7 @@ class Watch:
         events: tuple[RecentEvent, ...] | None = None,
         slot: Slot | None = SLOT,
         complete: bool = True,
+        dead: tuple[int, ...] = (),
         **server: Any,
     ) -> ArrivalProof:
         self.at += seconds
@@ -56,6 +58,8 @@ class Watch:
         following = 1001 + max(numbers, default=0)
         recent = RecentEvents(self.at, int(self.at - NOW) * 1000, Visibility(following, following), rows)
         postgres: PostgresSample = replace(POSTGRES, recent=recent, server=replace(SERVER, **server))
+        ids = tuple(str(UUID(bytes=ident(number))) for number in dead)
+        postgres = replace(postgres, relay=RelaySample(dead_letter_ids=ids))
         kafka: KafkaSample = replace(KAFKA, ends={PARTITION: end}, ends_at=self.at + 0.5)
         self.state = watch_for(
             self.state,
@@ -155,6 +159,13 @@ def test_offsets_of_a_deleted_topic_are_forgotten() -> None:
     assert (proof.missing, proof.pending) == (1, 0)
     (probe,) = wanted(watch.state)
     assert (probe.id, probe.start(0)) == (ident(3), 0)
+
+
+def test_a_row_that_was_set_aside_is_not_missing() -> None:
+    watch = Watch()
+    assert watch.fault().missing == 1
+    proof = watch.look(1, 2, confirmed=WAL, dead=(3,))
+    assert (proof.missing, proof.pending) == (0, 0)
 
 
 def test_republished_rows_are_missing_no_more() -> None:

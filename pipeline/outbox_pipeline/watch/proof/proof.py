@@ -14,6 +14,7 @@ A row is not declared missing if there is another explanation for not finding it
 - Retention, compaction or a topic deletion may have removed the record.
 - PostgreSQL has restarted, failed over or been restored, so the row itself may be gone.
 - The slot has been recreated.
+- `outboxctl recover` has made the row a dead letter, which another rule reports.
 - The connector is someone else's, and may put the event id in another part of the record.
 
 Step 2 takes the rows with the largest ids. Those are the newest rows only if ids grow over time, as UUIDv7
@@ -24,7 +25,9 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
+from uuid import UUID
 
+from outbox_pipeline.servers.outbox_shape import IdKind, packed_value
 from outbox_pipeline.watch.sources.recent import RecentEvent, RecentEvents
 from outbox_pipeline.watch.sources.sample import ArrivalProof, KafkaSample, PostgresSample, Slot
 
@@ -122,6 +125,7 @@ def watch_for(
     declared missing.
     """
     state = _of_these_topics(_of_this_history(state, postgres, slot), kafka.ends)
+    state = _without_dead_letters(state, postgres)
     recent = postgres.recent
     if recent is None or slot is None or slot.lost or postgres.server.in_recovery:
         return replace(state, seen=None)
@@ -150,6 +154,18 @@ def _of_this_history(state: ProofState, postgres: PostgresSample, slot: Slot | N
     if history != state.history or (state.slot and slot is None):
         return replace(present, seen=None, noted=(), pending=())
     return present
+
+
+def _without_dead_letters(state: ProofState, postgres: PostgresSample) -> ProofState:
+    if postgres.relay is None or postgres.recent is None:
+        return state
+    kind, ids = postgres.recent.id_kind, postgres.relay.dead_letter_ids
+    dead = {packed_value(kind, UUID(one) if kind is IdKind.UUID else one) for one in ids}
+    return replace(
+        state,
+        pending=tuple(probe for probe in state.pending if probe.id not in dead),
+        missing=tuple(probe for probe in state.missing if probe.id not in dead),
+    )
 
 
 def deleted_topics(state: ProofState, ends: Offsets) -> set[str]:

@@ -146,6 +146,7 @@ class RelaySource:
             switching=objects["switching"],
             switch_begun=bool(state.get("switch_begun")),
             dead_letters=counts.get("dead_letters"),
+            dead_letter_ids=tuple(counts.get("ids", ())),
             unroutable=counts.get("unroutable"),
             blocking=counts.get("blocking"),
             oldest_seconds=_age(ages.get("oldest")),

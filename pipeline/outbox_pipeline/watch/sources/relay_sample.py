@@ -37,6 +37,7 @@ class RelaySample:
     switching: bool = False  # a switch to the connector is locking out the workers at this moment
     switch_begun: bool = False  # a switch to the connector has begun and has not ended
     dead_letters: int | None = None  # rows that can never be published; at most DEAD_LETTERS_COUNTED
+    dead_letter_ids: tuple[str, ...] = ()  # of the newest ones
     blocking: int | None = None  # dead letters that block later rows of the same aggregate
     unroutable: int | None = None  # dead letters that RabbitMQ has returned
     oldest_seconds: float | None = None  # age of the oldest row; None also if there is none
