@@ -29,7 +29,7 @@ from outbox_pipeline.ids import own_topics, publisher
 from outbox_pipeline.ids.comparison import missing_in_topics
 from outbox_pipeline.ids.in_tables import PAGES
 from outbox_pipeline.ids.publisher import Publisher
-from outbox_pipeline.provision import preflight
+from outbox_pipeline.provision import preflight, tables
 from outbox_pipeline.relay import relay_objects
 from outbox_pipeline.relay.names import RelayNames, relay_names
 from outbox_pipeline.servers import heartbeats, lsn, outbox_shape, shard_layout, slots
@@ -109,6 +109,7 @@ def prune(
     Raises Unreachable if a server does not respond. Raises Refused in these cases:
 
     - An old snapshot would prevent vacuuming.
+    - A foreign key refers to the outbox.
     - The slot is missing or does not advance.
     - None of the old rows is found in Kafka.
     """
@@ -126,6 +127,7 @@ def prune(
     if relayed:
         return run.done  # the rows in the outbox of a relay are not delivered yet
     if run.has_old(run.names.outbox, run.occurred_at):
+        tables.refuse_referenced(conn, definition.outbox.table)
         _check_slots(run)
         _prune_outbox(run)
     return run.done

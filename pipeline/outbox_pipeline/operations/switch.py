@@ -44,7 +44,7 @@ from outbox_pipeline.ids import expired_rows, gap_table, own_topics, publisher
 from outbox_pipeline.ids.comparison import SpooledTopics, compare, spooled_rows
 from outbox_pipeline.ids.publisher import Publisher
 from outbox_pipeline.operations import connector_start, cutover, slot_contents
-from outbox_pipeline.provision import pipeline_lock, preflight
+from outbox_pipeline.provision import pipeline_lock, preflight, tables
 from outbox_pipeline.relay import Mode, RelaySettings, relay_objects
 from outbox_pipeline.relay.names import RelayNames, identifiers, relay_names
 from outbox_pipeline.relay.wakeup import Waiter
@@ -201,6 +201,7 @@ def _preflight_checks(relayed: _RelayedOutbox) -> tuple[Callable[[], None], ...]
 def _relayed_outbox(conn: Connection, definition: Definition) -> _RelayedOutbox:
     connector_start.refuse_operator(definition)
     shard_layout.refuse_other(conn, definition)
+    tables.refuse_referenced(conn, definition.outbox.table)
     names = relay_names(definition)
     found = read_settings(conn, names)
     if found is None:

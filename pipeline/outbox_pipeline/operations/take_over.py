@@ -20,7 +20,7 @@ from outbox_connectors.definition import Definition
 from outbox_pipeline.errors import Failed, Refused, UsageError
 from outbox_pipeline.ids import publisher
 from outbox_pipeline.ids.publisher import Publisher
-from outbox_pipeline.provision import pipeline_lock
+from outbox_pipeline.provision import pipeline_lock, tables
 from outbox_pipeline.relay import relay_objects
 from outbox_pipeline.relay.names import relay_names
 from outbox_pipeline.servers import outbox_shape, trust
@@ -45,8 +45,8 @@ def plan(conn: Connection, definition: Definition, condition: str) -> RowCounts 
     """Count the rows that `condition` calls published, and the others. Changes nothing.
 
     Returns None if the relay is the publisher already. Raises UsageError if PostgreSQL rejects the condition,
-    Failed if the relay is not set up, and Refused if the condition is NULL for a row or a connector is the
-    publisher.
+    Failed if the relay is not set up, and Refused if the condition is NULL for a row, a connector is the
+    publisher, or a foreign key refers to the table.
     """
     shape, where = outbox_shape.read(conn, definition.outbox), f"table {definition.outbox.table}"
     current = publisher.read_current(conn, definition)
@@ -60,6 +60,7 @@ def plan(conn: Connection, definition: Definition, condition: str) -> RowCounts 
         )
     if not relay_objects.read(conn, relay_names(definition)).index_valid:
         raise Failed("is not set up for a relay", where=where, remedy="run outboxctl relay --init --archive")
+    tables.refuse_referenced(conn, shape.table)
     found = _count(conn, shape, condition, _EVERY_POSITION)
     if found.unknown:
         raise Refused(

@@ -26,6 +26,7 @@ from psycopg.rows import TupleRow, class_row
 from outbox_connectors import record
 from outbox_connectors.definition import Definition, Outbox, Partitioning, Payload, TableName
 from outbox_pipeline import sql as statements
+from outbox_pipeline.errors import Refused
 from outbox_pipeline.ids.relay_names import relay_names
 from outbox_pipeline.servers.admin_rights import Rights
 from outbox_pipeline.servers.plan import ChangeKind, FieldChange, ObjectPlan, State, blocked, quoted, text_of
@@ -94,6 +95,22 @@ def block_renamed(conn: psycopg.Connection[TupleRow], definition: Definition) ->
     return blocked(
         KIND, str(definition.outbox.table), why, "rename it back, or write that name into outbox.table"
     )
+
+
+def refuse_referenced(conn: psycopg.Connection[TupleRow], table: TableName) -> None:
+    """Raise Refused if a foreign key refers to the table. Call this before removing rows from it.
+
+    Removing a row would fail, or would delete or change the rows that refer to it.
+    """
+    name = {"table": identifier(table).as_string(None)}
+    for schema, other, key in conn.execute(statements.get("read_foreign_key_to_table"), name):
+        raise Refused(
+            f"foreign key {key} of table {schema}.{other} refers to it, so removing published rows would "
+            "fail or change that table",
+            where=f"table {table}",
+            remedy=f"if it is not needed: ALTER TABLE {quoted(schema)}."
+            f"{quoted(other)} DROP CONSTRAINT {quoted(key)}",
+        )
 
 
 def days_in_default(

@@ -60,6 +60,7 @@ def check_start(conn: Connection, definition: Definition, settings: RelaySetting
 
     - A Debezium connector reads the same outbox.
     - The relay of another pipeline reads the same outbox.
+    - A foreign key refers to the outbox.
     - The outbox may contain rows that are already in Kafka and would be published again.
     """
     wire_guard.refuse_other_form(definition, None)
@@ -69,6 +70,7 @@ def check_start(conn: Connection, definition: Definition, settings: RelaySetting
         raise Failed(f"outbox {definition.outbox.table} is not set up for a relay", remedy=_SET_UP)
     pipeline, shards = found
     _check_table(conn, definition)
+    tables.refuse_referenced(conn, definition.outbox.table)
     rows = row_format.read(conn, definition)
     options = relay_objects.SetUpOptions(shards, notify=False, archive=settings.mode is Mode.ARCHIVE)
     live = relay_objects.read(conn, names)
@@ -118,6 +120,7 @@ def open_session(
                 return None
             waiter.wait(SWITCH_POLL_SECONDS)
         publisher.check_still_relay(session.conn, definition)
+        tables.refuse_referenced(session.conn, definition.outbox.table)  # it may have been added since
         _refuse_other_destination(session.conn, definition, names)
         if shards_ahead(session.conn, names, published):
             # `admit` reads all topics, which takes longer than a worker's session may be idle.

@@ -107,6 +107,7 @@ def _steps(
     outbox, names = definition.outbox, relay_names(definition)
 
     def objects() -> ObjectPlan:
+        tables.refuse_referenced(conn, outbox.table)
         shape = outbox_shape.read_planned(conn, outbox)
         if not shape.is_ours:
             check_adopted(conn, definition, shape)

@@ -233,3 +233,13 @@ def test_clocks_that_are_wrong_prove_nothing(relayed: Relayed) -> None:
         with pytest.raises(Refused, match="no topic has them"):
             run(relayed)
     assert relayed.left() == 40
+
+
+def test_rows_that_refer_to_the_outbox_are_not_deleted_with_it(relayed: Relayed) -> None:
+    delivered_by_a_connector(relayed, 5)
+    age(relayed, "8 days", 5)
+    with relayed.connect() as conn:
+        conn.execute("CREATE TABLE attempts (event uuid REFERENCES outbox ON DELETE CASCADE)")
+    with confirmed(relayed), pytest.raises(Refused, match="foreign key attempts_event_fkey"):
+        run(relayed)
+    assert relayed.left() == 5

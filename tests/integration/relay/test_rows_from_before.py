@@ -89,3 +89,22 @@ def test_the_relay_asks_which_rows_are_published(polled: Database, pipeline_name
     assert [one.value for one in arrived] == [b"8", b"9", b"10"]
     with polled.connect() as conn:
         assert conn.execute('SELECT count(*), bool_and(sent) FROM "Messages_legacy"').fetchone() == (7, True)
+
+
+def test_rows_that_refer_to_the_outbox_are_never_deleted(polled: Database, pipeline_name: str) -> None:
+    adopt = ("adopt", "--table", "Messages", "--pipeline", pipeline_name, "--column", "aggregate_id=no")
+    run(*adopt, "--add-position")
+    run("relay", "--init", "--archive", "--shards", "1")
+    with polled.connect() as conn:
+        conn.execute(
+            """CREATE TABLE attempts (message text REFERENCES "Messages" ON DELETE CASCADE);
+            INSERT INTO attempts SELECT "MessageId" FROM "Messages" """
+        )
+        assert "foreign key" in run(*adopt, "--dry-run").out
+        take_over_all = ("switch", "--to", "relay", "--published", "true")
+        for command in (("relay", "--init"), ("relay", "--until-empty"), take_over_all[:3], take_over_all):
+            refused = run(*command, exits=ExitCode.REFUSED).err
+            assert "foreign key attempts_message_fkey" in refused
+        conn.execute(refused[refused.index("ALTER TABLE") :].encode())
+        run(*take_over_all)
+        assert conn.execute("SELECT count(*) FROM attempts").fetchone() == (10,)

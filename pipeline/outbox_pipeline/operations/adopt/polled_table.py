@@ -24,6 +24,7 @@ from outbox_pipeline.operations.adopt.description import (
 )
 from outbox_pipeline.operations.adopt.report import AdoptionReport, Risk
 from outbox_pipeline.operations.adopt.survey import ANY_TOPIC, untrusted_owner
+from outbox_pipeline.provision import tables
 from outbox_pipeline.relay import relay_objects
 from outbox_pipeline.servers import outbox_shape
 from outbox_pipeline.servers.outbox_shape import Connection
@@ -149,6 +150,7 @@ def report(conn: Connection, definition: Definition) -> AdoptionReport:
 
 def _limits(conn: Connection, definition: Definition) -> Iterator[str]:
     try:
+        tables.refuse_referenced(conn, definition.outbox.table)
         relay_objects.check_adopted(conn, definition, outbox_shape.read_planned(conn, definition.outbox))
     except Refused as error:
         yield f"relay, switch: {error.problem}; {error.remedy}"
