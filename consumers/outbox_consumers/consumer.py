@@ -23,7 +23,7 @@ from outbox_consumers.failures.dead_letter import DeadLetterLimit, DeadLetterLim
 from outbox_consumers.failures.dead_letter_topic import DeadLetterTopic
 from outbox_consumers.failures.parked import Parked
 from outbox_consumers.failures.process_crashes import ProcessCrashes
-from outbox_consumers.handlers.optional_tracing import traced_routes
+from outbox_consumers.handlers.optional_tracing import trace_handlers
 from outbox_consumers.handlers.retry import RetryStrategy
 from outbox_consumers.handlers.routes import (
     AsyncBatchHandler,
@@ -39,7 +39,7 @@ from outbox_consumers.handlers.routes import (
     Upcast,
 )
 from outbox_consumers.handlers.session import ConsumerSession, Database, located
-from outbox_consumers.identity import ID_HEADER, TYPE_HEADER, IdentityRules
+from outbox_consumers.identity import IdentityRules
 from outbox_consumers.inbox import retention
 from outbox_consumers.inbox.claims import DEFAULT_TABLE, Inbox
 from outbox_consumers.loop import trial
@@ -48,12 +48,11 @@ from outbox_consumers.loop.event_reader import EventReader
 from outbox_consumers.loop.group_member import OPEN_SECONDS, GroupMember
 from outbox_consumers.loop.kafka_settings import checked, connection_settings, poll_budget
 from outbox_consumers.loop.loop import Loop, LoopSettings
-from outbox_consumers.loop.mapped_reader import MappedReader
 from outbox_consumers.loop.offsets import Expired, OffsetRules, Offsets, Start
 from outbox_consumers.loop.outage import Clock
 from outbox_consumers.loop.topic_listing import TopicListing
 from outbox_consumers.loop.topic_retention import retentions
-from outbox_consumers.loop.transaction import EventTransaction, Stores
+from outbox_consumers.loop.transaction import EventTransaction
 from outbox_consumers.loop.trial import Result
 from outbox_consumers.loop.unpark import Unparker
 from outbox_consumers.processes.counters import ConsumerCounters
@@ -120,7 +119,6 @@ class Consumer:
 
     - `record` describes their format. It is a RecordLayout or the name of a predefined one ("debezium",
       "cloudevents-binary", "cloudevents-structured").
-    - Use `type_header` and `id_header` instead if only the names of these two headers differ.
     - `id_scope` says where an id that is not a UUID, such as 42, is unique. By default each topic is its own
       scope. "shop" puts all topics in one scope, and `{"orders": "shop", "payments": "shop"}` only those two.
 
@@ -149,8 +147,6 @@ class Consumer:
         stale: Stale = "dead_letter",
         untyped: Untyped = "stop",
         record: RecordLayout | str = "outbox",
-        type_header: str = TYPE_HEADER,
-        id_header: str = ID_HEADER,
         id_scope: str | Mapping[str, str] | None = None,
         dead_letter: str | None = None,
         dead_letter_limit: DeadLetterLimit | None = None,
@@ -175,13 +171,8 @@ class Consumer:
         budget = min(poll_budget(self._settings), (idle_timeout or math.inf) / 4)
         self._loop_settings = LoopSettings(batch_size, budget, retry or RetryStrategy())
         self._routes = Routes(unknown, stale, untyped)
-        self._naming = IdentityRules(id_header, type_header, {} if id_scope is None else id_scope)
+        self._naming = IdentityRules({} if id_scope is None else id_scope)
         self._layout = foreign_layout(record)
-        if self._layout is not None and not self._naming.is_usual:
-            raise UsageError(
-                "record= cannot be combined with id_header= or type_header=",
-                remedy='name the headers in the RecordLayout: id="header:NAME", type="header:NAME"',
-            )
         self._commit_timeout = commit_timeout
         self._limit = dead_letter_limit or DeadLetterLimit()
         self._dead_letter_topic = dead_letter
@@ -339,7 +330,7 @@ class Consumer:
         self._stop.clear()
         database = located(self._database)
         session = ConsumerSession(database)
-        source, reader = self._source(database, session), self._reader(self._routes)
+        source, reader = self._source(database, session), self._reader()
         try:
             session.open()
             source.open()
@@ -365,10 +356,8 @@ class Consumer:
             self._settings, self.topics, self.counters, offsets, self._commit_timeout, self._clock.now
         )
 
-    def _reader(self, routes: Routes) -> EventReader:
-        if self._layout is not None:
-            return MappedReader(routes, self._naming, self.counters, self._layout)
-        return EventReader(routes, self._naming, self.counters)
+    def _reader(self) -> EventReader:
+        return EventReader(self._routes, self._naming, self.counters, self._layout)
 
     def _loop(
         self, source: GroupMember, session: ConsumerSession, crashes: ProcessCrashes, database: Database
@@ -381,12 +370,14 @@ class Consumer:
             )
         letters = DeadLetters(name, table, DeadLetterLimiter(self._limit), copies, self.counters)
         counters, clock = self.counters, self._clock
-        routes = traced_routes(self._routes, self.name, str(self._settings["group.id"]))
-        reader = self._reader(routes)
+        trace_handlers(self._routes, self.name, str(self._settings["group.id"]))
+        reader = self._reader()
         parked = Parked(name, table, self._naming, self._layout)
-        stores = Stores(Inbox(self.name, database.table, database.begin, reader.keep_stale), letters, parked)
-        transaction = EventTransaction(session, stores, counters)
-        unparker = Unparker(session, stores, routes, counters, self._loop_settings.retry, clock.random)
+        claims = Inbox(name, table, database.begin, reader.keep_stale)
+        transaction = EventTransaction(session, claims, letters, parked, counters)
+        unparker = Unparker(
+            session, letters, parked, self._routes, counters, self._loop_settings.retry, clock.random
+        )
         return Loop(
             source,
             session,

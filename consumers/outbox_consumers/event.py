@@ -106,7 +106,7 @@ class Event:
         event = cls.__new__(cls)
         event.message = message
         headers = read_headers(message) or []
-        event._raw_type = type_of(headers, naming)
+        event._raw_type = type_of(headers)
         identity = identify(headers, event.position, naming)
         event.packed_id = identity.packed
         if identity.text:
@@ -158,7 +158,7 @@ class Event:
     def raw_type(self) -> bytes | None:
         """The event type as undecoded bytes, or None if the record has no type."""
         found = getattr(self, "_raw_type", _NOT_READ)
-        return type_of(self.record_headers, USUAL) if found is _NOT_READ else found
+        return type_of(self.record_headers) if found is _NOT_READ else found
 
     @property
     def version(self) -> int:

@@ -33,39 +33,25 @@ _BLANK: Final = b" \t\r\n\v\f\0"
 
 @dataclass(frozen=True, slots=True)
 class IdentityRules:
-    """The rules for reading an event's id and type from a Kafka record.
-
-    `id_header` and `type_header` name the headers that hold the id and the type.
+    """The rules for reading an event's id from a Kafka record.
 
     An id that is not a UUID, such as 42, is unique only within a namespace, called its scope. By
     default, each topic is a separate scope. `scope="shop"` puts all topics in one scope named "shop".
     `scope={"orders": "shop"}` puts only the topic "orders" in that scope.
 
-    Raises UsageError if a header name or a scope is empty or contains NUL.
+    Raises UsageError if a scope is empty or contains NUL.
     """
 
-    id_header: str = ID_HEADER
-    type_header: str = TYPE_HEADER
     scope: str | Mapping[str, str] = field(default_factory=dict)
     topic_ids: dict[str, str] = field(default_factory=dict, compare=False)  # set by a running consumer
 
     def __post_init__(self) -> None:
-        for name, value in (("id_header", self.id_header), ("type_header", self.type_header)):
-            if not isinstance(value, str) or not value or "\0" in value:
-                raise UsageError(
-                    f"{name}={value!r} is not the name of a header", remedy=f'write {name}="..."'
-                )
         scopes = [self.scope] if isinstance(self.scope, str) else list(self.scope.values())
         if any(not isinstance(scope, str) or not scope or "\0" in scope for scope in scopes):
             raise UsageError(
                 f"id_scope={self.scope!r}: each scope must be a non-empty string",
                 remedy='write id_scope="shop", or id_scope={"orders": "shop"}',
             )
-
-    @property
-    def is_usual(self) -> bool:
-        """Whether the id and type headers have their default names."""
-        return self.id_header == ID_HEADER and self.type_header == TYPE_HEADER
 
     def scope_of(self, topic: str, source: bytes | None = None) -> str:
         """Return the scope of a record's event id, which is the namespace in which the id is unique.
@@ -103,7 +89,7 @@ def identify(headers: Headers, position: tuple[str, int, int], naming: IdentityR
 
     `position` is the record's (topic, partition, offset). Never raises, whatever the headers contain.
     """
-    text = header_value(headers, naming.id_header, 0)
+    text = header_value(headers, ID_HEADER, 0)
     return identity_of(text, naming.scope_of(position[0]), headers, position, naming)
 
 
@@ -129,9 +115,9 @@ def identity_of(
     return Identity(_dead_letter_id(headers) or scoped_id(scope, text), own=True, text=text)
 
 
-def type_of(headers: Headers, naming: IdentityRules) -> bytes | None:
+def type_of(headers: Headers) -> bytes | None:
     """Return the raw value of the event type header, or None if it is missing or blank."""
-    return unless_blank(header_value(headers, naming.type_header, 1))
+    return unless_blank(header_value(headers, TYPE_HEADER, 1))
 
 
 def unless_blank(text: bytes | None) -> bytes | None:

@@ -24,7 +24,7 @@ from outbox_consumers.event import Event
 from outbox_consumers.failures import dead_jobs
 from outbox_consumers.failures.dead_jobs import DeadJob
 from outbox_consumers.failures.dead_letter import JOB, DeadLetterFilter, find
-from outbox_consumers.handlers.optional_tracing import traced_routes
+from outbox_consumers.handlers.optional_tracing import trace_handlers
 from outbox_consumers.handlers.retry import RetryStrategy
 from outbox_consumers.handlers.routes import (
     DEFAULT_JOB_ATTEMPTS,
@@ -38,7 +38,6 @@ from outbox_consumers.handlers.routes import (
     Upcast,
 )
 from outbox_consumers.handlers.session import Database, located
-from outbox_consumers.identity import ID_HEADER, TYPE_HEADER
 from outbox_consumers.inbox import job_tables
 from outbox_consumers.inbox.claims import DEFAULT_TABLE, OnStale, claimed, cursor_of
 from outbox_consumers.loop.offsets import Expired, Start
@@ -74,8 +73,8 @@ class DurableInbox(JobApplication):
     `put` notifies the workers with NOTIFY. PostgreSQL serializes commits that contain a NOTIFY, so on a busy
     database `notify=False` may be better. A job then waits up to a second before a worker finds it.
 
-    `start`, `expired`, `record`, `untyped`, `type_header`, `id_header` and `id_scope` apply to events from
-    Kafka, as for `Consumer`. Without `kafka` and `topics` the inbox is a job queue: see `put`.
+    `start`, `expired`, `record`, `untyped` and `id_scope` apply to events from Kafka, as for `Consumer`.
+    Without `kafka` and `topics` the inbox is a job queue: see `put`.
     """
 
     def __init__(
@@ -94,8 +93,6 @@ class DurableInbox(JobApplication):
         stale: Stale = "dead_letter",
         untyped: Untyped = "stop",
         record: RecordLayout | str = "outbox",
-        type_header: str = TYPE_HEADER,
-        id_header: str = ID_HEADER,
         id_scope: str | Mapping[str, str] | None = None,
         lease: float = 30.0,
         keep: float = 0.0,
@@ -123,7 +120,7 @@ class DurableInbox(JobApplication):
             self._receiver = Consumer(
                 name, kafka=kafka or {}, topics=topics, dsn=dsn, table=table, batch_size=batch_size,
                 start=start, expired=expired, unknown=unknown, stale=stale, untyped=untyped,
-                type_header=type_header, id_header=id_header, id_scope=id_scope, lock_timeout=lock_timeout,
+                id_scope=id_scope, lock_timeout=lock_timeout,
                 record=record,
             )  # fmt: skip
 
@@ -262,7 +259,8 @@ class DurableInbox(JobApplication):
     def _new_worker(self, name: str, kill: bool) -> JobWorker:
         lease = Lease(self._lease, self._grace, kill)
         settings = WorkerSettings(located(self._database), lease, self._retry, self._keep, self._layout)
-        return JobWorker(name, settings, traced_routes(self._routes, self.name), self.counters, self._time)
+        trace_handlers(self._routes, self.name)
+        return JobWorker(name, settings, self._routes, self.counters, self._time)
 
     # -- Administration --------------------------------------------------------------------------------
 

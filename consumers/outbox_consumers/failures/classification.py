@@ -6,7 +6,6 @@ from dataclasses import dataclass
 from enum import Enum, auto
 
 from outbox_consumers.errors import InboxUnusable, Reject, Stopped
-from outbox_consumers.failures.process_crashes import CrashedTooOften
 from outbox_consumers.handlers.retry import is_transient
 
 
@@ -16,7 +15,6 @@ class FailureKind(Enum):
     FATAL = auto()  # the consumer has to stop: no usable inbox, or a handler or a limit asks for it
     OUTAGE = auto()  # there is no database connection, so no event can succeed
     TRANSIENT = auto()  # a later attempt may succeed: deadlock, time-out, failed delivery to a topic
-    CRASH = auto()  # a process of this consumer crashed, and this event may be the cause
     REJECTED = auto()  # a handler raised Reject: the event will never succeed
     EVENT = auto()  # anything else: this event fails and may succeed at another attempt
 
@@ -49,6 +47,4 @@ def _kind(error: Exception, connected: bool) -> FailureKind:
         return FailureKind.FATAL
     if is_transient(error, connected=connected):
         return FailureKind.TRANSIENT if connected else FailureKind.OUTAGE
-    if isinstance(error, CrashedTooOften):
-        return FailureKind.CRASH
     return FailureKind.REJECTED if isinstance(error, Reject) else FailureKind.EVENT

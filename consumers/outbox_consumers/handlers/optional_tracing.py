@@ -10,11 +10,9 @@ import sys
 from outbox_consumers.handlers.routes import Routes
 
 
-def traced_routes(routes: Routes, consumer: str, group: str | None = None) -> Routes:
+def trace_handlers(routes: Routes, consumer: str, group: str | None = None) -> None:
     """Wrap each handler in `routes` in an OpenTelemetry span, if the application has set up tracing."""
-    if "opentelemetry.trace" not in sys.modules:
-        return routes
-    from outbox_consumers.handlers import tracing  # needs an extra; imported only where it is used
+    if "opentelemetry.trace" in sys.modules:
+        from outbox_consumers.handlers import tracing  # needs an extra; imported only where it is used
 
-    wrap = tracing.around(consumer, group)
-    return routes if wrap is None else routes.wrapped(wrap)
+        tracing.add_spans(routes.by_type.values(), consumer, group)

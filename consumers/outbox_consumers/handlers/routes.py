@@ -9,7 +9,6 @@ from __future__ import annotations
 import inspect
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import AbstractContextManager
-from copy import copy
 from dataclasses import dataclass, field
 from typing import Any, Final, Literal, TypeAlias, get_args
 
@@ -179,18 +178,6 @@ class Routes:
         """Register a handler, and also use it for every event type that has no handler of its own."""
         self.add(route)
         self.fallback = route
-
-    def wrapped(self, wrap: Callable[[Route], Route]) -> Routes:
-        """Return a copy in which each registered Route is replaced by `wrap(route)`.
-
-        If several event types share one Route object, they also share its replacement. Their events can
-        therefore still be passed to a batch handler in one call.
-        """
-        wrapped = {id(route): wrap(route) for route in self.by_type.values()}
-        copied = copy(self)
-        copied.by_type = {key: wrapped[id(route)] for key, route in self.by_type.items()}
-        copied.fallback = wrapped.get(id(self.fallback), self.fallback)
-        return copied
 
     def find(self, event_type: bytes | None) -> Route | None:
         """Return the route for `event_type`, or the fallback route if that type has no handler."""

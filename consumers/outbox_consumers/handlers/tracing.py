@@ -10,9 +10,8 @@ handlers directly.
 from __future__ import annotations
 
 import functools
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager
-from dataclasses import replace
 from typing import Any, TypeAlias
 
 from opentelemetry import trace
@@ -25,7 +24,6 @@ from outbox_consumers.errors import Skip
 from outbox_consumers.event import Event
 from outbox_consumers.handlers.routes import Route
 
-Wrap: TypeAlias = Callable[[Route], Route]
 Attributes: TypeAlias = dict[str, Any]
 
 _CONTEXT_HEADERS = {"traceparent": 4, "tracestate": 5}
@@ -34,34 +32,36 @@ _OPERATION = {"messaging.operation.name": "process", "messaging.operation.type":
 _propagator = TraceContextTextMapPropagator()
 
 
-def around(consumer: str, group: str | None = None) -> Wrap | None:
-    """Return a function that wraps a route's handler in a span, or None if no tracer provider is set.
+def add_spans(routes: Iterable[Route], consumer: str, group: str | None) -> None:
+    """Put a span around each call of these routes' handlers, if a tracer provider is set.
 
     `group` is the consumer group; None for the workers of a durable inbox.
     """
     if isinstance(trace.get_tracer_provider(), trace.ProxyTracerProvider):
-        return None
+        return
     attributes: Attributes = {"outbox.consumer": consumer}
     if group is not None:
         attributes["messaging.consumer.group.name"] = group
-    return functools.partial(_traced, trace.get_tracer("outbox_consumers"), attributes)
+    tracer = trace.get_tracer("outbox_consumers")
+    for route in routes:
+        route.span = functools.partial(_batch_span if route.batch_of else _event_span, tracer, attributes)
 
 
-def _traced(tracer: Tracer, attributes: Attributes, route: Route) -> Route:
-    """Return the route with a span around each call of its handler."""
+def _event_span(
+    tracer: Tracer, attributes: Attributes, events: Sequence[Event]
+) -> AbstractContextManager[None]:
+    """Return a span that continues the trace of the one event."""
+    return _span(tracer, events[0].type, attributes | _about(events[0]), parent=_context(events[0]))
 
-    def around_event(events: Sequence[Event]) -> AbstractContextManager[None]:
-        """Continue the trace of the event."""
-        return _span(tracer, route.event_type, attributes | _about(events[0]), parent=_context(events[0]))
 
-    def around_batch(events: Sequence[Event]) -> AbstractContextManager[None]:
-        """Link to the trace of every event. The span is named after their type if they all have the same."""
-        about = {**_KAFKA, "messaging.batch.message_count": len(events)}
-        kinds = {event.raw_type or b"" for event in events}
-        name = kinds.pop().decode(errors="backslashreplace") if len(kinds) == 1 else "events"
-        return _span(tracer, name, attributes | about, links=events)
-
-    return replace(route, span=around_batch if route.batch_of else around_event)
+def _batch_span(
+    tracer: Tracer, attributes: Attributes, events: Sequence[Event]
+) -> AbstractContextManager[None]:
+    """Return a span that links to the trace of every event, named after their type if they share one."""
+    about = {**_KAFKA, "messaging.batch.message_count": len(events)}
+    kinds = {event.raw_type or b"" for event in events}
+    name = kinds.pop().decode(errors="backslashreplace") if len(kinds) == 1 else "events"
+    return _span(tracer, name, attributes | about, links=events)
 
 
 @contextmanager

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from typing import Any, Final
 
 from confluent_kafka import Message
@@ -20,18 +20,23 @@ from outbox_connectors.clients.record_headers import (
     give_up_headers,
     read_headers,
 )
-from outbox_consumers.errors import UntypedRecords
+from outbox_consumers.errors import Reject, UntypedRecords
 from outbox_consumers.event import Event, about
 from outbox_consumers.handlers.routes import REJECT_UNREADABLE, Route, Routes
-from outbox_consumers.identity import ID_HEADER, NIL, TYPE_HEADER, IdentityRules, packed_uuid, type_of
+from outbox_consumers.identity import ID_HEADER, NIL, TYPE_HEADER, IdentityRules, packed_uuid, unless_blank
 from outbox_consumers.inbox.claims import stale_event
 from outbox_consumers.processes.counters import ConsumerCounters
+from outbox_consumers.records.mapped_event import MappedEvent, read_event
+from outbox_consumers.records.record_layout import RecordLayout
 
 log = logging.getLogger("outbox_consumers")
 
 _MOST_NAMES: Final = 20
 _LONGEST_NAME: Final = 80
 _LONGEST_NUMBER: Final = 20  # digits; a sequence has no longer numbers
+# `data` raises the error of a record that could not be read. A Reject makes it a dead letter; any other error
+# holds its partition, and the next attempt reads the record again.
+_RAISE_ERROR: Final = Route("", lambda conn, event: event.data)
 
 
 @dataclass(frozen=True, slots=True)
@@ -39,58 +44,60 @@ class RecordBatch:
     """A batch of Kafka records in delivery order, and the events read from them.
 
     A record without a handler produces no event, so `events` can be shorter than `records`. To link
-    the two, `event._place` holds the index of the event's record in `records`.
+    the two, `event._place` holds the index of the event's record in `records`. `untyped` holds the indexes
+    of the records that were skipped because they have no type.
     """
 
     records: Sequence[Message]
-    events: Sequence[Event]
+    events: list[Event]
+    untyped: list[int]
 
     def before(self, place: int) -> RecordBatch:
         """Return the part of the batch before the record at index `place`."""
-        return RecordBatch(self.records[:place], [event for event in self.events if event._place < place])
-
-
-@dataclass(slots=True)
-class RecordsSeen:
-    """Facts about the records that the consumer has read since it started, for checks and warnings.
-
-    - `typed`: at least one record had an event type.
-    - `untyped_topics`: the topics in which a record had no type.
-    - `highest`: for each partition, the last offset read and the highest numeric id so far.
-    - `falling`: the partitions in which a numeric id was lower than an earlier one.
-    - `stale`: for each partition, the offset of the last stale event.
-    """
-
-    typed: bool = False
-    untyped_topics: set[str] = field(default_factory=set)
-    stale: dict[tuple[str, int], int] = field(default_factory=dict)
-    falling: set[tuple[str, int]] = field(default_factory=set)
-    highest: dict[tuple[str, int], tuple[int, int]] = field(default_factory=dict)  # partition: offset, id
+        events = [event for event in self.events if event._place < place]
+        return RecordBatch(self.records[:place], events, [at for at in self.untyped if at < place])
 
 
 class EventReader:
     """Converts Kafka records to events and selects their handlers, for one run of a consumer."""
 
-    def __init__(self, routes: Routes, naming: IdentityRules, counters: ConsumerCounters) -> None:
-        self.seen = RecordsSeen()
+    def __init__(
+        self,
+        routes: Routes,
+        naming: IdentityRules,
+        counters: ConsumerCounters,
+        layout: RecordLayout | None = None,
+    ) -> None:
+        self._typed = False  # whether any record had an event type
+        self._untyped_topics: set[str] = set()
+        self._stale: dict[tuple[str, int], int] = {}  # partition: offset of its last stale event
+        self._highest: dict[tuple[str, int], tuple[int, int]] = {}  # partition: offset, highest numeric id
+        self._falling: set[tuple[str, int]] = set()  # partitions with an id lower than an earlier one
         self._routes = routes
         self._naming = naming
         self._counters = counters
-        self._id_location = f"header {naming.id_header}"
-        self._type_location = f"header {naming.type_header}"
+        self._layout = layout
+        self._failure: Exception | None = None  # of a decoder in this batch, for a reason outside the record
+        self._id_location, self._type_location = f"header {ID_HEADER}", f"header {TYPE_HEADER}"
+        if layout is not None:
+            self._id_location, self._type_location = layout.where("id"), layout.where("type")
+            if [str(place) for place in layout.locations["type"][1:][-1:]] == ["topic"]:
+                self._type_location += (
+                    " (the topic name counts as a type only if a handler is registered for it)"
+                )
 
     def read(self, messages: Sequence[Message]) -> RecordBatch:
         """Convert Kafka records to events, and return both in a RecordBatch.
 
         A record without a handler produces no event, unless the consumer's settings make it fail or
-        become a dead letter. A record with unreadable headers produces an event that is rejected.
+        become a dead letter. An unreadable record produces an event that fails.
 
         Raises UntypedRecords if this reader has never seen a record with an event type.
         """
         handlers, new = self._routes.by_type, Event.__new__
-        usual_type = TYPE_HEADER if self._naming.is_usual else None
+        usual_type = TYPE_HEADER if self._layout is None else None
         events: list[Event] = []
-        untyped: Message | None = None
+        batch, self._failure = RecordBatch(messages, events, []), None
         next_headers = map(Message.headers, messages).__next__  # see `ask_headers`; this costs less
         for place, message in enumerate(messages):
             try:
@@ -111,12 +118,12 @@ class EventReader:
                     if packed > NIL:
                         events.append(event)
                         continue
-            suspect = self._read_foreign(message, place, events)
-            if untyped is None:
-                untyped = suspect
-        if not self.seen.typed:
-            self._require_types(events, untyped)
-        return RecordBatch(messages, events)
+                elif route is None and second == usual_type and self._is_unhandled(kind):
+                    continue
+            self._read_other(batch, place)
+        if not self._typed:
+            self._require_types(batch)
+        return batch
 
     def event(self, message: Message) -> Event:
         """Convert a Kafka record to an event, even if there is no handler for its event type.
@@ -125,8 +132,10 @@ class EventReader:
 
         - The record has no event id.
         - The id is a number that is lower than an earlier id in the same partition.
+
+        Raises the same errors as `read_event`.
         """
-        event = Event.of(message, self._naming)
+        event = read_event(message, self._naming, self._layout)
         self._note_id(event)
         return event
 
@@ -139,15 +148,8 @@ class EventReader:
 
     def count_skipped(self, batch: RecordBatch) -> None:
         """Update the `skipped` (no handler) and `untyped` (no event type) counters for a finished batch."""
-        skipped, untyped = len(batch.records) - len(batch.events), 0
-        if skipped and self.seen.untyped_topics and self._routes.untyped is None:
-            untyped = sum(self._is_untyped(message) for message in batch.records)
-        self._counters.untyped += untyped
-        self._counters.skipped += skipped - untyped
-
-    def _is_untyped(self, message: Message) -> bool:
-        headers = read_headers(message)
-        return headers is not None and type_of(headers, self._naming) is None
+        self._counters.untyped += len(batch.untyped)
+        self._counters.skipped += len(batch.records) - len(batch.events) - len(batch.untyped)
 
     def keep_stale(self, event: Event) -> bool:
         """Apply the `stale` policy to an event that the inbox may have forgotten; return whether to keep it.
@@ -156,8 +158,8 @@ class EventReader:
         raises Stopped if it has none: `Consumer.batches` creates no dead letters.
         """
         topic, partition, offset = event.position
-        if offset > self.seen.stale.get((topic, partition), -1):  # not again when its batch is retried
-            self.seen.stale[topic, partition] = offset
+        if offset > self._stale.get((topic, partition), -1):  # not again when its batch is retried
+            self._stale[topic, partition] = offset
             self._counters.stale += 1
         if self._routes.stale is None:
             return self._routes.trusts_stale
@@ -166,62 +168,85 @@ class EventReader:
         event._route = self._routes.stale
         return True
 
-    def _read_foreign(self, message: Message, place: int, events: list[Event]) -> Message | None:
-        """Convert a Kafka record to an event and append the event to `events`, unless it is skipped.
+    def _is_unhandled(self, kind: bytes | None) -> bool:
+        return self._typed and unless_blank(kind) is not None and self._routes.find(kind) is None
 
-        This is the slow path of `read`. It is used, for example, for records from a third-party outbox.
-        `place` is the record's index in the batch.
-
-        Normally returns None. Returns the record itself if it has no event type and the consumer is
-        configured to stop on untyped records. The caller can then show the record in its error message.
-        Internal records such as heartbeats are never returned.
-        """
-        headers = read_headers(message)
-        kind = None if headers is None else type_of(headers, self._naming)
-        route: Route | None = REJECT_UNREADABLE
-        if kind is not None:
-            self.seen.typed = True
-            route = self._routes.find(kind)
-        elif headers is not None:
-            self._note_untyped(message, headers)
-            route = self._routes.untyped
+    def _read_other(self, batch: RecordBatch, place: int) -> None:
+        """The slow path of `read`: add the record at index `place` to the events, unless it is skipped."""
+        event = self._identified(batch.records[place])
+        route: Route | None
+        if getattr(event, "error", None) is not None:
+            route = _RAISE_ERROR
+        elif self._has_type(event):
+            self._typed = True
+            route = self._routes.find(event.raw_type)
+        elif read_headers(event.message) is None:
+            route = REJECT_UNREADABLE
+        else:
+            self._note_untyped(event.message, event.record_headers)
+            if (route := self._routes.untyped) is None:
+                batch.untyped.append(place)
         if route is not None:
-            event = self.event(message)
-            event._place = place
-            event._route = route
-            events.append(event)
-        if kind is not None or headers is None or is_internal(message, headers):
-            return None
-        return message if self._routes.stops_untyped else None
+            event._place, event._route = place, route
+            batch.events.append(event)
+            if route is not _RAISE_ERROR:
+                self._note_id(event)
 
-    def _require_types(self, events: Sequence[Event], untyped: Message | None) -> None:
+    def _identified(self, message: Message) -> Event:
+        """Create an event and decode its id, type and key.
+
+        Decoding can fail for a reason outside the record, such as an unreachable schema registry. The
+        remaining records are then marked with the same error without being decoded. Otherwise each of them
+        might wait for the registry until it times out.
+        """
+        if self._layout is None:
+            return Event.of(message, self._naming)
+        event = MappedEvent(message, self._layout)
+        if self._failure is None:
+            event.identify(self._naming)
+            self._failure = None if isinstance(event.error, Reject) else event.error
+        else:
+            event.fail(self._failure, self._naming)
+        return event
+
+    def _has_type(self, event: Event) -> bool:
+        """Return whether a record has an event type.
+
+        This is used to detect that the consumer is reading the type from the wrong header.
+
+        A consumer can be configured to fall back to the topic name when a record has no type. That would
+        hide a wrong header. The fallback therefore counts as a type only if a handler is registered for it.
+        """
+        kind = event.raw_type
+        if kind is None or self._layout is None or kind in self._routes.by_type:
+            return kind is not None
+        return len(self._layout.locations["type"]) == 1 or kind != event.position[0].encode()
+
+    def _require_types(self, batch: RecordBatch) -> None:
         """Raise UntypedRecords if none of the Kafka records read so far has an event type.
 
-        `untyped` is a record from the current batch that has no event type. The error message uses it as an
-        example. If `untyped` is None, nothing is raised.
+        Internal records such as heartbeats do not count.
         """
-        self.seen.typed = any(event.raw_type is not None for event in events)
-        if untyped is None or self.seen.typed:
+        self._typed = any(event.raw_type is not None for event in batch.events)
+        records = (batch.records[place] for place in batch.untyped)
+        untyped = next((one for one in records if not _is_internal(one, read_headers(one) or [])), None)
+        if untyped is None or self._typed or not self._routes.stops_untyped:
             return
         names = [name for name, _ in read_headers(untyped) or []]
         likely = [name for name in dict.fromkeys(names) if _may_be_type(name)]
+        location = repr(f"header:{likely[0]}") if len(likely) == 1 else "..."
         raise UntypedRecords(
             f"no record so far has an event type: {_place(untyped)} has no "
             f"{self._type_location}; {_listed(names)}",
-            remedy=f"{self._type_remedy(likely[0] if len(likely) == 1 else None)}, "
+            remedy=f"set the location of the type with record=RecordLayout(type={location}), "
             'or set untyped="skip" or "dead_letter" if these records are not meant for this consumer',
         )
 
-    def _type_remedy(self, header: str | None) -> str:
-        if header:
-            return f"set the type header with Consumer(..., type_header={header!r})"
-        return "set the location of the type with Consumer(..., type_header=...) or Consumer(..., record=...)"
-
     def _note_untyped(self, message: Message, headers: Headers) -> None:
         topic = message.topic() or ""
-        if topic in self.seen.untyped_topics:
+        if topic in self._untyped_topics:
             return
-        self.seen.untyped_topics.add(topic)
+        self._untyped_topics.add(topic)
         names = _listed([name for name, _ in headers])
         log.warning("%s has no event type (%s); %s", _place(message), self._type_location, names)
 
@@ -242,15 +267,15 @@ class EventReader:
             return
         topic, partition, offset = event.position
         place, number = (topic, partition), int(text)
-        before, highest = self.seen.highest.get(place, (-1, -1))
+        before, highest = self._highest.get(place, (-1, -1))
         if offset <= before:
             return  # delivered again
-        self.seen.highest[place] = (offset, max(number, highest))
+        self._highest[place] = (offset, max(number, highest))
         if number >= highest:
             return
         self._counters.falling_ids += 1
-        if place not in self.seen.falling:
-            self.seen.falling.add(place)
+        if place not in self._falling:
+            self._falling.add(place)
             log.warning(
                 "%s has the id %d after %d: either two transactions committed out of id order, or the ids "
                 "were reset (RESTART IDENTITY, a restore). If the ids were reset, new events are "
@@ -259,7 +284,7 @@ class EventReader:
             )  # fmt: skip
 
 
-def is_internal(message: Message, headers: Headers) -> bool:
+def _is_internal(message: Message, headers: Headers) -> bool:
     """Return whether a record without a type is a housekeeping record rather than an event.
 
     There are three kinds:

@@ -14,23 +14,26 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
+from datetime import UTC, datetime
 from itertools import takewhile
 from typing import Final, TypeAlias
 
 import psycopg
 from confluent_kafka import Message
 
-from outbox_consumers.errors import NotDelivered
+from outbox_consumers.errors import NotDelivered, Reject, Stopped
+from outbox_consumers.event import Event, about
 from outbox_consumers.failures.classification import Failure, FailureKind, classify, unless_fatal
 from outbox_consumers.failures.dead_letter import NO_FAILURES, FailureHistory, describe
-from outbox_consumers.failures.process_crashes import CrashedTooOften, ProcessCrashes
-from outbox_consumers.handlers.retry import RetryStrategy
+from outbox_consumers.failures.destination import Destination, destination
+from outbox_consumers.failures.process_crashes import MAX_CRASHES, CrashedTooOften, ProcessCrashes
+from outbox_consumers.handlers.retry import TRANSIENT, RetryStrategy
+from outbox_consumers.handlers.routes import Route
 from outbox_consumers.handlers.session import ConsumerSession
 from outbox_consumers.loop.backlog import Backlog
 from outbox_consumers.loop.event_reader import EventReader
 from outbox_consumers.loop.group_member import POLL_SECONDS, GroupMember, Partition, partition_of
-from outbox_consumers.loop.one_by_one import OneByOne
 from outbox_consumers.loop.outage import Clock, Outage
 from outbox_consumers.loop.transaction import TRANSACTION_SECONDS, Committed, EventTransaction
 from outbox_consumers.loop.unpark import Unparker
@@ -40,7 +43,7 @@ from outbox_consumers.processes.health import ProcessState
 log = logging.getLogger("outbox_consumers")
 
 WORK_SECONDS: Final = 1.0  # after this time, the loop polls before it begins another transaction
-UNPARK_SECONDS: Final = 1.0
+UNPARK_SECONDS: Final = 1.0  # between two looks for parked events
 _NO_EVENTS_FAULT: Final = (FailureKind.OUTAGE, FailureKind.TRANSIENT)
 
 Late: TypeAlias = Callable[[], bool]  # returns true when this iteration must not start any more work
@@ -93,17 +96,6 @@ class Loop:
         self._clock = clock
         self._backlog = Backlog()
         self._outage = Outage(counters, clock)
-        self._one_by_one = OneByOne(
-            session,
-            reader,
-            transaction,
-            crashes,
-            self._backlog,
-            self._outage,
-            settings.retry,
-            counters,
-            clock,
-        )
         self._size = settings.batch_size  # records in a transaction
         self._suspects: set[tuple[Partition, int | None]] = set()  # records to be tried alone
         self._unpark_at = 0.0
@@ -120,7 +112,7 @@ class Loop:
         try:
             self._prepare(stopping)
             while not stopping():
-                self.run_once()
+                self._run_once()
         finally:
             self._state.polled_at = 0.0
             self._session.rollback()
@@ -147,11 +139,11 @@ class Loop:
             with suppress(psycopg.Error):
                 self._crashes.leave(self._session.connection())
 
-    def run_once(self, longest_wait: float = POLL_SECONDS) -> None:
+    def _run_once(self) -> None:
         """Fetch and process one batch, then retry any backlogged or parked events that are due."""
         now = self._clock.now()
         busy = self._more_parked and not self._outage.waiting()
-        wait = 0.0 if busy else self._backlog.seconds_until_due(now, longest_wait)
+        wait = 0.0 if busy else self._backlog.seconds_until_due(now, POLL_SECONDS)
         messages = self._source.fetch(self._size, wait)
         self._state.polled_at = self._clock.now()
         changed = self._source.changed_partitions()
@@ -159,21 +151,17 @@ class Loop:
             self._transaction.expect_duplicates()
             self._backlog.drop(changed)
             self._suspects = {place for place in self._suspects if place[0] not in changed}
-        self._apply(messages, self._late_after(WORK_SECONDS))
-        self._retry(self._late_after(WORK_SECONDS))
+        self._apply(messages, self._deadline())
+        self._retry(self._deadline())
         self._handle_parked()
         self._source.pause(self._backlog.longer_than(self._settings.batch_size))
         self._state.held = len(self._backlog)
         self._state.database = not self._outage
 
-    def _late_after(self, seconds: float) -> Late:
-        """Return a predicate that becomes true after `seconds`, or when the consumer is asked to stop."""
-        now, end, stopping = (
-            self._clock.now,
-            self._clock.now() + min(seconds, self._settings.budget),
-            self._stopping,
-        )
-        return lambda: now() > end or stopping()
+    def _deadline(self) -> Late:
+        """Return a predicate that becomes true when it is time to poll again, or to stop."""
+        end = self._clock.now() + min(WORK_SECONDS, self._settings.budget)
+        return lambda: self._clock.now() > end or self._stopping()
 
     def _apply(self, messages: list[Message], late: Late) -> None:
         """Process records in order, in as many transactions as they need. The backlog takes what is left."""
@@ -184,47 +172,70 @@ class Loop:
             batch = messages[: self._size]
             if self._suspects:
                 batch = list(takewhile(lambda message: _place(message) not in self._suspects, batch))
-            if len(batch) > 1:
-                messages = messages[self._apply_batch(batch) :]
-                continue
-            if self._apply_alone(messages[0], NO_FAILURES, isolated=not batch):
-                self._store(messages[:1])
-            messages = messages[1:]
+            messages = messages[self._attempt(batch or messages[:1], isolated=not batch) :]
 
-    def _apply_alone(self, message: Message, history: FailureHistory, *, isolated: bool) -> bool:
-        """Process one record, and return whether it is done. `isolated` means that it follows a failure."""
-        self._suspects.discard(_place(message))
-        self._counters.singles += isolated
-        done = self._one_by_one.apply(message, history)
-        if not isolated and self._one_by_one.committed is not None:
-            self._size = next_size(self._size, self._one_by_one.committed, self._settings)
-        return done
+    def _attempt(
+        self, messages: list[Message], history: FailureHistory = NO_FAILURES, *, isolated: bool
+    ) -> int:
+        """Process records in one transaction and store the offsets of those that are done.
 
-    def _apply_batch(self, messages: list[Message]) -> int:
-        """Process records in one transaction, store the offsets of those done, and return their number.
-
-        If the previous consumer process crashed, one of these events may have caused the crash. In that case
-        no handler is called, and the events are tried one by one.
+        Returns the number of records that are done or wait in the backlog. `isolated` means that there is
+        one record, which has failed or is suspected of it. Raises Stopped if the consumer must stop because
+        of its failure policy or its limit on dead letters.
         """
-        batch = self._reader.read(messages)
-        if batch.events:
-            self._transaction.suspects = batch.events
-            try:
-                if self._crashes.suspects and self._crashes.not_handled(
-                    self._session.connection(), batch.events
-                ):
-                    raise CrashedTooOften("a process crashed")
-                committed = self._transaction.apply(batch.events, self._stopping)
-            except Exception as error:
+        self._suspects.discard(_place(messages[0]))
+        self._counters.singles += isolated
+        batch, committed = self._reader.read(messages), None
+        try:
+            if batch.events and len(messages) == 1:
+                committed = self._commit_one(batch.events[0], history)
+            elif batch.events:
+                committed = self._commit_batch(batch.events)
+        except Exception as error:
+            if len(messages) > 1:
                 self._note_failure(self._classified(error), len(messages))
                 return 0
+            if not self._resolve(batch.events[0], self._classified(error), history):
+                return 1
+        if batch.events:
             self._outage.end()
+        if committed is not None and not isolated:
             self._size = next_size(self._size, committed, self._settings)
-            if committed.cut is not None:
-                batch = batch.before(committed.cut)
+            batch = batch if committed.cut is None else batch.before(committed.cut)
         self._reader.count_skipped(batch)
-        self._store(batch.records)
+        self._source.store({(one.topic(), one.partition()): one for one in batch.records}.values())
         return len(batch.records)
+
+    def _commit_batch(self, events: Sequence[Event]) -> Committed:
+        """Handle events together, unless one of them may have crashed the previous process."""
+        self._transaction.suspects = events
+        if self._crashes.suspects and self._crashes.not_handled(self._session.connection(), events):
+            raise CrashedTooOften("a process crashed")
+        return self._transaction.apply(events, self._stopping)
+
+    def _commit_one(self, event: Event, history: FailureHistory) -> Committed | None:
+        """Handle one event. Returns None if it became a dead letter.
+
+        If it is suspected of crashing the process, the attempt is recorded beforehand. After MAX_CRASHES
+        crashes, the event becomes a dead letter instead.
+        """
+        event._attempt = history.attempts + 1
+        counted = self._crashes.suspects > 0
+        crashes = self._crashes.count_attempt(self._session.connection(), event) - 1 if counted else 0
+        try:
+            if crashes < MAX_CRASHES:
+                return self._transaction.apply([event])
+            problem = CrashedTooOften(f"the process crashed {crashes} times while it handled this event")
+            self._transaction.add_dead_letter(event, FailureHistory(crashes, 0, history.since), problem)
+        except Reject as reason:
+            self._counters.rejected += 1
+            self._transaction.add_dead_letter(event, replace(history, attempts=event.attempt), reason)
+        finally:
+            # Whatever was raised, the process has not crashed. If the connection was lost,
+            # `ProcessCrashes.join` deletes the attempt count after reconnecting.
+            if counted and self._session.usable():
+                self._crashes.clear_attempts(self._session.connection(), [event])
+        return None
 
     def _note_failure(self, failure: Failure, size: int) -> None:
         """Halve the next batch, and single out the events that may have made this one fail."""
@@ -238,19 +249,84 @@ class Loop:
         self._suspects.update(_place(event.message) for event in suspects)
         log.info("a batch failed, trying %d of its events alone: %s", len(suspects), describe(failure.error))
 
+    def _resolve(self, event: Event, failure: Failure, history: FailureHistory) -> bool:
+        """Count an event's failure and apply the failure policy.
+
+        Returns True if the event was parked or became a dead letter. Returns False if it is kept in memory
+        for a retry. Raises Stopped if the consumer must stop.
+        """
+        since = history.since or datetime.now(UTC)
+        if failure.kind is FailureKind.OUTAGE:
+            self._note_outage(failure.error)
+            self._backlog.hold([event.message], self._outage.retry_at, history)
+            return False
+        if failure.kind is FailureKind.TRANSIENT:
+            self._counters.transient += 1
+            history = FailureHistory(history.attempts, history.setbacks + 1, since)
+            delay = TRANSIENT.delay(history.setbacks, self._clock.random())
+            self._hold(event, failure.error, history, delay)
+            return False
+        self._counters.failures += 1
+        history = FailureHistory(history.attempts + 1, history.setbacks, since)
+        delay = self._settings.retry.delay(history.attempts, self._clock.random())
+        error = failure.error
+        try:
+            if self._move(event, failure, history, delay):
+                return True
+        except Exception as problem:
+            error = self._classified(problem).error
+        self._hold(event, error, history, delay)
+        return False
+
+    def _move(self, event: Event, failure: Failure, history: FailureHistory, delay: float) -> bool:
+        """Apply the failure policy to a failed event, and return whether the event was moved to a table.
+
+        The policy chooses one of four outcomes:
+
+        - Park the event: store it in a table, to be retried after `delay` seconds. Returns True.
+        - Store the event as a dead letter. Returns True.
+        - Retry the event while its partition waits. Returns False; the caller must schedule the retry.
+        - Stop the consumer. Raises Stopped.
+        """
+        route: Route = event._route
+        exhausted = route.gives_up(history.attempts, self._settings.retry)
+        match destination(failure.kind, route.on_failure, exhausted=exhausted):
+            case Destination.RETRY:
+                return False
+            case Destination.PARKED:
+                self._transaction.park(event, history, failure.error, delay)
+            case Destination.DEAD_LETTER:
+                self._transaction.add_dead_letter(event, history, failure.error)
+            case Destination.STOP:
+                raise Stopped(
+                    f"{event!r} failed {history.attempts} times: {_describe(failure.error, event)}",
+                    remedy="fix the cause and start again: the consumer continues with this event",
+                ) from failure.error
+        return True
+
+    def _hold(self, event: Event, error: Exception, history: FailureHistory, delay: float) -> None:
+        first = history.attempts == 1 and not history.setbacks
+        attempt = history.attempts + history.setbacks
+        log.error(
+            "%r failed, attempt %d, trying again in %.1f s; its partition is blocked: %s",
+            event, attempt, delay, _describe(error, event), extra=about(event, attempt),
+            exc_info=_without_own_frames(error) if first else None,
+        )  # fmt: skip
+        self._backlog.hold([event.message], self._clock.now() + delay, history)
+
     def _classified(self, error: Exception) -> Failure:
         """Classify an error and return the Failure, or re-raise the error if it is fatal to the consumer."""
         return unless_fatal(classify(error, connected=self._session.usable()))
 
     def _handle_parked(self) -> None:
-        """Handle the parked events that are due, for up to UNPARK_SECONDS.
+        """Handle the parked events that are due, for up to WORK_SECONDS.
 
         The time limit lets the loop return to fetching records from Kafka.
         """
         now = self._clock.now
         if now() < self._unpark_at or self._outage.waiting():
             return
-        late, more = self._late_after(UNPARK_SECONDS), True
+        late, more = self._deadline(), True
         try:
             while more and not late():
                 more = self._unparker.handle_next()
@@ -276,30 +352,32 @@ class Loop:
         for partition in self._backlog.due(self._clock.now()):
             if late():
                 return
-            self._retry_partition(partition, late)
-
-    def _retry_partition(self, partition: Partition, late: Late) -> None:
-        held = self._backlog.take(partition)
-        first, rest = held.messages[0], held.messages[1:]
-        if self._outage.waiting():
-            self._backlog.hold(held.messages, self._outage.retry_at, held.history)
-        elif not held.history.attempts and not held.history.setbacks:
-            self._apply(held.messages, late)
-        else:
-            if self._apply_alone(first, held.history, isolated=True):
-                self._store([first])
-            self._apply(rest, late)
+            held = self._backlog.take(partition)
+            if self._outage.waiting():
+                self._backlog.hold(held.messages, self._outage.retry_at, held.history)
+            elif held.history.attempts or held.history.setbacks:
+                self._attempt(held.messages[:1], held.history, isolated=True)
+                self._apply(held.messages[1:], late)
+            else:
+                self._apply(held.messages, late)
 
     def _note_outage(self, error: Exception) -> None:
         self._transaction.expect_duplicates()
         self._outage.note_failure(error)
 
-    def _store(self, messages: Sequence[Message]) -> None:
-        if len(messages) == 1:
-            self._source.store(messages)
-        else:
-            self._source.store({(m.topic(), m.partition()): m for m in messages}.values())
-
 
 def _place(message: Message) -> tuple[Partition, int | None]:
     return partition_of(message), message.offset()
+
+
+def _without_own_frames(error: Exception) -> Exception:
+    """Remove this package's frames from the traceback, so that it begins in the handler."""
+    trace = error.__traceback__
+    while trace is not None and trace.tb_frame.f_globals.get("__name__", "").startswith("outbox_consumers."):
+        trace = trace.tb_next
+    return error.with_traceback(trace) if trace is not None else error
+
+
+def _describe(error: Exception, event: Event) -> str:
+    hint = " (the event is a tombstone: its payload is NULL)" if event.payload is None else ""
+    return describe(error) + hint

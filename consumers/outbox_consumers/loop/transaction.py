@@ -5,12 +5,10 @@ from __future__ import annotations
 import logging
 import time
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager, nullcontext
+from contextlib import nullcontext
 from dataclasses import dataclass
 from itertools import groupby
-from typing import Any, Final
-
-import psycopg
+from typing import Final
 
 from outbox_consumers.event import Event, about
 from outbox_consumers.failures.dead_letter import DeadLetters, FailureHistory
@@ -39,26 +37,24 @@ class Committed:
     stateful: bool
 
 
-@dataclass(frozen=True, slots=True)
-class Stores:
-    """The objects that give a consumer access to its inbox, dead letters and parked events."""
-
-    claims: Inbox
-    dead_letters: DeadLetters
-    parked: Parked
-
-
 class EventTransaction:
     """Runs event handlers inside database transactions. No method leaves a transaction open.
 
     An event's id is inserted into the inbox table in the same transaction as its handler's writes.
     """
 
-    def __init__(self, session: ConsumerSession, stores: Stores, counters: ConsumerCounters) -> None:
+    def __init__(
+        self,
+        session: ConsumerSession,
+        claims: Inbox,
+        dead_letters: DeadLetters,
+        parked: Parked,
+        counters: ConsumerCounters,
+    ) -> None:
         self._session = session
-        self._claims = stores.claims
-        self._dead_letters = stores.dead_letters
-        self._parked = stores.parked
+        self._claims = claims
+        self._dead_letters = dead_letters
+        self._parked = parked
         self._counters = counters
         self.suspects: Sequence[Event] = ()  # after `apply` has raised: the events that may be the cause
 
@@ -106,11 +102,11 @@ class EventTransaction:
         dead letters is exceeded. Raises NotDelivered if the event cannot be copied to the dead letter
         topic.
         """
-        with self._claiming(event) as cursor:
-            if cursor is not None:
-                self._dead_letters.add(cursor, event, history, error)
-        if cursor is not None:
-            self._dead_letters.note_added(event, history, error)
+        with HandlerTransaction(self._session) as transaction:
+            if not self._claims.claim(transaction.cursor, [event]):
+                return
+            self._dead_letters.add(transaction.cursor, event, history, error)
+        self._dead_letters.note_added(event, history, error)
 
     def park(self, event: Event, history: FailureHistory, error: BaseException, delay: float) -> None:
         """Park a failed event: store it in a table, to be retried after `delay` seconds.
@@ -118,30 +114,13 @@ class EventTransaction:
         Later events of the same aggregate wait behind it. The event's id is added to the inbox in the same
         transaction. If the inbox already has the id, nothing is parked.
         """
-        with self._claiming(event) as cursor:
-            if cursor is not None:
-                self._parked.park(cursor, event, history, error, delay)
-        if cursor is None:
-            return
-        self._counters.parked += 1
-        extra = about(event, history.attempts)
-        log.error(
-            "parked %r, trying again in %.1f s; later events with its key wait: %s",
-            event,
-            delay,
-            error,
-            extra=extra,
-        )
-
-    @contextmanager
-    def _claiming(self, event: Event) -> Iterator[psycopg.Cursor[Any] | None]:
-        """Begin a transaction, insert the event's id into the inbox, and yield the cursor.
-
-        Yields None instead if the id is already in the inbox. The transaction is committed when the block
-        exits, or rolled back on an error.
-        """
         with HandlerTransaction(self._session) as transaction:
-            yield transaction.cursor if self._claims.claim(transaction.cursor, [event]) else None
+            if not self._claims.claim(transaction.cursor, [event]):
+                return
+            self._parked.park(transaction.cursor, event, history, error, delay)
+        self._counters.parked += 1
+        text = "parked %r, trying again in %.1f s; later events with its key wait: %s"
+        log.error(text, event, delay, error, extra=about(event, history.attempts))
 
     def _call_handlers(
         self,

@@ -16,15 +16,14 @@ import psycopg
 from outbox_consumers.errors import Reject
 from outbox_consumers.event import Event, about
 from outbox_consumers.failures.classification import Failure, FailureKind, classify, unless_fatal
-from outbox_consumers.failures.dead_letter import FailureHistory, describe
+from outbox_consumers.failures.dead_letter import DeadLetters, FailureHistory, describe
 from outbox_consumers.failures.destination import Destination, destination
-from outbox_consumers.failures.parked import ParkedEvent
+from outbox_consumers.failures.parked import Parked, ParkedEvent
 from outbox_consumers.failures.process_crashes import MAX_CRASHES, CrashedTooOften
 from outbox_consumers.handlers.retry import TRANSIENT, RetryStrategy
 from outbox_consumers.handlers.routes import Route, Routes
 from outbox_consumers.handlers.session import ConsumerSession
 from outbox_consumers.handlers.transaction import HandlerTransaction
-from outbox_consumers.loop.transaction import Stores
 from outbox_consumers.processes.counters import ConsumerCounters
 
 log = logging.getLogger("outbox_consumers")
@@ -40,15 +39,16 @@ class Unparker:
     def __init__(
         self,
         session: ConsumerSession,
-        stores: Stores,
+        dead_letters: DeadLetters,
+        parked: Parked,
         routes: Routes,
         counters: ConsumerCounters,
         retry: RetryStrategy,
         random: Callable[[], float],
     ) -> None:
         self._session = session
-        self._dead_letters = stores.dead_letters
-        self._parked = stores.parked
+        self._dead_letters = dead_letters
+        self._parked = parked
         self._routes = routes
         self._counters = counters
         self._retry = retry

@@ -21,7 +21,7 @@ from opentelemetry.trace import SpanKind, StatusCode
 from fixtures.consumer import Bench, running, write_effect
 from fixtures.stack import Database
 from outbox_consumers import Event, Reject, Skip
-from outbox_consumers.handlers.optional_tracing import traced_routes
+from outbox_consumers.handlers.optional_tracing import trace_handlers
 from outbox_consumers.handlers.routes import Route, Routes
 from support.durable_workers import JobDatabase, finish, new_inbox
 from support.waiting import until
@@ -182,10 +182,10 @@ def test_a_handler_of_several_types_is_traced_and_keeps_one_route(spans: InMemor
     shared = Route("Placed", lambda conn, events: None, batch_of=10)
     routes.add_fallback(shared)  # as Webhooks does
     routes.by_type[b"Moved"] = shared  # as DurableInbox does
-    traced = traced_routes(routes, "billing")
-    route = traced.find(b"Unheard")
+    trace_handlers(routes, "billing")
+    route = routes.find(b"Unheard")
     assert route is not None
-    assert route is traced.find(b"Placed") is traced.find(b"Moved")
+    assert route is routes.find(b"Placed") is routes.find(b"Moved")
     assert route.span is not None
     for first in ("Moved", "Placed"):
         with route.span([Event(first), Event("Moved")]):
@@ -195,15 +195,16 @@ def test_a_handler_of_several_types_is_traced_and_keeps_one_route(spans: InMemor
 
 def test_without_a_tracer_provider_a_handler_is_called_as_it_stands(bench: Bench) -> None:
     app = bench.applying()
-    assert traced_routes(app._routes, app.name) is app._routes
+    trace_handlers(app._routes, app.name)
+    assert [route.span for route in app._routes.by_type.values()] == [None]
 
 
 def test_nothing_of_opentelemetry_is_imported_by_a_consumer_that_does_not_use_it() -> None:
     program = (
         "import sys; from outbox_consumers import Consumer;"
         "app = Consumer('billing', kafka={'bootstrap.servers': 'h:1'}, topics=['t']);"
-        "from outbox_consumers.handlers.optional_tracing import traced_routes;"
-        "assert traced_routes(app._routes, app.name) is app._routes;"
+        "from outbox_consumers.handlers.optional_tracing import trace_handlers;"
+        "trace_handlers(app._routes, app.name);"
         "print([name for name in sys.modules if name.startswith('opentelemetry')])"
     )
     done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=True)

@@ -17,7 +17,7 @@ from uuid_utils.compat import uuid7
 
 from fixtures.consumer import Bench, RecordHeaders, create_topic, running, write_effect
 from outbox_connectors.errors import ExitCode
-from outbox_consumers import Consumer, DurableInbox, Event
+from outbox_consumers import Consumer, DurableInbox, Event, RecordLayout
 from outbox_consumers.durable import steps
 from outbox_consumers.errors import UnknownEventType, UntypedRecords, UsageError
 from outbox_consumers.handlers.routes import Untyped
@@ -67,9 +67,9 @@ def warnings(caplog: pytest.LogCaptureFixture) -> list[str]:
 @pytest.mark.parametrize(
     ("name", "told", "remedy"),
     [
-        ("eventType", "its headers are id, eventType;", "type_header='eventType'"),
-        ("ce_type", "its headers are id, ce_type;", "type_header='ce_type'"),
-        ("", "its headers are id;", "type_header=..."),
+        ("eventType", "its headers are id, eventType;", "type='header:eventType'"),
+        ("ce_type", "its headers are id, ce_type;", "type='header:ce_type'"),
+        ("", "its headers are id;", "type=..."),
     ],
 )
 def test_a_consumer_that_has_seen_no_type_stops_and_keeps_the_offset(
@@ -92,7 +92,7 @@ def test_an_event_without_a_payload_stops_it_as_well(bench: Bench) -> None:
     for value in (None, b""):
         bench.send(value, headers=[("id", str(uuid7()).encode()), ("eventType", b"Placed")], partition=0)
         bench.flush()
-    with pytest.raises(UntypedRecords, match="type_header='eventType'"):
+    with pytest.raises(UntypedRecords, match="type='header:eventType'"):
         bench.applying().run()
     assert offset(bench) == 0
 
@@ -107,13 +107,13 @@ def test_the_command_says_it_in_one_line(bench: Bench, tmp_path: Path) -> None:
     )  # fmt: skip
     assert done.returncode == ExitCode.FAILED, done.stderr
     assert "Traceback" not in done.stderr
-    assert "type_header='ce_type'" in done.stderr.splitlines()[-1]
+    assert "type='header:ce_type'" in done.stderr.splitlines()[-1]
 
 
 @pytest.mark.parametrize("name", ["ce_type", "eventType"])
 def test_the_printed_remedy_works(bench: Bench, name: str) -> None:
     send(bench, name)
-    with running(bench.applying(type_header=name)) as app:
+    with running(bench.applying(record=RecordLayout(type=f"header:{name}"))) as app:
         until(lambda: app.counters.processed == 50)
     assert bench.effects() == list(range(50))
 
@@ -128,7 +128,7 @@ def test_id_and_type_are_found_under_the_names_that_are_given(bench: Bench) -> N
     for _ in range(2):
         bench.send({"n": 1}, id=event_id, headers=headers, partition=0)
     bench.flush()
-    with running(bench.applying(type_header="ce_type", id_header="ce_id")) as app:
+    with running(bench.applying(record=RecordLayout(type="header:ce_type", id="header:ce_id"))) as app:
         until(lambda: app.counters.processed + app.counters.duplicates == 2)
     bench.applied_once()
 
@@ -136,7 +136,7 @@ def test_id_and_type_are_found_under_the_names_that_are_given(bench: Bench) -> N
 def test_a_durable_inbox_reads_the_names_that_are_given(bench: Bench) -> None:
     with psycopg.connect(bench.dsn, autocommit=True) as conn:
         apply(conn, steps())
-    durable = durable_inbox(bench, type_header="ce_type")
+    durable = durable_inbox(bench, record=RecordLayout(type="header:ce_type"))
     send(bench, "ce_type", 3)
     assert durable._receiver is not None
     with running(durable._receiver) as receiver:
@@ -244,7 +244,7 @@ def test_names_of_headers_cannot_forge_a_line(bench: Bench, caplog: pytest.LogCa
 def test_unknown_values_of_untyped_are_refused() -> None:
     kafka = {"bootstrap.servers": "x"}
     settings: list[dict[str, Any]] = [
-        {"untyped": "ignore"}, {"type_header": ""}, {"id_scope": ""},
+        {"untyped": "ignore"}, {"id_scope": ""},
     ]  # fmt: skip
     for wrong in settings:
         with pytest.raises(UsageError):

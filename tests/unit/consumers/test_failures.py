@@ -55,7 +55,7 @@ def test_a_temporary_error_is_an_outage_without_a_connection(error: Exception) -
         (TooManyDeadLetters("100 in a row"), FailureKind.FATAL),
         (UnknownEventType("no handler"), FailureKind.FATAL),
         (UntypedRecords("no type"), FailureKind.FATAL),
-        (CrashedTooOften("3 times"), FailureKind.CRASH),
+        (CrashedTooOften("3 times"), FailureKind.EVENT),
         (Reject("never"), FailureKind.REJECTED),
         (UnreadablePayload("no JSON"), FailureKind.REJECTED),
         (ValueError("a bug in the handler"), FailureKind.EVENT),

@@ -7,7 +7,6 @@ from uuid import UUID
 import pytest
 from confluent_kafka import Message
 
-from outbox_connectors.clients.record_headers import Headers
 from outbox_consumers import Event
 from outbox_consumers.errors import UsageError
 from outbox_consumers.identity import (
@@ -117,27 +116,14 @@ def test_a_dead_letter_keeps_its_id_on_another_topic() -> None:
     assert id_of(("id", b"17"), (DEAD_LETTER_ID_HEADER, NIL_UUIDS[0])) == scoped_id("orders", b"17")
 
 
-def test_other_headers_can_carry_id_and_type() -> None:
-    naming = IdentityRules("ce_id", "ce_type")
-    headers: Headers = [("id", b"1"), ("event_type", b"A"), ("ce_type", b"B"), ("ce_id", str(ID).encode())]
-    event = Event.of(Message("orders", 0, 0, b"k", b"{}", headers), naming)
-    assert (event.id, event.type, event.has_own_id) == (ID, "B", True)
-
-
 @pytest.mark.parametrize("kind", [None, b"", b" ", b"\0"])
 def test_a_type_that_says_nothing_is_none(kind: bytes | None) -> None:
-    assert type_of([("event_type", kind)], IdentityRules()) is None
+    assert type_of([("event_type", kind)]) is None
 
 
 def test_an_event_that_was_kept_keeps_id_and_type() -> None:
     event = Event.kept(Message("orders", 0, 0, b"k", b"{}", [("id", b"17")]), ID.bytes, b"Placed")
     assert (event.id, event.type, event.has_own_id) == (ID, "Placed", True)
-
-
-@pytest.mark.parametrize("name", ["", "a\0b", None, 1])
-def test_a_name_that_no_header_has_is_refused(name: str) -> None:
-    with pytest.raises(UsageError, match="type_header"):
-        IdentityRules(type_header=name)
 
 
 @pytest.mark.parametrize("scope", ["", "a\0b", {"orders": ""}, {"orders": None}])

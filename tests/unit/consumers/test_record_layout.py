@@ -18,7 +18,7 @@ from outbox_consumers.errors import UntypedRecords, UsageError
 from outbox_consumers.failures.dead_letter import NO_FAILURES, event_of, row
 from outbox_consumers.handlers.routes import Route, Routes
 from outbox_consumers.identity import USUAL, scoped_id
-from outbox_consumers.loop.mapped_reader import MappedReader
+from outbox_consumers.loop.event_reader import EventReader
 from outbox_consumers.processes.counters import ConsumerCounters
 from outbox_consumers.records.mapped_event import read_event
 from outbox_consumers.records.record_fields import parse_time
@@ -43,10 +43,10 @@ def read(layout: RecordLayout, message: Message) -> Event:
     return read_event(message, USUAL, layout)
 
 
-def reader(layout: RecordLayout, handled: str = "Placed") -> MappedReader:
+def reader(layout: RecordLayout, handled: str = "Placed") -> EventReader:
     routes = Routes()
     routes.add(Route(handled, lambda conn, event: None))
-    return MappedReader(routes, USUAL, ConsumerCounters(), layout)
+    return EventReader(routes, USUAL, ConsumerCounters(), layout)
 
 
 SAME_EVENT = [
@@ -151,8 +151,6 @@ def test_names_of_layouts() -> None:
     kafka = {"bootstrap.servers": "localhost:1"}
     with pytest.raises(UsageError, match="cloudevents-binary"):
         Consumer("billing", kafka=kafka, topics=["t"], record="cloudevents")
-    with pytest.raises(UsageError, match="cannot be combined"):
-        Consumer("billing", kafka=kafka, topics=["t"], record="debezium", type_header="kind")
 
 
 NAMES = st.sampled_from(["id", "type", "source", "time", "data", "data_base64", "schema", "payload", "k"])
