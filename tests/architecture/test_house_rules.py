@@ -91,7 +91,7 @@ def test_the_first_line_of_an_sql_file_says_what_it_does() -> None:
 
 def test_no_sql_in_python() -> None:
     """SQL in Python hides from whoever reads the sql folders; words that steer a session may stay."""
-    steering = re.compile(r"(BEGIN|COMMIT|ROLLBACK|(UN)?LISTEN)\b")
+    steering = re.compile(r"(BEGIN|COMMIT|ROLLBACK|SAVEPOINT|RESET|(UN)?LISTEN)\b")
     found = [
         f"{path.relative_to(ROOT)}:{call.lineno}"
         for package in PACKAGES.values()

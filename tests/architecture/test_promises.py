@@ -339,7 +339,7 @@ def watched(sample: Sample = HEALTHY) -> Assessment:
 def monitored_consumer() -> MonitoredConsumer:
     state = ProcessState()
     state.lag["outbox.event.order", 0] = 1
-    return MonitoredConsumer("billing", ConsumerCounters(), state, 1.0, lambda: 0.0)
+    return MonitoredConsumer("billing", ConsumerCounters(), state, 1.0)
 
 
 def monitored_worker() -> MonitoredWorker:

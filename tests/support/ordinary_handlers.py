@@ -9,6 +9,7 @@ import asyncio
 import functools
 import sys
 import time
+from concurrent.futures import ThreadPoolExecutor
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass
@@ -227,6 +228,12 @@ def calls_a_slow_service(conn: Conn, event: Event) -> None:
     inserts(conn, event)
 
 
+@case()
+def returns_a_future(conn: Conn, event: Event) -> object:
+    with ThreadPoolExecutor() as threads:
+        return threads.submit(_ending_with, LookupError, conn, event)
+
+
 # -- What lasts until the commit -------------------------------------------------------------------------
 
 
@@ -246,6 +253,14 @@ def sets_local(conn: Conn, event: Event) -> None:
 def sets_config(conn: Conn, event: Event) -> None:
     if is_third(event):
         conn.execute("SELECT set_config(%s, %s, true)", ("app.tenant", "acme"))
+    _note_tenant(conn, event)
+
+
+@case(needs_commit=True)
+def sets_local_with_its_own_cursor_class(conn: Conn, event: Event) -> None:
+    conn.cursor_factory = psycopg.ClientCursor
+    if is_third(event):
+        conn.execute("SET LOCAL app.tenant = %s", ("acme",))
     _note_tenant(conn, event)
 
 
@@ -344,6 +359,11 @@ CASES["is_decorated"] = Case(_logged(awaits), awaited=True)
 CASES["is_timed"] = Case(Histogram("seconds", "", registry=None).time()(awaits), awaited=True)
 CASES["is_an_object"] = Case(_Service(), awaited=True)
 CASES["is_a_lambda"] = Case(lambda conn, event: asyncio.wait_for(awaits(conn, event), 60), awaited=True)
+
+
+@case(awaited=True, refused=True)
+async def runs_a_synchronous_handler_in_a_thread(conn: Any, event: Event) -> None:
+    await asyncio.to_thread(inserts, conn, event)
 
 
 @case(awaited=True)

@@ -50,6 +50,8 @@ class Job:
             raise UsageError("a job needs a type", remedy='write put(conn, "SendInvoice", ...)')
         if not isinstance(self.key, str):
             raise UsageError(f"key={self.key!r} is not a string", remedy="pass str(...)")
+        if not isinstance(self.id, UUID | None):
+            raise UsageError(f"id={self.id!r} is not a UUID", remedy="pass uuid.UUID(...)")
         if self.id is not None and not self.id.int:
             raise UsageError("id is the nil UUID, which identifies nothing", remedy="leave it out")
         if self.priority not in PRIORITIES:

@@ -8,9 +8,10 @@ the connection. So that same object has to become an AsyncConnection.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import AsyncIterator, Callable, Coroutine, Iterator
 from contextlib import asynccontextmanager, contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, field
+from functools import cache, wraps
 from typing import Any, Final, NoReturn, cast
 
 import psycopg
@@ -28,6 +29,7 @@ OPEN_GUARD: Final = (
     b"DECLARE outbox_guard CURSOR WITH HOLD FOR SELECT current_setting('a handler must not commit')"
 )
 CLOSE_GUARD: Final = b"CLOSE outbox_guard;"
+_RESTORED: Final = ("lock", "cursor_factory", "server_cursor_factory", "row_factory")  # after each call
 _IDLE: Final = pq.TransactionStatus.IDLE
 
 
@@ -39,6 +41,7 @@ class TransactionState:
     stateful: bool = False  # a handler left something that the next one would see
     role: bool = False  # a handler may have changed the role
     setting: bool = False  # the statement about to be sent is of the kind SETTING
+    statements: list[Coroutine[Any, Any, Any]] = field(default_factory=list)  # that a handler has to await
 
 
 def transaction_ended() -> TransactionEndedByHandler:
@@ -54,8 +57,37 @@ def _refuse(*arguments: Any, **options: Any) -> NoReturn:
     raise transaction_ended()
 
 
+def _noted(method: Callable[..., Any]) -> Any:
+    """Make a coroutine method note its coroutines, so that one that is never awaited can be found."""
+
+    @wraps(method)
+    def call(self: Any, *arguments: Any, **options: Any) -> Any:
+        coroutine = method(self, *arguments, **options)
+        self.connection.state.statements.append(coroutine)
+        return coroutine
+
+    return call
+
+
+@cache
+def _inspecting(factory: Any) -> type:
+    """Derive from a cursor class one that inspects its statements."""
+    if issubclass(factory, _InspectingCursor):
+        return factory
+    awaited = ("execute", "executemany") if issubclass(factory, psycopg.AsyncCursor) else ()
+    members = {name: _noted(getattr(factory, name)) for name in awaited}
+    return type(factory.__name__, (_InspectingCursor, factory), members)
+
+
+def _cursor_factory(name: str) -> Any:
+    """Return a property by which any cursor class that a handler chooses inspects its statements."""
+    return property(lambda conn: _inspecting(vars(conn)[name]), lambda conn, new: vars(conn).update({name: new}))
+
+
 class _GuardedConnection(psycopg.BaseConnection[Any]):
     state: TransactionState
+    cursor_factory = _cursor_factory("cursor_factory")
+    server_cursor_factory = _cursor_factory("server_cursor_factory")
 
     def _start_query(self) -> PQGen[None]:
         """Run by psycopg before each statement of any cursor. A job's transaction begins here."""
@@ -89,6 +121,7 @@ class HandlerConnection(_GuardedConnection, psycopg.Connection[Any]):
 class AsyncHandlerConnection(_GuardedConnection, psycopg.AsyncConnection[Any]):
     """The class of the connection while a handler's result is awaited."""
 
+    execute = _noted(psycopg.AsyncConnection.execute)
     commit = rollback = close = set_autocommit = set_read_only = _refuse
 
     @asynccontextmanager
@@ -124,15 +157,7 @@ class _InspectingCursor(BaseCursor[Any, Any]):
         return " ".join(getattr(query, "strings", [str(query)]))  # a template string has its text in parts
 
 
-class _Cursor(_InspectingCursor, psycopg.Cursor[Any]):
-    """The cursor of a handler."""
-
-
-class _AsyncCursor(_InspectingCursor, psycopg.AsyncCursor[Any]):
-    """The cursor of an asynchronous handler."""
-
-
-class _PipelineCursor(_Cursor):
+class _PipelineCursor(_InspectingCursor, psycopg.Cursor[Any]):
     """The cursor of a handler with `pipeline=True`. It waits for a result where psycopg would guess."""
 
     @property
@@ -178,20 +203,19 @@ class HandlerView:
         self.pipelined = False
         self._conn = cast(Any, conn)
         self._conn.state = state
-        self._own = type(conn), conn.lock, conn.cursor_factory, conn.server_cursor_factory, conn.row_factory
+        self._class, self._own = type(conn), {name: vars(conn)[name] for name in _RESTORED}
 
     def __enter__(self) -> None:
         self._conn.__class__ = HandlerConnection
-        self._conn.cursor_factory = _PipelineCursor if self.pipelined else _Cursor
+        if self.pipelined:
+            self._conn.cursor_factory = _PipelineCursor
 
     def make_asynchronous(self) -> None:
         """Turn the connection into an AsyncHandlerConnection until the block ends."""
         conn = self._conn
         conn.__class__, conn.lock = AsyncHandlerConnection, asyncio.Lock()
-        conn.cursor_factory, conn.server_cursor_factory = _AsyncCursor, psycopg.AsyncServerCursor
+        conn.cursor_factory, conn.server_cursor_factory = psycopg.AsyncCursor, psycopg.AsyncServerCursor
 
     def __exit__(self, *_: object) -> None:
-        conn = self._conn
-        conn.__class__, conn.lock, conn.cursor_factory, conn.server_cursor_factory, conn.row_factory = (
-            self._own
-        )
+        self._conn.__class__ = self._class
+        vars(self._conn).update(self._own)

@@ -19,7 +19,6 @@ _ENDING: Final = re.compile(
 _SETTING: Final = re.compile(r"\s*(?:set|lock)\b[^;]*;?\s*")
 _STATEFUL: Final = re.compile(
     r"(?:^|;)\s*(?!(?:select|insert|update|delete|merge|with|values|table|copy|call|show)\b)[a-z]"
-    r"|\b(?:set_config|pg_notify)\b"
 )
 
 
@@ -38,12 +37,14 @@ def kind_of(text: str) -> StatementKind:
 
 
 def _kind(text: str) -> StatementKind:
-    code = _NOT_CODE.sub(" ", text.lower())
+    text = text.lower()
+    code = _NOT_CODE.sub(" ", text)
     if _ENDING.search(code):
         return StatementKind.REFUSED
     if _SETTING.fullmatch(code):
         return StatementKind.SETTING
-    return StatementKind.STATEFUL if _STATEFUL.search(code) else StatementKind.PLAIN
+    stateful = _STATEFUL.search(code) or "set_config" in text or "pg_notify" in text  # these may be quoted
+    return StatementKind.STATEFUL if stateful else StatementKind.PLAIN
 
 
 _cached_kind: Final = lru_cache(maxsize=1024)(_kind)

@@ -12,6 +12,7 @@ import contextvars
 import inspect
 import logging
 from collections.abc import Awaitable, Iterator, Sequence
+from concurrent.futures import Future
 from contextlib import contextmanager
 from typing import Any, Protocol, Self
 
@@ -169,12 +170,14 @@ class HandlerTransaction:
         result = route.function(self.connection, list(events) if route.batch_of else events[0])
         if result is None:
             return
+        if isinstance(result, Future):
+            result = result.result()
         if inspect.isawaitable(result):
             result = self._await(result)
         if inspect.isgenerator(result) or inspect.isasyncgen(result):
             raise generator_refused(route)
 
-    def _await(self, result: Awaitable[object]) -> object:
+    def _await(self, result: object) -> object:
         if self._view.pipelined:
             if inspect.iscoroutine(result):
                 result.close()
@@ -182,9 +185,17 @@ class HandlerTransaction:
         runner = self._session.runner
         self._view.make_asynchronous()
         try:
-            return runner.run(_awaited(result), context=contextvars.copy_context())
+            result = runner.run(_awaited(result), context=contextvars.copy_context())
+            if any(inspect.getcoroutinestate(one) != inspect.CORO_CLOSED for one in self._state.statements):
+                raise UsageError(
+                    "an asynchronous handler returned without awaiting one of its statements",
+                    remedy="write `await conn.execute(...)`; give a synchronous handler no async decorator",
+                )
+            return result
         finally:
             _end_tasks(runner.get_loop())
+            while self._state.statements:
+                self._state.statements.pop().close()
 
     def _verify(self) -> None:
         status = self.connection.pgconn.transaction_status

@@ -10,6 +10,7 @@ import re
 import threading
 from collections import defaultdict
 from collections.abc import Callable, Iterable
+from concurrent.futures import Future
 from contextlib import suppress
 from typing import Any, Final, TypeAlias
 
@@ -63,7 +64,8 @@ def reference(dsn: str, cases: Cases) -> Rows:
     def plain(conn: Conn, event: Event) -> None:
         conn.execute("SELECT")
         with suppress(Skip):
-            cases[event.type].function(conn, event)
+            if isinstance(result := cases[event.type].function(conn, event), Future):
+                result.result()
             assert conn.info.transaction_status == TransactionStatus.INTRANS
         conn.commit()
 
@@ -75,7 +77,7 @@ def reference(dsn: str, cases: Cases) -> Rows:
             except (Exception, SystemExit, asyncio.CancelledError):
                 conn.rollback()
                 failed.append(event)
-            conn.row_factory = tuple_row
+            conn.row_factory, conn.cursor_factory = tuple_row, psycopg.Cursor
         rows = read(conn, failed)
         conn.execute("TRUNCATE outcome, account, entry")
     return rows
@@ -182,10 +184,11 @@ PATHS: Final[dict[str, tuple[Callable[[Bench, Cases, str], Rows], Callable[[str,
     "parked": (consumer, lambda name, one: True),
     # psycopg raises for a named cursor in a pipeline, and then warns that it was left open.
     "pipeline": (consumer, lambda name, one: not one.awaited and name != "reads_a_server_side_cursor"),
-    "batch handler": (consumer, lambda name, one: not one.needs_commit),  # one call is one transaction
+    # One call is one transaction, and has one result.
+    "batch handler": (consumer, lambda name, one: not one.needs_commit and "future" not in name),
     "batches()": (
         batches,
-        lambda name, one: not one.awaited and not re.search("(?i)skip|yield|generator", name),
+        lambda name, one: not one.awaited and not re.search("(?i)skip|yield|generator|future", name),
     ),
     "jobs": (jobs, lambda name, one: True),
     "jobs together": (jobs, lambda name, one: True),

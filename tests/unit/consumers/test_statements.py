@@ -27,6 +27,7 @@ STATEMENTS = {
         "rollback  work  to a",
         "PREPARE q AS SELECT 1",
         "SELECT set_config('app.tenant', %s, true)",
+        'SELECT pg_catalog."set_config"(%s, %s, true)',
         "SELECT pg_notify('a', 'b')",
         "CREATE TEMP TABLE t (n int) ON COMMIT DROP",
         "SET LOCAL a.b = 1; INSERT INTO t VALUES (1)",
