@@ -4,9 +4,7 @@ from __future__ import annotations
 
 import logging
 import math
-import random
 import threading
-import time
 import uuid
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
@@ -49,7 +47,6 @@ from outbox_consumers.loop.group_member import OPEN_SECONDS, GroupMember
 from outbox_consumers.loop.kafka_settings import checked, connection_settings, poll_budget
 from outbox_consumers.loop.loop import Loop, LoopSettings
 from outbox_consumers.loop.offsets import Expired, OffsetRules, Offsets, Start
-from outbox_consumers.loop.outage import Clock
 from outbox_consumers.loop.topic_listing import TopicListing
 from outbox_consumers.loop.topic_retention import retentions
 from outbox_consumers.loop.transaction import EventTransaction
@@ -176,7 +173,6 @@ class Consumer:
         self._commit_timeout = commit_timeout
         self._limit = dead_letter_limit or DeadLetterLimit()
         self._dead_letter_topic = dead_letter
-        self._clock = Clock(time.monotonic, time.sleep, random.random)
         self._stop = threading.Event()
         self._state = ProcessState()
 
@@ -342,7 +338,6 @@ class Consumer:
                 self.counters,
                 max_size=max_size,
                 wait=wait,
-                clock=self._clock.now,
                 stopping=self._stop.is_set,
             )
         finally:
@@ -352,9 +347,7 @@ class Consumer:
 
     def _source(self, database: Database, session: ConsumerSession) -> GroupMember:
         offsets = Offsets(self._offset_rules, database, session, self.counters, self._naming.topic_ids)
-        return GroupMember(
-            self._settings, self.topics, self.counters, offsets, self._commit_timeout, self._clock.now
-        )
+        return GroupMember(self._settings, self.topics, self.counters, offsets, self._commit_timeout)
 
     def _reader(self) -> EventReader:
         return EventReader(self._routes, self._naming, self.counters, self._layout)
@@ -369,15 +362,13 @@ class Consumer:
                 connection_settings(self._settings), self._dead_letter_topic, str(self._settings["group.id"])
             )
         letters = DeadLetters(name, table, DeadLetterLimiter(self._limit), copies, self.counters)
-        counters, clock = self.counters, self._clock
+        counters = self.counters
         trace_handlers(self._routes, self.name, str(self._settings["group.id"]))
         reader = self._reader()
         parked = Parked(name, table, self._naming, self._layout)
         claims = Inbox(name, table, database.begin, reader.keep_stale)
         transaction = EventTransaction(session, claims, letters, parked, counters)
-        unparker = Unparker(
-            session, letters, parked, self._routes, counters, self._loop_settings.retry, clock.random
-        )
+        unparker = Unparker(session, letters, parked, self._routes, counters, self._loop_settings.retry)
         return Loop(
             source,
             session,
@@ -388,7 +379,6 @@ class Consumer:
             self._loop_settings,
             counters,
             self._state,
-            clock,
         )
 
     def test(self, events: Iterable[Event], conn: psycopg.Connection[Any]) -> Result:
@@ -407,7 +397,7 @@ class Consumer:
     def watched(self) -> MonitoredConsumer:
         """The object from which the HTTP health server reads this consumer's health and metrics."""
         limit = 3 * poll_budget(self._settings)
-        return MonitoredConsumer(self.name, self.counters, self._state, limit, self._clock.now)
+        return MonitoredConsumer(self.name, self.counters, self._state, limit)
 
     def window(self, keep: timedelta | None = None) -> timedelta | None:
         """Return how long the inbox must keep event ids, or None if it must keep them forever.

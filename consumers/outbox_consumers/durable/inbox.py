@@ -260,7 +260,7 @@ class DurableInbox(JobApplication):
         lease = Lease(self._lease, self._grace, kill)
         settings = WorkerSettings(located(self._database), lease, self._retry, self._keep, self._layout)
         trace_handlers(self._routes, self.name)
-        return JobWorker(name, settings, self._routes, self.counters, self._time)
+        return JobWorker(name, settings, self._routes, self.counters, self._now)
 
     # -- Administration --------------------------------------------------------------------------------
 

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import os
-import random
 import socket
 import threading
 import time
 from abc import ABC, abstractmethod
+from collections.abc import Callable
 from datetime import timedelta
 from typing import Any
 
@@ -26,7 +26,6 @@ from outbox_consumers.handlers.session import Database
 from outbox_consumers.inbox import job_tables
 from outbox_consumers.inbox.claims import cursor_of
 from outbox_consumers.inbox.retention import window_of
-from outbox_consumers.loop.outage import Clock
 from outbox_consumers.processes.fleet import Address, Fleet, Role
 from outbox_consumers.records.subscription import Subscription
 
@@ -40,7 +39,7 @@ class JobApplication(ABC):
         self._table = database.table
         self._grace = grace
         self._database = database
-        self._time = Clock(time.monotonic, time.sleep, random.random)
+        self._now: Callable[[], float] = time.monotonic
         self._stop = threading.Event()
         self._renewal: LeaseRenewal | None = None  # of the worker that runs in this process
         self._receiver: Consumer | None = None

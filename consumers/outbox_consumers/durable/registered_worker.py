@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import random
 from abc import ABC, abstractmethod
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -22,7 +23,6 @@ from outbox_consumers.handlers.retry import TRANSIENT, RetryStrategy, is_transie
 from outbox_consumers.handlers.session import Database
 from outbox_consumers.inbox import job_tables
 from outbox_consumers.inbox.claims import cursor_of
-from outbox_consumers.loop.outage import Clock
 from outbox_consumers.records.record_layout import RecordLayout
 
 log = logging.getLogger("outbox_consumers")
@@ -45,16 +45,18 @@ class WorkerSettings:
 class RegisteredWorker(ABC):
     """Base class for a worker that runs in the calling thread while a second thread renews its lease."""
 
-    def __init__(self, name: str, settings: WorkerSettings, counters: WorkCounters, time: Clock) -> None:
+    def __init__(
+        self, name: str, settings: WorkerSettings, counters: WorkCounters, now: Callable[[], float]
+    ) -> None:
         database = settings.database
         self._name = name
         self._settings = settings
         self._counters = counters
-        self._time = time
+        self._now = now
         self._session = WorkerSession(database)
         self._queue = JobQueue(database.consumer, database.table, settings.keep, settings.layout)
         self._jobs = JobsInProgress()
-        self.renewal = LeaseRenewal(database, settings.lease, self._jobs, self._queue, counters, time.now)
+        self.renewal = LeaseRenewal(database, settings.lease, self._jobs, self._queue, counters, now)
         self._register_statement = job_tables.compose("durable_register", database.table)
         self._unregister_statement = job_tables.compose("durable_unregister", database.table)
         self._worker_id = self._former_id = 0  # the former id is kept until it has been unregistered
@@ -137,6 +139,6 @@ class RegisteredWorker(ABC):
         if not is_transient(error):
             raise error
         self._outages += 1
-        delay = TRANSIENT.delay(self._outages, self._time.random())
+        delay = TRANSIENT.delay(self._outages, random.random())
         log.warning("no database connection, trying again in %.1f s: %s", delay, " ".join(str(error).split()))
         self.renewal.wait(delay)

@@ -16,6 +16,7 @@ holds the job. A worker that has lost its lease therefore commits nothing, howev
 from __future__ import annotations
 
 import logging
+import random
 from collections.abc import Callable, Sequence
 from typing import Any, Final
 
@@ -36,7 +37,6 @@ from outbox_consumers.failures.dead_letter import describe
 from outbox_consumers.handlers.retry import TRANSIENT, is_transient
 from outbox_consumers.handlers.routes import Route, Routes
 from outbox_consumers.handlers.transaction import HandlerTransaction
-from outbox_consumers.loop.outage import Clock
 
 log = logging.getLogger("outbox_consumers")
 
@@ -51,9 +51,14 @@ class JobWorker(RegisteredWorker):
     """A worker that calls the handler of one job at a time."""
 
     def __init__(
-        self, name: str, settings: WorkerSettings, routes: Routes, counters: WorkCounters, time: Clock
+        self,
+        name: str,
+        settings: WorkerSettings,
+        routes: Routes,
+        counters: WorkCounters,
+        now: Callable[[], float],
     ) -> None:
-        super().__init__(name, settings, counters, time)
+        super().__init__(name, settings, counters, now)
         self._routes = routes
         self._group: list[LeasedJob] = []  # handled in the open, shared transaction
         self._shared: HandlerTransaction | None = None
@@ -73,13 +78,13 @@ class JobWorker(RegisteredWorker):
         if not jobs:
             self.renewal.wait(POLL_SECONDS)
             return
-        begun = self._time.now()
+        begun = self._now()
         self._jobs.add(jobs)
         while not stopping() and self.renewal.is_held() and (job := self._jobs.take_next()) is not None:
             self._handle(job)
         self._flush()
         self._give_back(self._jobs.take_waiting())
-        self._adapt_take_size(len(jobs), self._time.now() - begun)
+        self._adapt_take_size(len(jobs), self._now() - begun)
 
     def _finish(self) -> None:
         self._flush()
@@ -122,13 +127,13 @@ class JobWorker(RegisteredWorker):
 
     def _call_handler(self, transaction: HandlerTransaction, job: LeasedJob, route: Route) -> None:
         """Call a job's handler and note its duration. A background thread enforces its time limit."""
-        begun = self._time.now()
+        begun = self._now()
         self._jobs.begin(RunningJob(job, begun, route.timeout, route.max_attempts))
         try:
             transaction.call(route, [job.event])
         finally:
             self._jobs.end()
-            route.note_duration(self._time.now() - begun)
+            route.note_duration(self._now() - begun)
 
     def _handle_together(self, job: LeasedJob, route: Route) -> None:
         """Run the job's handler in a transaction that is shared with other jobs.
@@ -140,7 +145,7 @@ class JobWorker(RegisteredWorker):
         self._group.append(job)
         try:
             if self._shared is None:
-                self._group_began = self._time.now()
+                self._group_began = self._now()
                 self._shared = HandlerTransaction(self._session, shared=True)
             self._call_handler(self._shared, job, route)
         except Exception as error:
@@ -150,7 +155,7 @@ class JobWorker(RegisteredWorker):
             self._give_back(self._roll_back_group())
             raise
         else:
-            if self._shared.stateful or self._time.now() - self._group_began > GROUP_SECONDS:
+            if self._shared.stateful or self._now() - self._group_began > GROUP_SECONDS:
                 self._flush_group()
 
     def _flush(self) -> None:
@@ -201,7 +206,7 @@ class JobWorker(RegisteredWorker):
         self._count_fenced(len(jobs) - done)
 
     def _add_handled(self, job: LeasedJob) -> None:
-        now = self._time.now()
+        now = self._now()
         if self._handled_count == 0:
             self._group_began = now
         self._handled_count += 1
@@ -260,7 +265,7 @@ class JobWorker(RegisteredWorker):
         if is_transient(error, connected=self._session.usable()):
             self._counters.transient += 1
             log.warning("%r: %s; trying again soon", job.event, describe(error), extra=about(job.event))
-            self._give_back([job], TRANSIENT.delay(1, self._time.random()))
+            self._give_back([job], TRANSIENT.delay(1, random.random()))
             return
         self._counters.failed += 1
         attempts = job.attempts + 1
@@ -268,7 +273,7 @@ class JobWorker(RegisteredWorker):
         if isinstance(error, Reject) or attempts >= route.max_attempts:
             self._record_outcome(job, lambda conn: self._mark_dead(conn, job, attempts, text))
             return
-        delay = self._settings.retry.delay(attempts, self._time.random())
+        delay = self._settings.retry.delay(attempts, random.random())
         log.error(
             "%r failed, attempt %d, trying again in %.1f s: %s", job.event, attempts, delay, text,
             exc_info=error if attempts == 1 else None, extra=about(job.event, attempts),

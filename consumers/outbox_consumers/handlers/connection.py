@@ -81,7 +81,9 @@ def _inspecting(factory: Any) -> type:
 
 def _cursor_factory(name: str) -> Any:
     """Return a property by which any cursor class that a handler chooses inspects its statements."""
-    return property(lambda conn: _inspecting(vars(conn)[name]), lambda conn, new: vars(conn).update({name: new}))
+    return property(
+        lambda conn: _inspecting(vars(conn)[name]), lambda conn, new: vars(conn).update({name: new})
+    )
 
 
 class _GuardedConnection(psycopg.BaseConnection[Any]):

@@ -193,31 +193,24 @@ def _is_generator(function: object) -> bool:
     return inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function)
 
 
-def _reject_unknown(conn: Connection[Any], event: Event) -> None:
-    raise Reject("no handler for this event type")
+def _rejecting(reason: str) -> Route:
+    def reject(conn: Connection[Any], event: Event) -> None:
+        raise Reject(reason)
 
-
-def _reject_untyped(conn: Connection[Any], event: Event) -> None:
-    raise Reject("the record has no event type")
-
-
-def _reject_unreadable(conn: Connection[Any], event: Event) -> None:
-    raise Reject("the headers of the record cannot be read: a header name is not UTF-8")
+    return Route("", reject)
 
 
 def _fail_unknown(conn: Connection[Any], event: Event) -> None:
     raise UnknownEventType(f"no handler for {event!r}", remedy='add a handler, or set unknown="skip"')
 
 
-def _reject_stale(conn: Connection[Any], event: Event) -> None:
-    raise Reject("the event is older than the inbox's retention window: it may have been handled before")
-
-
-_REJECT_UNKNOWN: Final = Route("", _reject_unknown)
-_REJECT_UNTYPED: Final = Route("", _reject_untyped)
 _FAIL_UNKNOWN: Final = Route("", _fail_unknown)
-REJECT_STALE: Final = Route("", _reject_stale)
-REJECT_UNREADABLE: Final = Route("", _reject_unreadable)
+_REJECT_UNKNOWN: Final = _rejecting("no handler for this event type")
+_REJECT_UNTYPED: Final = _rejecting("the record has no event type")
+REJECT_UNREADABLE: Final = _rejecting("the headers of the record cannot be read: a header name is not UTF-8")
+REJECT_STALE: Final = _rejecting(
+    "the event is older than the inbox's retention window: it may have been handled before"
+)
 
 
 def _check_signature(function: Callable[..., object], second: str) -> None:

@@ -102,7 +102,6 @@ class Batches:
         *,
         max_size: int,
         wait: float,
-        clock: Callable[[], float],
         stopping: Callable[[], bool],
     ) -> None:
         self._source = source
@@ -112,7 +111,6 @@ class Batches:
         self._counters = counters
         self._max_size = max_size
         self._wait = wait
-        self._clock = clock
         self._stopping = stopping
         self._broken = False
         self._last: tuple[Batch, list[Message]] | None = None
@@ -153,9 +151,9 @@ class Batches:
             raise Failed("an exception interrupted the Kafka client, which may have lost records")
         try:
             messages = self._fetch(self._max_size, POLL_SECONDS)
-            end = self._clock() + self._wait
-            while messages and len(messages) < self._max_size and self._clock() < end:
-                more = self._fetch(self._max_size - len(messages), max(0.0, end - self._clock()))
+            end = time.monotonic() + self._wait
+            while messages and len(messages) < self._max_size and time.monotonic() < end:
+                more = self._fetch(self._max_size - len(messages), max(0.0, end - time.monotonic()))
                 changed = set(self._changed)
                 messages = [m for m in messages if partition_of(m) not in changed] + more
         except BaseException:

@@ -12,6 +12,8 @@ polling Kafka during the wait.
 from __future__ import annotations
 
 import logging
+import random
+import time
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
@@ -34,7 +36,7 @@ from outbox_consumers.handlers.session import ConsumerSession
 from outbox_consumers.loop.backlog import Backlog
 from outbox_consumers.loop.event_reader import EventReader
 from outbox_consumers.loop.group_member import POLL_SECONDS, GroupMember, Partition, partition_of
-from outbox_consumers.loop.outage import Clock, Outage
+from outbox_consumers.loop.outage import Outage
 from outbox_consumers.loop.transaction import TRANSACTION_SECONDS, Committed, EventTransaction
 from outbox_consumers.loop.unpark import Unparker
 from outbox_consumers.processes.counters import ConsumerCounters
@@ -82,7 +84,6 @@ class Loop:
         settings: LoopSettings,
         counters: ConsumerCounters,
         state: ProcessState,
-        clock: Clock,
     ) -> None:
         self._source = source
         self._session = session
@@ -93,9 +94,8 @@ class Loop:
         self._settings = settings
         self._counters = counters
         self._state = state
-        self._clock = clock
         self._backlog = Backlog()
-        self._outage = Outage(counters, clock)
+        self._outage = Outage(counters)
         self._size = settings.batch_size  # records in a transaction
         self._suspects: set[tuple[Partition, int | None]] = set()  # records to be tried alone
         self._unpark_at = 0.0
@@ -132,7 +132,7 @@ class Loop:
             except Exception as error:
                 if self._classified(error).kind is not FailureKind.OUTAGE:
                     raise
-                self._clock.sleep(max(0.0, self._outage.note_failure(error) - self._clock.now()))
+                time.sleep(max(0.0, self._outage.note_failure(error) - time.monotonic()))
 
     def _leave(self) -> None:
         if self._session.usable():
@@ -141,11 +141,11 @@ class Loop:
 
     def _run_once(self) -> None:
         """Fetch and process one batch, then retry any backlogged or parked events that are due."""
-        now = self._clock.now()
+        now = time.monotonic()
         busy = self._more_parked and not self._outage.waiting()
         wait = 0.0 if busy else self._backlog.seconds_until_due(now, POLL_SECONDS)
         messages = self._source.fetch(self._size, wait)
-        self._state.polled_at = self._clock.now()
+        self._state.polled_at = time.monotonic()
         changed = self._source.changed_partitions()
         if changed:
             self._transaction.expect_duplicates()
@@ -160,14 +160,14 @@ class Loop:
 
     def _deadline(self) -> Late:
         """Return a predicate that becomes true when it is time to poll again, or to stop."""
-        end = self._clock.now() + min(WORK_SECONDS, self._settings.budget)
-        return lambda: self._clock.now() > end or self._stopping()
+        end = time.monotonic() + min(WORK_SECONDS, self._settings.budget)
+        return lambda: time.monotonic() > end or self._stopping()
 
     def _apply(self, messages: list[Message], late: Late) -> None:
         """Process records in order, in as many transactions as they need. The backlog takes what is left."""
         while messages := self._backlog.hold_or_return(messages):
             if self._outage.waiting() or late():
-                self._backlog.hold_each(messages, max(self._outage.retry_at, self._clock.now()))
+                self._backlog.hold_each(messages, max(self._outage.retry_at, time.monotonic()))
                 return
             batch = messages[: self._size]
             if self._suspects:
@@ -263,12 +263,12 @@ class Loop:
         if failure.kind is FailureKind.TRANSIENT:
             self._counters.transient += 1
             history = FailureHistory(history.attempts, history.setbacks + 1, since)
-            delay = TRANSIENT.delay(history.setbacks, self._clock.random())
+            delay = TRANSIENT.delay(history.setbacks, random.random())
             self._hold(event, failure.error, history, delay)
             return False
         self._counters.failures += 1
         history = FailureHistory(history.attempts + 1, history.setbacks, since)
-        delay = self._settings.retry.delay(history.attempts, self._clock.random())
+        delay = self._settings.retry.delay(history.attempts, random.random())
         error = failure.error
         try:
             if self._move(event, failure, history, delay):
@@ -312,7 +312,7 @@ class Loop:
             event, attempt, delay, _describe(error, event), extra=about(event, attempt),
             exc_info=_without_own_frames(error) if first else None,
         )  # fmt: skip
-        self._backlog.hold([event.message], self._clock.now() + delay, history)
+        self._backlog.hold([event.message], time.monotonic() + delay, history)
 
     def _classified(self, error: Exception) -> Failure:
         """Classify an error and return the Failure, or re-raise the error if it is fatal to the consumer."""
@@ -323,7 +323,7 @@ class Loop:
 
         The time limit lets the loop return to fetching records from Kafka.
         """
-        now = self._clock.now
+        now = time.monotonic
         if now() < self._unpark_at or self._outage.waiting():
             return
         late, more = self._deadline(), True
@@ -349,7 +349,7 @@ class Loop:
         The failed event is retried on its own. If it succeeds, the following records are processed in
         batches.
         """
-        for partition in self._backlog.due(self._clock.now()):
+        for partition in self._backlog.due(time.monotonic()):
             if late():
                 return
             held = self._backlog.take(partition)

@@ -3,22 +3,13 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable
-from dataclasses import dataclass
+import random
+import time
 
 from outbox_consumers.handlers.retry import TRANSIENT
 from outbox_consumers.processes.counters import ConsumerCounters
 
 log = logging.getLogger("outbox_consumers")
-
-
-@dataclass(frozen=True, slots=True)
-class Clock:
-    """Time and random number functions, injected so that tests can replace them."""
-
-    now: Callable[[], float]  # monotonic, in seconds
-    sleep: Callable[[float], None]
-    random: Callable[[], float]  # in [0, 1)
 
 
 class Outage:
@@ -27,9 +18,8 @@ class Outage:
     The object is falsy while there is no outage.
     """
 
-    def __init__(self, counters: ConsumerCounters, clock: Clock) -> None:
+    def __init__(self, counters: ConsumerCounters) -> None:
         self._counters = counters
-        self._clock = clock
         self._attempts = 0
         self.retry_at = 0.0  # monotonic
 
@@ -39,14 +29,14 @@ class Outage:
 
     def waiting(self) -> bool:
         """Return whether it is still too early to try the database again."""
-        return self._clock.now() < self.retry_at
+        return time.monotonic() < self.retry_at
 
     def note_failure(self, error: Exception) -> float:
         """Count a failed attempt and return when the next one is due (monotonic clock)."""
         self._counters.transient += 1
         self._attempts += 1
-        delay = TRANSIENT.delay(self._attempts, self._clock.random())
-        self.retry_at = self._clock.now() + delay
+        delay = TRANSIENT.delay(self._attempts, random.random())
+        self.retry_at = time.monotonic() + delay
         log.warning("no database connection, trying again in %.1f s: %s", delay, " ".join(str(error).split()))
         return self.retry_at
 

@@ -7,8 +7,8 @@ preserve order, each aggregate's oldest event is retried first.
 from __future__ import annotations
 
 import logging
+import random
 import time
-from collections.abc import Callable
 from contextlib import suppress
 
 import psycopg
@@ -44,7 +44,6 @@ class Unparker:
         routes: Routes,
         counters: ConsumerCounters,
         retry: RetryStrategy,
-        random: Callable[[], float],
     ) -> None:
         self._session = session
         self._dead_letters = dead_letters
@@ -52,7 +51,6 @@ class Unparker:
         self._routes = routes
         self._counters = counters
         self._retry = retry
-        self._random = random
         self._unfinished: ParkedEvent | None = None
 
     def handle_next(self) -> bool:
@@ -166,7 +164,7 @@ class Unparker:
     def _postpone(self, parked: ParkedEvent, failure: Failure, attempts: int) -> None:
         transient = failure.kind is FailureKind.TRANSIENT
         strategy = TRANSIENT if transient else self._retry
-        delay = strategy.delay(max(attempts, 1), self._random())
+        delay = strategy.delay(max(attempts, 1), random.random())
         with HandlerTransaction(self._session) as transaction:
             self._parked.postpone(transaction.cursor, parked, attempts, describe(failure.error), delay)
         self._counters.failures += not transient

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+import time
+from collections.abc import Iterator
 from dataclasses import dataclass, field
 from typing import Final
 
@@ -25,7 +26,7 @@ _OUTCOMES: Final = (
     "transient",
 )
 _HELP = {
-    "batches": "Transactions that held a whole batch",
+    "batches": "Committed transactions of handlers",
     "singles": "Transactions for one event, after a batch failed",
     "without_id": "Records without a usable id",
     "falling_ids": "Numeric ids that are lower than an earlier id in the same partition",
@@ -64,19 +65,11 @@ class Health:
 class MonitoredConsumer:
     """The health and metrics of one consumer, for its HTTP port."""
 
-    def __init__(
-        self,
-        name: str,
-        counters: ConsumerCounters,
-        state: ProcessState,
-        limit: float,
-        clock: Callable[[], float],
-    ) -> None:
+    def __init__(self, name: str, counters: ConsumerCounters, state: ProcessState, limit: float) -> None:
         self.name = name
         self.counters = counters
         self.state = state
         self._limit = limit
-        self._clock = clock
 
     def health(self) -> Health:
         """Report the consumer as healthy if it has polled Kafka recently and can reach the database.
@@ -88,7 +81,7 @@ class MonitoredConsumer:
         which closes its health port.
         """
         state = self.state
-        silent = self._clock() - state.polled_at if state.polled_at else 0.0
+        silent = time.monotonic() - state.polled_at if state.polled_at else 0.0
         healthy = bool(state.polled_at) and silent <= self._limit and state.database
         return Health(
             self.name,

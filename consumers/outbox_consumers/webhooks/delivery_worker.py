@@ -10,6 +10,7 @@ dead. A crash can therefore repeat requests, but never lets a new event overtake
 from __future__ import annotations
 
 import logging
+import random
 from collections.abc import Callable
 from datetime import UTC, datetime
 from queue import SimpleQueue
@@ -25,7 +26,6 @@ from outbox_consumers.durable.registered_worker import (
 )
 from outbox_consumers.event import about
 from outbox_consumers.inbox.key_order import SORT_AT_ONCE
-from outbox_consumers.loop.outage import Clock
 from outbox_consumers.processes.garbage_collection import rare_collections
 from outbox_consumers.webhooks.delivery_metrics import DeliveryCounts
 from outbox_consumers.webhooks.delivery_policy import (
@@ -61,10 +61,10 @@ class DeliveryWorker(RegisteredWorker):
         policy: DeliveryPolicy,
         client: WebhookClient,
         counts: DeliveryCounts,
-        time: Clock,
+        now: Callable[[], float],
         clock: Callable[[], float],
     ) -> None:
-        super().__init__(name, settings, counts.jobs, time)
+        super().__init__(name, settings, counts.jobs, now)
         self._policy = policy
         self._client = client
         self._counts = counts
@@ -140,7 +140,7 @@ class DeliveryWorker(RegisteredWorker):
         for _ in range(requests):
             endpoint, job, result = self._ended.get()
             number = job.attempts + 1
-            delay = max(result.retry_after, self._policy.retry.delay(number, self._time.random()))
+            delay = max(result.retry_after, self._policy.retry.delay(number, random.random()))
             attempt = DeliveryAttempt(endpoint, job, result, outcome_of(result, number, self._policy), delay)
             self._limits.end(endpoint, result.delivered)
             self._counts.add(endpoint, attempt.outcome, result.seconds)
@@ -149,9 +149,9 @@ class DeliveryWorker(RegisteredWorker):
                 _log_failure(attempt)
 
     def _prune(self) -> None:
-        if self._time.now() >= self._prune_at:
+        if self._now() >= self._prune_at:
             more = self._deliveries.prune(self._session.connection(), self._settings.keep)
-            self._prune_at = self._time.now() + (0 if more else PRUNE_SECONDS)
+            self._prune_at = self._now() + (0 if more else PRUNE_SECONDS)
 
 
 def _log_failure(attempt: DeliveryAttempt) -> None:

@@ -166,7 +166,7 @@ class Webhooks(JobApplication):
     def _new_worker(self, name: str, kill: bool) -> DeliveryWorker:
         policy = self._policy
         settings = WorkerSettings(located(self._database), self._lease, policy.retry, self._keep, None)
-        return DeliveryWorker(name, settings, policy, self._client(), self._counts, self._time, self._clock)
+        return DeliveryWorker(name, settings, policy, self._client(), self._counts, self._now, self._clock)
 
     def _monitored(self) -> MonitoredDeliveries:
         return MonitoredDeliveries(self.name, self._counts, lambda: self._renewal, self._status)

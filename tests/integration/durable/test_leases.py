@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import random
 import signal
 import threading
 import time
@@ -17,7 +16,6 @@ import pytest
 from outbox_consumers import Event, Skip
 from outbox_consumers.durable import lease, worker
 from outbox_consumers.durable.queue import JobQueue
-from outbox_consumers.loop.outage import Clock
 from support.durable_workers import JobDatabase, finish, new_inbox, running_workers, write_effect
 from support.run_length import sized
 from support.waiting import PATIENCE_SECONDS, until
@@ -89,7 +87,7 @@ def test_jobs_behind_a_slow_one_are_given_to_other_workers(jobs_db: JobDatabase)
 @pytest.mark.slow
 def test_quick_handlers_share_transactions_until_one_fails(jobs_db: JobDatabase) -> None:
     durable = new_inbox(jobs_db.dsn, lease=3600)
-    durable._time = Clock(lambda: 1.0, time.sleep, random.random)  # by this clock all calls are quick
+    durable._now = lambda: 1.0  # by this clock all calls are quick
 
     @durable.handler("Work", together=True, max_attempts=2)
     def work(conn: psycopg.Connection[Any], event: Event) -> None:
@@ -116,7 +114,7 @@ def test_quick_handlers_share_transactions_until_one_fails(jobs_db: JobDatabase)
 
 def test_a_job_without_a_handler_does_not_commit_unfinished_jobs(jobs_db: JobDatabase) -> None:
     durable = new_inbox(jobs_db.dsn, lease=3600)
-    durable._time = Clock(lambda: 1.0, time.sleep, random.random)
+    durable._now = lambda: 1.0
 
     @durable.handler("Work", together=True)
     def work(conn: psycopg.Connection[Any], event: Event) -> None:
@@ -134,7 +132,7 @@ def test_a_job_without_a_handler_does_not_commit_unfinished_jobs(jobs_db: JobDat
 
 def test_a_shared_transaction_is_repeated_if_a_handler_hides_a_lost_connection(jobs_db: JobDatabase) -> None:
     durable, lost = new_inbox(jobs_db.dsn, lease=3600), threading.Event()
-    durable._time = Clock(lambda: 1.0, time.sleep, random.random)
+    durable._now = lambda: 1.0
 
     @durable.handler("Work", together=True)
     def work(conn: psycopg.Connection[Any], event: Event) -> None:
