@@ -27,7 +27,7 @@ def sections() -> str:
     state = ProcessState(lag={("topic", 0): 0})
     served = {
         "The watch": _of_the_watch(),
-        "A consumer": MonitoredConsumer("", ConsumerCounters(), state, 1.0, lambda: 0.0).collect(),
+        "A consumer": MonitoredConsumer("", ConsumerCounters(), state, 1.0).collect(),
         "A worker of a durable inbox": MonitoredWorker("", WorkCounters(), lambda: None).collect(),
         "The relay": MonitoredRelay("", 1, lambda: ()).collect(),
     }

@@ -70,7 +70,7 @@ def _noted(method: Callable[..., Any]) -> Any:
 
 
 @cache
-def _inspecting(factory: Any) -> type:
+def _inspecting(factory: Any) -> Any:
     """Derive from a cursor class one that inspects its statements."""
     if issubclass(factory, _InspectingCursor):
         return factory

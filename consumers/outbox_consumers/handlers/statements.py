@@ -13,7 +13,7 @@ _NOT_CODE: Final = re.compile(
 )
 # END is looked for only at the start, because it also closes the body of a function (BEGIN ATOMIC).
 _ENDING: Final = re.compile(
-    r"^\s*end\b|(?:^|;)\s*(?:commit|abort|prepare\s+transaction|set\s+transaction\b[^;]*\bread\s+only"
+    r"^\s*end\b|(?:^|;)\s*(?:commit|abort|prepare\s+transaction|set\b[^;]*(?:read\s+|transaction_read_)only"
     r"|rollback(?!(?:\s+work|\s+transaction)?\s+to\b))\b"
 )
 _SETTING: Final = re.compile(r"\s*(?:set|lock)\b[^;]*;?\s*")

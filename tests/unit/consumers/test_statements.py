@@ -20,6 +20,7 @@ STATEMENTS = {
         "/* done */ COMMIT",
         "SELECT 'it''s'; -- now\nROLLBACK; INSERT INTO t VALUES (1)",
         "SET TRANSACTION ISOLATION LEVEL SERIALIZABLE, READ ONLY",
+        "SET default_transaction_read_only = on",
     ),
     StatementKind.SETTING: ("SET LOCAL app.tenant = 'a;b';", "set transaction isolation level serializable"),
     StatementKind.STATEFUL: (

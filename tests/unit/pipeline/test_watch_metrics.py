@@ -73,7 +73,7 @@ def names(answer: Assessment | None) -> set[str]:
 def names_of_processes() -> set[str]:
     """Series that consumers, durable inboxes and relays serve themselves."""
     shown = (
-        MonitoredConsumer("billing", ConsumerCounters(), ProcessState(), 1.0, lambda: 0.0),
+        MonitoredConsumer("billing", ConsumerCounters(), ProcessState(), 1.0),
         MonitoredWorker("billing", WorkCounters(), lambda: None),
         MonitoredRelay("shop", 1, lambda: ()),
     )
