@@ -46,6 +46,7 @@ log = logging.getLogger("outbox_consumers")
 
 WORK_SECONDS: Final = 1.0  # after this time, the loop polls before it begins another transaction
 UNPARK_SECONDS: Final = 1.0  # between two looks for parked events
+SETBACKS_BEFORE_PARKING: Final = 3
 _NO_EVENTS_FAULT: Final = (FailureKind.OUTAGE, FailureKind.TRANSIENT)
 
 Late: TypeAlias = Callable[[], bool]  # returns true when this iteration must not start any more work
@@ -264,11 +265,10 @@ class Loop:
             self._counters.transient += 1
             history = FailureHistory(history.attempts, history.setbacks + 1, since)
             delay = TRANSIENT.delay(history.setbacks, random.random())
-            self._hold(event, failure.error, history, delay)
-            return False
-        self._counters.failures += 1
-        history = FailureHistory(history.attempts + 1, history.setbacks, since)
-        delay = self._settings.retry.delay(history.attempts, random.random())
+        else:
+            self._counters.failures += 1
+            history = FailureHistory(history.attempts + 1, history.setbacks, since)
+            delay = self._settings.retry.delay(history.attempts, random.random())
         error = failure.error
         try:
             if self._move(event, failure, history, delay):
@@ -290,6 +290,8 @@ class Loop:
         """
         route: Route = event._route
         exhausted = route.gives_up(history.attempts, self._settings.retry)
+        if failure.kind is FailureKind.TRANSIENT:
+            exhausted = history.setbacks >= SETBACKS_BEFORE_PARKING
         match destination(failure.kind, route.on_failure, exhausted=exhausted):
             case Destination.RETRY:
                 return False
