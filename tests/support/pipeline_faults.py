@@ -328,7 +328,7 @@ KINDS: dict[str, FaultKind] = {
     "row filter": FaultKind(
         partial(
             broken,
-            "ALTER PUBLICATION {publication} SET TABLE outbox_heartbeat, outbox WHERE (aggregate_id = 'none')",
+            "ALTER PUBLICATION {publication} SET TABLE outbox_heartbeat, outbox WHERE (aggregate_id = '-')",
             back="ALTER PUBLICATION {publication} SET TABLE outbox_heartbeat, outbox",
         ),
         loses=True,

@@ -204,7 +204,7 @@ def _tick_once(definition: Definition, ticks: heartbeat.Ticks, observe: bool | N
             ticks.last_lsn = lsn.text(heartbeats.write(conn, definition).position)
         except psycopg.Error as error:
             raise Failed(
-                f"no tick: {' '.join(str(error).split())}",
+                f"no tick: {heartbeat.problem_of(error)}",
                 where=f"database {definition.postgres.connector.database}",
             ) from error
     ticks.sent = 1

@@ -220,7 +220,8 @@ class Sampler:
             rabbitmq=_seen("rabbitmq", asked["rabbitmq"], deadline, RabbitMQSample),
             disk_free_bytes=free_bytes(self._disk),
             canary_seconds=canary_seconds,
-            no_tick=self._why_no_tick(seen, connect, kafka),
+            no_tick=self._why_no_tick(connect, kafka),
+            lost_heartbeat_table=self._lost_heartbeat_table(seen, connect),
             foreign=self._why_foreign(connect),
             **self._drift(connect, seen),
         )
@@ -281,21 +282,26 @@ class Sampler:
         return prover.proof
 
     def _why_no_tick(
-        self,
-        seen: PostgresSample | Unseen | None,
-        connect: ConnectSample | Unseen | None,
-        kafka: KafkaSample | Unseen | None,
+        self, connect: ConnectSample | Unseen | None, kafka: KafkaSample | Unseen | None
     ) -> str | None:
         definition = self._definition
         if definition is None or definition.watch.ticker is None or not isinstance(connect, ConnectSample):
             return None
         if not isinstance(kafka, KafkaSample):
             return None
-        reason = ownership.why_no_heartbeat(definition, connect.config, kafka.heartbeat_topic)
-        publication = seen.publication if isinstance(seen, PostgresSample) else None
-        if not reason and publication is not None and not publication.covers_heartbeat:
-            return f"table {definition.heartbeat_table} is not in publication {self._names.publication}"
-        return reason
+        return ownership.why_no_heartbeat(definition, connect.config, kafka.heartbeat_topic)
+
+    def _lost_heartbeat_table(
+        self, seen: PostgresSample | Unseen | None, connect: ConnectSample | Unseen | None
+    ) -> str:
+        definition, publication = (
+            self._definition,
+            seen.publication if isinstance(seen, PostgresSample) else None,
+        )
+        if definition is None or publication is None or publication.covers_heartbeat:
+            return ""
+        needed = self._why_foreign(connect) == "" and ownership.has_heartbeat_table(definition)
+        return str(definition.heartbeat_table) if needed else ""
 
     def _why_foreign(self, connect: ConnectSample | Unseen | None) -> str | None:
         if self._definition is None or not isinstance(connect, ConnectSample) or connect.config is None:

@@ -175,6 +175,7 @@ def test_apply_upgrades_a_pipeline_that_used_logical_messages(own_pipeline: Pipe
     assert (audited["written"], audited["delivered"], audited["missing"]) == (9, 9, [])
     assert pipeline.plan() == {}
     pipeline.sql("ALTER PUBLICATION {publication} DROP TABLE outbox_heartbeat")
-    tick = pipeline.run("--json", "status", "--interval", "0.2", "--no-history").document()["tick"]
-    assert "outbox_heartbeat is not in publication" in tick["why_not"]
+    status = pipeline.run("--json", "status", "--interval", "0.2", "--no-history").document()
+    assert status["verdict"] == "heartbeat_missing"
+    assert status["next_step"]["commands"][0].endswith(" apply")
     event_topics.remove(definition, old_topic)

@@ -56,6 +56,12 @@ def next_due(due: float, now: float, interval_seconds: float) -> float:
     return due + interval_seconds if due + interval_seconds > now else now + interval_seconds
 
 
+def problem_of(error: Exception) -> str:
+    """Return why a tick failed, as one line without the statement's text."""
+    primary = error.diag.message_primary if isinstance(error, psycopg.Error) else None
+    return primary or " ".join(str(error).split())
+
+
 def run(
     connect: Callable[[], psycopg.Connection[Any]],
     shard: Definition,
@@ -102,7 +108,7 @@ def run(
                 conn = None
                 failures, ticks.failed = failures + 1, ticks.failed + 1
                 if failures == 1:
-                    report(f"no tick: {' '.join(str(error).split())}; trying again until it works")
+                    report(f"no tick: {problem_of(error)}; trying again until it works")
                 sleep(pause_after(failures, interval_seconds))
                 continue
             ticks.last_lsn = lsn.text(tick.position)

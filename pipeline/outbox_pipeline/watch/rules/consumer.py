@@ -447,15 +447,21 @@ def ticking(facts: Facts) -> bool:
 
     Its ticks should advance the replication slot even while no events are written.
     """
-    postgres = facts.postgres
-    if postgres is None or (postgres.publication and not postgres.publication.covers_heartbeat):
-        return False
-    return bool(postgres.tickers)
+    return bool(facts.postgres and facts.postgres.tickers) and not facts.sample.lost_heartbeat_table
 
 
 def heartbeat_missing(facts: Facts) -> Finding | None:
-    """Report that WAL is piling up because the outbox is idle and no tick advances the slot."""
+    """Report that WAL is piling up because the outbox is idle and no tick advances the slot.
+
+    A lost heartbeat table is reported at once, because no tick can arrive until it is restored.
+    """
     slot = facts.slot
+    if table := facts.sample.lost_heartbeat_table:
+        cause = (
+            f"table {table} is missing, or not in publication {facts.names.publication}: the slot does not "
+            f"advance while the outbox is quiet{time_left(facts)}"
+        )
+        return Finding(VerdictKey.HEARTBEAT_MISSING, urgency(facts, Severity.WARNING), cause, SET_UP)
     if slot is None or not slot.active or facts.unconfirmed is None or silent(facts):
         return None
     if facts.unconfirmed < facts.thresholds.quiet_bytes or _rows_waiting(facts) != 0 or ticking(facts):

@@ -358,6 +358,7 @@ class Sample:
     no_tick: str | None = (
         None  # why no tick may be sent; empty: ticks may be sent; None: not known or not wanted
     )
+    lost_heartbeat_table: str = ""  # its name, if our connector needs it and the publication lacks it
     foreign: str | None = (
         None  # evidence that apply did not create the connector; empty: apply created it; None: unknown
     )
