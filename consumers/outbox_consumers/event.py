@@ -23,7 +23,7 @@ from outbox_consumers.identity import (
     TYPE_HEADER,
     USUAL,
     IdentityRules,
-    identify,
+    identity_of,
     position_id,
     type_of,
 )
@@ -107,10 +107,10 @@ class Event:
         event.message = message
         headers = read_headers(message) or []
         event._raw_type = type_of(headers)
-        identity = identify(headers, event.position, naming)
-        event.packed_id = identity.packed
-        if identity.text:
-            event.id_text = identity.text
+        text, position = header_value(headers, ID_HEADER, 0), event.position
+        event.packed_id, hashed = identity_of(text, naming.scope_of(position[0]), headers, position, naming)
+        if hashed:
+            event.id_text = hashed
         return event
 
     @classmethod

@@ -70,33 +70,10 @@ class IdentityRules:
 USUAL: Final = IdentityRules()
 
 
-@dataclass(frozen=True, slots=True)
-class Identity:
-    """The id by which the inbox recognizes a Kafka record.
-
-    `packed` is the id as the inbox stores it, in 16 bytes. `own` is True if the record carries an event
-    id, and False if an id had to be derived for it. If the record's event id is not a UUID, `text`
-    holds the original value, such as b"42". Otherwise `text` is empty.
-    """
-
-    packed: bytes
-    own: bool  # whether the record has an id
-    text: bytes = b""
-
-
-def identify(headers: Headers, position: tuple[str, int, int], naming: IdentityRules) -> Identity:
-    """Return the id under which the inbox stores a Kafka record.
-
-    `position` is the record's (topic, partition, offset). Never raises, whatever the headers contain.
-    """
-    text = header_value(headers, ID_HEADER, 0)
-    return identity_of(text, naming.scope_of(position[0]), headers, position, naming)
-
-
 def identity_of(
     text: bytes | None, scope: str, headers: Headers, position: tuple[str, int, int], naming: IdentityRules
-) -> Identity:
-    """Derive a record's inbox id from `text`, the raw value of its id field. Never raises.
+) -> tuple[bytes, bytes]:
+    """Return a record's inbox id, and `text` (its raw id field) if that was hashed. Never raises.
 
     The first rule that applies gives the id:
 
@@ -108,11 +85,11 @@ def identity_of(
     """
     packed = packed_uuid(text or b"")
     if packed and packed != NIL:
-        return Identity(packed, own=True)
+        return packed, b""
     if text is None or says_nothing(text):
         derived = position_id(*position, naming.topic_ids.get(position[0], ""))
-        return Identity(_dead_letter_id(headers) or derived, own=False)
-    return Identity(_dead_letter_id(headers) or scoped_id(scope, text), own=True, text=text)
+        return _dead_letter_id(headers) or derived, b""
+    return _dead_letter_id(headers) or scoped_id(scope, text), text
 
 
 def type_of(headers: Headers) -> bytes | None:

@@ -117,13 +117,6 @@ def _default(table: str) -> str:
     return sql.compose("create_inbox_default", partition=partition, inbox=sql.table(table)).decode()
 
 
-def missing(conn: psycopg.Connection[Any], table: str = DEFAULT_TABLE) -> tuple[str, ...]:
-    """Return the tables of the inbox that do not exist."""
-    return missing_tables(
-        conn, (table if what == "inbox" else f"{table}_{what}" for what in sql.tables(table))
-    )
-
-
 def missing_tables(conn: psycopg.Connection[Any], tables: Iterable[str]) -> tuple[str, ...]:
     """Return the names in `tables` that do not exist in the database."""
     cursor = psycopg.Cursor(conn, row_factory=tuple_row)

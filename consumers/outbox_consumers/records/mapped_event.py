@@ -43,18 +43,17 @@ class MappedEvent(Event):
                 self._raw_key = fields.text("key") or self._raw_key
             self._raw_type = unless_blank(fields.text("type"))
             scope = naming.scope_of(position[0], fields.text("source"))
-            identity = identity_of(fields.text("id"), scope, fields.headers(), position, naming)
+            self.packed_id, hashed = identity_of(fields.text("id"), scope, fields.headers(), position, naming)
         except Exception as error:
             self.fail(error, naming)
             return
-        self.packed_id = identity.packed
-        if identity.text:
-            self.id_text = identity.text
+        if hashed:
+            self.id_text = hashed
 
     def fail(self, error: Exception, naming: IdentityRules) -> None:
         """Mark the record as unreadable because of `error`."""
         self.error, self._raw_type = error, None
-        self.packed_id = identity_of(None, "", self.record_headers, self.position, naming).packed
+        self.packed_id = identity_of(None, "", self.record_headers, self.position, naming)[0]
 
     def restore(self, packed_id: bytes, raw_type: bytes, key: bytes | None) -> None:
         """Set the id, type and key of an event that is being reloaded from the database."""

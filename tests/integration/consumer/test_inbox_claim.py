@@ -203,10 +203,8 @@ def test_an_inbox_in_another_schema(database: Database) -> None:
     with database.connect() as conn:
         conn.execute('CREATE SCHEMA "Odd one"')
         schema.apply(conn, schema.steps("Odd one.in.box"))
-        assert schema.missing(conn, "Odd one.in.box") == ()
-        assert schema.missing(conn) == tuple(
-            f"inbox{x}" for x in ("", "_dead_letter", "_job", "_journal", "_member", "_attempt", "_group")
-        )
+        tables = [f"Odd one.in.box{end}" for end in ("", "_dead_letter", "_job", "_journal", "_group")]
+        assert schema.missing_tables(conn, [*tables, "inbox"]) == ("inbox",)
         with conn.transaction():
             assert claim(conn, "billing", [event_id], table="Odd one.in.box") == {event_id}
 

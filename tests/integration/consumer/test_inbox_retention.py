@@ -390,4 +390,4 @@ def test_maintenance_gives_way_to_a_busy_inbox(bench: Bench, monkeypatch: pytest
             retention.maintain(conn, "inbox", todo)
         busy.commit()
         retention.maintain(conn, "inbox", todo)
-        assert schema.missing(conn) == ()
+        assert todo.create[0] in [p.day for p in retention.partitions(conn, "inbox")]

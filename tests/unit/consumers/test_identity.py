@@ -12,7 +12,6 @@ from outbox_consumers.errors import UsageError
 from outbox_consumers.identity import (
     DEAD_LETTER_ID_HEADER,
     IdentityRules,
-    identify,
     packed_uuid,
     position_id,
     says_nothing,
@@ -42,7 +41,7 @@ ALMOST = [
 def id_of(
     *headers: tuple[str, bytes | None], topic: str = "orders", naming: IdentityRules | None = None
 ) -> bytes:
-    return identify(list(headers), (topic, 1, 7), naming or IdentityRules()).packed
+    return Event.of(Message(topic, 1, 7, b"k", b"{}", list(headers)), naming or IdentityRules()).packed_id
 
 
 @pytest.mark.parametrize("text", [str(ID), ID.hex, str(ID).upper(), ID.hex.upper()])
@@ -79,14 +78,13 @@ def test_scope_and_text_cannot_be_taken_for_another_pair() -> None:
 @pytest.mark.parametrize("text", [*NOTHING, *NIL_UUIDS])
 def test_a_text_that_identifies_nothing_is_no_id(text: bytes) -> None:
     assert says_nothing(text)
-    found = identify([("id", text)], PLACE, IdentityRules())
-    assert (found.packed, found.own, found.text) == (position_id(*PLACE), False, b"")
+    assert id_of(("id", text)) == position_id(*PLACE)
 
 
 @pytest.mark.parametrize("text", [b"0", b"1", b"nullable", b"-", b"{}x", b"NaN1", *ALMOST])
 def test_a_text_that_is_short_or_odd_is_an_id(text: bytes) -> None:
     assert not says_nothing(text)
-    assert identify([("id", text)], PLACE, IdentityRules()).own
+    assert id_of(("id", text)) == scoped_id("orders", text)
 
 
 @pytest.mark.parametrize("text", [b"\xff\xfe", b"a\0b", b"x" * 100_000, b"\xed\xa0\x80"])
