@@ -89,6 +89,11 @@ class Endpoints:
             if replace and self._execute("webhook_forget_failures", **values).rowcount:
                 self._execute("webhook_retry_now", name=name)
             added = self._execute("webhook_add_endpoint", **values, replace=replace).rowcount
+        if not added and replace:
+            raise UsageError(
+                f"endpoint {name} has the secret {self.get(name).secret}, which --replace does not change",
+                remedy="give that one, then change it with outboxctl webhooks rotate",
+            )
         if not added:
             raise UsageError(
                 f"endpoint {name} exists with different settings",

@@ -46,7 +46,6 @@ Connection = psycopg.Connection[TupleRow]
 Undeliverable = Callable[[str, str], None]  # takes a row's id, and why it cannot be published
 CHUNK = 500
 FLUSH_SECONDS = 60.0
-_PURGED = (KafkaError._PURGE_QUEUE, KafkaError._PURGE_INFLIGHT)
 
 
 @dataclass(frozen=True, slots=True)
@@ -192,31 +191,33 @@ class _RowProducer:
     def __init__(self, rows: RowFormat, undeliverable: Undeliverable) -> None:
         self._rows, self._undeliverable = rows, undeliverable
         self._topics = TopicNames(administrator(rows.definition.kafka))
-        self._producer = self._new_producer()
+        self._groups, self._singles = self._new_producer(gapless=True), self._new_producer(gapless=False)
 
     def publish(self, rows: Sequence[Row]) -> int:
         """Publish `rows`, wait for the broker, and return how many it accepted. Raises Failed.
 
         One bad record fails its whole request, and the answer does not say which. So after a refusal the
-        rest is sent in groups of 1, 2, 4 and so on, until a record is refused alone.
+        rest is sent in groups of 1, 2, 4 and so on, until a record is refused alone. A record whose
+        acknowledgement is lost in such a refusal is published twice.
         """
         waiting = [(row.id, made) for row in rows if (made := self._record(row))]
         published, size = 0, len(waiting)
         while waiting:
             some, waiting = waiting[:size], waiting[size:]
-            accepted, error = self._send([made for _, made in some])
+            producer = self._groups if len(some) > 1 else self._singles
+            accepted, error = _send(producer, [made for _, made in some])
             published += len(accepted)
-            size = size * 2 if error is None else 1
-            if error is None:
+            size = size * 2 if len(accepted) == len(some) else 1
+            if len(accepted) == len(some):
                 continue
-            if fault_of(error.code()) is not Fault.ROW:
-                problem = f"{len(some) - len(accepted)} events were not published: {error.str()}"
-                raise Failed(problem, remedy="run the command again")
-            self._producer = self._new_producer()
-            if len(some) == 1:
+            if len(some) > 1:
+                self._groups = self._new_producer(gapless=True)
+                waiting = [one for at, one in enumerate(some) if at not in accepted] + waiting
+            elif error is not None and fault_of(error.code()) is Fault.ROW:
                 self._undeliverable(some[0][0], f"topic {some[0][1].topic} refuses it: {error.str()}")
             else:
-                waiting = [one for at, one in enumerate(some) if at not in accepted] + waiting
+                problem = f"was not published: {error.str() if error else 'the producer has failed'}"
+                raise Failed(problem, where=f"row {some[0][0]}", remedy="run the command again")
         return published
 
     def _record(self, row: Row) -> Record | None:
@@ -231,45 +232,50 @@ class _RowProducer:
         self._undeliverable(row.id, cause)
         return None
 
-    def _new_producer(self) -> Producer:
+    def _new_producer(self, *, gapless: bool) -> Producer:
+        """Create a producer. A `gapless` one stops before a record can overtake a refused one.
+
+        That stop is a fatal error, with which confluent-kafka drops delivery reports (measured), so only
+        the other kind reliably says why a record was refused.
+        """
         definition = self._rows.definition
         config = producer_config(definition, relay_names(definition), 0, transactions=False)
-        # With one request at a time, the gapless guarantee stops the producer before a record can overtake
-        # a refused one.
-        return new_client(Producer, {**config, "max.in.flight.requests.per.connection": 1})
+        config |= {"enable.gapless.guarantee": gapless, "max.in.flight.requests.per.connection": 1}
+        return new_client(Producer, config)
 
-    def _send(self, records: Sequence[Record]) -> tuple[set[int], KafkaError | None]:
-        """Send records; return the indexes of the acknowledged ones, and why the others are not."""
-        accepted: set[int] = set()
-        errors: list[KafkaError] = []
 
-        def delivered(at: int, error: KafkaError | None, _: object) -> None:
-            if error is None:
-                accepted.add(at)
-            elif error.code() not in _PURGED:
-                errors.append(error)
+def _send(producer: Producer, records: Sequence[Record]) -> tuple[set[int], KafkaError | None]:
+    """Send records; return the indexes of the acknowledged ones, and the first error that was reported.
 
-        try:
-            for at, made in enumerate(records):
-                self._producer.produce(
-                    made.topic,
-                    made.value,
-                    made.key,
-                    timestamp=made.timestamp_ms,
-                    headers=list(made.headers),
-                    on_delivery=partial(delivered, at),
-                )
-        except KafkaException as error:
-            if error.args[0].code() != KafkaError._FATAL:
-                errors.append(error.args[0])
-        deadline = time.monotonic() + FLUSH_SECONDS
-        while len(self._producer) and time.monotonic() < deadline:
-            # A fatal error interrupts the delivery reports (see `relay.producer`); the next call goes on.
-            with suppress(KafkaException, SystemError):
-                self._producer.flush(1.0)
-        if len(accepted) == len(records):
-            return accepted, None
-        if errors and not len(self._producer):
-            return accepted, errors[0]
-        self._producer.purge()
-        return accepted, KafkaError(KafkaError._TIMED_OUT, "Kafka does not answer")
+    Raises Failed if Kafka does not answer.
+    """
+    accepted: set[int] = set()
+    errors: list[KafkaError] = []
+
+    def delivered(at: int, error: KafkaError | None, _: object) -> None:
+        if error is None:
+            accepted.add(at)
+        else:
+            errors.append(error)
+
+    try:
+        for at, made in enumerate(records):
+            producer.produce(
+                made.topic,
+                made.value,
+                made.key,
+                timestamp=made.timestamp_ms,
+                headers=list(made.headers),
+                on_delivery=partial(delivered, at),
+            )
+    except KafkaException as error:
+        errors.append(error.args[0])
+    deadline = time.monotonic() + FLUSH_SECONDS
+    while len(producer) and time.monotonic() < deadline:
+        with suppress(KafkaException, SystemError):  # a fatal error; the next call goes on with the reports
+            producer.flush(1.0)
+    if len(producer):
+        producer.purge()
+        problem = f"{len(records) - len(accepted)} events were not published: Kafka does not answer"
+        raise Failed(problem, remedy="run the command again")
+    return accepted, next(iter(errors), None)

@@ -16,6 +16,7 @@ from outbox_pipeline.operations import recover
 from outbox_pipeline.provision.dotted_types import CHECK
 from outbox_pipeline.relay import dead_letters
 from outbox_pipeline.servers import topics
+from outbox_pipeline.servers.topic_reader import arrival
 
 INSERT = (
     "INSERT INTO outbox (id, aggregate_type, aggregate_id, event_type, event_version, occurred_at) "
@@ -94,4 +95,17 @@ def test_each_undeliverable_row_is_set_aside_and_the_others_arrive_in_order(rela
         causes = {one["id"]: one["cause"] for one in dead_letters.find(conn, relayed.definition)}
     assert causes.keys() == set(ids.values())
     assert all(says in causes[one] for says, one in ids.items()), causes
-    assert relayed.ledger().clean
+    first_copies = dict.fromkeys(arrival(message).header("id") or "" for message in relayed.read())
+    assert relayed.ledger_of(first_copies).clean
+
+
+def test_every_refusal_by_the_broker_is_traced_to_its_row(relayed: Relayed) -> None:
+    """The client drops a delivery report now and then, so one refusal would not show that."""
+    kafka = relayed.definition.kafka
+    narrow = replace(kafka.defaults, name=kafka.topic_of("tiny"), config={"max.message.bytes": "100"})
+    topics.create(kafka, [narrow])
+    relayed.write(20, aggregate_type="tiny")
+    with relayed.site.admin() as conn:
+        conn.execute("DROP TABLE outbox_relay")
+        assert recover.publish_undelivered(conn, relayed.definition, "test", since=None, say=print) == 0
+        assert {one["id"] for one in dead_letters.find(conn, relayed.definition)} == relayed.written.keys()
