@@ -20,7 +20,6 @@ from outbox_consumers.durable.registered_worker import WorkerSettings
 from outbox_consumers.durable.status import Count
 from outbox_consumers.durable.worker import JobWorker
 from outbox_consumers.errors import UsageError
-from outbox_consumers.event import Event
 from outbox_consumers.failures import dead_jobs
 from outbox_consumers.failures.dead_jobs import DeadJob
 from outbox_consumers.failures.dead_letter import JOB, DeadLetterFilter, find
@@ -115,7 +114,8 @@ class DurableInbox(JobApplication):
         self._layout = foreign_layout(record)
         self._routes = Routes()
         self._writer = JobWriter(name, table, notify)
-        self._batch_size = batch_size
+        # All event types share this batch handler, so that one INSERT stores events of different types.
+        self._store = Route(name, self._writer.enqueue, batch_size)
         if kafka is not None or topics:
             self._receiver = Consumer(
                 name, kafka=kafka or {}, topics=topics, dsn=dsn, table=table, batch_size=batch_size,
@@ -173,7 +173,7 @@ class DurableInbox(JobApplication):
                 )
             )
             if self._receiver is not None:
-                self._receive_type(self._receiver, event_type)
+                self._receiver._routes.by_type[event_type.encode()] = self._store
             return function
 
         return register
@@ -190,20 +190,6 @@ class DurableInbox(JobApplication):
             return function
 
         return register
-
-    def _receive_type(self, receiver: Consumer, event_type: str) -> None:
-        """Make the Kafka consumer `receiver` store events of this type as jobs.
-
-        All event types share one batch handler, so a single INSERT can store events of different types.
-        """
-        known = receiver._routes.by_type
-        if known:
-            known[event_type.encode()] = next(iter(known.values()))
-        else:
-            receiver.batch_handler(event_type, max_size=self._batch_size)(self._received)
-
-    def _received(self, conn: psycopg.Connection[Any], events: Sequence[Event]) -> None:
-        self._writer.enqueue(conn, events)
 
     # -- Without Kafka ---------------------------------------------------------------------------------
 

@@ -82,8 +82,7 @@ class JobWorker(RegisteredWorker):
         self._jobs.add(jobs)
         while not stopping() and self.renewal.is_held() and (job := self._jobs.take_next()) is not None:
             self._handle(job)
-        self._flush()
-        self._give_back(self._jobs.take_waiting())
+        self._finish()
         self._adapt_take_size(len(jobs), self._now() - begun)
 
     def _finish(self) -> None:
@@ -117,9 +116,7 @@ class JobWorker(RegisteredWorker):
             self._take_size = 1
         if job.attempts >= route.max_attempts:
             self._flush_group()
-            self._record_outcome(
-                job, lambda conn: self._mark_dead(conn, job, job.attempts, "its worker died each time")
-            )
+            self._mark_dead(job, job.attempts, "its worker died each time")
         elif quick and route.together:
             self._handle_together(job, route)
         else:
@@ -271,41 +268,37 @@ class JobWorker(RegisteredWorker):
         attempts = job.attempts + 1
         text = describe(error)
         if isinstance(error, Reject) or attempts >= route.max_attempts:
-            self._record_outcome(job, lambda conn: self._mark_dead(conn, job, attempts, text))
+            self._mark_dead(job, attempts, text)
             return
         delay = self._settings.retry.delay(attempts, random.random())
         log.error(
             "%r failed, attempt %d, trying again in %.1f s: %s", job.event, attempts, delay, text,
             exc_info=error if attempts == 1 else None, extra=about(job.event, attempts),
         )  # fmt: skip
-        self._record_outcome(
-            job, lambda conn: self._queue.fail(conn, self._worker_id, job, attempts, text, delay)
-        )
+        if self._write(lambda conn: self._queue.fail(conn, self._worker_id, job, attempts, text, delay)) == 0:
+            self._count_fenced(1)
 
-    def _mark_dead(self, conn: psycopg.Connection[Any], job: LeasedJob, attempts: int, text: str) -> bool:
+    def _mark_dead(self, job: LeasedJob, attempts: int, text: str) -> None:
         log.error("dead job %r, attempt %d: %s", job.event, attempts, text, extra=about(job.event, attempts))
-        dead = self._queue.mark_dead(conn, self._worker_id, job, attempts, text)
-        self._counters.dead += dead
-        return dead
+        dead = self._write(lambda conn: self._queue.mark_dead(conn, self._worker_id, job, attempts, text))
+        self._counters.dead += dead or 0
+        self._count_fenced(dead == 0)
 
-    def _record_outcome(self, job: LeasedJob, record: Callable[[psycopg.Connection[Any]], bool]) -> None:
-        """Write a job's outcome to the database, and commit.
+    def _write(self, statement: Callable[[psycopg.Connection[Any]], int]) -> int | None:
+        """Call `statement`, commit, and return its result: the number of jobs that this worker still held.
 
-        The callback `record` does the writing. It must return False if this worker no longer holds the job.
-
-        A database error is logged, not raised. The worker then gives up its lease (its time-limited
-        ownership of jobs) and takes a new one. This releases the job for another attempt.
+        After a database error it returns None. The worker then gives up its lease (its time-limited
+        ownership of jobs) and takes a new one. This releases its jobs for another attempt.
         """
         try:
-            still_held = record(self._session.connection())
+            count = statement(self._session.connection())
             self._session.commit()
         except DATABASE_ERRORS as error:
             self._session.rollback()
-            self._registered_conn = None  # register again, so that the jobs of this registration are released
-            log.warning("%r stays leased until the lease expires: %s", job.event, error)
-            return
-        if not still_held:
-            self._count_fenced(1)
+            self._registered_conn = None
+            log.warning("jobs stay leased until the lease expires: %s", error)
+            return None
+        return count
 
     def _defer_unknown(self, job: LeasedJob) -> None:
         """Release a job that this worker has no handler for. A worker with newer code may have one."""
@@ -319,17 +312,9 @@ class JobWorker(RegisteredWorker):
 
         Do not call this while `together=True` handlers have uncommitted writes: it would commit them too.
         """
-        if not jobs or not self._worker_id:
-            return
-        try:
-            given = self._queue.give_back(self._session.connection(), self._worker_id, jobs, delay)
-            self._session.commit()
-        except DATABASE_ERRORS as error:
-            self._session.rollback()
-            self._registered_conn = None
-            log.warning("%d jobs stay leased until the lease expires: %s", len(jobs), error)
-            return
-        self._counters.given_back += given
+        if jobs and self._worker_id:
+            given = self._write(lambda conn: self._queue.give_back(conn, self._worker_id, jobs, delay))
+            self._counters.given_back += given or 0
 
     def _count_fenced(self, jobs: int) -> None:
         if jobs:

@@ -12,7 +12,6 @@ from outbox_consumers.handlers.retry import is_transient
 class FailureKind(Enum):
     """The category of an error raised while handling an event."""
 
-    FATAL = auto()  # the consumer has to stop: no usable inbox, or a handler or a limit asks for it
     OUTAGE = auto()  # there is no database connection, so no event can succeed
     TRANSIENT = auto()  # a later attempt may succeed: deadlock, time-out, failed delivery to a topic
     REJECTED = auto()  # a handler raised Reject: the event will never succeed
@@ -30,21 +29,11 @@ class Failure:
 def classify(error: Exception, *, connected: bool) -> Failure:
     """Classify an error that was raised while events were handled.
 
-    Call this after rolling back. `connected` says whether the database connection is still usable.
+    Call this after rolling back. `connected` says whether the database connection is still usable. The
+    error is raised again if the consumer has to stop: no usable inbox, or a handler or a limit asks for it.
     """
-    return Failure(_kind(error, connected), error)
-
-
-def unless_fatal(failure: Failure) -> Failure:
-    """Return the failure if the consumer can continue; otherwise raise its error."""
-    if failure.kind is FailureKind.FATAL:
-        raise failure.error
-    return failure
-
-
-def _kind(error: Exception, connected: bool) -> FailureKind:
     if isinstance(error, InboxUnusable | Stopped):
-        return FailureKind.FATAL
+        raise error
     if is_transient(error, connected=connected):
-        return FailureKind.TRANSIENT if connected else FailureKind.OUTAGE
-    return FailureKind.REJECTED if isinstance(error, Reject) else FailureKind.EVENT
+        return Failure(FailureKind.TRANSIENT if connected else FailureKind.OUTAGE, error)
+    return Failure(FailureKind.REJECTED if isinstance(error, Reject) else FailureKind.EVENT, error)

@@ -33,9 +33,6 @@ class Backlog:
     def __len__(self) -> int:
         return sum(len(held.messages) for held in self._held.values())
 
-    def __contains__(self, partition: object) -> bool:
-        return partition in self._held
-
     def hold(self, messages: list[Message], due: float, history: FailureHistory = NO_FAILURES) -> None:
         """Append records to their partition's backlog, where they wait for a retry.
 

@@ -113,40 +113,29 @@ class Batches:
         self._wait = wait
         self._stopping = stopping
         self._broken = False
-        self._last: tuple[Batch, list[Message]] | None = None
+        self._last: Batch | None = None
 
     def __iter__(self) -> Iterator[Batch]:
         while not self._stopping():
-            if self._last and not self._last[0].done:  # an earlier `for` loop left its batch unfinished
-                batch, messages = self._last
-                events = batch.events
-            elif messages := self._gather():
-                events = self._events(messages)
-            else:
+            if self._last and not self._last.done:  # an earlier `for` loop left its batch unfinished
+                events = self._last.events
+            elif not (events := self._gather()):
                 continue
             for _ in range(MAX_YIELDS):
-                batch = Batch(events, self._session, self._claims, self._counters)
-                self._last = batch, messages
+                batch = self._last = Batch(events, self._session, self._claims, self._counters)
                 yield batch
                 if batch.done or self._stopping():
                     break
             else:
                 raise BatchNotCommitted(
-                    f"a batch of {len(messages)} events was yielded {MAX_YIELDS} times and never committed",
+                    f"a batch of {len(events)} events was yielded {MAX_YIELDS} times and never committed",
                     remedy="handle it inside `with batch.transaction()`, or call batch.skip()",
                 )
             if batch.done:
-                self._source.store({partition_of(message): message for message in messages}.values())
+                self._source.store({partition_of(event.message): event.message for event in events}.values())
 
-    def _events(self, messages: Sequence[Message]) -> list[Event]:
-        try:
-            return [self._reader.event(message) for message in messages]
-        except BaseException:  # a decoder failed, and another fetch would skip these records
-            self._broken = True
-            raise
-
-    def _gather(self) -> list[Message]:
-        """Fetch a batch of records, waiting up to the configured `wait` seconds for it to fill."""
+    def _gather(self) -> Sequence[Event]:
+        """Fetch a batch of events, waiting up to the configured `wait` seconds for it to fill."""
         if self._broken:
             raise Failed("an exception interrupted the Kafka client, which may have lost records")
         try:
@@ -156,10 +145,10 @@ class Batches:
                 more = self._fetch(self._max_size - len(messages), max(0.0, end - time.monotonic()))
                 changed = set(self._changed)
                 messages = [m for m in messages if partition_of(m) not in changed] + more
-        except BaseException:
+            return [self._reader.event(message) for message in messages]
+        except BaseException:  # also of a decoder: another fetch would skip these records
             self._broken = True
             raise
-        return messages
 
     def _fetch(self, limit: int, timeout: float) -> list[Message]:
         messages = self._source.fetch(limit, timeout)

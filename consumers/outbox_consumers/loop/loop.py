@@ -26,7 +26,7 @@ from confluent_kafka import Message
 
 from outbox_consumers.errors import NotDelivered, Reject, Stopped
 from outbox_consumers.event import Event, about
-from outbox_consumers.failures.classification import Failure, FailureKind, classify, unless_fatal
+from outbox_consumers.failures.classification import Failure, FailureKind, classify
 from outbox_consumers.failures.dead_letter import NO_FAILURES, FailureHistory, describe
 from outbox_consumers.failures.destination import Destination, destination
 from outbox_consumers.failures.process_crashes import MAX_CRASHES, CrashedTooOften, ProcessCrashes
@@ -318,7 +318,7 @@ class Loop:
 
     def _classified(self, error: Exception) -> Failure:
         """Classify an error and return the Failure, or re-raise the error if it is fatal to the consumer."""
-        return unless_fatal(classify(error, connected=self._session.usable()))
+        return classify(error, connected=self._session.usable())
 
     def _handle_parked(self) -> None:
         """Handle the parked events that are due, for up to WORK_SECONDS.

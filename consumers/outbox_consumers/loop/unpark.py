@@ -15,7 +15,7 @@ import psycopg
 
 from outbox_consumers.errors import Reject
 from outbox_consumers.event import Event, about
-from outbox_consumers.failures.classification import Failure, FailureKind, classify, unless_fatal
+from outbox_consumers.failures.classification import Failure, FailureKind, classify
 from outbox_consumers.failures.dead_letter import DeadLetters, FailureHistory, describe
 from outbox_consumers.failures.destination import Destination, destination
 from outbox_consumers.failures.parked import Parked, ParkedEvent
@@ -103,7 +103,7 @@ class Unparker:
                 if event is not None:
                     transaction.call(self._route(event), [event])
         except Exception as error:
-            failure = unless_fatal(classify(error, connected=self._session.usable()))
+            failure = classify(error, connected=self._session.usable())
             if failure.kind is FailureKind.OUTAGE:
                 raise
             self._resolve(parked, event or parked.event, failure)

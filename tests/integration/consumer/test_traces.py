@@ -160,7 +160,7 @@ def test_a_job_s_span_is_a_child_of_its_writer_s(
 
     with psycopg.connect(jobs_db.dsn, autocommit=True) as conn:
         durable.put(conn, "Placed", {"n": 1})
-        durable._received(conn, [received])
+        durable._store.function(conn, [received])
         durable.put(conn, "Moved", {"n": 3})
     finish(jobs_db, durable)
     seen = {

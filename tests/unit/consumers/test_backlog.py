@@ -25,7 +25,7 @@ def test_records_of_a_held_partition_are_held_behind_the_failing_one() -> None:
     held = backlog.take(("t", 0))
     assert offsets(held.messages) == [(0, 5), (0, 6), (0, 7)]
     assert (held.history.attempts, held.due) == (1, 10)
-    assert ("t", 0) not in backlog
+    assert ("t", 0) not in backlog.longer_than(0)
 
 
 def test_records_held_later_go_behind_and_keep_the_first_one_s_state() -> None:

@@ -19,7 +19,7 @@ from outbox_consumers.errors import (
     UnreadablePayload,
     UntypedRecords,
 )
-from outbox_consumers.failures.classification import FailureKind, classify, unless_fatal
+from outbox_consumers.failures.classification import Failure, FailureKind, classify
 from outbox_consumers.failures.destination import Destination, destination
 from outbox_consumers.failures.process_crashes import CrashedTooOften
 from outbox_consumers.handlers.routes import OnFailure
@@ -50,11 +50,11 @@ def test_a_temporary_error_is_an_outage_without_a_connection(error: Exception) -
 @pytest.mark.parametrize(
     ("error", "kind"),
     [
-        (InboxUnusable("no table"), FailureKind.FATAL),
-        (Stopped("on_failure"), FailureKind.FATAL),
-        (TooManyDeadLetters("100 in a row"), FailureKind.FATAL),
-        (UnknownEventType("no handler"), FailureKind.FATAL),
-        (UntypedRecords("no type"), FailureKind.FATAL),
+        (InboxUnusable("no table"), None),
+        (Stopped("on_failure"), None),
+        (TooManyDeadLetters("100 in a row"), None),
+        (UnknownEventType("no handler"), None),
+        (UntypedRecords("no type"), None),
         (CrashedTooOften("3 times"), FailureKind.EVENT),
         (Reject("never"), FailureKind.REJECTED),
         (UnreadablePayload("no JSON"), FailureKind.REJECTED),
@@ -67,14 +67,12 @@ def test_a_temporary_error_is_an_outage_without_a_connection(error: Exception) -
     ],
     ids=lambda value: value.name if isinstance(value, FailureKind) else type(value).__name__,
 )
-def test_other_errors_are_of_one_kind(error: Exception, kind: FailureKind, connected: bool) -> None:
-    failure = classify(error, connected=connected)
-    assert (failure.kind, failure.error) == (kind, error)
-    if kind is FailureKind.FATAL:
+def test_other_errors_are_of_one_kind(error: Exception, kind: FailureKind | None, connected: bool) -> None:
+    if kind is None:
         with pytest.raises(type(error)):
-            unless_fatal(failure)
+            classify(error, connected=connected)
     else:
-        assert unless_fatal(failure) is failure
+        assert classify(error, connected=connected) == Failure(kind, error)
 
 
 NEVER_EXHAUSTED: dict[OnFailure, Destination] = {
