@@ -32,9 +32,9 @@ from outbox_consumers.handlers.routes import (
     Route,
     Routes,
     Stale,
+    U,
     Unknown,
     Untyped,
-    Upcast,
 )
 from outbox_consumers.handlers.session import ConsumerSession, Database, located
 from outbox_consumers.identity import IdentityRules
@@ -67,7 +67,6 @@ STOP_SECONDS: Final = 30.0  # for workers to finish their current work
 
 H = TypeVar("H", bound=Handler | AsyncHandler)
 B = TypeVar("B", bound=BatchHandler | AsyncBatchHandler)
-U = TypeVar("U", bound=Upcast)
 
 
 class Consumer:
@@ -249,12 +248,7 @@ class Consumer:
         These functions are chained: a version 1 payload is upgraded to version 2, then to 3, and so on.
         The original Kafka record is not changed.
         """
-
-        def register(function: U) -> U:
-            self._routes.upcasts.add(event_type, from_version, function)
-            return function
-
-        return register
+        return self._routes.upcast(event_type, from_version)
 
     def run(self, workers: int = 1, listen: Address | None = None) -> None:
         """Consume events until SIGTERM, SIGINT or a call to `stop`.

@@ -32,9 +32,9 @@ from outbox_consumers.handlers.routes import (
     Route,
     Routes,
     Stale,
+    U,
     Unknown,
     Untyped,
-    Upcast,
 )
 from outbox_consumers.handlers.session import Database, located
 from outbox_consumers.inbox import job_tables
@@ -43,7 +43,6 @@ from outbox_consumers.loop.offsets import Expired, Start
 from outbox_consumers.records.record_layout import RecordLayout, foreign_layout
 
 H = TypeVar("H", bound=Handler | AsyncHandler)
-U = TypeVar("U", bound=Upcast)
 
 
 class DurableInbox(JobApplication):
@@ -184,12 +183,7 @@ class DurableInbox(JobApplication):
         Upcasts form a chain: a payload of version 1 passes through the upcasts from version 1, 2 and so on.
         The rows in the table are not changed.
         """
-
-        def register(function: U) -> U:
-            self._routes.upcasts.add(event_type, from_version, function)
-            return function
-
-        return register
+        return self._routes.upcast(event_type, from_version)
 
     # -- Without Kafka ---------------------------------------------------------------------------------
 

@@ -7,10 +7,11 @@ version.
 from __future__ import annotations
 
 import inspect
+from collections import defaultdict
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import dataclass, field
-from typing import Any, Final, Literal, TypeAlias, get_args
+from typing import Any, Final, Literal, TypeAlias, TypeVar, get_args
 
 from psycopg import AsyncConnection, Connection
 
@@ -23,6 +24,7 @@ BatchHandler: TypeAlias = Callable[[Connection[Any], list[Event]], object]
 AsyncHandler: TypeAlias = Callable[[AsyncConnection[Any], Event], Awaitable[object]]
 AsyncBatchHandler: TypeAlias = Callable[[AsyncConnection[Any], list[Event]], Awaitable[object]]
 Upcast: TypeAlias = Callable[[Any], Any]
+U = TypeVar("U", bound=Upcast)
 OnFailure: TypeAlias = Literal["block", "park", "dead_letter", "stop"]
 Unknown: TypeAlias = Literal["skip", "dead_letter", "fail"]
 Stale: TypeAlias = Literal["dead_letter", "process", "skip"]
@@ -77,33 +79,6 @@ class Route:
         return self.on_failure != "block" and retry.exhausted(attempts)
 
 
-class Upcasts:
-    """A registry of one application's upcasts, by event type and payload version.
-
-    An upcast is a function that converts an event's payload from one version to the next.
-    """
-
-    def __init__(self) -> None:
-        self._by_type: dict[str, dict[int, Upcast]] = {}
-
-    def add(self, event_type: str, from_version: int, function: Upcast) -> None:
-        """Register an upcast: a function that converts a payload from `from_version` to the next version.
-
-        Raises UsageError if an upcast is already registered for this event type and version.
-        """
-        registered = self._by_type.setdefault(event_type, {})
-        if from_version in registered:
-            raise UsageError(f"two upcasts of {event_type} from version {from_version}")
-        registered[from_version] = function
-
-    def of(self, event_type: str) -> Mapping[int, Upcast]:
-        """Return an event type's upcast functions, keyed by the payload version that each converts from.
-
-        The mapping is not a copy, so upcasts that are registered later appear in it.
-        """
-        return self._by_type.setdefault(event_type, {})
-
-
 class Routes:
     """The registry of event handlers for one Consumer or DurableInbox.
 
@@ -139,7 +114,7 @@ class Routes:
                 f"untyped={untyped!r} is not a valid policy", remedy="use stop, skip or dead_letter"
             )
         self.by_type: dict[object, Route] = {}  # by the header's bytes
-        self.upcasts = Upcasts()
+        self._upcasts: dict[str, dict[int, Upcast]] = defaultdict(dict)  # by type and version
         self.fallback = {"skip": None, "dead_letter": _REJECT_UNKNOWN, "fail": _FAIL_UNKNOWN}[unknown]
         as_unknown = {"skip": None, "dead_letter": _REJECT_UNTYPED, "fail": _FAIL_UNKNOWN}[unknown]
         self.untyped = {"stop": as_unknown, "skip": None, "dead_letter": _REJECT_UNTYPED}[untyped]
@@ -171,8 +146,19 @@ class Routes:
         key = route.event_type.encode()
         if key in self.by_type:
             raise UsageError(f"two handlers for {route.event_type}", remedy="keep one of them")
-        route.upcasts = self.upcasts.of(route.event_type)
+        route.upcasts = self._upcasts[route.event_type]  # not a copy: later upcasts appear in it
         self.by_type[key] = route
+
+    def upcast(self, event_type: str, from_version: int) -> Callable[[U], U]:
+        """Return a decorator that registers an upcast. It raises UsageError for a second one of a version."""
+
+        def register(function: U) -> U:
+            if from_version in self._upcasts[event_type]:
+                raise UsageError(f"two upcasts of {event_type} from version {from_version}")
+            self._upcasts[event_type][from_version] = function
+            return function
+
+        return register
 
     def add_fallback(self, route: Route) -> None:
         """Register a handler, and also use it for every event type that has no handler of its own."""
