@@ -282,11 +282,6 @@ def close_all(conn: Connection, definition: Definition, by: str) -> None:
     close(conn, definition, replace(moment(conn), oldest=_NO_LATER), by)
 
 
-def forget(conn: Connection, definition: Definition) -> None:
-    """Drop the gap table of an outbox that no longer exists."""
-    _run(conn, definition, "gap_drop")
-
-
 def session(definition: Definition, application_name: str) -> Connection:
     """Open an autocommit connection as the administrator, to record gaps (possible event loss).
 

@@ -112,11 +112,6 @@ def store_connector(conn: Connection, definition: Definition, why: str) -> None:
         write(conn, definition, Publisher.CDC, why)
 
 
-def drop_stored(conn: Connection, definition: Definition) -> None:
-    """Drop the table that records the publisher. Call this after the outbox itself has been dropped."""
-    _run(conn, definition, "publisher_drop_table")
-
-
 def admit_relay(conn: Connection, definition: Definition, *, restored: bool = False) -> None:
     """Record in the database that the relay now publishes the outbox, if that is safe.
 

@@ -50,7 +50,7 @@ from outbox_pipeline.provision import pipeline_lock, preflight, tables
 from outbox_pipeline.provision.pipeline import apply_while_stopped
 from outbox_pipeline.relay import dead_letters, relay_objects
 from outbox_pipeline.relay.names import relay_names
-from outbox_pipeline.servers import outbox_shape, row_format, shard_layout, slots
+from outbox_pipeline.servers import outbox_shape, row_format, shard_layout, slots, wide_publications
 from outbox_pipeline.servers.outbox_shape import OutboxShape
 from outbox_pipeline.servers.plan import ObjectPlan
 from outbox_pipeline.servers.positions import RECOVERABLE
@@ -254,6 +254,7 @@ def _preflight(conn: Connection, client: ConnectClient, definition: Definition, 
         (
             partial(preflight.slot_rights, conn, definition),
             partial(preflight.table_rights, conn, outbox.schema, wanted),
+            partial(wide_publications.refuse_new_tables, conn, outbox, "replay", "dead_letter", "road"),
             topics,
             partial(preflight.room_for_ids, conn, definition),
         )

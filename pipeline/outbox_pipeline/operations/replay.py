@@ -36,7 +36,7 @@ from outbox_pipeline.relay import relay_objects
 from outbox_pipeline.relay.names import RelayNames, relay_names
 from outbox_pipeline.relay.poison import Fault, fault_of, why_no_topic, why_undeliverable
 from outbox_pipeline.relay.settings import producer_config
-from outbox_pipeline.servers import outbox_shape, row_format, time_limits
+from outbox_pipeline.servers import outbox_shape, row_format, time_limits, wide_publications
 from outbox_pipeline.servers.kafka import administrator, new_client
 from outbox_pipeline.servers.outbox_shape import EventId
 from outbox_pipeline.servers.row_format import RowFormat
@@ -103,6 +103,7 @@ def replay(
     if selection.since:
         rows.shape.require("outboxctl replay --since", "occurred_at")
     _preflight(conn, definition, names, selection)
+    wide_publications.refuse_new_tables(conn, definition.outbox.table, "replay")
     found = _rows(conn, rows, names, selection)
     if dry_run:
         return sum(len(chunk) for chunk in found)

@@ -23,7 +23,7 @@ from outbox_pipeline.ids.publisher import Publisher
 from outbox_pipeline.provision import pipeline_lock, tables
 from outbox_pipeline.relay import relay_objects
 from outbox_pipeline.relay.names import relay_names
-from outbox_pipeline.servers import outbox_shape, trust
+from outbox_pipeline.servers import outbox_shape, trust, wide_publications
 from outbox_pipeline.servers.outbox_shape import Connection, OutboxShape
 
 BATCH_ROWS = 5000
@@ -61,6 +61,7 @@ def plan(conn: Connection, definition: Definition, condition: str) -> RowCounts 
     if not relay_objects.read(conn, relay_names(definition)).index_valid:
         raise Failed("is not set up for a relay", where=where, remedy="run outboxctl relay --init --archive")
     tables.refuse_referenced(conn, shape.table)
+    wide_publications.refuse_new_tables(conn, shape.table, "legacy")
     found = _count(conn, shape, condition, _EVERY_POSITION)
     if found.unknown:
         raise Refused(

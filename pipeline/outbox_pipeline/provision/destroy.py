@@ -20,7 +20,7 @@ from outbox_connectors.definition import Definition, TableName
 from outbox_pipeline import sql as statements
 from outbox_pipeline.connect.client import ConnectClient
 from outbox_pipeline.errors import Failed, OutboxError, Refused, Unreachable
-from outbox_pipeline.ids import gap_table, publisher
+from outbox_pipeline.ids import publisher
 from outbox_pipeline.ids.relay_names import relay_names
 from outbox_pipeline.provision import (
     debezium_connector,
@@ -37,6 +37,16 @@ from outbox_pipeline.servers.positions import PLUGIN
 
 CONNECT, KAFKA = "connect", "kafka"  # the systems that can be skipped
 HOLDS_EVENTS = "it holds events; --data removes it"
+# The tables beside the outbox, by suffix. A column tells each from an application's table of the same name.
+_AUXILIARY = {
+    "dead_letter": "blocks",
+    "history": "relayed_at",
+    "relay_batch": "ids",
+    "relay": "until_position",
+    "replay": "selection",
+    "gap": "began_after",
+    "road": "road",
+}
 
 Say = Callable[[str], None]
 
@@ -193,7 +203,7 @@ def _steps(
     yield RemovalStep(partial(_plan_role, conn, definition), partial(_remove_role, conn, definition))
     for name in dict.fromkeys(spec.name for shard in shards for spec in event_topics.specs(shard)):
         yield _unless_skipped(_topic_step(definition, name, data), skip, KAFKA, event_topics.KIND, name)
-    yield RemovalStep(partial(_plan_table, conn, definition, data), partial(_remove_table, conn, definition))
+    yield from _table_steps(conn, definition, data)
 
 
 def _all_shards(conn: psycopg.Connection[TupleRow], definition: Definition) -> list[Definition]:
@@ -339,36 +349,37 @@ def _plan_topic(definition: Definition, name: str, data: bool) -> Removal:
     return _removal(event_topics.KIND, name, live is not None, "" if data else HOLDS_EVENTS)
 
 
-def _plan_table(conn: psycopg.Connection[TupleRow], definition: Definition, data: bool) -> Removal:
-    live = tables.read(conn, definition.outbox.table)
+def _table_steps(
+    conn: psycopg.Connection[TupleRow], definition: Definition, data: bool
+) -> Iterator[RemovalStep]:
+    """Yield a step for the outbox, and one for each table that a command has created beside it."""
+    outbox = definition.outbox.table
     keep = "" if data else HOLDS_EVENTS
-    return _removal(tables.KIND, str(definition.outbox.table), live is not None, keep)
-
-
-def _remove_table(conn: psycopg.Connection[TupleRow], definition: Definition) -> None:
-    """Drop the outbox together with the objects that the relay and `replay` have created beside it."""
-    outbox, names = definition.outbox.table, relay_names(definition)
-    own = [tables.identifier(outbox)]
-    # Each is recognized by one of its columns, because an application may have a table of that name.
-    for name, column in (
-        (names.settings, "until_position"),
-        (names.batch, "ids"),
-        (names.dead_letter, "blocks"),
-        (names.history, "relayed_at"),
-        (f"{outbox.name}_replay", "selection"),
-    ):
-        live = tables.read(conn, TableName(outbox.schema, name))
+    if definition.outbox.columns is not None and tables.read(conn, outbox) is not None:
+        keep = "apply did not create the outbox"
+    found = [outbox]
+    for suffix, column in _AUXILIARY.items():
+        name = TableName(outbox.schema, f"{outbox.name}_{suffix}")
+        live = tables.read(conn, name)
         if live is not None and any(one["name"] == column for one in live.columns):
-            own.append(names.qualified(name))
-
-    listed = sql.SQL(", ").join(own)
-
-    def drop() -> None:
-        conn.execute(sql.SQL(statements.get("drop_outbox")).format(table=listed))
-        conn.execute(
-            sql.SQL(statements.get("relay_drop_notify")).format(notify=names.qualified(names.notify))
+            found.append(name)
+    for name in found:
+        yield RemovalStep(
+            partial(_plan_table, conn, name, keep), partial(_remove_table, conn, definition, name)
         )
 
-    table_locks.run(conn, own[:1], drop)
-    publisher.drop_stored(conn, definition)
-    gap_table.forget(conn, definition)
+
+def _plan_table(conn: psycopg.Connection[TupleRow], name: TableName, keep: str) -> Removal:
+    return _removal(tables.KIND, str(name), tables.read(conn, name) is not None, keep)
+
+
+def _remove_table(conn: psycopg.Connection[TupleRow], definition: Definition, name: TableName) -> None:
+    table, names = tables.identifier(name), relay_names(definition)
+
+    def drop() -> None:
+        conn.execute(sql.SQL(statements.get("drop_outbox")).format(table=table))
+        if name == definition.outbox.table:
+            notify = names.qualified(names.notify)
+            conn.execute(sql.SQL(statements.get("relay_drop_notify")).format(notify=notify))
+
+    table_locks.run(conn, [table], drop)

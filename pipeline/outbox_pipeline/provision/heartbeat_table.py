@@ -6,9 +6,8 @@ in use without any risk of loss, and `destroy` always drops it.
 
 from __future__ import annotations
 
-import re
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 import psycopg
 from psycopg import sql
@@ -19,10 +18,10 @@ from outbox_pipeline import sql as statements
 from outbox_pipeline.provision import publications, tables
 from outbox_pipeline.provision.publications import LivePublication
 from outbox_pipeline.provision.tables import LiveTable
+from outbox_pipeline.servers import wide_publications
 from outbox_pipeline.servers.admin_rights import Rights
 from outbox_pipeline.servers.plan import FieldChange, ObjectPlan, State, blocked, on_one_line, text_of
-from outbox_pipeline.servers.postgres import server_major
-from outbox_pipeline.servers.slot_holder import DEBEZIUM
+from outbox_pipeline.servers.wide_publications import WidePublications
 
 KIND = "heartbeat"
 _NAME_BYTES = 63
@@ -38,8 +37,7 @@ class LiveHeartbeat:
     publications: Mapping[str, LivePublication | None]  # those of the pipeline, by name
     privileges: Mapping[str, Sequence[str]]  # of the roles that need some and exist; USAGE is on the schema
     named_by: Sequence[str]  # the publications that list the table
-    covered_by: Sequence[str]  # the publications of all tables, or of the table's schema
-    other_readers: Sequence[str]  # the replication commands of connected readers other than Debezium
+    wide: WidePublications
 
     @property
     def is_foreign(self) -> bool:
@@ -51,11 +49,13 @@ def read(conn: psycopg.Connection[TupleRow], definition: Definition) -> LiveHear
     """Read the heartbeat table and the publications around it. Reads only catalogs."""
     name = definition.heartbeat_table
     roles = [definition.postgres.connector.user, *_tickers(definition)]
-    values = {"schema": name.schema, "table": name.name, "roles": roles, "debezium": DEBEZIUM}
-    row = conn.execute(statements.get("heartbeat_read", server_major(conn)), values).fetchone()
+    values = {"schema": name.schema, "table": name.name, "roles": roles}
+    row = conn.execute(statements.get("heartbeat_read"), values).fetchone()
     assert row is not None  # the statement does not depend on the table
     own = [shard.postgres.publication for shard in definition.shards]
-    return LiveHeartbeat(tables.read(conn, name), {one: publications.read(conn, one) for one in own}, *row)
+    published = {one: publications.read(conn, one) for one in own}
+    wide = wide_publications.read(conn, definition.outbox.table, "heartbeat")
+    return LiveHeartbeat(tables.read(conn, name), published, row[0], row[1], wide)
 
 
 def plan(live: LiveHeartbeat, definition: Definition, rights: Rights) -> ObjectPlan:
@@ -74,16 +74,9 @@ def plan(live: LiveHeartbeat, definition: Definition, rights: Rights) -> ObjectP
     if not found:
         return ObjectPlan(KIND, name, State.PRESENT)
     changes = () if create else tuple(change for change, _ in needed)
-    others = [one for one in live.covered_by if one not in live.publications] if create else []
-    if subscribed := [one for one in others if _is_subscribed(one, live)]:
-        return blocked(
-            KIND,
-            name,
-            f"would become part of publication {subscribed[0]}, whose subscriber stops at the first row of a "
-            "table that it does not have",
-            "let that publication list its tables by name; or create the table on the subscriber and here, "
-            f"as docs/how-to/provision.md describes under Neighbours: {on_one_line(create)}",
-        )
+    if live.wide.harm:
+        return replace(blocked(KIND, name, live.wide.harm, wide_publications.REMEDY), guarded=True)
+    others = [one for one in live.wide.publications if one not in live.publications] if create else []
     if obstacle := _missing_right(live, definition, rights):
         return blocked(KIND, name, obstacle, on_one_line(found), changes=changes)
     warnings = tuple(
@@ -147,13 +140,8 @@ def _entries(live: LiveHeartbeat, definition: Definition) -> Iterator[tuple[Fiel
 
 
 def _unpublished(live: LiveHeartbeat, definition: Definition) -> list[Definition]:
-    published = {*live.named_by, *live.covered_by}
+    published = {*live.named_by, *live.wide.publications}
     return [shard for shard in definition.shards if shard.postgres.publication not in published]
-
-
-def _is_subscribed(publication: str, live: LiveHeartbeat) -> bool:
-    named = re.compile(rf"""publication_names.*['",\s]{re.escape(publication)}['",\s]""")
-    return any(named.search(command) for command in live.other_readers)
 
 
 def _missing_right(live: LiveHeartbeat, definition: Definition, rights: Rights) -> str:

@@ -36,7 +36,7 @@ from outbox_pipeline.provision import (
     sharding,
     tables,
 )
-from outbox_pipeline.servers import admin_rights, shard_layout, slots, topics, trust
+from outbox_pipeline.servers import admin_rights, shard_layout, slots, topics, trust, wide_publications
 from outbox_pipeline.servers.plan import ObjectPlan, Plan, State, blocked
 from outbox_pipeline.servers.postgres import server_major
 from outbox_pipeline.servers.topics import TopicState
@@ -348,6 +348,7 @@ def check(
     found = compare(conn, client, definition, add_partitions=add_partitions)
     left = (one for one in found.objects if not debezium_connector.halted(one) and not repaired_before(one))
     refuse_blocked(left, error)
+    wide_publications.refuse_new_tables(conn, definition.outbox.table, "gap")
     if any(planned.kind == tables.KIND and planned.state is State.MISSING for planned in found.objects):
         return
     user = definition.postgres.connector.user

@@ -30,7 +30,7 @@ from outbox_pipeline.provision.pipeline import (
 )
 from outbox_pipeline.relay.names import DEFAULT_SHARDS, RelayNames, identifiers, index_key, relay_names
 from outbox_pipeline.relay.worker_session import read_settings
-from outbox_pipeline.servers import outbox_shape, row_format, topics
+from outbox_pipeline.servers import outbox_shape, row_format, topics, wide_publications
 from outbox_pipeline.servers.outbox_shape import OutboxShape
 from outbox_pipeline.servers.plan import FieldChange, ObjectPlan, Plan, State, blocked, text_of
 from outbox_pipeline.servers.row_format import RowFormat
@@ -108,6 +108,9 @@ def _steps(
 
     def objects() -> ObjectPlan:
         tables.refuse_referenced(conn, outbox.table)
+        wide_publications.refuse_new_tables(
+            conn, outbox.table, "relay", "history" if options.archive else "road"
+        )
         shape = outbox_shape.read_planned(conn, outbox)
         if not shape.is_ours:
             check_adopted(conn, definition, shape)

@@ -1,2 +1,2 @@
--- Drop the outbox table and every event in it. Needs ownership of the table.
+-- Drop the outbox or a table beside it, with every row in it. Needs ownership of the table.
 DROP TABLE {table}

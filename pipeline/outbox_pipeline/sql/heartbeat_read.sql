@@ -1,4 +1,4 @@
--- Read the rights of roles on the heartbeat table, the publications that name it, and those that cover it without naming it. Catalogs only; the table need not exist.
+-- Read the rights of roles on the heartbeat table, and the publications that name it. Catalogs only; the table need not exist.
 WITH heartbeat AS (
     SELECT n.oid AS namespace, c.oid
     FROM (SELECT) AS always
@@ -19,13 +19,5 @@ SELECT
         SELECT p.pubname::text FROM pg_publication AS p JOIN pg_publication_rel AS r ON r.prpubid = p.oid
         WHERE r.prrelid = h.oid
         ORDER BY 1
-    ) AS named_by,
-    ARRAY(
-        SELECT p.pubname::text FROM pg_publication AS p WHERE p.puballtables ORDER BY 1
-    ) AS covered_by,
-    ARRAY(
-        SELECT a.query FROM pg_stat_activity AS a
-        WHERE a.backend_type = 'walsender' AND a.datname = current_database()
-            AND NOT starts_with(a.application_name, %(debezium)s)
-    ) AS other_readers
+    ) AS named_by
 FROM heartbeat AS h

@@ -12,7 +12,9 @@ from fixtures.stack import Stack
 from outbox_connectors.definition import Definition, TopicSpec
 from outbox_pipeline import outbox, provision
 from outbox_pipeline.connect import canary, offsets
+from outbox_pipeline.errors import Refused
 from outbox_pipeline.provision import event_topics, heartbeat_table
+from outbox_pipeline.relay import relay_objects
 from outbox_pipeline.servers import heartbeats, lsn, slots, topics
 from outbox_pipeline.servers.plan import ObjectPlan, State
 from support.waiting import PATIENCE_SECONDS, until
@@ -112,7 +114,10 @@ def test_a_publication_of_all_tables_is_named_and_its_subscriber_protected(place
             options = """proto_version '1', publication_names '"other", "everything"'"""
             subscriber.pgconn.exec_(f"START_REPLICATION SLOT {slot} LOGICAL 0/0 ({options})".encode())
             found = planned(conn, place.definition)
+            with pytest.raises(Refused, match="outbox_relay: would become part of publication everything"):
+                relay_objects.init(conn, place.definition, relay_objects.SetUpOptions(1), say=print)
             subscriber.pgconn.finish()
+        assert conn.execute("SELECT FROM pg_tables WHERE schemaname = 'public'").rowcount == 0
         assert found.state is State.BLOCKED
         assert "publication everything" in found.why
 

@@ -112,6 +112,23 @@ def test_destroy_leaves_alone_what_is_skipped(pipeline: Pipeline) -> None:
     }  # fmt: skip
 
 
+def test_destroy_lists_the_tables_beside_the_outbox_and_keeps_the_applications(untouched: Pipeline) -> None:
+    assert untouched.run("relay", "--init").code == 0
+    untouched.sql("CREATE TABLE outbox_history (id int)")
+
+    def tables(pipeline: Pipeline) -> dict[str, str]:
+        found = pipeline.run("--json", "destroy", "--data", "--dry-run").document()["objects"]
+        return {one["name"].removeprefix("public."): one["action"] for one in found if one["kind"] == "table"}
+
+    own = ["outbox", "outbox_dead_letter", "outbox_relay_batch", "outbox_relay", "outbox_road"]
+    assert tables(untouched.changed(outbox={"columns": {"id": "id"}})) == dict.fromkeys(own, "keep")
+    assert tables(untouched) == dict.fromkeys(own, "remove")
+    assert untouched.run("destroy", "--data", "--yes").code == 0
+    assert untouched.sql("SELECT tablename FROM pg_tables WHERE schemaname = 'public'") == [
+        ("outbox_history",)
+    ]
+
+
 def test_destroy_leaves_what_cannot_be_ours(pipeline: Pipeline) -> None:
     pipeline.sql("CREATE TABLE customers (id int PRIMARY KEY)")
     pipeline.sql("CREATE PUBLICATION {publication} FOR TABLE customers")

@@ -183,10 +183,10 @@ def test_rows_that_belong_to_kafka_are_left_alone(to_rabbitmq: ToRabbitMQ) -> No
     with to_rabbitmq.connect() as conn:
         gap_table.create(conn, definition)  # as `apply` does for a connector
         assert to_rabbitmq.run("send", "order", "1", "Placed", "{}").code == ExitCode.OK
-        publisher.drop_stored(conn, definition)
+        conn.execute("DROP TABLE IF EXISTS public.outbox_road")
         publisher.create_table(conn, definition)
         assert "a connector was set up" in to_rabbitmq.run(*relay_once).err
-        gap_table.forget(conn, definition)
+        conn.execute("DROP TABLE IF EXISTS public.outbox_gap")
     with closing(RelaySession.open(replace(definition, rabbitmq=None), relay_names(definition), 8)) as other:
         other.conn.execute("SET idle_session_timeout = 0")
         assert other.try_enter()
@@ -209,7 +209,7 @@ def test_a_switch_admits_the_relay_to_the_outbox_of_a_former_connector(
     until(lambda: connector.run("audit").code == ExitCode.OK, "the event in Kafka")
     assert connector.run("destroy", "--yes").code == ExitCode.OK
     with database.connect() as conn:
-        publisher.drop_stored(conn, connector.site.definition)
+        conn.execute("DROP TABLE IF EXISTS public.outbox_road")
         with conn.transaction():
             waiting = outbox.add(conn, aggregate_type="order", aggregate_id="2", event_type="New", payload={})
     assert relayed("apply").code == ExitCode.OK

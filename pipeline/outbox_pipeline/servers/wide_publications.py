@@ -1,0 +1,67 @@
+"""Keep a new table beside the outbox from stopping a subscription.
+
+A publication FOR ALL TABLES, or FOR TABLES IN SCHEMA, gets every new table. Its subscriber stops at the first
+row of a table that it does not have. Debezium ignores tables outside its include list, so it does not count.
+Only connected readers are seen, and only by a role that may read their statements in pg_stat_activity.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import Any, Final
+
+import psycopg
+from psycopg.rows import class_row
+
+from outbox_connectors.definition import TableName
+from outbox_pipeline import sql as statements
+from outbox_pipeline.errors import Refused
+from outbox_pipeline.servers.postgres import server_major
+from outbox_pipeline.servers.slot_holder import DEBEZIUM
+
+REMEDY: Final = (
+    "let that publication list its tables by name; or disable the subscription, run this command, and create "
+    "the new tables on the subscriber before you enable it (docs/how-to/provision.md, Neighbours)"
+)
+
+
+@dataclass(frozen=True, slots=True)
+class WidePublications:
+    """The publications that get every new table of the outbox's schema."""
+
+    publications: Sequence[str]
+    readers: Sequence[str]  # the replication commands of connected readers other than Debezium
+    new_tables: Sequence[str]  # those of the tables asked for that do not exist
+
+    @property
+    def harm(self) -> str:
+        """Why the new tables must not be created, or "" if no subscriber would stop."""
+        for name in self.publications if self.new_tables else ():
+            named = re.compile(rf"""publication_names.*['",\s]{re.escape(name)}['",\s]""")
+            if any(map(named.search, self.readers)):
+                return (
+                    f"would become part of publication {name}, whose subscriber stops at the first row of a "
+                    "table that it does not have"
+                )
+        return ""
+
+
+def read(conn: psycopg.Connection[Any], outbox: TableName, *suffixes: str) -> WidePublications:
+    """Read who would receive the tables `<outbox>_<suffix>`. One query on catalogs."""
+    tables = [f"{outbox.name}_{suffix}" for suffix in suffixes]
+    values = {"schema": outbox.schema, "tables": tables, "debezium": DEBEZIUM}
+    with conn.cursor(row_factory=class_row(WidePublications)) as cursor:
+        found = cursor.execute(
+            statements.get("read_wide_publications", server_major(conn)), values
+        ).fetchone()
+    assert found is not None  # a SELECT without FROM
+    return found
+
+
+def refuse_new_tables(conn: psycopg.Connection[Any], outbox: TableName, *suffixes: str) -> None:
+    """Raise Refused if one of the tables `<outbox>_<suffix>` is missing, and would stop a subscriber."""
+    found = read(conn, outbox, *suffixes)
+    if found.harm:
+        raise Refused(found.harm, where=f"new table {outbox.schema}.{found.new_tables[0]}", remedy=REMEDY)

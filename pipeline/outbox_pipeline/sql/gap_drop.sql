@@ -1,2 +1,0 @@
--- Drop the gap table of an outbox that no longer exists.
-DROP TABLE IF EXISTS {gap}
