@@ -76,6 +76,10 @@ def plan(live: LiveHeartbeat, definition: Definition, rights: Rights) -> ObjectP
     changes = () if create else tuple(change for change, _ in needed)
     if live.wide.harm:
         return replace(blocked(KIND, name, live.wide.harm, wide_publications.REMEDY), guarded=True)
+    for own in (shard.postgres.publication for shard in _unpublished(live, definition)):
+        if live.wide.is_subscribed(own):
+            why = f"would be added to publication {own}, which a subscriber reads too and would stop at"
+            return blocked(KIND, name, why, "give the subscriber a publication of its own")
     others = [one for one in live.wide.publications if one not in live.publications] if create else []
     if obstacle := _missing_right(live, definition, rights):
         return blocked(KIND, name, obstacle, on_one_line(found), changes=changes)

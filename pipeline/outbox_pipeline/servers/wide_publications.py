@@ -2,7 +2,7 @@
 
 A publication FOR ALL TABLES, or FOR TABLES IN SCHEMA, gets every new table. Its subscriber stops at the first
 row of a table that it does not have. Debezium ignores tables outside its include list, so it does not count.
-Only connected readers are seen, and only by a role that may read their statements in pg_stat_activity.
+Only connected readers are seen. One whose statement this role may not read counts as a subscriber.
 """
 
 from __future__ import annotations
@@ -21,6 +21,7 @@ from outbox_pipeline.errors import Refused
 from outbox_pipeline.servers.postgres import server_major
 from outbox_pipeline.servers.slot_holder import DEBEZIUM
 
+_HIDDEN: Final = "<insufficient privilege>"
 REMEDY: Final = (
     "let that publication list its tables by name; or disable the subscription, run this command, and create "
     "the new tables on the subscriber before you enable it (docs/how-to/provision.md, Neighbours)"
@@ -35,12 +36,16 @@ class WidePublications:
     readers: Sequence[str]  # the replication commands of connected readers other than Debezium
     new_tables: Sequence[str]  # those of the tables asked for that do not exist
 
+    def is_subscribed(self, publication: str) -> bool:
+        """Return whether a reader other than Debezium is known to read a publication."""
+        named = re.compile(rf"""publication_names.*['",\s]{re.escape(publication)}['",\s]""")
+        return any(map(named.search, self.readers))
+
     @property
     def harm(self) -> str:
         """Why the new tables must not be created, or "" if no subscriber would stop."""
         for name in self.publications if self.new_tables else ():
-            named = re.compile(rf"""publication_names.*['",\s]{re.escape(name)}['",\s]""")
-            if any(map(named.search, self.readers)):
+            if self.is_subscribed(name) or _HIDDEN in self.readers:
                 return (
                     f"would become part of publication {name}, whose subscriber stops at the first row of a "
                     "table that it does not have"

@@ -6,8 +6,8 @@ SELECT
         ORDER BY 1
     ) AS publications,
     ARRAY(
-        SELECT a.query FROM pg_stat_activity AS a
-        WHERE a.backend_type = 'walsender' AND a.datname = current_database()
+        SELECT a.query FROM pg_replication_slots AS r JOIN pg_stat_activity AS a ON a.pid = r.active_pid
+        WHERE r.database = current_database() AND r.plugin = 'pgoutput'
             AND NOT starts_with(a.application_name, %(debezium)s)
     ) AS readers,
     ARRAY(

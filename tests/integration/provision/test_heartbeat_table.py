@@ -15,7 +15,7 @@ from outbox_pipeline.connect import canary, offsets
 from outbox_pipeline.errors import Refused
 from outbox_pipeline.provision import event_topics, heartbeat_table
 from outbox_pipeline.relay import relay_objects
-from outbox_pipeline.servers import heartbeats, lsn, slots, topics
+from outbox_pipeline.servers import heartbeats, lsn, slots, topics, wide_publications
 from outbox_pipeline.servers.plan import ObjectPlan, State
 from support.waiting import PATIENCE_SECONDS, until
 
@@ -116,6 +116,13 @@ def test_a_publication_of_all_tables_is_named_and_its_subscriber_protected(place
             found = planned(conn, place.definition)
             with pytest.raises(Refused, match="outbox_relay: would become part of publication everything"):
                 relay_objects.init(conn, place.definition, relay_objects.SetUpOptions(1), say=print)
+            with place.connect(place.writer) as unprivileged:
+                assert wide_publications.read(unprivileged, place.definition.outbox.table, "gap").harm
+            conn.execute("DROP PUBLICATION everything; CREATE PUBLICATION other")
+            shared = replace(
+                place.definition, postgres=replace(place.definition.postgres, publication="other")
+            )
+            assert "a subscriber reads too" in planned(conn, shared).why
             subscriber.pgconn.finish()
         assert conn.execute("SELECT FROM pg_tables WHERE schemaname = 'public'").rowcount == 0
         assert found.state is State.BLOCKED

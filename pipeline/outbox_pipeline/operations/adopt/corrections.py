@@ -171,7 +171,9 @@ def _foreign_messages(survey: Survey, definition: Definition) -> Iterator[Correc
     config = survey.connector.config
     filtered = config.get("message.prefix.include.list") or config.get(EXCLUDED)
     supported = survey.debezium is not None and survey.debezium >= profile.OLDEST
-    if supported and not filtered and f"{definition.topic_prefix}.message" not in survey.used_topics:
+    # Without any used topic nothing is known: Connect's topic tracking may be off, or may have been reset.
+    unused = survey.used_topics and f"{definition.topic_prefix}.message" not in survey.used_topics
+    if supported and unused and not filtered:
         cause = "any role can write a logical message that blocks the connector; the slot may then be lost"
         yield Correction("foreign-messages", cause, {EXCLUDED: profile.ALL_PREFIXES})
 
