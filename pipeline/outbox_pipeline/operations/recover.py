@@ -174,7 +174,7 @@ def diagnose(conn: Connection, client: ConnectClient, definition: Definition) ->
     status = client.status(name) if config is not None else None
     stopped, reason = None, ""
     if not broken and status is not None and status.failed:
-        reason = slot_contents.why_rows_are_missing(conn, definition)
+        reason = slot_contents.why_rows_are_missing(conn, client, definition)
         stopped = Finding("task_failed", Severity.CRITICAL, f"the task has failed: {status.trace_line}")
     if not (broken or stopped) and restart_guard.drops_slot(config):
         stopped = Finding("slot-drop-on-stop", Severity.CRITICAL, restart_guard.DROPS_SLOT)

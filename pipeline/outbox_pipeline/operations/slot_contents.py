@@ -16,7 +16,7 @@ from outbox_pipeline import sql as statements
 from outbox_pipeline.connect.client import ConnectClient
 from outbox_pipeline.ids import record_sample
 from outbox_pipeline.provision import captured_table
-from outbox_pipeline.provision.tables import identifier
+from outbox_pipeline.provision import tables as outbox_tables
 from outbox_pipeline.relay import relay_objects
 from outbox_pipeline.relay.names import relay_names
 from outbox_pipeline.servers import row_format
@@ -35,6 +35,11 @@ def why_table_is_not_enough(conn: Connection, client: ConnectClient, definition:
     captured = captured_table.captured_by(conn, render_for_oldest(definition))
     if others := [table for table in captured if table != definition.outbox.table]:
         return f"the connector also captures table {others[0]}"
+    return _why_records_have_no_rows(conn, client, definition)
+
+
+def _why_records_have_no_rows(conn: Connection, client: ConnectClient, definition: Definition) -> str:
+    """Compare the newest records with the table; an application that deletes its rows at once fails this."""
     used = filter(
         topic_pattern(definition.kafka.topic).fullmatch, client.used_topics(definition.connect.connector)
     )
@@ -49,14 +54,18 @@ def why_table_is_not_enough(conn: Connection, client: ConnectClient, definition:
     return record_sample.compare(conn, rows, sample, [names.qualified(table) for table in tables]).problem
 
 
-def why_rows_are_missing(conn: Connection, definition: Definition) -> str:
+def why_rows_are_missing(conn: Connection, client: ConnectClient, definition: Definition) -> str:
     """Return why an idle slot may hold an event that has no row, as with `outbox.add(keep=False)`, or "".
 
-    Decodes the slot without advancing it. For a table with custom columns see `why_table_is_not_enough`.
+    Decodes the slot without advancing it. That needs the id in the first column, as in the standard table.
+    Any other table is judged by the connector's newest records.
     """
-    if definition.outbox.columns is not None:
-        return ""
-    table, postgres = identifier(definition.outbox.table), definition.postgres
+    live = outbox_tables.read(conn, definition.outbox.table)
+    if live is None:
+        return ""  # the preflight refuses
+    if definition.outbox.columns is not None or live.columns[0]["name"] != "id":
+        return _why_records_have_no_rows(conn, client, definition)
+    table, postgres = outbox_tables.identifier(definition.outbox.table), definition.postgres
     query = sql.SQL(statements.get("peek_removed_event")).format(table=table)
     values = {"slot": postgres.slot, "publication": postgres.publication, "table": table.as_string(conn)}
     try:

@@ -69,6 +69,12 @@ def with_check(
     planned = replace(planned, sql=found, statement=text_of(found))
     if live is None:
         return planned
+    if allowed is None:  # a relay or `prune` may have removed every row of a type that is in use
+        warning = (
+            f"the outbox will refuse aggregate types with a dot (allowed: {', '.join(dotted) or 'none'}): "
+            "list every other one that the application writes in kafka.aggregates, and run apply"
+        )
+        planned = replace(planned, warnings=(*planned.warnings, warning))
     have = "missing" if allowed is None else ", ".join(allowed) or "no dots"
     change = FieldChange(f"check {CHECK}", have, ", ".join(dotted) or "no dots")
     return replace(planned, state=State.DIFFERENT, changes=(*planned.changes, change))

@@ -14,7 +14,7 @@ from outbox_connectors.errors import ExitCode
 from outbox_connectors.record import EventFields
 from outbox_pipeline import outbox
 from outbox_pipeline.connect.registration import is_working
-from outbox_pipeline.operations import audit, recover
+from outbox_pipeline.operations import audit, recover, slot_contents
 from outbox_pipeline.operations.audit import AuditReport
 from outbox_pipeline.servers import topics
 from outbox_pipeline.servers.topic_reader import arrival
@@ -160,6 +160,15 @@ def test_a_slot_with_an_event_that_has_no_row_is_not_skipped(pipeline: Pipeline)
     bad = fail_on_a_colliding_type(pipeline, keep=False)
     refused = pipeline.run("recover")
     assert (refused.code, f"event {bad} is in the slot" in refused.err) == (ExitCode.REFUSED, True)
+
+
+def test_nor_is_it_skipped_if_the_table_has_custom_columns(pipeline: Pipeline) -> None:
+    fail_on_a_colliding_type(pipeline, keep=False)
+    pipeline.sql("DELETE FROM outbox")
+    names = ("id", "aggregate_type", "aggregate_id", "event_type", "payload", "occurred_at", "position")
+    custom = pipeline.changed(outbox={"columns": {name: name for name in names}}).site.definition
+    with pipeline.site.admin() as conn, pipeline.client() as client:
+        assert slot_contents.why_rows_are_missing(conn, client, custom)
 
 
 def test_a_slot_that_lost_its_log(pipeline: Pipeline) -> None:
