@@ -97,11 +97,16 @@ def _from_poller(invocation: Invocation, condition: str, dry_run: bool) -> int:
             found = take_over.plan(conn, definition, condition)
         else:
             found = take_over.take_over(conn, definition, condition, say=output.progress)
+    if found and found.inverted:
+        output.warning(
+            "the newest row counts as published, but older ones do not and will be sent: check that the "
+            "condition is not inverted. To correct it, run this command with another one before the relay"
+        )
     if invocation.json:
         counts = found or take_over.RowCounts()
         output.json_document({"road": "relay", "rows": counts.published, "pending": counts.pending})
     elif found is None:
-        output.line("the relay is the publisher already, so --published was not used")
+        output.line("the relay has taken over with this condition already")
     else:
         moved = "would be moved" if dry_run else "were moved"
         output.line(f"{found.published:,} published rows {moved} to table {definition.outbox.table}_legacy")

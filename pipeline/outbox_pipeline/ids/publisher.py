@@ -62,6 +62,12 @@ def read_stored(conn: Connection, definition: Definition) -> Publisher | None:
     return Publisher(str(row[0])) if row else None
 
 
+def read_reason(conn: Connection, definition: Definition) -> str:
+    """Return the reason that was stored with the last publisher, or "" if none is stored."""
+    row = _run(conn, definition, "publisher_read") if _table_exists(conn, definition) else None
+    return str(row[1]) if row else ""
+
+
 def read_current(conn: Connection, definition: Definition) -> Publisher | None:
     """Return which publisher is in charge of the outbox: the Debezium connector or the relay.
 

@@ -16,7 +16,7 @@ import psycopg
 from psycopg import sql
 from psycopg.rows import class_row
 
-from outbox_connectors.definition import Definition
+from outbox_connectors.definition import Definition, TableName
 from outbox_pipeline.errors import Failed, Refused, UsageError
 from outbox_pipeline.ids import publisher
 from outbox_pipeline.ids.publisher import Publisher
@@ -25,9 +25,11 @@ from outbox_pipeline.relay import relay_objects
 from outbox_pipeline.relay.names import relay_names
 from outbox_pipeline.servers import outbox_shape, trust, wide_publications
 from outbox_pipeline.servers.outbox_shape import Connection, OutboxShape
+from outbox_pipeline.servers.plan import on_one_line
 
 BATCH_ROWS = 5000
 QUIET_SECONDS = 5.0  # how long the table is watched for a poller that still runs
+_REASON = "taken over from a poller, which had published: "  # stored, and compared later
 _EVERY_POSITION = 2**63 - 1
 
 
@@ -39,18 +41,20 @@ class RowCounts:
     pending: int = 0
     unknown: int = 0  # the condition is NULL
     last: int = 0  # the highest position
+    inverted: bool = False  # the newest row is called published, although an older one is not
 
 
 def plan(conn: Connection, definition: Definition, condition: str) -> RowCounts | None:
     """Count the rows that `condition` calls published, and the others. Changes nothing.
 
-    Returns None if the relay is the publisher already. Raises UsageError if PostgreSQL rejects the condition,
-    Failed if the relay is not set up, and Refused if the condition is NULL for a row, a connector is the
-    publisher, or a foreign key refers to the table.
+    Returns None if the relay has taken over with this condition. Raises UsageError if PostgreSQL rejects the
+    condition, and Failed if the relay is not set up. Raises Refused if the condition is NULL for a row, the
+    table has a publisher already, or a foreign key refers to it.
     """
     shape, where = outbox_shape.read(conn, definition.outbox), f"table {definition.outbox.table}"
     current = publisher.read_current(conn, definition)
     if current is Publisher.RELAY:
+        _refuse_other_condition(conn, definition, shape, condition)
         return None
     if current is Publisher.CDC or shape.is_ours:
         raise Refused(
@@ -93,8 +97,32 @@ def take_over(
         if found.published:
             _move(conn, definition, shape, condition, found.last)
             _refuse_running_poller(shape, count(), 0, found.pending)
-        publisher.write(conn, definition, Publisher.RELAY, "taken over from a poller")
+        publisher.write(conn, definition, Publisher.RELAY, _REASON + condition)
         return found
+
+
+def _refuse_other_condition(
+    conn: Connection, definition: Definition, shape: OutboxShape, condition: str
+) -> None:
+    """Raise Refused, with the way back, unless the relay has taken over with exactly this condition."""
+    reason, names = publisher.read_reason(conn, definition), relay_names(definition)
+    if reason == _REASON + condition:
+        return
+    where = f"table {shape.table}"
+    if not reason.startswith(_REASON):
+        raise Refused("the relay is the publisher already, so --published does not apply", where=where)
+    undo = [shape.statement("take_over_forget", publisher=names.qualified(names.publisher))]
+    if outbox_shape.read_columns(conn, TableName(names.schema, names.legacy)):
+        columns = outbox_shape.column_list(one.name for one in shape.live.values() if not one.generated)
+        undo.append(
+            shape.statement("take_over_move_back", legacy=names.qualified(names.legacy), columns=columns)
+        )
+    raise Refused(
+        f"the relay has taken over with another condition: {reason.removeprefix(_REASON)}",
+        where=where,
+        remedy="to correct it, stop every relay, and run this command again after this SQL: "
+        + on_one_line(map(outbox_shape.without_parameters, undo)),
+    )
 
 
 def _refuse_running_poller(shape: OutboxShape, now: RowCounts, published: int, pending: int) -> None:

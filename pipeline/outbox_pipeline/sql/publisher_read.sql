@@ -1,2 +1,2 @@
--- Read the stored publisher of the outbox.
-SELECT road FROM {publisher}
+-- Read the stored publisher of the outbox, and the reason.
+SELECT road, why FROM {publisher}

@@ -78,8 +78,14 @@ def test_the_relay_asks_which_rows_are_published(polled: Database, pipeline_name
     assert run(*switch, condition, "--dry-run").document() == counts
     run("relay", "--until-empty", exits=ExitCode.REFUSED)
 
+    assert "inverted" in run(*switch, "sent IS NULL").err
+    way_back = run(*switch, condition, exits=ExitCode.REFUSED).err.partition("this SQL: ")[2]
+    with polled.connect() as conn:
+        conn.execute(way_back.encode())
+    run("relay", "--until-empty", exits=ExitCode.REFUSED)
+
     assert run(*switch, condition).document() == counts
-    assert run(*switch, "true").document()["rows"] == 0  # a second run leaves the relay's rows alone
+    assert run(*switch, condition).document()["rows"] == 0
     run("relay", "--until-empty")
     with Reader(definition.kafka) as reader:
         reader.follow(re.compile(definition.kafka.topic))

@@ -59,6 +59,7 @@ WORDS = {
     "of_shard": sql.SQL("true"),
     "newest": sql.SQL("32"),
     "condition": sql.SQL("true"),
+    "columns": sql.SQL("id"),
     "texts": sql.SQL(""),
     "moment": sql.SQL("now()"),
 }

@@ -1,0 +1,2 @@
+-- Forget who publishes the outbox, so that the relay asks again which rows are published.
+DELETE FROM {publisher}
