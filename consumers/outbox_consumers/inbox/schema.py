@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from datetime import UTC, date, datetime, timedelta
 from typing import Any, Final
@@ -138,6 +139,29 @@ def existing(conn: psycopg.Connection[Any], table: str, todo: Sequence[Step]) ->
         sql.get("find_tables"), {"tables": list(names)}
     )
     return {names[name] for (name,) in found}
+
+
+def build_indexes(
+    conn: psycopg.Connection[Any], table: str, todo: Sequence[Step], say: Callable[[str], None]
+) -> None:
+    """Build the missing indexes of existing tables CONCURRENTLY, so that their writers do not wait.
+
+    Waits for older transactions without a limit, and rebuilds an index that an interruption has left invalid.
+    `conn` must be in autocommit mode.
+    """
+    if missing_tables(conn, [f"{table}_job"]):
+        return
+    cursor = psycopg.Cursor(conn, row_factory=tuple_row)
+    for step in (step for step in todo if step.kind == "index"):
+        index = Identifier(*table.split(".", 1)[:-1], step.name)
+        valid = cursor.execute(sql.get("read_index_validity"), {"index": index.as_string(None)}).fetchone()
+        if valid == (True,):
+            continue
+        if valid:
+            conn.execute(sql.compose("drop_invalid_index", index=index))
+        say(f"index {step.name}: building it, which may wait for open transactions")
+        with suppress(errors.UndefinedTable):  # `apply` creates the table and its index together
+            conn.execute(step.statement.replace("INDEX IF NOT", "INDEX CONCURRENTLY IF NOT", 1).encode())
 
 
 def apply(conn: psycopg.Connection[Any], todo: Sequence[Step]) -> None:

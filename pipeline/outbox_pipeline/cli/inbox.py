@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import contextmanager
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
@@ -94,7 +94,10 @@ def init(
             if consumers:
                 row_security.check_roles(conn, table, roles)
 
-        _set_up(conn, table, set_up)
+        with _set_up_errors():
+            if not dry_run:
+                schema.build_indexes(conn, table, todo, output.progress)
+            table_locks.run(conn, list(sql.tables(table).values()), set_up, say=output.progress)
     _show(invocation, todo, existing, dry_run)
 
 
@@ -357,9 +360,10 @@ def _explained(conn: psycopg.Connection, table: str) -> Iterator[None]:
         raise AccessDenied(str(error).splitlines()[0], remedy="run it as the owner of the inbox") from None
 
 
-def _set_up(conn: psycopg.Connection, table: str, work: Callable[[], None]) -> None:
+@contextmanager
+def _set_up_errors() -> Iterator[None]:
     try:
-        table_locks.run(conn, list(sql.tables(table).values()), work, say=output.progress)
+        yield
     except psycopg.errors.InsufficientPrivilege as error:
         raise AccessDenied(
             str(error).splitlines()[0],

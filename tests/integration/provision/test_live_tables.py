@@ -5,17 +5,21 @@ from __future__ import annotations
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from datetime import UTC, datetime, timedelta
+from functools import partial
+from pathlib import Path
 from typing import Any
 
 import psycopg
 import pytest
 from psycopg import sql
 
-from fixtures.provision import NewSite, Site
+from fixtures.provision import NewSite, Site, run_outboxctl
 from fixtures.relay import NewRelayed, Relayed
 from fixtures.stack import Stack
 from outbox_connectors.clients import table_locks
 from outbox_connectors.definition import TableName
+from outbox_connectors.errors import ExitCode
+from outbox_consumers.inbox import schema
 from outbox_pipeline import outbox, provision
 from outbox_pipeline.errors import Failed
 from outbox_pipeline.operations import cutover, maintenance
@@ -164,3 +168,25 @@ def test_an_existing_partitioned_table_is_published_under_its_own_name(
         provision.apply_postgres(conn, site.definition)
         published = {name for (name,) in conn.execute("SELECT tablename FROM pg_publication_tables")}
     assert published & {"outbox", "outbox_rest"} == {"outbox"}
+
+
+@pytest.mark.matrix
+def test_jobs_are_written_while_their_table_gets_an_index(site: Site, tmp_path: Path) -> None:
+    """The first build is cancelled, and leaves an invalid index."""
+    dsn = tmp_path / "dsn"
+    dsn.write_text(site.database.conninfo, "utf-8")
+    init = partial(run_outboxctl, ["inbox", "init", "--dsn", f"@{dsn}", "--webhooks"], ())
+    building = "SELECT pid FROM pg_stat_progress_create_index WHERE datname = %s"
+    with site.database.connect() as slow, site.database.connect() as other, ThreadPoolExecutor(1) as aside:
+        schema.apply(other, schema.steps())
+        with slow.transaction():
+            slow.execute("DELETE FROM inbox_job")
+            running = aside.submit(init)
+            until(lambda: other.execute(INVALID).fetchone() == (1,), "the build waits")
+            other.execute("SET lock_timeout = '100ms'; DELETE FROM inbox_job")
+            other.execute(
+                "SELECT pg_cancel_backend(%s)", other.execute(building, (site.database.name,)).fetchone()
+            )
+            assert running.result().code == ExitCode.FAILED
+        assert init().code == ExitCode.OK
+        assert other.execute(INVALID).fetchone() == (0,)

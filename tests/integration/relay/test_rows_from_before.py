@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import re
 from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
@@ -114,3 +115,34 @@ def test_rows_that_refer_to_the_outbox_are_never_deleted(polled: Database, pipel
         conn.execute(refused[refused.index("ALTER TABLE") :].encode())
         run(*take_over_all)
         assert conn.execute("SELECT count(*) FROM attempts").fetchone() == (10,)
+
+
+def test_a_take_over_that_is_killed_halfway_loses_no_row(polled: Database, pipeline_name: str) -> None:
+    run(
+        "adopt",
+        "--table",
+        "Messages",
+        "--pipeline",
+        pipeline_name,
+        "--column",
+        "aggregate_id=no",
+        "--add-position",
+    )
+    run("relay", "--init", "--shards", "1")
+    switch = ("switch", "--to", "relay", "--published", "sent IS TRUE")
+    kill = "SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE %s = ANY (pg_blocking_pids(pid))"
+    with polled.connect() as conn, polled.connect() as locker, ThreadPoolExecutor(1) as aside:
+
+        def rows() -> list[list[int]]:
+            both = ('SELECT position FROM "Messages_legacy"', 'SELECT position FROM "Messages"')
+            return [sorted(n for (n,) in conn.execute(query)) for query in both]
+
+        with locker.transaction():
+            locker.execute('SELECT FROM "Messages" WHERE position = 5 FOR UPDATE')  # of the second batch
+            killed = aside.submit(run, *switch, exits=ExitCode.UNREACHABLE)
+            until(lambda: conn.execute(kill, (locker.info.backend_pid,)).fetchone(), "the move waits")
+            killed.result()
+        assert rows() == [[1, 2, 3], [4, 5, 6, 7, 8, 9, 10]]
+        run("relay", "--until-empty", exits=ExitCode.REFUSED)
+        run(*switch)
+        assert rows() == [[1, 2, 3, 4, 5, 6, 7], [8, 9, 10]]

@@ -59,7 +59,7 @@ WORDS = {
     "of_shard": sql.SQL("true"),
     "newest": sql.SQL("32"),
     "condition": sql.SQL("true"),
-    "columns": sql.SQL("id"),
+    "columns": sql.SQL("position"),
     "texts": sql.SQL(""),
     "moment": sql.SQL("now()"),
 }
