@@ -7,6 +7,7 @@ to the cutover, and the connector publishes all later rows. No transaction has r
 from __future__ import annotations
 
 from collections.abc import Callable
+from contextlib import suppress
 
 import psycopg
 from psycopg import sql
@@ -18,6 +19,7 @@ from outbox_pipeline import sql as statements
 from outbox_pipeline.errors import Refused
 from outbox_pipeline.provision import tables
 from outbox_pipeline.servers import outbox_shape, postgres
+from outbox_pipeline.servers.outbox_shape import OutboxShape
 
 
 def establish(
@@ -27,12 +29,12 @@ def establish(
     *,
     say: Callable[[str], None] = lambda _: None,
 ) -> int:
-    """Make the connector skip all existing outbox rows, and return the last row's `position`.
+    """Make the connector skip all existing outbox rows, and return the last `position` given out.
 
     The function blocks writes to the outbox and advances the slots to the end of the WAL. Writes stay
     blocked while it waits for open outbox transactions (see `table_locks`), plus a few tens of milliseconds.
 
-    The callback `note` is called with the last row's position before writes are unblocked. It can
+    The callback `note` is called with that position before writes are unblocked. It can
     store the position in the same transaction.
 
     Raises TableBusy if an outbox transaction stays open, Refused if a slot is in use, and
@@ -40,17 +42,21 @@ def establish(
     """
     shape = outbox_shape.read(conn, definition.outbox)
     shape.require("the cutover", "position")
+    highest = _highest(conn, shape)
 
     def advance(other: psycopg.Connection[TupleRow]) -> int:
         block_writers(conn, definition)
-        ends = shape.statement("cutover_read_positions")
-        until, end = conn.execute(ends, {}).fetchone() or (0, "0/0")
+        # The sequence spares the writers a scan of the table. It is not used if it was set back.
+        until = _last_assigned(conn, shape)
+        if until == 0 or until < highest:
+            until = _highest(conn, shape)
+        ((end,),) = conn.execute(statements.get("cutover_read_log_end"))
         # A separate commit flushes the WAL up to here; a slot cannot be advanced beyond the flushed WAL.
         other.execute(statements.get("cutover_flush_log"))
         for shard in definition.shards:
             conn.execute(statements.get("cutover_advance_slot"), {"slot": shard.postgres.slot, "lsn": end})
         note(until)
-        return int(until)
+        return until
 
     try:
         with postgres.as_admin(definition, "outboxctl fence") as other:
@@ -62,6 +68,20 @@ def establish(
             where=f"slot {definition.postgres.slot}",
             remedy="stop that client (outboxctl connectors stop), then run this command again",
         ) from error
+
+
+def _highest(conn: psycopg.Connection[TupleRow], shape: OutboxShape) -> int:
+    ((position,),) = conn.execute(shape.statement("cutover_read_highest_position"), {})
+    return int(position)
+
+
+def _last_assigned(conn: psycopg.Connection[TupleRow], shape: OutboxShape) -> int:
+    """Return the last value of the position's identity sequence, or 0 if it cannot be relied on or read."""
+    column = {"table": tables.identifier(shape.table).as_string(None), "column": shape.columns["position"]}
+    with suppress(psycopg.errors.InsufficientPrivilege), conn.transaction():
+        row = conn.execute(statements.get("relay_last_position"), column).fetchone()
+        return int(row[0]) if row else 0
+    return 0
 
 
 def block_writers(conn: psycopg.Connection[TupleRow], definition: Definition) -> None:

@@ -13,6 +13,7 @@ from psycopg.rows import TupleRow, dict_row
 from outbox_connectors.definition import Definition
 from outbox_pipeline import sql as statements
 from outbox_pipeline.errors import Failed
+from outbox_pipeline.provision import tables
 from outbox_pipeline.relay.names import DEFAULT_SHARDS, identifiers, relay_names
 from outbox_pipeline.servers import outbox_shape
 from outbox_pipeline.servers.row_format import RowFormat
@@ -23,8 +24,10 @@ Connection = psycopg.Connection[TupleRow]
 def add(conn: Connection, definition: Definition, event_id: str, cause: str) -> None:
     """Move a row from the outbox to the dead letters, in one transaction; later rows do not wait for it.
 
-    Creates the table of dead letters if no relay has done so.
+    Creates the table of dead letters if no relay has done so. Raises Refused if a foreign key refers to the
+    outbox.
     """
+    tables.refuse_referenced(conn, definition.outbox.table)
     adopted = "" if definition.outbox.columns is None else "_adopted"
     with conn.transaction():
         if not _exists(conn, definition):

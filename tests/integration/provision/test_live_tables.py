@@ -92,6 +92,15 @@ def test_writers_pass_during_apply_and_a_cutover(relayed: Relayed) -> None:
     assert noted == [4]
 
 
+def test_a_cutover_lies_behind_every_row_whatever_the_sequence_says(relayed: Relayed) -> None:
+    relayed.write(5)
+    with relayed.site.admin() as conn:
+        provision.apply_postgres(conn, relayed.definition)
+        for last, expected in ((9, 9), (2, 5)):
+            conn.execute("SELECT setval('outbox_position_seq', %s)", (last,))
+            assert cutover.establish(conn, relayed.definition) == expected
+
+
 def test_a_relay_refuses_an_interrupted_index_until_it_is_rebuilt(
     relayed: Relayed, monkeypatch: pytest.MonkeyPatch
 ) -> None:
