@@ -160,8 +160,9 @@ def build_indexes(
         if valid:
             conn.execute(sql.compose("drop_invalid_index", index=index))
         say(f"index {step.name}: building it, which may wait for open transactions")
+        concurrent = step.statement.replace("INDEX IF NOT", "INDEX CONCURRENTLY IF NOT", 1)
         with suppress(errors.UndefinedTable):  # `apply` creates the table and its index together
-            conn.execute(step.statement.replace("INDEX IF NOT", "INDEX CONCURRENTLY IF NOT", 1).encode())
+            conn.execute(concurrent.encode())
 
 
 def apply(conn: psycopg.Connection[Any], todo: Sequence[Step]) -> None:
