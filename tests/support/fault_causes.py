@@ -8,7 +8,7 @@ import subprocess
 import sys
 import threading
 from collections.abc import Callable, Iterator
-from contextlib import closing, contextmanager, suppress
+from contextlib import ExitStack, closing, contextmanager, suppress
 from pathlib import Path
 
 import psycopg
@@ -86,16 +86,17 @@ def other_slot(p: OperatedPipeline, name: str) -> Callable[[], object]:
     return drop
 
 
-def read_slot(p: OperatedPipeline, user: str, application: str) -> ReplicationClient:
-    """Take the slot from the connector, which goes on trying to get it back."""
+def read_slot(p: OperatedPipeline, user: str, application: str) -> Callable[[], object]:
+    """Take the slot from the connector, which keeps trying; return the function that gives it back."""
     stop_connector(p)
     names, environ = p.shard.postgres, p.stack.environ
     password = environ["PGPASSWORD" if user == environ["PGUSER"] else "OUTBOX_CDC_PASSWORD"]
     conninfo = p.stack.conninfo(p.name, user=user, password=password)
     client = ReplicationClient(conninfo, names.slot, names.publication, Manner.NEVER_CONFIRMS, application)
-    p.afterwards.callback(client.close)
+    reading = p.afterwards.enter_context(ExitStack())
+    reading.callback(client.close)
     p.client.resume(p.connector)
-    return client
+    return reading.close
 
 
 def edit_for_now(p: OperatedPipeline, **sections: dict[str, object]) -> None:

@@ -245,6 +245,7 @@ class OperatedPipeline:
 
     def await_verdict(self, key: VerdictKey, during: Callable[[], object] = lambda: None) -> dict[str, Any]:
         """Ask for the status until it has this verdict; `during` goes on between two questions."""
+        self._pasted = []  # a new fault may need an old step
         said: list[str] = []
 
         def ask() -> dict[str, Any]:

@@ -309,9 +309,9 @@ def decoding_interrupted(p: OperatedPipeline, follow: Follow) -> None:
 
 @case(Key.TIME_RUNNING_OUT, CAPTURED, person="finds the consumer that confirms nothing, and restarts it")
 def nothing_confirmed_under_a_small_cap(p: OperatedPipeline, follow: Follow) -> None:
-    client = read_slot(p, p.shard.postgres.connector.user, "Debezium Streaming")
+    give_back = read_slot(p, p.shard.postgres.connector.user, "Debezium Streaming")
     follow(lambda: next_segment(p))
-    client.close()
+    give_back()
 
 
 # -- the servers
@@ -524,7 +524,6 @@ def slot_created_beside_the_relay(p: OperatedPipeline, follow: Follow) -> None:
     else:
         p.run("relay", "--init", "--archive")
         p.run("switch", "--to", "relay")
-        p.start("relay")
         p.follow_until_ok()
         p.client.resume(p.connector)
     follow()
