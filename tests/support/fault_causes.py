@@ -114,8 +114,8 @@ def limit_topic(p: OperatedPipeline, size: int) -> None:
     topics.alter_config(p.definition.kafka, {p.topic: {"max.message.bytes": str(size)}})
 
 
-def write_large(p: OperatedPipeline) -> None:
-    p.write(json.dumps({"text": secrets.token_hex(20_000)}))
+def write_large(p: OperatedPipeline, aggregate_type: str = "order") -> None:
+    p.write(json.dumps({"text": secrets.token_hex(20_000)}), aggregate_type)
 
 
 @contextmanager

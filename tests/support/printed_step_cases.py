@@ -14,6 +14,7 @@ from typing import Protocol
 
 import requests
 
+from outbox_connectors.errors import ExitCode
 from outbox_pipeline.relay.names import relay_names
 from outbox_pipeline.relay.worker_session import RelaySession
 from outbox_pipeline.servers import topics
@@ -102,6 +103,15 @@ def no_checkpoint_yet_after_the_cap(p: OperatedPipeline, follow: Follow) -> None
 def slot_dropped(p: OperatedPipeline, follow: Follow) -> None:
     stop_connector(p)
     p.sql("SELECT pg_drop_replication_slot('{slot}')")
+    follow()
+
+
+@case(Key.SLOT_MISSING, (Mode.CONNECTOR,))
+def slot_dropped_and_connector_deleted(p: OperatedPipeline, follow: Follow) -> None:
+    stop_connector(p)
+    p.client.delete(p.connector)
+    p.sql("SELECT pg_drop_replication_slot('{slot}')")
+    p.sql("DROP PUBLICATION {publication}")
     follow()
 
 
@@ -216,6 +226,16 @@ def wrong_converter(p: OperatedPipeline, follow: Follow) -> None:
 def topic_limit_lowered(p: OperatedPipeline, follow: Follow) -> None:
     limit_topic(p, 10_000)
     write_large(p)
+    follow()
+
+
+@case(Key.MESSAGE_TOO_LARGE, (Mode.CONNECTOR,), person="first adds the named type to kafka.aggregates")
+def small_limit_of_an_unlisted_topic(p: OperatedPipeline, follow: Follow) -> None:
+    kafka, name = p.definition.kafka, f"{p.name}.event.invoice"
+    topics.create(kafka, [replace(kafka.defaults, name=name, config={"max.message.bytes": "10000"})])
+    write_large(p, "invoice")
+    assert name in p.await_verdict(Key.MESSAGE_TOO_LARGE)["next_step"]["advice"]
+    p.edit(kafka={"aggregates": {"order": {}, "invoice": {}}})
     follow()
 
 
@@ -346,7 +366,8 @@ def standby_gone(p: OperatedPipeline, follow: Follow) -> None:
         edit_for_now(p, postgres={"failover": True})
         assert "failover" in follow()
         stop_connector(p)
-        p.run("apply")
+        assert "is STOPPED" in p.run("apply", exits=ExitCode.FAILED).err  # after it has changed the slot
+        p.client.resume(p.connector)
     other_slot(p, "standby_1")
     p.set(synchronized_standby_slots="standby_1")
     follow()

@@ -339,6 +339,9 @@ def recover(
             if _is_corrected(shard, client.config(shard.connect.connector)):
                 apply_while_stopped(conn, client, shard, say=say)
             published += publish(shard, found.cause, until=cutover.establish(conn, shard, say=say))
+            if client.config(shard.connect.connector) is None:  # Connect keeps a deleted connector's offset
+                apply_while_stopped(conn, client, shard, say=say)
+                _stop(conn, client, shard, say)
         intact = [shard for shard in definition.shards if shard not in found.repaired]
         if intact:
             # Resuming the connector would not recreate a missing object, such as the heartbeat table.

@@ -194,8 +194,12 @@ def check_start(
         offsets.refuse_unsafe_start("apply", positions, may_force=False)
 
 
-def register(client: ConnectClient, definition: Definition, postgres_major: int) -> None:
+def register(
+    client: ConnectClient, definition: Definition, postgres_major: int, *, start: bool = True
+) -> None:
     """Create or update the connector, and restart the connector or its tasks if they are FAILED.
+
+    Without `start`, a new connector is created in the state STOPPED.
 
     Does not wait for the task to start. Raises Failed, without changing anything, if Kafka Connect rejects
     the configuration. Raises Refused if the update would trigger a restart that could lose rows.
@@ -205,6 +209,9 @@ def register(client: ConnectClient, definition: Definition, postgres_major: int)
     wanted = render(definition, debezium=version, postgres_major=postgres_major)
     _refuse_invalid(client, client.to_store(name, wanted))
     live = client.config(name)
+    if live is None and not start:
+        client.create(name, client.to_store(name, wanted), "STOPPED")
+        return
     if live is None:
         client.put_config(name, client.to_store(name, wanted))
         return

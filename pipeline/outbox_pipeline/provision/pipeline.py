@@ -283,10 +283,10 @@ def awaits_operator(definition: Definition, done: Plan) -> bool:
 def apply_while_stopped(
     conn: psycopg.Connection[TupleRow], client: ConnectClient, definition: Definition, *, say: Say
 ) -> None:
-    """Create the topics and update a stopped connector's configuration without starting the connector."""
+    """Create the topics and create or update a stopped connector without starting it."""
     for step in _topic_steps(definition, add_partitions=False):
         _apply_step(step, say)
-    debezium_connector.register(client, definition, server_major(conn))
+    debezium_connector.register(client, definition, server_major(conn), start=False)
 
 
 def apply_slots_and_topics(conn: psycopg.Connection[TupleRow], definition: Definition, *, say: Say) -> None:

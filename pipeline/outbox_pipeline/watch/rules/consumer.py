@@ -126,6 +126,7 @@ def task_failed(facts: Facts) -> Finding | None:
 
 def explained(facts: Facts, exceptions: tuple[str, ...]) -> task_failures.ExplainedFailure:
     """Return the cause and suggested fix for the exceptions of a failed task."""
+    live = {topic for topic, _ in facts.kafka.ends} if facts.kafka else set()
     return task_failures.explain(
         exceptions,
         task_failures.FailureContext(
@@ -135,6 +136,7 @@ def explained(facts: Facts, exceptions: tuple[str, ...]) -> task_failures.Explai
             ),
             config=facts.connect.config if facts.connect else None,
             foreign=bool(facts.sample.foreign),
+            unlisted_topics=tuple(sorted(live - set(facts.names.topics))),
         ),
     )
 

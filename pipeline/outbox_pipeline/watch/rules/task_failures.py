@@ -21,6 +21,7 @@ from outbox_pipeline.watch.sources.sample import WatchedNames
 
 RESTART = "outboxctl connectors restart --failed"
 DEFAULT_REQUEST_BYTES = 1_048_576  # a producer's max.request.size; the outbox's checks keep rows below it
+_TOPICS_SHOWN = 10
 _OVERRIDES = re.compile(r"producer\.override\.(sasl|ssl|security)\.")
 _REQUEST_LIMIT = re.compile(r"which is larger than (\d+)")
 _WRITE = "--operation Write --operation Describe --operation Create"
@@ -114,6 +115,7 @@ class FailureContext:
     column_list: bool = False
     config: Mapping[str, str] | None = None
     foreign: bool = False
+    unlisted_topics: tuple[str, ...] = ()  # event topics that are not in kafka.aggregates
 
 
 @dataclass(frozen=True, slots=True)
@@ -160,10 +162,18 @@ def explain(exceptions: Sequence[str], context: FailureContext) -> ExplainedFail
         step = _grant(context, "--operation IdempotentWrite --operation Create --cluster")
     elif cause is FailureCause.REQUEST_TOO_LARGE and not _limit_was_lowered(exceptions):
         meaning, step = "", RECOVERY
+    elif cause is FailureCause.RECORD_TOO_LARGE and context.unlisted_topics:
+        step = NextStep(
+            "apply raises the limit only for the types in kafka.aggregates, so first add the types of these "
+            f"topics: {', '.join(context.unlisted_topics[:_TOPICS_SHOWN])}",
+            (APPLY,),
+        )
     elif cause is FailureCause.TOPIC_CREATION and any("InvalidTopicException" in one for one in exceptions):
         meaning, step = "a row asks for a topic that cannot exist", RECOVERY
     elif cause in (FailureCause.RECORD_REFUSED, FailureCause.UNKNOWN):
-        step = NextStep(f"{step.advice}. If a row makes it fail again, use outboxctl recover", step.commands)
+        step = NextStep(
+            f"{step.advice}. If a row makes it fail again, recover sets that row aside", step.commands
+        )
     elif cause is FailureCause.KAFKA_LOGIN and not _overridden(context):
         step = NextStep("first correct producer.sasl.* and producer.ssl.* of the worker", (RESTART,))
     if context.foreign and APPLY in step.commands:
