@@ -89,9 +89,10 @@ def test_a_connector_changed_by_hand(scene: Scene, key: str, value: str) -> None
         assert verdict.severity is Severity.CRITICAL
         assert key in verdict.cause
         assert scene.await_status(VerdictKey.CONFIGURATION_DRIFT)["exit"] == 5
-        verdict = scene.expect(VerdictKey.EVENTS_NOT_ARRIVING, seconds=ALARM_SECONDS)
-        assert key in verdict.cause
-        assert "order" in verdict.cause
+        if key != "table.include.list":  # which leaves out the heartbeats too, so that nothing is confirmed
+            verdict = scene.expect(VerdictKey.EVENTS_NOT_ARRIVING, seconds=ALARM_SECONDS)
+            assert key in verdict.cause
+            assert "order" in verdict.cause
         follow(scene, verdict)
         scene.expect(VerdictKey.HEALTHY, steady=5)
     until(lambda: nothing_missing(scene), "an audit without missing events", pause_seconds=2)

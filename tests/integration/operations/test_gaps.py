@@ -235,7 +235,7 @@ def test_a_watch_without_the_table_says_so_and_keeps_the_gap(pipeline: Pipeline)
         conn.execute("DROP TABLE outbox_gap")
     found = status(pipeline)
     assert any("outboxctl apply creates it" in note for note in found["notes"]), found["notes"]
-    follow(pipeline, "outboxctl apply --no-wait")
+    assert pipeline.run("apply", "--no-wait").code == ExitCode.OK
     assert not any("remembered" in note for note in status(pipeline)["notes"])
 
 
