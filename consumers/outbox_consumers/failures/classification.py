@@ -5,6 +5,8 @@ from __future__ import annotations
 from dataclasses import dataclass
 from enum import Enum, auto
 
+from psycopg.errors import IdleInTransactionSessionTimeout
+
 from outbox_consumers.errors import InboxUnusable, Reject, Stopped
 from outbox_consumers.handlers.retry import is_transient
 
@@ -26,12 +28,17 @@ class Failure:
     error: Exception
 
 
-def classify(error: Exception, *, connected: bool) -> Failure:
+def classify(error: Exception, *, connected: bool, of_attempt: bool = False) -> Failure:
     """Classify an error that was raised while events were handled.
 
     Call this after rolling back. `connected` says whether the database connection is still usable. The
     error is raised again if the consumer has to stop: no usable inbox, or a handler or a limit asks for it.
+
+    `of_attempt` says that a handler's transaction failed. If the server ended it for being idle, the handler
+    was too slow, which must not pass for an outage: it would be retried forever.
     """
+    if of_attempt and isinstance(error, IdleInTransactionSessionTimeout):
+        return Failure(FailureKind.EVENT, error)
     if isinstance(error, InboxUnusable | Stopped):
         raise error
     if is_transient(error, connected=connected):

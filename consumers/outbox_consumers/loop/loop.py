@@ -193,10 +193,11 @@ class Loop:
             elif batch.events:
                 committed = self._commit_batch(batch.events)
         except Exception as error:
+            failure = classify(error, connected=self._session.usable(), of_attempt=True)
             if len(messages) > 1:
-                self._note_failure(self._classified(error), len(messages))
+                self._note_failure(failure, len(messages))
                 return 0
-            if not self._resolve(batch.events[0], self._classified(error), history):
+            if not self._resolve(batch.events[0], failure, history):
                 return 1
         if batch.events:
             self._outage.end()

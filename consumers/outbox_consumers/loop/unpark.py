@@ -103,7 +103,7 @@ class Unparker:
                 if event is not None:
                     transaction.call(self._route(event), [event])
         except Exception as error:
-            failure = classify(error, connected=self._session.usable())
+            failure = classify(error, connected=self._session.usable(), of_attempt=True)
             if failure.kind is FailureKind.OUTAGE:
                 raise
             self._resolve(parked, event or parked.event, failure)

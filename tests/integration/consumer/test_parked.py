@@ -18,7 +18,7 @@ from outbox_consumers import Consumer, DurableInbox, Event, Reject, RetryStrateg
 from outbox_consumers.failures import dead_letter
 from outbox_consumers.failures.dead_letter import DeadLetterFilter
 from outbox_consumers.failures.parked import Parked
-from outbox_consumers.handlers.routes import Route, Routes
+from outbox_consumers.handlers.routes import OnFailure, Route, Routes
 from outbox_consumers.identity import USUAL
 from outbox_consumers.inbox import schema
 from outbox_pipeline import cli
@@ -150,6 +150,23 @@ def test_an_error_that_only_looks_temporary_does_not_block_other_keys(bench: Ben
         until(bench.effects)
     assert bench.effects() == [2]
     assert bench.query("SELECT attempts > 0 FROM inbox_job") == [(not isinstance(fault, QueryCanceled),)]
+
+
+@pytest.mark.parametrize("on_failure", ["park", "dead_letter"])
+def test_a_handler_that_outlasts_the_idle_timeout_fails(bench: Bench, on_failure: OnFailure) -> None:
+    app = bench.app(idle_timeout=0.5, retry=RetryStrategy(max_attempts=2, exponential_wait=0))
+
+    @app.handler("Placed", on_failure=on_failure)
+    def placed(conn: psycopg.Connection[Any], event: Event) -> None:
+        write_effect(conn, event)
+        if event.data["n"] == 1:
+            session = conn.info.backend_pid
+            until(lambda: not bench.query("SELECT FROM pg_stat_activity WHERE pid = %s", session))
+
+    send(bench, 1, 2)
+    with running(app):
+        until(lambda: app.counters.dead_letters + app.counters.processed == 2)
+    assert bench.query("SELECT attempts FROM inbox_dead_letter WHERE event_id = %s", bench.sent[0]) == [(2,)]
 
 
 def test_events_that_are_parked_or_dead_are_not_forgotten(bench: Bench) -> None:

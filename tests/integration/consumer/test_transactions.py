@@ -277,7 +277,7 @@ def test_a_frozen_zombie_is_ended_by_the_server_and_the_next_one_goes_on(
             until(lambda: heir.counters.processed == 2)
         wake.set()
         until(lambda: zombie.counters.duplicates == 2)
-    assert zombie.counters.transient >= 1  # 25P03, an InternalError to psycopg
+    assert zombie.counters.processed == zombie.counters.dead_letters == 0
     bench.applied_once()
 
 
