@@ -242,3 +242,22 @@ def test_consumers_agree_with_the_model(bench: Bench, members: Members) -> None:
     )
     Model.bench, Model.members = bench, members
     run_state_machine_as_test(seed(SEED)(Model), settings=chosen)
+
+
+@pytest.mark.slow
+def test_every_step_of_the_model_once(bench: Bench, members: Members) -> None:
+    """The few examples of the short form leave steps out."""
+    Model.bench, Model.members = bench, members
+    model = Model()
+    model.begin(["reject", "reject", "fail at commit", "fail", ""])
+    model.redrive(1, "fail")
+    model.redrive(0, "")
+    model.rebalance()
+    model.replay()
+    model.crash([(1, "fail"), (1, ""), (2, "")])
+    model.change_what_blocks(0, "crash once")
+    model.discard(0, "parked")
+    model.retry()
+    model.lose_the_connections()
+    model.maintain()
+    model.teardown()
