@@ -155,6 +155,11 @@ def _show(report: audit.AuditReport) -> None:
             output.line(f"{what} {report.id_text(one)}")
         if count > SHOWN:
             output.line(f"and {count - SHOWN:,} more {what}: --json lists them")
+    if report.dead_letters:
+        output.warning(
+            f"dead letters, which are in no topic and are not counted above: {report.dead_letters:,}; "
+            "see outboxctl dead-letters outbox list"
+        )
     still_open(report)
 
 

@@ -25,7 +25,7 @@ from outbox_pipeline.ids.own_topics import OwnTopics
 from outbox_pipeline.ids.spool import Spool, temporary_spool
 from outbox_pipeline.operations.audit_report import MAX_LISTED, AuditReport
 from outbox_pipeline.provision.tables import identifier
-from outbox_pipeline.relay import relay_objects
+from outbox_pipeline.relay import dead_letters, relay_objects
 from outbox_pipeline.relay.names import relay_names
 from outbox_pipeline.servers import outbox_shape
 from outbox_pipeline.servers.outbox_shape import IdKind, OutboxShape
@@ -103,6 +103,8 @@ def audit(
     report.id_kind, report.texts = shape.id_kind, _texts(conn, shape, report)
     if not report.missing:
         close_gaps(conn, definition, began, by, since=since)
+    with suppress(psycopg.errors.InsufficientPrivilege):
+        report.dead_letters = dead_letters.count(conn, definition)
     report.since, report.gaps = since, gap_table.open_gaps(conn, definition)
     return report
 

@@ -31,6 +31,7 @@ class AuditReport:
     duplicated: int = 0  # records with an id that another record has too
     unexpected: int = 0  # delivered and not written; counted only if published rows are kept
     meanwhile: int = 0  # written after the audit had read the table
+    dead_letters: int = 0  # rows that were set aside; they count neither as written nor as missing
     missing_ids: list[bytes] = field(default_factory=list)
     unapplied_ids: list[bytes] = field(default_factory=list)
     unexpected_ids: list[bytes] = field(default_factory=list)

@@ -62,6 +62,14 @@ def find(
         return cursor.execute(_statement(conn, definition, "relay_list_dead_letters"), values).fetchall()
 
 
+def count(conn: Connection, definition: Definition) -> int:
+    """Count the dead letters; 0 if their table does not exist."""
+    if not _exists(conn, definition):
+        return 0
+    row = conn.execute(_statement(conn, definition, "relay_count_dead_letters")).fetchone()
+    return int(row[0]) if row else 0
+
+
 def count_blocked(conn: Connection, definition: Definition) -> int:
     """Count the outbox rows that wait behind a dead letter of their aggregate."""
     row = conn.execute(_statement(conn, definition, "relay_count_blocked")).fetchone()

@@ -1,0 +1,2 @@
+-- Count the dead letters.
+SELECT count(*) FROM {dead_letter}
