@@ -116,8 +116,13 @@ class Batches:
         self._last: Batch | None = None
 
     def __iter__(self) -> Iterator[Batch]:
-        while not self._stopping():
-            if self._last and not self._last.done:  # an earlier `for` loop left its batch unfinished
+        while True:
+            if self._last and self._last.done:  # also if an earlier `for` loop was left after its commit
+                self._source.store({partition_of(e.message): e.message for e in self._last.events}.values())
+                self._last = None
+            if self._stopping():
+                return
+            if self._last:  # an earlier `for` loop left its batch unfinished
                 events = self._last.events
             elif not (events := self._gather()):
                 continue
@@ -131,8 +136,6 @@ class Batches:
                     f"a batch of {len(events)} events was yielded {MAX_YIELDS} times and never committed",
                     remedy="handle it inside `with batch.transaction()`, or call batch.skip()",
                 )
-            if batch.done:
-                self._source.store({partition_of(event.message): event.message for event in events}.values())
 
     def _gather(self) -> Sequence[Event]:
         """Fetch a batch of events, waiting up to the configured `wait` seconds for it to fill."""

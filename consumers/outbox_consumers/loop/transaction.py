@@ -13,7 +13,7 @@ from typing import Final
 from outbox_consumers.event import Event, about
 from outbox_consumers.failures.dead_letter import DeadLetters, FailureHistory
 from outbox_consumers.failures.parked import Parked
-from outbox_consumers.handlers.routes import Route
+from outbox_consumers.handlers.routes import REJECT_STALE, Route
 from outbox_consumers.handlers.session import ConsumerSession
 from outbox_consumers.handlers.transaction import HandlerTransaction
 from outbox_consumers.inbox.claims import Inbox
@@ -117,6 +117,8 @@ class EventTransaction:
         with HandlerTransaction(self._session) as transaction:
             if not self._claims.claim(transaction.cursor, [event]):
                 return
+            if event._route is REJECT_STALE:  # found only now; once parked, it would reach its handler
+                raise error
             self._parked.park(transaction.cursor, event, history, error, delay)
         self._counters.parked += 1
         text = "parked %r, trying again in %.1f s; later events with its key wait: %s"

@@ -186,6 +186,15 @@ def test_an_offset_beyond_the_end_starts_the_partition_again(bench: Bench) -> No
     assert (bench.effects(), committed(bench)[0]) == ([0, 1, 2], 3)
 
 
+def test_a_loop_that_is_left_after_each_batch_stores_its_offsets(bench: Bench) -> None:
+    with bench.app().batches() as batches:
+        for partition in (0, 1):
+            send(bench, range(1), partition)
+            with next(iter(batches)).transaction():
+                pass
+        until(lambda: committed(bench)[0] == 1)
+
+
 def test_a_start_that_cannot_be_recorded_stops_the_consumer(bench: Bench) -> None:
     app = bench.applying(topics=[f"^{bench.topic}"])
     with ThreadPoolExecutor() as threads:
