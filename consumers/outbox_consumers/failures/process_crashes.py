@@ -43,18 +43,13 @@ class ProcessCrashes:
     def __init__(
         self, consumer: str, table: str, member: UUID, batch_size: int, *, disabled: bool = False
     ) -> None:
-        parts = {
-            "inbox": sql.table(table),
-            "member": sql.member(table),
-            "attempt": sql.attempt(table),
-        }
         self.suspects = 0
         self._disabled = disabled
         self._consumer = consumer
         self._member = member
         self._batch_size = batch_size
         self._uncleared: set[UUID] = set()  # events whose attempts this process has counted
-        self._statements = {name: sql.compose(name, **parts) for name in _STATEMENTS}
+        self._statements = {name: sql.compose(name, **sql.tables(table)) for name in _STATEMENTS}
 
     def join(self, conn: psycopg.Connection[Any]) -> None:
         """Register this process as running, so that other processes can detect if it crashes.

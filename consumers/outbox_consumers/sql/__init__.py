@@ -53,19 +53,6 @@ def journal(inbox: str) -> sql.Identifier:
     return table(f"{inbox}_journal")
 
 
-def member(inbox: str) -> sql.Identifier:
-    """Return the quoted name of the table `<inbox>_member`, which lists the running processes."""
-    return table(f"{inbox}_member")
-
-
-def attempt(inbox: str) -> sql.Identifier:
-    """Return the quoted name of an inbox's attempt table.
-
-    When an event is suspected of crashing the consumer, this table counts the attempts to handle it.
-    """
-    return table(f"{inbox}_attempt")
-
-
 def tables(inbox: str) -> dict[str, sql.Identifier]:
     """Return the quoted names of an inbox's tables, keyed by their SQL placeholder names."""
     return {
@@ -73,7 +60,7 @@ def tables(inbox: str) -> dict[str, sql.Identifier]:
         "dead_letter": dead_letter(inbox),
         "job": job(inbox),
         "journal": journal(inbox),
-        "member": member(inbox),
-        "attempt": attempt(inbox),
+        "member": table(f"{inbox}_member"),
+        "attempt": table(f"{inbox}_attempt"),
         "group": table(f"{inbox}_group"),
     }
