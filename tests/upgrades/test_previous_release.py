@@ -70,5 +70,6 @@ def test_relay(old: Deployment, new: Deployment) -> None:
     for writer, relay in ((old, old), (old, new), (new, old), (new, new)):
         writer.write(200)
         relay.shell("outboxctl relay --mode archive --until-empty")
+    new.shell("outboxctl inbox init --durable")
     with new.consuming():
         new.check_ledger()
