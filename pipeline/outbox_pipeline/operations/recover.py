@@ -327,8 +327,7 @@ def recover(
         found = plan(conn, client, definition)
         say(found.cause)
         publisher.store_connector(conn, definition, "recover")
-        published = 0
-        dead: dict[str, str] = {}
+        published, dead = 0, dict[str, str]()
         publish = partial(
             publish_undelivered, conn, since=since, after=delivered_until, rate=rate, say=say, dead=dead
         )
@@ -339,9 +338,7 @@ def recover(
             if _is_corrected(shard, client.config(shard.connect.connector)):
                 apply_while_stopped(conn, client, shard, say=say)
             published += publish(shard, found.cause, until=cutover.establish(conn, shard, say=say))
-            if client.config(shard.connect.connector) is None:  # Connect keeps a deleted connector's offset
-                apply_while_stopped(conn, client, shard, say=say)
-                _stop(conn, client, shard, say)
+            _create_stopped(conn, client, shard, say)
         intact = [shard for shard in definition.shards if shard not in found.repaired]
         if intact:
             # Resuming the connector would not recreate a missing object, such as the heartbeat table.
@@ -399,6 +396,13 @@ def _stop(conn: Connection, client: ConnectClient, definition: Definition, say: 
         conn, client, definition, lambda known: client.set_offset(known, UNFINISHED_OFFSET), again="recover"
     )
     say(f"connector {name} is stopped; its offset was {dict(stored.raw) if stored else 'none'}")
+
+
+def _create_stopped(conn: Connection, client: ConnectClient, definition: Definition, say: Say) -> None:
+    """Create a missing connector without starting it: Connect keeps the offset of one that was deleted."""
+    if client.config(definition.connect.connector) is None:
+        apply_while_stopped(conn, client, definition, say=say)
+        _stop(conn, client, definition, say)
 
 
 def _create_slot(conn: Connection, definition: Definition, say: Say) -> None:
