@@ -35,6 +35,7 @@ from outbox_consumers.failures.parked import Parked
 from outbox_consumers.handlers.session import ConsumerSession
 from outbox_consumers.handlers.transaction import HandlerTransaction
 from outbox_consumers.inbox.claims import Inbox
+from outbox_consumers.loop import loop, unpark
 from outbox_consumers.loop.group_member import GroupMember
 
 # step -> (class, method, kill before or after it). In the order of the loop.
@@ -179,6 +180,8 @@ def main(arguments: Sequence[str]) -> None:
     reference, step, nth = arguments
     sys.path.insert(0, str(Path.cwd()))
     app = application.load(reference)
+    for module in (loop, unpark):  # successive kills may hit one event, which is not to blame for them
+        vars(module)["MAX_CRASHES"] = sys.maxsize
     run: Callable[[], None] = app.run
     if step:
         _kill_at({**STEPS, **JOB_STEPS}[step], int(nth))

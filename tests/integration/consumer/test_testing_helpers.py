@@ -140,6 +140,7 @@ def test_a_kill_after_any_step_loses_and_repeats_nothing(bench: Bench, tmp_path:
         bench.flush()
 
     def done() -> bool:
+        assert bench.query("SELECT error FROM inbox_dead_letter WHERE error ~ 'crashed'") == []
         parked = bench.query("SELECT count(*) FROM inbox_job")[0][0]
         return parked == 0 and len(bench.effects()) >= len(bench.sent)
 
