@@ -421,7 +421,7 @@ def no_cap(p: OperatedPipeline, follow: Follow) -> None:
 @case(Key.WAL_KEPT_BY_OTHER_SLOT, CAPTURED, person="asks the slot's owner, who drops it")
 def forgotten_slot_on_a_small_disk(p: OperatedPipeline, follow: Follow) -> None:
     p.set(max_slot_wal_keep_size="-1")
-    edit_for_now(p, watch={"disk": {"free_from": str(300 * MIB)}})
+    edit_for_now(p, watch={"disk": {"free_from": "300MB"}})
     drop = other_slot(p, "forgotten")
 
     def write() -> None:
