@@ -175,6 +175,13 @@ def table_left_out(p: OperatedPipeline, follow: Follow) -> None:
     follow()
 
 
+@case(Key.TABLE_NOT_PUBLISHED, (Mode.CONNECTOR,))
+def table_made_unlogged(p: OperatedPipeline, follow: Follow) -> None:
+    p.sql("ALTER PUBLICATION {publication} DROP TABLE {table}; ALTER TABLE {table} SET UNLOGGED")
+    p.write()
+    follow()
+
+
 @case(Key.TABLE_MISSING, ALL, Mode.CONNECTOR, person="finds the table in the list, and renames it back")
 def table_renamed(p: OperatedPipeline, follow: Follow) -> None:
     name = p.table

@@ -119,6 +119,7 @@ SELECT jsonb_build_object(
             'autovacuum_seconds', extract(epoch FROM clock_timestamp() - t.autovacuum_at),
             'pages', t.pages,
             'rows', t.tuples,
+            'unlogged', (SELECT relpersistence = 'u' FROM pg_class WHERE oid = o.oid),
             'readable', has_table_privilege(o.oid, 'SELECT')
                 AND has_schema_privilege(CAST(%(schema)s AS text), 'USAGE'),
             'stats_reset_at', (

@@ -193,7 +193,12 @@ def table_not_published(facts: Facts) -> Finding | None:
     if postgres is None or postgres.publication is None or postgres.outbox is None:
         return None
     publication, name = postgres.publication, identifier(names.publication)
-    if not publication.covers_table:
+    advice = "repair the publication, then publish the rows that were skipped"
+    if not publication.covers_table and postgres.outbox.unlogged:
+        problem = f"table {names.table} is unlogged, so it cannot be in publication {names.publication}"
+        mend = f"ALTER TABLE {table(names.table)} SET LOGGED; {add_table(names)}"
+        advice = f"choose a time at which writers may wait while the table is rewritten; {advice}"
+    elif not publication.covers_table:
         problem = f"table {names.table} is not in publication {names.publication}"
         mend = add_table(names)
     elif not publication.publishes_insert:
@@ -212,7 +217,7 @@ def table_not_published(facts: Facts) -> Finding | None:
         VerdictKey.TABLE_NOT_PUBLISHED,
         Severity.CRITICAL,
         f"{problem}; rows written meanwhile are skipped without any error and never reach Kafka",
-        NextStep("repair the publication, then publish the rows that were skipped", (psql(mend), RECOVER)),
+        NextStep(advice, (psql(mend), RECOVER)),
     )
 
 

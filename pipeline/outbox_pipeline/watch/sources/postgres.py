@@ -403,4 +403,5 @@ def _outbox(raw: Mapping[str, Any]) -> OutboxSample:
         autovacuum_seconds=raw["autovacuum_seconds"],
         stats_reset_at=raw["stats_reset_at"],
         readable=raw["readable"],
+        unlogged=raw["unlogged"],
     )

@@ -192,6 +192,7 @@ class OutboxSample:
     autovacuum_seconds: float | None  # since the last autovacuum; None: never
     stats_reset_at: float | None
     readable: bool  # we may SELECT from it
+    unlogged: bool = False
     oldest_seconds: float | None = None  # age of the oldest row; None: empty, or not readable
 
 
