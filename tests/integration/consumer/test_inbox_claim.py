@@ -240,6 +240,7 @@ def refusal(conn: psycopg.Connection, name: str) -> str:
         "role": sql.role("postgres"),
         "table": sql.table("inbox"),
         "policy": composing.Identifier("own_rows"),
+        "index": composing.Identifier("an_index"),
         "consumers": composing.Literal("billing"),
         "position": composing.DEFAULT,
         **dict.fromkeys(("parked", "parked_name", "job_name", "suffix"), composing.Literal("x")),
