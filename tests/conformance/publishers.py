@@ -36,6 +36,7 @@ postgres:
 kafka:
   client: {{bootstrap.servers: "{kafka}"}}
   topic: events.{name}.{{aggregate_type}}
+  aggregates: {{pay.ment-2: {{}}}}  # a type with a dot must be listed
 connect:
   url: {connect}
 """

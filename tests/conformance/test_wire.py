@@ -32,7 +32,8 @@ from support.waiting import until
 
 pytestmark = pytest.mark.core
 
-PARTITIONS = {"defaults": {"partitions": 6}}  # as many as a definition has that says nothing
+# As many partitions as a definition has that says nothing. A type with a dot must be listed.
+KAFKA = {"defaults": {"partitions": 6}, "aggregates": {"pay.ment-2": {}}}
 SPECIAL = 329
 DRAWN = 2500
 COUNT = SPECIAL + DRAWN + 1
@@ -142,7 +143,7 @@ def test_jsonb_rows(
     from_seed: int,
 ) -> None:
     made = rows_of(from_seed, binary=False)
-    relayed = new_relayed(kafka=PARTITIONS)
+    relayed = new_relayed(kafka=KAFKA)
     expected, by_relay = relay(relayed, made, "payload::text")
     check(relayed.definition.kafka, expected, by_relay)
     with connected_pipeline(stack, new_database(stack), pipeline_name) as other:
@@ -166,7 +167,7 @@ def test_bytea_rows_of_a_partitioned_outbox_with_heartbeats(
     from_seed: int,
 ) -> None:
     made = rows_of(from_seed, binary=True)
-    relayed = new_relayed(outbox={"payload": "bytea", "partition": "daily"}, kafka=PARTITIONS)
+    relayed = new_relayed(outbox={"payload": "bytea", "partition": "daily"}, kafka=KAFKA)
     expected, by_relay = relay(relayed, made, "payload")
     check(relayed.definition.kafka, expected, by_relay)
     extra = "outbox: {payload: bytea, partition: daily}\nwatch: {ticker: off}\n"
