@@ -36,14 +36,13 @@ postgres:
 kafka:
   client: {{bootstrap.servers: "{kafka}"}}
   topic: events.{name}.{{aggregate_type}}
-  aggregates: {{pay.ment-2: {{}}}}  # a type with a dot must be listed
 connect:
   url: {connect}
 """
 
 
-def definition(stack: Stack, database: Database, name: str, extra: str) -> Definition:
-    """Define a pipeline on a test database; `extra` goes on in the section `connect`."""
+def definition(stack: Stack, database: Database, name: str, extra: str, listed: str) -> Definition:
+    """Define a pipeline. `extra` goes on in the section `connect`, `listed` in `aggregates`."""
     environ = stack.environ
     text = TEMPLATE.format(
         name=name,
@@ -53,6 +52,7 @@ def definition(stack: Stack, database: Database, name: str, extra: str) -> Defin
         kafka=stack.kafka,
         connect=stack.connect_url,
     )
+    text = text.replace("\nconnect:", f"\n  aggregates: {{{listed}}}\nconnect:")
     return loads(text + extra, source=name, environ=environ)
 
 
@@ -131,10 +131,10 @@ def _raw(value: str | bytes | None) -> bytes | None:
 
 @contextmanager
 def connected_pipeline(
-    stack: Stack, database: Database, name: str, extra: str = ""
+    stack: Stack, database: Database, name: str, extra: str = "", listed: str = ""
 ) -> Iterator[ConnectedPipeline]:
     """Provision a pipeline, prove that it works, and take connector and topics away at the end."""
-    found = definition(stack, database, name, extra)
+    found = definition(stack, database, name, extra, listed)
     conn = postgres.connect(Secret(database.conninfo), application_name=name)
     with conn, ConnectClient(found.connect) as client:
         made = ConnectedPipeline(found, conn, client, {found.heartbeat_topic})

@@ -34,6 +34,7 @@ pytestmark = pytest.mark.core
 
 # As many partitions as a definition has that says nothing. A type with a dot must be listed.
 KAFKA = {"defaults": {"partitions": 6}, "aggregates": {"pay.ment-2": {}}}
+LISTED = "pay.ment-2: {}"
 SPECIAL = 329
 DRAWN = 2500
 COUNT = SPECIAL + DRAWN + 1
@@ -146,7 +147,7 @@ def test_jsonb_rows(
     relayed = new_relayed(kafka=KAFKA)
     expected, by_relay = relay(relayed, made, "payload::text")
     check(relayed.definition.kafka, expected, by_relay)
-    with connected_pipeline(stack, new_database(stack), pipeline_name) as other:
+    with connected_pipeline(stack, new_database(stack), pipeline_name, listed=LISTED) as other:
         insert(other.conn, made, "jsonb")
         assert stored(other.conn, "payload::text") == expected
         gone = add_without_keeping(other.conn)
@@ -172,7 +173,7 @@ def test_bytea_rows_of_a_partitioned_outbox_with_heartbeats(
     check(relayed.definition.kafka, expected, by_relay)
     extra = "outbox: {payload: bytea, partition: daily}\nwatch: {ticker: off}\n"
     quick = "  config: {heartbeat.interval.ms: 1000}\n"  # 10 s in the profile, which would be a long test
-    with connected_pipeline(stack, new_database(stack), pipeline_name, quick + extra) as other:
+    with connected_pipeline(stack, new_database(stack), pipeline_name, quick + extra, LISTED) as other:
         insert(other.conn, made, "bytea")
         assert stored(other.conn, "payload") == expected
         by_debezium = other.read(COUNT)

@@ -85,11 +85,9 @@ def test_outbox_that_vacuum_cannot_clean(stage: Stage) -> None:
     with stage.database.connect() as holder, stage.consumer():
         holder.execute("BEGIN")
         holder.execute("INSERT INTO other VALUES ('x')")
-        stage.execute(
-            "WITH gone AS (INSERT INTO outbox (payload) SELECT '{}' FROM generate_series(1, 3000)"
-            " RETURNING id) SELECT count(*) FROM gone"
-        )
+        # In one session: another one might report the rows as live only after the VACUUM has counted them.
         with stage.database.connect() as conn:
+            conn.execute("INSERT INTO outbox (payload) SELECT '{}' FROM generate_series(1, 3000)")
             conn.execute("DELETE FROM outbox")
         stage.execute("VACUUM outbox")
         verdict = stage.expect(VerdictKey.OUTBOX_NOT_VACUUMABLE)
