@@ -110,7 +110,7 @@ def reads_status_and_columns(conn: Conn, event: Event) -> None:
 @case()
 def reuses_a_cursor(conn: Conn, event: Event) -> None:
     with conn.cursor() as cursor:
-        cursor.execute("SELECT -1, repeat('x', 30000)")
+        cursor.execute("SELECT -1, repeat('x', 30000)", prepare=True)
         cursor.execute(WRITE, row(event, cursor.execute("SELECT %s::int", (event.data["n"],)).fetchone()))
 
 

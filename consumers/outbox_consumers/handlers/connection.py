@@ -162,6 +162,8 @@ class _InspectingCursor(BaseCursor[Any, Any]):
 class _PipelineCursor(_InspectingCursor, psycopg.Cursor[Any]):
     """The cursor of a handler with `pipeline=True`. It waits for a result where psycopg would guess."""
 
+    _sent = False  # whether it has sent a statement
+
     @property
     def rowcount(self) -> int:
         self._await_result()
@@ -187,12 +189,13 @@ class _PipelineCursor(_InspectingCursor, psycopg.Cursor[Any]):
             self._conn._pipeline.sync()
 
     def _start_query(self, query: Any = None) -> PQGen[None]:
-        if self._query is not None and self.pgresult is None and self._conn._pipeline:
+        if self._sent and self.pgresult is None and self._conn._pipeline:
             yield from self._conn._pipeline._sync_gen()  # or the last result would pass for the next one
         yield from super()._start_query(query)
 
     def _maybe_prepare_gen(self, *arguments: Any, **options: Any) -> PQGen[None]:
         yield from super()._maybe_prepare_gen(*arguments, **options)
+        self._sent = True
         if self._conn._pipeline:
             # Without a Sync the server does not count the session as idle, and never ends a hung handler.
             self._conn._pipeline._enqueue_sync()
