@@ -12,10 +12,11 @@ from contextlib import ExitStack, closing, contextmanager, suppress
 from pathlib import Path
 
 import psycopg
+import yaml
 from confluent_kafka import Consumer, KafkaException
 
 from outbox_pipeline.servers import topics
-from support.operated_pipeline import OperatedPipeline
+from support.operated_pipeline import Mode, OperatedPipeline
 from support.replication_client import Manner, ReplicationClient
 from support.waiting import until
 
@@ -28,6 +29,15 @@ def stop_connector(p: OperatedPipeline) -> None:
     p.client.stop(p.connector)
     until(lambda: not p.sql("SELECT FROM pg_replication_slots WHERE slot_name = '{slot}' AND active"))
     p.write()
+
+
+def delete_connector(p: OperatedPipeline) -> None:
+    """Delete it. An adopted connector takes its password along, so the operator writes a reference to it."""
+    p.client.delete(p.connector)
+    if p.mode is Mode.ADOPTED:
+        (file := p.folder / "secrets.properties").write_text(f"password={p.stack.environ['PGPASSWORD']}\n")
+        keep = yaml.safe_load(p.file.read_text())["connect"]["keep"]
+        p.edit(connect={"keep": {**keep, "database.password": f"${{file:{file}:password}}"}})
 
 
 def reconfigure(p: OperatedPipeline, changes: dict[str, str]) -> None:

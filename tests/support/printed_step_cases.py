@@ -22,6 +22,7 @@ from outbox_pipeline.watch.thresholds import MIB
 from outbox_pipeline.watch.verdict import VerdictKey as Key
 from support.fault_causes import (
     consumer_group,
+    delete_connector,
     edit_for_now,
     end_if_shown,
     end_replication,
@@ -109,7 +110,7 @@ def slot_dropped(p: OperatedPipeline, follow: Follow) -> None:
 @case(Key.SLOT_MISSING, (Mode.CONNECTOR,))
 def slot_dropped_and_connector_deleted(p: OperatedPipeline, follow: Follow) -> None:
     stop_connector(p)
-    p.client.delete(p.connector)
+    delete_connector(p)
     p.sql("SELECT pg_drop_replication_slot('{slot}')")
     p.sql("DROP PUBLICATION {publication}")
     follow()
@@ -213,14 +214,15 @@ def paused(p: OperatedPipeline, follow: Follow) -> None:
 @case(Key.CONSUMER_DOWN, CAPTURED, Mode.CONNECTOR)
 def deleted(p: OperatedPipeline, follow: Follow) -> None:
     stop_connector(p)
-    p.client.delete(p.connector)
+    delete_connector(p)
     follow()
 
 
-@case(Key.SLOT_TAKEN, CAPTURED, Mode.CONNECTOR)
+@case(Key.SLOT_TAKEN, CAPTURED, Mode.CONNECTOR, person="stops the client, if it has the connector's user")
 def another_client_reads(p: OperatedPipeline, follow: Follow) -> None:
-    read_slot(p, p.stack.environ["PGUSER"], "pg_recvlogical")
-    follow()
+    give_back = read_slot(p, p.stack.environ["PGUSER"], "pg_recvlogical")
+    if "pg_recvlogical" in follow():  # shown instead of ended
+        give_back()
 
 
 @case(Key.TASK_FAILED, CAPTURED)  # every cause, without shards: tests/scenarios/test_task_failures.py
@@ -322,7 +324,7 @@ def sessions_ended_again_and_again(p: OperatedPipeline, follow: Follow) -> None:
 @case(Key.DECODE_LOOP, CAPTURED, person="starts the connector, which now has the time that it needs")
 def decoding_interrupted(p: OperatedPipeline, follow: Follow) -> None:
     stop_connector(p)
-    p.client.delete(p.connector)
+    delete_connector(p)
     p.set(logical_decoding_work_mem="64kB")
     p.sql("CREATE TABLE large AS SELECT generate_series(1, 5000)")
     peek = (

@@ -326,7 +326,8 @@ def _why_down(connect: ConnectSample | None, name: str) -> tuple[str, NextStep]:
         )
     if connect.state is None:
         return f"there is no connector {name} on Kafka Connect", NextStep(
-            "register it", ("outboxctl connectors register",)
+            "register it; a secret that only Connect had (connect.keep) must first become a reference",
+            ("outboxctl connectors register",),
         )
     if connect.state == "STOPPED":
         return f"connector {name} is stopped", RESUME
