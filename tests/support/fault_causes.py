@@ -35,9 +35,8 @@ def delete_connector(p: OperatedPipeline) -> None:
     """Delete it. An adopted connector takes its password along, so the operator writes a reference to it."""
     p.client.delete(p.connector)
     if p.mode is Mode.ADOPTED:
-        (file := p.folder / "secrets.properties").write_text(f"password={p.stack.environ['PGPASSWORD']}\n")
         keep = yaml.safe_load(p.file.read_text())["connect"]["keep"]
-        p.edit(connect={"keep": {**keep, "database.password": f"${{file:{file}:password}}"}})
+        p.edit(connect={"keep": {**keep, "database.password": "${env:OUTBOX_CDC_PASSWORD}"}})
 
 
 def reconfigure(p: OperatedPipeline, changes: dict[str, str]) -> None:

@@ -111,7 +111,13 @@ class OperatedPipeline:
     def _adopt(self) -> None:
         with Reader(server_access(self.stack.connect_url, self.stack.kafka, None).kafka) as reader:
             existing = ExistingOutbox(self.name, self.database, self.client, reader)
-            existing.start(DEBEZIUM_DEFAULT, {"publication.autocreate.mode": "filtered"})
+            user, password = f"{self.name}_cdc", self._environ["OUTBOX_CDC_PASSWORD"]
+            with self.database.connect() as conn:
+                conn.execute(
+                    sql.SQL("CREATE USER {} SUPERUSER PASSWORD {}").format(sql.Identifier(user), password)
+                )
+            login = {"database.user": user, "database.password": password}
+            existing.start(DEBEZIUM_DEFAULT, {"publication.autocreate.mode": "filtered", **login})
         self.written += [event_id for _, event_id in existing.written]
         with mock.patch.dict(os.environ, self.stack.environ):
             self.run("adopt", "--connector", self.name, "--add-position")

@@ -218,11 +218,10 @@ def deleted(p: OperatedPipeline, follow: Follow) -> None:
     follow()
 
 
-@case(Key.SLOT_TAKEN, CAPTURED, Mode.CONNECTOR, person="stops the client, if it has the connector's user")
+@case(Key.SLOT_TAKEN, CAPTURED, Mode.CONNECTOR)
 def another_client_reads(p: OperatedPipeline, follow: Follow) -> None:
-    give_back = read_slot(p, p.stack.environ["PGUSER"], "pg_recvlogical")
-    if "pg_recvlogical" in follow():  # shown instead of ended
-        give_back()
+    read_slot(p, p.stack.environ["PGUSER"], "pg_recvlogical")
+    follow()
 
 
 @case(Key.TASK_FAILED, CAPTURED)  # every cause, without shards: tests/scenarios/test_task_failures.py
