@@ -85,6 +85,8 @@ def _present(facts: Facts, postgres: PostgresSample) -> list[tuple[GapCode, str]
     elif live and rules.table_not_published(facts) is not None:
         cause = f"publication {names.publication} did not publish every row of {names.table}"
         found.append((GapCode.TABLE_NOT_PUBLISHED, cause))
+    elif live and postgres.outbox is None:  # the connector skips the rows of a renamed table
+        found.append((GapCode.TABLE_NOT_PUBLISHED, f"table {names.table} was missing or renamed"))
     if slot is None and _had_slot(facts):
         found.append((GapCode.SLOT_MISSING, f"slot {names.slot} did not exist"))
     if slot is not None and slot.lost:
