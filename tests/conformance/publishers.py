@@ -41,7 +41,7 @@ connect:
 """
 
 
-def definition(stack: Stack, database: Database, name: str, extra: str, listed: str) -> Definition:
+def definition(stack: Stack, database: Database, name: str, extra: str, listed: str = "") -> Definition:
     """Define a pipeline. `extra` goes on in the section `connect`, `listed` in `aggregates`."""
     environ = stack.environ
     text = TEMPLATE.format(
