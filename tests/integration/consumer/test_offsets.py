@@ -44,7 +44,8 @@ def done(futures: dict[Any, Any]) -> None:
 
 
 def send(bench: Bench, numbers: range, partition: int = 0, *, ids: bool = True) -> None:
-    bench.producer = Producer({"bootstrap.servers": bench.server.kafka})  # it knows the present partitions
+    # A new producer knows the present partitions.
+    bench.producer = Producer({"bootstrap.servers": bench.server.kafka, "log_level": 0})
     for n in numbers:
         bench.send({"n": n}, partition=partition, headers=None if ids else [("event_type", b"Placed")])
     bench.flush()
@@ -217,7 +218,9 @@ def test_the_offset_passes_markers_and_aborted_records_but_no_failing_event(benc
         if broken and event.data["n"] == 1:
             raise RuntimeError
 
-    bench.producer = Producer({"bootstrap.servers": bench.server.kafka, "transactional.id": bench.topic})
+    bench.producer = Producer(
+        {"bootstrap.servers": bench.server.kafka, "transactional.id": bench.topic, "log_level": 0}
+    )
     bench.producer.init_transactions(PATIENCE_SECONDS)
     for end in (bench.producer.commit_transaction, bench.producer.abort_transaction):
         bench.producer.begin_transaction()

@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import json
-import os
 import re
 import socket
+import subprocess
+import sys
 import time
 from collections.abc import Mapping
-from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
 
@@ -17,9 +17,7 @@ import pytest
 from fixtures.provision import Answer, Pipeline, overlaid, run_outboxctl
 from fixtures.stack import Database
 from local_stack.processes import raise_file_limit
-from outbox_connectors.definition import Secret
 from outbox_connectors.errors import ExitCode
-from outbox_pipeline.servers import postgres
 from outbox_pipeline.watch import served_status
 from support.served_watch import served_watch
 from support.waiting import until
@@ -103,9 +101,15 @@ def test_each_pipeline_has_its_own_result(own_pipeline: Pipeline, tmp_path: Path
 
 
 def test_a_process_with_many_open_files_can_connect(database: Database) -> None:
+    # In a process of its own: here, the clients of earlier tests may close a low descriptor at any time.
+    program = (
+        "import os, sys\n"
+        "from outbox_connectors.definition import Secret\n"
+        "from outbox_pipeline.servers import postgres\n"
+        "files = [os.open(os.devnull, os.O_RDONLY) for _ in range(1024)]\n"
+        "with postgres.connect(Secret(sys.stdin.read()), application_name='test') as conn:\n"
+        "    print(conn.fileno())\n"
+    )
     raise_file_limit()
-    with ExitStack() as files:
-        for _ in range(1024):
-            files.enter_context(Path(os.devnull).open())
-        with postgres.connect(Secret(database.conninfo), application_name="test") as conn:
-            assert conn.fileno() >= 1024
+    descriptor = subprocess.check_output([sys.executable, "-c", program], input=database.conninfo, text=True)
+    assert int(descriptor) >= 1024
