@@ -23,7 +23,7 @@ from outbox_pipeline.watch.across_shards import assess_all
 from outbox_pipeline.watch.assess import Assessment
 from outbox_pipeline.watch.gap_memory import GapMemory, StoredGaps
 from outbox_pipeline.watch.one_shot import look
-from outbox_pipeline.watch.output import document, overview, runbook, stages
+from outbox_pipeline.watch.output import document, headlines, overview, runbook, stages
 from outbox_pipeline.watch.output.text_width import wrapped
 from outbox_pipeline.watch.past import history
 from outbox_pipeline.watch.sampling import Sampler
@@ -180,9 +180,12 @@ def _print(answer: Assessment, evidence: bool) -> None:
         output.line(f"  run: {verdict.next_step.command_line}")  # in one line, so that it can be copied
     if verdict.severity is not Severity.OK:
         output.line(f"  read: {runbook.command(verdict.key)}")
-    for found in verdict.findings:
+    remarks = headlines.remarks(verdict)
+    if remarks.same_cause:
+        _print_wrapped(f"  same cause: {remarks.same_cause}")
+    for found in remarks.findings:
         _print_wrapped(f"  also {found.severity}: {found.code}: {found.cause}")
-    for unseen in verdict.unseen:
+    for unseen in remarks.unseen:
         _print_wrapped(
             f"  not seen: {unseen.source}: {unseen.reason}" + (f"; {unseen.remedy}" if unseen.remedy else "")
         )

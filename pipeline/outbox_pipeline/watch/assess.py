@@ -23,6 +23,8 @@ from outbox_pipeline.watch.rules import (
     relay,
     server,
     slot,
+    time_left,
+    waiting,
     webhooks,
 )
 from outbox_pipeline.watch.rules.formatting import duration, number, size
@@ -150,6 +152,7 @@ def verdict_of(facts: Facts) -> Verdict:
         findings = [finding for finding in findings if finding.code not in relay.STEPS_OF_A_SWITCH]
     findings.sort(key=lambda finding: -rank(finding.severity))  # stable: precedence within a severity
     findings.append(relay.in_order(facts) if by_relay else _in_order(facts))
+    findings = _said_once(_said_once(findings, waiting(facts)), time_left(facts))
     first, *others = (replace(one, next_step=facts.names.target.address(one.next_step)) for one in findings)
     return Verdict(
         key=VerdictKey(first.code),
@@ -173,6 +176,12 @@ def verdict_of(facts: Facts) -> Verdict:
         seconds_left=facts.left,
         catch_up_seconds=facts.eta if first.code == VerdictKey.CATCHING_UP else None,
     )
+
+
+def _said_once(findings: list[Finding], clause: str) -> list[Finding]:
+    """Leave a clause that many rules append, such as the forecast, only in the first finding that has it."""
+    first = next((found for found in findings if clause in found.cause), None)
+    return [one if one is first else replace(one, cause=one.cause.replace(clause, "")) for one in findings]
 
 
 def _in_order(facts: Facts) -> Finding:

@@ -97,7 +97,7 @@ def test_nothing_reachable_is_6_and_says_each_reason(bench: Bench) -> None:
     done = bench.run("status")
     assert done.returncode == 6
     for source in ("postgres", "connect", "kafka"):
-        assert f"not seen: {source}: " in done.stdout
+        assert re.search(f"{source}_unreachable: |not seen: {source}: ", done.stdout)
     assert "secret-word" not in done.stdout + done.stderr
     nagios = bench.run("status", "--nagios")
     assert nagios.returncode == 3

@@ -30,7 +30,19 @@ from outbox_pipeline.watch.rules import formatting
 from outbox_pipeline.watch.sources.sample import GroupSample, KafkaSample, Sample
 from outbox_pipeline.watch.thresholds import Thresholds
 from outbox_pipeline.watch.verdict import Unseen, VerdictKey
-from support.watch_samples import HEALTHY, MIB, NAMES, history_of, later, with_connect, with_slot
+from support.watch_samples import (
+    CONNECT_GONE,
+    HEALTHY,
+    KAFKA_GONE,
+    MIB,
+    NAMES,
+    history_of,
+    later,
+    with_connect,
+    with_settings,
+    with_slot,
+)
+from support.watched_states import stopped_for
 
 
 def answer_of(*samples: Sample) -> Assessment:
@@ -295,3 +307,25 @@ def test_log_lines_are_single_lines() -> None:
     for answer in ANSWERS:
         assert "\n" not in view.status_line(answer)
         assert re.match(r"\d{4}-\d\d-\d\dT", view.status_line(answer))
+
+
+def without_kafka(kafka: Unseen = KAFKA_GONE) -> list[Sample]:
+    return [replace(sample, kafka=kafka, connect=CONNECT_GONE) for sample in stopped_for(600)]
+
+
+def test_the_effects_of_the_verdict_take_one_line_and_the_forecast_is_given_once() -> None:
+    verdict = answer_of(*without_kafka()).verdict
+    assert verdict.key is VerdictKey.KAFKA_UNREACHABLE
+    assert headlines.remarks(verdict) == headlines.Remarks(
+        "Kafka Connect cannot be reached. Nothing is reading the slot", (), ()
+    )
+    assert [found.code for found in verdict.findings] == ["connect_unreachable", "consumer_down"]
+    causes = " ".join([verdict.cause, *(found.cause for found in verdict.findings)])
+    assert (causes.count("will be invalidated"), causes.count("of WAL waiting")) == (1, 1)
+
+
+def test_a_finding_with_another_cause_is_not_folded() -> None:
+    unbounded = answer_of(*(with_settings(one, slot_cap_bytes=None) for one in without_kafka())).verdict
+    assert [found.code for found in headlines.remarks(unbounded).findings] == ["wal_unbounded"]
+    refused = answer_of(*without_kafka(replace(KAFKA_GONE, refused=True))).verdict
+    assert not headlines.remarks(refused).same_cause

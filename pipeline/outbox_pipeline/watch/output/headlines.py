@@ -1,8 +1,11 @@
-"""Map each verdict to a one-sentence headline and to the pipeline stage it concerns."""
+"""The headline and the stage of each verdict, and the remarks that are shown below a verdict."""
 
 from __future__ import annotations
 
-from outbox_pipeline.watch.verdict import VerdictKey
+from dataclasses import dataclass
+
+from outbox_connectors.findings import Finding
+from outbox_pipeline.watch.verdict import Unseen, Verdict, VerdictKey
 
 _BY_STAGE: dict[str, dict[str, str]] = {
     "table": {
@@ -84,3 +87,53 @@ _BY_STAGE: dict[str, dict[str, str]] = {
 
 HEADLINES = {key: sentence for sentences in _BY_STAGE.values() for key, sentence in sentences.items()}
 STAGE_KINDS = {key: kind for kind, sentences in _BY_STAGE.items() for key in sentences if kind}
+
+_UNREAD = frozenset({VerdictKey.CONSUMER_DOWN, VerdictKey.CATCHING_UP, VerdictKey.HEARTBEAT_MISSING})
+_NO_TASK = _UNREAD | {VerdictKey.TASK_FAILED, VerdictKey.SINK_NOT_ACKING}
+_RELAY_WAITS = frozenset({VerdictKey.RELAY_NOT_RUNNING, VerdictKey.RELAY_BEHIND})
+_NO_KAFKA = _UNREAD | _RELAY_WAITS | {VerdictKey.KAFKA_UNREACHABLE, VerdictKey.CONNECT_UNREACHABLE}
+# For a verdict, the findings that come with it and go when it is repaired.
+_SAME_CAUSE: dict[str, frozenset[VerdictKey]] = {
+    VerdictKey.SLOT_LOST: _NO_TASK,
+    VerdictKey.SLOT_MISSING: _NO_TASK,
+    VerdictKey.SLOT_FOREIGN: _NO_TASK,
+    VerdictKey.SLOT_TAKEN: _NO_TASK,
+    VerdictKey.OFFSET_BEHIND_SLOT: _NO_TASK,
+    VerdictKey.OFFSET_UNREADABLE: _NO_TASK,
+    VerdictKey.PUBLICATION_MISSING: _NO_TASK | {VerdictKey.CONSUMER_FLAPPING},
+    VerdictKey.MESSAGE_TOO_LARGE: _NO_TASK,
+    VerdictKey.TASK_FAILED: _UNREAD,
+    VerdictKey.CONNECTOR_STOPPED: _UNREAD,
+    VerdictKey.CONNECTOR_PAUSED: _UNREAD | {VerdictKey.SINK_NOT_ACKING},
+    VerdictKey.CONSUMER_FROZEN: _UNREAD | {VerdictKey.CONNECT_UNREACHABLE},
+    VerdictKey.DECODE_LOOP: _UNREAD | {VerdictKey.CONSUMER_FLAPPING},
+    VerdictKey.CONSUMER_FLAPPING: _UNREAD,
+    VerdictKey.CONNECT_UNREACHABLE: _UNREAD,
+    VerdictKey.SINK_NOT_ACKING: _NO_KAFKA,
+    VerdictKey.KAFKA_UNREACHABLE: _NO_KAFKA,
+    VerdictKey.RABBITMQ_UNREACHABLE: _RELAY_WAITS,
+    VerdictKey.RABBITMQ_BLOCKED: _RELAY_WAITS,
+    VerdictKey.EXCHANGE_UNWRITABLE: _RELAY_WAITS,
+}
+
+
+@dataclass(frozen=True, slots=True)
+class Remarks:
+    """What a person is shown beside a verdict. JSON and metrics list every finding."""
+
+    same_cause: str  # the headlines of the findings that the verdict explains; empty if there are none
+    findings: tuple[Finding, ...]  # the other findings
+    unseen: tuple[Unseen, ...]  # the servers that did not answer, unless a finding says so
+
+
+def remarks(verdict: Verdict) -> Remarks:
+    """Fold the findings that have the same cause as the verdict into one line."""
+    # A server that refuses our login is running, so it neither explains an outage nor is explained by one.
+    refused = {f"{one.source}_unreachable" for one in verdict.unseen if one.refused}
+    explained = frozenset() if verdict.key in refused else _SAME_CAUSE.get(verdict.key, frozenset()) - refused
+    codes = [found.code for found in verdict.findings]
+    return Remarks(
+        ". ".join(HEADLINES[code] for code in codes if code in explained),
+        tuple(found for found in verdict.findings if found.code not in explained),
+        tuple(one for one in verdict.unseen if f"{one.source}_unreachable" not in (verdict.key, *codes)),
+    )

@@ -19,7 +19,7 @@ from outbox_pipeline.watch.assess import Assessment
 from outbox_pipeline.watch.long_running import VerdictChange
 from outbox_pipeline.watch.output import chart_svg, runbook, stages
 from outbox_pipeline.watch.output.charts import Chart, charts_of, forecast_of
-from outbox_pipeline.watch.output.headlines import HEADLINES
+from outbox_pipeline.watch.output.headlines import HEADLINES, remarks
 from outbox_pipeline.watch.output.stages import Stage
 from outbox_pipeline.watch.past.trend import HOURS, MINUTES
 from outbox_pipeline.watch.rules.formatting import duration
@@ -138,10 +138,12 @@ def _next_steps(verdict: Verdict) -> str:
 
 
 def _remarks(verdict: Verdict) -> str:
-    remarks = [_remark(found.severity, HEADLINES[found.code], found.cause) for found in verdict.findings]
-    remarks += [_remark(None, f"Not seen: {unseen.source}", unseen.reason) for unseen in verdict.unseen]
-    remarks += [_remark(None, "Note", note) for note in verdict.notes]
-    return f'<ul class="card rows" aria-label="Other findings">{"".join(remarks)}</ul>' if remarks else ""
+    beside = remarks(verdict)
+    rows = [_remark(verdict.severity, "Same cause", beside.same_cause)] if beside.same_cause else []
+    rows += [_remark(found.severity, HEADLINES[found.code], found.cause) for found in beside.findings]
+    rows += [_remark(None, f"Not seen: {unseen.source}", unseen.reason) for unseen in beside.unseen]
+    rows += [_remark(None, "Note", note) for note in verdict.notes]
+    return f'<ul class="card rows" aria-label="Other findings">{"".join(rows)}</ul>' if rows else ""
 
 
 def _remark(severity: Severity | None, title: str, text: str) -> str:

@@ -15,7 +15,7 @@ from outbox_pipeline.watch.assess import Assessment
 from outbox_pipeline.watch.long_running import VerdictChange
 from outbox_pipeline.watch.output import runbook, stages
 from outbox_pipeline.watch.output.charts import Chart, ChartSeries, charts_of
-from outbox_pipeline.watch.output.headlines import HEADLINES
+from outbox_pipeline.watch.output.headlines import HEADLINES, remarks
 from outbox_pipeline.watch.output.text_width import padded, shortened
 from outbox_pipeline.watch.rules.formatting import duration, size
 from outbox_pipeline.watch.verdict import Verdict
@@ -53,9 +53,8 @@ def screen(answer: Assessment, changes: Sequence[VerdictChange], width: int) -> 
     """
     verdict = answer.verdict
     parts: list[RenderableType] = [_verdict(verdict)]
-    parts += [
-        Text(excerpt(f"not seen: {unseen.source}: {unseen.reason}"), "yellow") for unseen in verdict.unseen
-    ]
+    unseen = remarks(verdict).unseen
+    parts += [Text(excerpt(f"not seen: {one.source}: {one.reason}"), "yellow") for one in unseen]
     parts += [Text(f"note: {excerpt(note)}", "dim") for note in verdict.notes]
     parts += [Text(), *_stages(answer, width), Text()]
     parts += [part for chart in charts_of(answer) for part in _chart(chart, width)]
@@ -73,7 +72,10 @@ def _verdict(verdict: Verdict) -> Text:
         text.append(f"\n  {label}: {escaped(part)}", "default")
     if verdict.severity is not Severity.OK:
         text.append(f"\n  read: {runbook.command(verdict.key)}")
-    for found in verdict.findings:
+    beside = remarks(verdict)
+    if beside.same_cause:
+        text.append(f"\n  same cause: {beside.same_cause}", "dim")
+    for found in beside.findings:
         text.append(f"\n  also {found.severity}: {found.code}: {excerpt(found.cause)}", "dim")
     return text
 
