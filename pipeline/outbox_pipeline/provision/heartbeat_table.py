@@ -18,7 +18,7 @@ from outbox_pipeline import sql as statements
 from outbox_pipeline.provision import publications, tables
 from outbox_pipeline.provision.publications import LivePublication
 from outbox_pipeline.provision.tables import LiveTable
-from outbox_pipeline.servers import wide_publications
+from outbox_pipeline.servers import auxiliary_tables, wide_publications
 from outbox_pipeline.servers.admin_rights import Rights
 from outbox_pipeline.servers.plan import FieldChange, ObjectPlan, State, blocked, on_one_line, text_of
 from outbox_pipeline.servers.wide_publications import WidePublications
@@ -63,12 +63,12 @@ def plan(live: LiveHeartbeat, definition: Definition, rights: Rights) -> ObjectP
 
     The plan is blocked if the new table would stop another reader of the database, such as a subscription.
     """
-    name, table = str(definition.heartbeat_table), tables.identifier(definition.heartbeat_table)
+    name = str(definition.heartbeat_table)
     if len(definition.heartbeat_table.name.encode()) > _NAME_BYTES:
         return blocked(KIND, name, f"is longer than {_NAME_BYTES} bytes", "give the outbox a shorter name")
     if live.is_foreign:
         return blocked(KIND, name, "is a table that apply did not create", "give that table another name")
-    create = [] if live.table else [sql.SQL(statements.get("heartbeat_create")).format(table=table)]
+    create = () if live.table else auxiliary_tables.ddl(definition.outbox.table, "heartbeat")
     needed = [*_grants(live, definition, rights), *_entries(live, definition)]
     found = (*create, *(statement for _, statement in needed))
     if not found:

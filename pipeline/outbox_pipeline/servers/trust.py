@@ -21,20 +21,7 @@ from psycopg.rows import class_row
 from outbox_connectors.definition import TableName
 from outbox_connectors.errors import Refused
 from outbox_pipeline import sql as statements
-
-# The suffixes of the outbox's auxiliary tables, whose names begin with the outbox's name.
-SUFFIXES = (
-    "default",
-    "road",
-    "gap",
-    "heartbeat",
-    "relay",
-    "relay_batch",
-    "dead_letter",
-    "history",
-    "history_default",
-    "replay",
-)
+from outbox_pipeline.servers.auxiliary_tables import SUFFIXES
 
 
 @dataclass(frozen=True, slots=True)

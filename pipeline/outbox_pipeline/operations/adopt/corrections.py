@@ -18,7 +18,7 @@ from outbox_connectors.definition import Definition, Encoding
 from outbox_connectors.findings import Finding, FindingKind
 from outbox_connectors.record_format import DELEGATING_CONVERTERS, JSON_CONVERTER, TOPIC_MATCHES
 from outbox_pipeline.operations.adopt.survey import Survey
-from outbox_pipeline.servers.trust import SUFFIXES
+from outbox_pipeline.servers.auxiliary_tables import SUFFIXES
 
 _DELEGATE: Final = "value.converter.delegate.converter.type"
 _PREDICATE: Final = "isNoHeartbeat"

@@ -1,0 +1,40 @@
+"""The tables beside the outbox, each named `<outbox>_<suffix>`.
+
+This is the one list of them. Migrations, `outboxctl ddl`, Alembic's filter and the check of owners follow it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Final
+
+from psycopg import sql
+
+from outbox_connectors.definition import TableName
+from outbox_pipeline import sql as statements
+
+# The tables that exist from the start: suffix -> the statements that create the table and its indexes.
+CREATED: Final[Mapping[str, tuple[str, ...]]] = {
+    "heartbeat": ("heartbeat_create",),
+    "gap": ("gap_create", "gap_create_index"),
+}
+# The tables that a command creates when it needs them.
+_ON_DEMAND: Final = ("road", "relay", "relay_batch", "dead_letter", "history", "history_default", "replay")
+SUFFIXES: Final = ("default", *CREATED, *_ON_DEMAND)
+_INDEXES: Final = {"gap_index": "gap_under_way"}  # placeholder -> suffix
+
+
+def name(outbox: TableName, suffix: str) -> TableName:
+    """Return the name of one of the outbox's auxiliary tables."""
+    return TableName(outbox.schema, f"{outbox.name}_{suffix}")
+
+
+def ddl(outbox: TableName, suffix: str) -> tuple[sql.Composed, ...]:
+    """Return the statements that create a table of CREATED.
+
+    In them `{table}` is that table, and any suffix, such as `{gap}`, is the table of that suffix.
+    """
+    places = {one: sql.Identifier(outbox.schema, name(outbox, one).name) for one in SUFFIXES}
+    places |= {place: sql.Identifier(name(outbox, index).name) for place, index in _INDEXES.items()}
+    places["table"] = places[suffix]
+    return tuple(sql.SQL(statements.get(one)).format(**places) for one in CREATED[suffix])
