@@ -19,7 +19,7 @@ from uuid import UUID
 from outbox_connectors import record
 from outbox_connectors.definition import Payload
 from outbox_connectors.errors import EventError
-from outbox_connectors.record import Event, Json, JsonText, Record
+from outbox_connectors.record import Json, JsonText, OutboxEvent, Record
 
 _AGGREGATE_TYPE = re.compile(record.AGGREGATE_TYPE_PATTERN)
 # Python's json module prints the same blanks and escapes as jsonb. Only exponents differ: jsonb prints
@@ -60,7 +60,7 @@ class Encoded:
     headers: str | None
 
 
-def validate(event: Event, payload: Payload | None = None) -> None:
+def validate(event: OutboxEvent, payload: Payload | None = None) -> None:
     """Raise EventError for an event that could never be delivered. No I/O.
 
     `payload` is the type of the outbox's payload column. If it is None, both JSON and bytes are accepted.
@@ -68,7 +68,7 @@ def validate(event: Event, payload: Payload | None = None) -> None:
     encode(event, payload)
 
 
-def encode(event: Event, payload: Payload | None = None) -> Encoded:
+def encode(event: OutboxEvent, payload: Payload | None = None) -> Encoded:
     """Validate an event and return its payload and headers, encoded for the INSERT.
 
     `payload` is the type of the outbox's payload column. If it is None, both JSON and bytes are accepted.
@@ -276,7 +276,7 @@ def _number(value: Decimal) -> str:
     return printed.removeprefix("-") if not value else printed
 
 
-def record_of(event: Event, topic: str, payload: Payload | None = None) -> Record:
+def record_of(event: OutboxEvent, topic: str, payload: Payload | None = None) -> Record:
     """Build the record that an event becomes once its row is committed. Raises EventError.
 
     `payload` is the type of the outbox's payload column. If it is None, both JSON and bytes are accepted.

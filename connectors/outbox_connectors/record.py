@@ -95,7 +95,7 @@ MAX_EVENT_VERSION: Final = 2**31 - 1
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Event:
+class OutboxEvent:
     """An event that an application writes to the outbox.
 
     A `payload` of None produces a tombstone. A bytes payload requires an outbox with a bytea column.
@@ -115,7 +115,7 @@ class Event:
 
 
 class EventFields(TypedDict, total=False):
-    """The keyword arguments common to all functions that create an Event.
+    """The keyword arguments common to all functions that create an OutboxEvent.
 
     The event's id and timestamp are not among these arguments.
     """

@@ -37,16 +37,16 @@ from uuid_utils.compat import uuid7
 
 from outbox_connectors.definition import Payload, TableName
 from outbox_connectors.event import Encoded, encode
-from outbox_connectors.record import WRITTEN, Event, EventFields, JsonText
+from outbox_connectors.record import WRITTEN, EventFields, JsonText, OutboxEvent
 from outbox_pipeline import inserts
 from outbox_pipeline import sql as statements
 from outbox_pipeline.errors import EventError, UsageError
 from outbox_pipeline.outbox_table import OutboxTable, insertion, name_parts, parameters, relay_settings_name
 
 __all__ = [
-    "Event",
     "EventError",
     "JsonText",
+    "OutboxEvent",
     "OutboxTable",
     "add",
     "add_async",
@@ -76,7 +76,7 @@ _F = TypeVar("_F", bound=Callable[..., object])
 def _shows_event_fields(function: _F) -> _F:
     """Expand `**fields` in a function's signature, so that `help()` and completion list the event fields."""
     own = inspect.signature(function)
-    fields = inspect.signature(Event).parameters
+    fields = inspect.signature(OutboxEvent).parameters
     shown = {name: fields[name] for name in EventFields.__annotations__}
     shown |= {name: one for name, one in own.parameters.items() if one.kind is not one.VAR_KEYWORD}
     order = sorted(shown.values(), key=lambda one: (one.kind, one.default is not one.empty))
@@ -95,9 +95,9 @@ def event(
     event_id: UUID | None = None,
     occurred_at: datetime | None = None,
     **fields: Unpack[EventFields],
-) -> Event:
+) -> OutboxEvent:
     """Create an event to pass to `add_many` or `statement`. See `add` for the fields."""
-    return Event(id=event_id or new_id(), occurred_at=occurred_at or datetime.now(UTC), **fields)
+    return OutboxEvent(id=event_id or new_id(), occurred_at=occurred_at or datetime.now(UTC), **fields)
 
 
 @_shows_event_fields
@@ -179,7 +179,7 @@ async def add_async(
 
 def add_many(
     conn: psycopg.Connection[Any],
-    events: Iterable[Event],
+    events: Iterable[OutboxEvent],
     *,
     keep: bool = True,
     table: str | TableName | OutboxTable = DEFAULT_TABLE,
@@ -208,7 +208,7 @@ def add_many(
 
 async def add_many_async(
     conn: psycopg.AsyncConnection[Any],
-    events: Iterable[Event],
+    events: Iterable[OutboxEvent],
     *,
     keep: bool = True,
     table: str | TableName | OutboxTable = DEFAULT_TABLE,
@@ -231,20 +231,23 @@ async def add_many_async(
 
 @overload
 def statement(
-    event: Event,
+    event: OutboxEvent,
     paramstyle: Literal["pyformat", "named"] = "pyformat",
     *,
     table: str | TableName | OutboxTable = DEFAULT_TABLE,
 ) -> tuple[str, dict[str, Any]]: ...
 @overload
 def statement(
-    event: Event,
+    event: OutboxEvent,
     paramstyle: Literal["format", "qmark", "numeric", "numeric_dollar"],
     *,
     table: str | TableName | OutboxTable = DEFAULT_TABLE,
 ) -> tuple[str, tuple[Any, ...]]: ...
 def statement(
-    event: Event, paramstyle: ParamStyle = "pyformat", *, table: str | TableName | OutboxTable = DEFAULT_TABLE
+    event: OutboxEvent,
+    paramstyle: ParamStyle = "pyformat",
+    *,
+    table: str | TableName | OutboxTable = DEFAULT_TABLE,
 ) -> tuple[str, dict[str, Any] | tuple[Any, ...]]:
     """Return the INSERT of an event and its parameters, for a driver other than psycopg 3.
 
@@ -276,7 +279,7 @@ def statement(
     return text, values if paramstyle == "named" else tuple(values[name] for name in names)
 
 
-def _statement(event: Event, table: str | TableName | OutboxTable) -> tuple[str, dict[str, Any]]:
+def _statement(event: OutboxEvent, table: str | TableName | OutboxTable) -> tuple[str, dict[str, Any]]:
     """Return (SQL, parameters) for an event's INSERT.
 
     The SQL is a single line with `%(name)s` placeholders. Literal percent signs are doubled.
@@ -289,7 +292,7 @@ def _statement(event: Event, table: str | TableName | OutboxTable) -> tuple[str,
     return text, {**values, "id": str(event.id)}
 
 
-def _parameters(event: Event) -> tuple[Payload | None, dict[str, Any]]:
+def _parameters(event: OutboxEvent) -> tuple[Payload | None, dict[str, Any]]:
     """Validate an event and return (payload type, INSERT parameters). The type is None for a tombstone."""
     encoded = encode(event)
     values = dict(zip(_COLUMNS, _fields(event), strict=True))
@@ -301,7 +304,7 @@ def _parameters(event: Event) -> tuple[Payload | None, dict[str, Any]]:
     return (Payload.JSONB if isinstance(encoded.payload, str) else Payload.BYTEA), values
 
 
-def _one(event: Event, table: str | TableName | OutboxTable) -> tuple[sql.SQL, dict[str, Any]]:
+def _one(event: OutboxEvent, table: str | TableName | OutboxTable) -> tuple[sql.SQL, dict[str, Any]]:
     if isinstance(table, OutboxTable):
         return sql.SQL(insertion(table)), parameters(event, table)
     payload, values = _parameters(event)
@@ -317,7 +320,7 @@ def _removal(ids: list[UUID], table: str | TableName | OutboxTable) -> tuple[sql
 
 
 def _many(
-    events: Iterable[Event], table: str | TableName | OutboxTable
+    events: Iterable[OutboxEvent], table: str | TableName | OutboxTable
 ) -> tuple[list[UUID], Iterator[tuple[sql.SQL, dict[str, Any]]]]:
     """Validate all events, and return their ids and an iterator of (INSERT statement, parameters) pairs."""
     if isinstance(table, OutboxTable):
@@ -337,8 +340,8 @@ def _many(
     return ids, ((query, _columns(part)) for part in _chunks(checked))
 
 
-def _chunks(checked: list[tuple[Event, Encoded]]) -> Iterator[list[tuple[Event, Encoded]]]:
-    part: list[tuple[Event, Encoded]] = []
+def _chunks(checked: list[tuple[OutboxEvent, Encoded]]) -> Iterator[list[tuple[OutboxEvent, Encoded]]]:
+    part: list[tuple[OutboxEvent, Encoded]] = []
     size = 0
     for pair in checked:
         part.append(pair)
@@ -350,7 +353,7 @@ def _chunks(checked: list[tuple[Event, Encoded]]) -> Iterator[list[tuple[Event, 
         yield part
 
 
-def _columns(part: list[tuple[Event, Encoded]]) -> dict[str, Any]:
+def _columns(part: list[tuple[OutboxEvent, Encoded]]) -> dict[str, Any]:
     rows = (_fields(event) for event, _ in part)
     columns = dict(zip(_COLUMNS, map(list, zip(*rows, strict=True)), strict=True))
     columns["payload"] = [encoded.payload for _, encoded in part]

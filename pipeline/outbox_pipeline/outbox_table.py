@@ -13,7 +13,7 @@ from psycopg import sql
 
 from outbox_connectors.definition import TableName
 from outbox_connectors.event import encode
-from outbox_connectors.record import WRITTEN, Event
+from outbox_connectors.record import WRITTEN, OutboxEvent
 from outbox_pipeline import sql as statements
 from outbox_pipeline.errors import EventError, UsageError
 
@@ -103,7 +103,7 @@ def _constants(table: OutboxTable) -> dict[str, Any]:
     return {f"constant_{at}": value for at, value in enumerate(table.constants.values())}
 
 
-def parameters(event: Event, table: OutboxTable) -> dict[str, Any]:
+def parameters(event: OutboxEvent, table: OutboxTable) -> dict[str, Any]:
     """Validate an event and return the parameters of its INSERT.
 
     Raises EventError if the event is invalid, or if it sets a field for which the table has no column.

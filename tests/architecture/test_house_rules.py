@@ -167,5 +167,4 @@ def test_a_class_name_means_one_thing() -> None:
         for node in nodes_of(path)
         if isinstance(node, ast.ClassDef) and not node.name.startswith("_")
     )
-    # Both are public: the event that a writer describes, and the same event as its handler gets it.
-    assert {name for name, count in names.items() if count > 1} == {"Event"}
+    assert {name for name, count in names.items() if count > 1} == set()

@@ -53,9 +53,9 @@ CONSUMER_NAMES = [
     "claim_async",
 ]
 OUTBOX_NAMES = [
-    "Event",
     "EventError",
     "JsonText",
+    "OutboxEvent",
     "OutboxTable",
     "add",
     "add_async",

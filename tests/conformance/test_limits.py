@@ -19,10 +19,10 @@ from outbox_connectors import record
 from outbox_connectors.definition import Outbox, Partitioning, Payload, TableName
 from outbox_connectors.errors import EventError
 from outbox_connectors.event import validate
-from outbox_connectors.record import Event
+from outbox_connectors.record import OutboxEvent
 from outbox_pipeline.provision import tables
 
-EVENT = Event(
+EVENT = OutboxEvent(
     id=uuid.UUID(int=1),
     aggregate_type="order",
     aggregate_id="42",
@@ -78,7 +78,7 @@ def outboxes(postgres: Stack, new_database: Callable[[Stack], Database]) -> Iter
         yield conn
 
 
-def insert(conn: psycopg.Connection[Any], event: Event, schema: str = "j") -> None:
+def insert(conn: psycopg.Connection[Any], event: OutboxEvent, schema: str = "j") -> None:
     """Write a row the way any other program would, and take it back."""
     values = dataclasses.asdict(event)
     for name in ("payload", "headers"):

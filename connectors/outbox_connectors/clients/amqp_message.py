@@ -5,7 +5,7 @@ from __future__ import annotations
 from datetime import datetime
 from typing import Final, NamedTuple
 
-from outbox_connectors.record import Event, Row, wire_time
+from outbox_connectors.record import OutboxEvent, Row, wire_time
 
 MAX_SHORT_STRING: Final = 255  # bytes of a routing key or a property (AMQP 0-9-1, section 4.2.5.3)
 # Properties have to fit into one frame, 131,072 bytes by default; a character takes up to four bytes.
@@ -27,7 +27,7 @@ class AmqpMessage(NamedTuple):
     headers: dict[str, str]
 
 
-def routing_key_of(event: Row | Event, template: str) -> str:
+def routing_key_of(event: Row | OutboxEvent, template: str) -> str:
     """Return an event's routing key by filling in the `relay.routing_key` template."""
     return template.format(
         aggregate_type=event.aggregate_type, aggregate_id=event.aggregate_id, event_type=event.event_type

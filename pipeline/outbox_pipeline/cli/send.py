@@ -17,7 +17,7 @@ from outbox_connectors import event as contract
 from outbox_connectors.clients.amqp_message import routing_key_of
 from outbox_connectors.definition import Definition, Payload, RabbitMQ
 from outbox_connectors.errors import AccessDenied, ExitCode, Failed, Refused, UsageError
-from outbox_connectors.record import WRITTEN, Event, JsonText
+from outbox_connectors.record import WRITTEN, JsonText, OutboxEvent
 from outbox_pipeline import outbox
 from outbox_pipeline.cli import Invocation, output, pass_invocation
 from outbox_pipeline.outbox_table import OutboxTable, parameters
@@ -105,7 +105,7 @@ def send(
 
 
 def _send_elsewhere(
-    invocation: Invocation, definition: Definition, event: Event, *, dry_run: bool, own_id: bool
+    invocation: Invocation, definition: Definition, event: OutboxEvent, *, dry_run: bool, own_id: bool
 ) -> int:
     """Insert an event into an outbox table that has custom columns, and print the row.
 
@@ -160,7 +160,7 @@ def _elsewhere(
     return OutboxTable(definition.outbox.table, fields)
 
 
-def _write(definition: Definition, event: Event, table: OutboxTable | None = None) -> None:
+def _write(definition: Definition, event: OutboxEvent, table: OutboxTable | None = None) -> None:
     with postgres.as_admin(definition, "outboxctl send") as conn:
         try:
             with conn.transaction():
@@ -169,7 +169,7 @@ def _write(definition: Definition, event: Event, table: OutboxTable | None = Non
             raise _refused(error, definition, event) from error
 
 
-def _refused(error: psycopg.Error, definition: Definition, event: Event) -> AccessDenied | Failed:
+def _refused(error: psycopg.Error, definition: Definition, event: OutboxEvent) -> AccessDenied | Failed:
     place = f"table {definition.outbox.table} of database {definition.postgres.connector.database}"
     if isinstance(error, psycopg.errors.UniqueViolation):
         return Failed(f"an event with id {event.id} exists already", where=place, remedy="leave out --id")
@@ -183,7 +183,7 @@ def _refused(error: psycopg.Error, definition: Definition, event: Event) -> Acce
     return Failed(problem, where=place)
 
 
-def _show_route(invocation: Invocation, broker: RabbitMQ, event: Event, dry_run: bool) -> None:
+def _show_route(invocation: Invocation, broker: RabbitMQ, event: OutboxEvent, dry_run: bool) -> None:
     key = routing_key_of(event, broker.routing_key)
     route = f"be published to exchange {broker.exchange}, routing key {key}"
     if invocation.json:
@@ -196,7 +196,7 @@ def _show_route(invocation: Invocation, broker: RabbitMQ, event: Event, dry_run:
         output.line(str(event.id))
 
 
-def _show(invocation: Invocation, definition: Definition, event: Event, dry_run: bool) -> None:
+def _show(invocation: Invocation, definition: Definition, event: OutboxEvent, dry_run: bool) -> None:
     topic = definition.kafka.topic_of(event.aggregate_type)
     if not (invocation.json or dry_run):
         output.progress(

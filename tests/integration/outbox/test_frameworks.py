@@ -60,7 +60,7 @@ def committed(shop: Database) -> tuple[list[int], list[tuple[str, Any]]]:
     return orders, [(row[0], row[1]) for row in events]
 
 
-def placed(number: int, total: int) -> outbox.Event:
+def placed(number: int, total: int) -> outbox.OutboxEvent:
     return outbox.event(
         aggregate_type="order",
         aggregate_id=str(number),

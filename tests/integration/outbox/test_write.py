@@ -50,7 +50,7 @@ def rows(conn: psycopg.Connection, table: TableName = DEFINITION.outbox.table) -
         return cursor.execute(query).fetchall()
 
 
-def placed(number: int, payload: Any = None) -> outbox.Event:
+def placed(number: int, payload: Any = None) -> outbox.OutboxEvent:
     return outbox.event(
         aggregate_type="order", aggregate_id=str(number), event_type="OrderPlaced", payload=payload
     )

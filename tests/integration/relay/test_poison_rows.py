@@ -10,21 +10,21 @@ import time
 import pytest
 
 from fixtures.relay import NewRelayed, Relayed
-from outbox_connectors.record import Event
+from outbox_connectors.record import OutboxEvent
 from outbox_pipeline import outbox, relay
 from outbox_pipeline.servers import topics
 
 SMALL = {"defaults": {"config": {"max.message.bytes": "2000"}}}
 
 
-def large(key: str, size: int = 5000) -> Event:
+def large(key: str, size: int = 5000) -> OutboxEvent:
     noise = random.Random(key).randbytes(size // 2).hex()
     return outbox.event(
         aggregate_type="order", aggregate_id=key, event_type="Large", payload={"noise": noise}
     )
 
 
-def insert(relayed: Relayed, *events: Event) -> None:
+def insert(relayed: Relayed, *events: OutboxEvent) -> None:
     with relayed.connect() as conn, conn.transaction():
         outbox.add_many(conn, events)
 

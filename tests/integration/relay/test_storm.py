@@ -23,7 +23,7 @@ import pytest
 
 from fixtures.relay import NewRelayed, Relayed
 from outbox_connectors.errors import ExitCode
-from outbox_connectors.record import Event
+from outbox_connectors.record import OutboxEvent
 from outbox_pipeline import outbox
 from support.run_length import SEED, sized
 from support.waiting import PATIENCE_SECONDS, until
@@ -48,7 +48,7 @@ class Writer:
 
     relayed: Relayed
     finish: threading.Event = field(default_factory=threading.Event)
-    poison: queue.Queue[Event] = field(default_factory=queue.Queue)  # to be written next
+    poison: queue.Queue[OutboxEvent] = field(default_factory=queue.Queue)  # to be written next
     poisoned: set[str] = field(default_factory=set)
 
     def run(self) -> None:

@@ -29,9 +29,9 @@ from outbox_connectors.event import (
     record_of,
     validate,
 )
-from outbox_connectors.record import Event, JsonText
+from outbox_connectors.record import JsonText, OutboxEvent
 
-GOOD = Event(
+GOOD = OutboxEvent(
     id=uuid.UUID("0190a8a0-0000-7000-8000-000000000001"),
     aggregate_type="order",
     aggregate_id="42",

@@ -12,8 +12,8 @@ from outbox_connectors.record import (
     COLUMNS,
     HEADERS,
     WRITTEN,
-    Event,
     EventFields,
+    OutboxEvent,
     Place,
     Row,
     partition_of,
@@ -39,7 +39,7 @@ def test_headers_stand_in_the_order_of_the_columns() -> None:
 def test_row_event_and_keyword_arguments_have_the_columns() -> None:
     written = [column.name for column in WRITTEN]
     assert list(Row._fields) == written
-    assert {field.name for field in fields(Event)} == set(written)
+    assert {field.name for field in fields(OutboxEvent)} == set(written)
     assert EventFields.__annotations__.keys() == set(written) - {"id", "occurred_at"}
 
 

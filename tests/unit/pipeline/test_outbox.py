@@ -23,7 +23,7 @@ ID = UUID("01a2298c-83fe-7433-9df3-79db46703dab")
 WHEN = datetime(2026, 11, 29, 12, 0, 0, 123, tzinfo=UTC)
 
 
-def placed(payload: Json | bytes = None) -> outbox.Event:
+def placed(payload: Json | bytes = None) -> outbox.OutboxEvent:
     return outbox.event(
         aggregate_type="order",
         aggregate_id="42",
