@@ -34,7 +34,6 @@ RECOVERY = NextStep(
     (RECOVER,),
 )
 SET_UP = NextStep("create what is missing", (APPLY,))
-AUDIT = NextStep("find out whether an event is missing in Kafka", ("outboxctl audit",))
 
 _SLOT = "SELECT * FROM pg_replication_slots WHERE slot_name = $1"
 _PLUGIN_OF_DEBEZIUM = "decoderbufs"  # Debezium's default for plugin.name
@@ -80,7 +79,6 @@ class SlotHolder:
     process: Process
     kind: HolderKind = HolderKind.CONNECTOR
     task_runs: bool = True  # whether the connector's task is known to be running
-    stores_offsets: bool = False  # True if the process has stored an offset since acquiring the slot
 
     @property
     def debezium(self) -> bool:
@@ -342,6 +340,12 @@ def _diverged(stored: int) -> Finding:
 
 
 def _behind(stored: int, slot: SlotState) -> Iterator[Finding]:
+    """Yield a finding if the WAL at the stored offset is gone.
+
+    An offset below confirmed_flush_lsn alone is normal. It is the position of a row, not of its commit: a
+    transaction writes at 100, another one moves confirmed_flush_lsn to 200, the first commits at 300, and
+    the connector stores 100. A slot that was advanced by hand looks the same; only comparing rows tells.
+    """
     if slot.restart is not None and slot.restart > stored:
         yield Finding(
             PositionCode.OFFSET_BEHIND_SLOT,
@@ -350,31 +354,6 @@ def _behind(stored: int, slot: SlotState) -> Iterator[Finding]:
             "the slot was recreated, and the connector fails at its start with 'no longer available'",
             RECOVERY,
         )
-    elif slot.confirmed is not None and stored < slot.confirmed and not _delivers(slot):
-        yield Finding(
-            PositionCode.OFFSET_BEHIND_SLOT,
-            Severity.WARNING,
-            "events may be missing: the stored offset is older than confirmed_flush_lsn "
-            f"{lsn.text(slot.confirmed)}, and the server skips ahead to that position. This is harmless only "
-            "if someone set or restored an older offset",
-            AUDIT,
-        )
-
-
-def _delivers(slot: SlotState) -> bool:
-    """Return whether the connector is using the slot and has stored an offset since it connected.
-
-    A stored offset below the slot's confirmed_flush_lsn normally suggests lost events. If this
-    function returns True, such an offset is harmless, because a long transaction also produces one:
-
-    1. The transaction writes a row at WAL position 100.
-    2. A tick moves confirmed_flush_lsn to 200.
-    3. The transaction commits at 300. The connector delivers the row and stores offset 100.
-
-    A crash at this point loses nothing. The commit lies after 200, so PostgreSQL sends the whole
-    transaction again.
-    """
-    return slot.holder is not None and slot.holder.kind is HolderKind.CONNECTOR and slot.holder.stores_offsets
 
 
 def _resumes(state: SlotAndOffset) -> Finding:

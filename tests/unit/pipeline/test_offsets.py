@@ -79,7 +79,7 @@ ELSEWHERE = replace(SLOT, database="billing")
         (positions(stored(0x300), ELSEWHERE), "slot_foreign", Severity.CRITICAL),
         (positions(stored(0xFF)), "offset_behind_slot", Severity.CRITICAL),
         (positions(stored(0x1001)), "offset_ahead_of_slot", Severity.CRITICAL),
-        (positions(stored(0x150)), "offset_behind_slot", Severity.WARNING),
+        (positions(stored(0x150)), "resumes", Severity.OK),
         (positions(stored(None)), "offset_unreadable", Severity.CRITICAL),
         (positions(config=SNAPSHOT), "snapshot_ahead", Severity.WARNING),
         (
@@ -97,8 +97,8 @@ def test_each_state_has_its_verdict(seen: Positions, code: str, severity: Severi
 
 
 def test_the_worst_comes_first() -> None:
-    seen = positions(stored(0x150), replace(SLOT, active_application="other"))
-    assert [v.code for v in verdicts(seen)] == ["slot_taken", "offset_behind_slot"]
+    seen = positions(None, replace(SLOT, active_application="other"), SNAPSHOT)
+    assert [v.code for v in verdicts(seen)] == ["slot_taken", "snapshot_ahead"]
 
 
 def test_a_missing_slot_is_worse_where_nobody_checks() -> None:

@@ -22,7 +22,6 @@ from outbox_pipeline.servers.admin_rights import Rights
 from outbox_pipeline.servers.plan import ObjectPlan, State
 from outbox_pipeline.servers.positions import (
     APPLY,
-    AUDIT,
     RECOVER,
     RECOVERABLE,
     PositionCode,
@@ -129,7 +128,7 @@ def expected(slot: str, offset: str, mode: str) -> tuple[str, Severity, str]:
     return {
         "unreadable": ("offset_unreadable", Severity.CRITICAL, RECOVER),
         "older than restart": ("offset_behind_slot", Severity.CRITICAL, RECOVER),
-        "before confirmed": ("offset_behind_slot", Severity.WARNING, AUDIT.command_line),
+        "before confirmed": ("resumes", Severity.OK, ""),
         "at confirmed": ("resumes", Severity.OK, ""),
         "beyond the end": ("offset_ahead_of_slot", Severity.CRITICAL, RECOVER),
         "of another history": ("history_diverged", Severity.CRITICAL, RECOVER),

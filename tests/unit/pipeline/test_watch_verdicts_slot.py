@@ -155,19 +155,10 @@ def test_a_slot_made_anew_is_beyond_the_stored_offset() -> None:
     assert (answer.key, answer.severity) == (VerdictKey.OFFSET_BEHIND_SLOT, Severity.CRITICAL)
 
 
-def test_an_older_offset_restored_is_a_warning() -> None:
+def test_an_offset_older_than_the_confirmed_position_is_normal() -> None:
+    """The last of several overlapping transactions has its rows before the commits of the others."""
     before = with_slot(with_connect(HEALTHY, offset_lsn=WAL - 50_000), restart_lsn=WAL - 90_000)
-    answer = verdict(before, later(before, 3))
-    assert (answer.key, answer.severity) == (VerdictKey.OFFSET_BEHIND_SLOT, Severity.WARNING)
-
-
-def test_an_older_offset_is_no_warning_while_the_connector_stores_offsets() -> None:
-    """Ticks inside a large transaction are confirmed before its rows are delivered."""
-    before = with_slot(with_connect(HEALTHY, offset_lsn=WAL - 50_000), restart_lsn=WAL - 90_000)
-    storing = with_connect(later(before, 3), offset_lsn=WAL - 40_000)
-    assert verdict(before, storing).key is not VerdictKey.OFFSET_BEHIND_SLOT
-    another = with_slot(with_sender(storing, pid=101), active_pid=101)
-    assert verdict(before, another).key is VerdictKey.OFFSET_BEHIND_SLOT, "nothing is known of a new session"
+    assert verdict(before, later(before, 3)).key is VerdictKey.HEALTHY
 
 
 def test_a_position_confirmed_after_the_offset_was_read_is_no_alarm() -> None:

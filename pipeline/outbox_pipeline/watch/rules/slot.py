@@ -275,20 +275,13 @@ def offset_behind_slot(facts: Facts) -> Finding | None:
         return None
     before = confirmed_before(facts)
     confirmed = before if before is not None else slot.confirmed_lsn or connect.offset_lsn
-    gone = found.severity is Severity.CRITICAL
     return Finding(
         VerdictKey(found.code),
         found.severity,
         f"connector {facts.names.connector} has stored position {lsn.text(connect.offset_lsn)}, but slot "
         f"{slot.name} starts at {lsn.text(confirmed)}: the {size(confirmed - connect.offset_lsn)} of WAL in "
-        "between "
-        + (
-            "are gone from the slot (it was recreated, or another consumer read it), and the connector "
-            "will not start"
-            if gone
-            else "will be skipped; this is harmless if an older offset was restored, otherwise events are "
-            "missing"
-        ),
+        "between are gone from the slot (it was recreated, or another consumer read it), and the connector "
+        "will not start",
         found.next_step,
         evidence={
             "stored_offset": connect.offset_lsn,

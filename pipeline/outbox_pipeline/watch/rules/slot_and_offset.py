@@ -91,13 +91,6 @@ def holder(facts: Facts) -> HolderKind:
     )
 
 
-def offset_moved(facts: Facts, pid: int) -> bool:
-    """Return whether the stored offset has changed since process `pid` acquired the slot."""
-    session = [p.offset for p in facts.sample_past if p.pid == pid and p.offset is not None]
-    present = facts.connect.offset_lsn if facts.connect else None
-    return present is not None and any(offset != present for offset in session)
-
-
 def process_of(sender: Sender) -> Process:
     """Convert `sender`, the PostgreSQL process that is using a replication slot, to a Process."""
     return Process(sender.pid, sender.user, sender.application, sender.client)
@@ -122,11 +115,7 @@ def _slot(facts: Facts, slot: Slot) -> SlotState:
         invalidation_reason=slot.invalidation_reason,
         restart=restart,
         confirmed=before,
-        holder=SlotHolder(
-            process_of(sender), holder(facts), task_runs(facts.connect), offset_moved(facts, sender.pid)
-        )
-        if sender
-        else None,
+        holder=SlotHolder(process_of(sender), holder(facts), task_runs(facts.connect)) if sender else None,
     )
 
 
