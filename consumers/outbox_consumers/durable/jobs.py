@@ -13,11 +13,12 @@ import psycopg
 from psycopg import errors
 from uuid_utils.compat import uuid7
 
+from outbox_connectors.clients.drivers import PackedIds
 from outbox_consumers.errors import InboxUnusable, UsageError
 from outbox_consumers.event import Event
 from outbox_consumers.failures.dead_letter import FailureHistory, event_of, row
 from outbox_consumers.inbox import job_tables
-from outbox_consumers.inbox.claims import PackedIds, cursor_of
+from outbox_consumers.inbox.claims import cursor_of
 from outbox_consumers.inbox.key_order import queue_of
 from outbox_consumers.records.record_layout import RecordLayout
 

@@ -18,9 +18,10 @@ from uuid import UUID
 
 import psycopg
 
+from outbox_connectors.clients.drivers import PackedIds
 from outbox_consumers import sql
 from outbox_consumers.event import Event
-from outbox_consumers.inbox.claims import PackedIds, cursor_of
+from outbox_consumers.inbox.claims import cursor_of
 
 log = logging.getLogger("outbox_consumers")
 

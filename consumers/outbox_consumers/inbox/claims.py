@@ -7,7 +7,6 @@ event (PostgreSQL docs, INSERT, in READ COMMITTED).
 
 from __future__ import annotations
 
-import struct
 from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from datetime import UTC, datetime
@@ -16,9 +15,10 @@ from uuid import UUID
 
 import psycopg
 from psycopg import errors, pq
-from psycopg.adapt import Dumper
 from psycopg.rows import tuple_row
 
+from outbox_connectors.clients.drivers import PackedIds
+from outbox_connectors.clients.drivers.psycopg3 import PackedIdsDumper
 from outbox_consumers import sql
 from outbox_consumers.errors import InboxUnusable, Stopped, UsageError
 from outbox_consumers.event import Event
@@ -28,38 +28,11 @@ from outbox_consumers.records.mapped_event import as_message, read_event
 from outbox_consumers.records.record_layout import RecordLayout, foreign_layout
 
 DEFAULT_TABLE: Final = "inbox"
-_UUID_OID: Final = 2950
-_UUID_ARRAY_OID: Final = 2951
-_SIXTEEN: Final = struct.pack("!i", 16)
 
 Id = TypeVar("Id", bound=UUID | str | bytes)
 OnStale: TypeAlias = Literal["stop", "process", "skip"]
 # Yields statements with their values, is sent the first column of each result, and returns what is new.
 _Claiming: TypeAlias = Generator[tuple[bytes, dict[str, object]], list[bytes], set[Any] | list[Event]]
-
-
-class PackedIds(bytes):
-    """Event ids encoded as a `uuid[]` in PostgreSQL's binary format.
-
-    In measurements, building this value was ten times faster than building a list of UUID objects.
-    """
-
-    @classmethod
-    def of(cls, ids: Sequence[bytes]) -> PackedIds:
-        """Pack ids of 16 bytes each."""
-        head = struct.pack("!iiiii", 1, 0, _UUID_OID, len(ids), 1)
-        return cls(head + _SIXTEEN + _SIXTEEN.join(ids)) if ids else cls(struct.pack("!iii", 0, 0, _UUID_OID))
-
-
-class PackedIdsDumper(Dumper):
-    """A psycopg adapter that sends a `PackedIds` value to PostgreSQL as a binary `uuid[]`."""
-
-    format = pq.Format.BINARY
-    oid = _UUID_ARRAY_OID
-
-    def dump(self, obj: PackedIds) -> bytes:
-        """Return the bytes unchanged, since they are already in PostgreSQL's binary format."""
-        return obj
 
 
 def cursor_of(conn: psycopg.Connection[Any]) -> psycopg.Cursor[tuple[Any, ...]]:

@@ -8,10 +8,11 @@ from typing import Any
 import psycopg
 import pytest
 
+from outbox_connectors.clients.drivers import PackedIds
 from outbox_consumers import Consumer, Event
 from outbox_consumers.application import load
 from outbox_consumers.errors import UsageError
-from outbox_consumers.inbox.claims import PackedIds, first_occurrences
+from outbox_consumers.inbox.claims import first_occurrences
 
 
 def app() -> Consumer:

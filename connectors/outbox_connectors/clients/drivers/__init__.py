@@ -1,0 +1,135 @@
+"""Run our statements in the application's own transaction, whatever driver or ORM holds it.
+
+Each driver has one adapter module, which is imported when its connection is first seen. An adapter has
+`join(held)`, `join_async(held)` or both.
+"""
+
+from __future__ import annotations
+
+import inspect
+from functools import lru_cache
+from importlib import import_module
+from typing import Any, Final, NamedTuple
+
+from outbox_connectors.clients.drivers.parameters import PackedIds
+from outbox_connectors.clients.drivers.protocol import (
+    AsyncUserTransaction,
+    Rows,
+    Steps,
+    UserTransaction,
+    run,
+    run_async,
+    sqlstate_of,
+)
+from outbox_connectors.errors import UsageError
+
+__all__ = [
+    "AsyncUserTransaction",
+    "PackedIds",
+    "Rows",
+    "Steps",
+    "UserTransaction",
+    "async_transaction_of",
+    "run",
+    "run_async",
+    "sqlstate_of",
+    "transaction_of",
+]
+
+
+class _Kind(NamedTuple):
+    adapter: str
+    asynchronous: bool
+    begin: str  # how its user opens a transaction
+
+
+_NO_AUTOCOMMIT: Final = "use an engine without the isolation level AUTOCOMMIT"
+_ATOMIC: Final = "call it inside `with transaction.atomic():`"
+_ASYNC_BLOCK: Final = "call it inside `async with conn.transaction():`"
+# By package and class name, so that no driver is imported to recognise its objects.
+_KINDS: Final = {
+    "psycopg.Connection": _Kind("psycopg3", False, "call it inside `with conn.transaction():`"),
+    "psycopg.AsyncConnection": _Kind("psycopg3", True, _ASYNC_BLOCK),
+    "psycopg2.connection": _Kind("psycopg2", False, "set conn.autocommit = False"),
+    "asyncpg.Connection": _Kind("asyncpg", True, _ASYNC_BLOCK),
+    "asyncpg.PoolConnectionProxy": _Kind("asyncpg", True, _ASYNC_BLOCK),
+    "sqlalchemy.Connection": _Kind("sqlalchemy", False, _NO_AUTOCOMMIT),
+    "sqlalchemy.Session": _Kind("sqlalchemy", False, _NO_AUTOCOMMIT),
+    "sqlalchemy.scoped_session": _Kind("sqlalchemy", False, _NO_AUTOCOMMIT),
+    "sqlalchemy.AsyncConnection": _Kind("sqlalchemy", True, _NO_AUTOCOMMIT),
+    "sqlalchemy.AsyncSession": _Kind("sqlalchemy", True, _NO_AUTOCOMMIT),
+    "sqlalchemy.async_scoped_session": _Kind("sqlalchemy", True, _NO_AUTOCOMMIT),
+    "django.BaseDatabaseWrapper": _Kind("django", False, _ATOMIC),
+    "django.ConnectionProxy": _Kind("django", False, _ATOMIC),
+}
+
+
+def transaction_of(held: object, caller: str, *, allow_autocommit: bool = False) -> UserTransaction:
+    """Return the transaction of a connection or session, after flushing the ORM's pending changes.
+
+    The result is valid until that transaction ends. `caller`, such as "claim()", is named in errors. Raises
+    UsageError if `held` is of another kind, asynchronous, closed, not on PostgreSQL or, unless
+    `allow_autocommit` is set, in autocommit mode outside a transaction.
+    """
+    kind = _kind_of(held, caller, asynchronous=False)
+    try:
+        transaction: UserTransaction = _adapter(kind.adapter).join(held)
+    except UsageError as error:
+        error.where = caller
+        raise
+    if transaction.autocommit and not allow_autocommit:
+        raise _outside_transaction(caller, kind)
+    return transaction
+
+
+async def async_transaction_of(
+    held: object, caller: str, *, allow_autocommit: bool = False
+) -> AsyncUserTransaction:
+    """Return the transaction of an asynchronous connection or session; see `transaction_of`."""
+    kind = _kind_of(held, caller, asynchronous=True)
+    try:
+        transaction: AsyncUserTransaction = await _adapter(kind.adapter).join_async(held)
+    except UsageError as error:
+        error.where = caller
+        raise
+    if transaction.autocommit and not allow_autocommit:
+        raise _outside_transaction(caller, kind)
+    return transaction
+
+
+@lru_cache
+def _adapter(name: str) -> Any:
+    return import_module(f"{__name__}.{name}")
+
+
+@lru_cache
+def _known(cls: type) -> _Kind | None:
+    names = (f"{base.__module__.partition('.')[0]}.{base.__name__}" for base in cls.__mro__)
+    return next((_KINDS[name] for name in names if name in _KINDS), None)
+
+
+def _kind_of(held: object, caller: str, *, asynchronous: bool) -> _Kind:
+    cls: type = held.__class__  # not type(): the proxies of tracing libraries show what they wrap here
+    kind = _known(cls)
+    if kind is not None and kind.asynchronous == asynchronous:
+        return kind
+    name = f"{cls.__module__}.{cls.__qualname__}".removeprefix("builtins.")
+    if kind is None and inspect.isawaitable(held) and not hasattr(held, "acquire"):  # a pool is awaitable
+        problem, remedy = f"a {name} is not a connection yet", "put `await` before the call that returned it"
+    elif kind is None:
+        problem = f"a {name} is not a connection to PostgreSQL"
+        remedy = "pass a connection of psycopg, psycopg2, asyncpg or Django, or a SQLAlchemy session"
+    elif kind.asynchronous:
+        problem, remedy = f"a {name} is asynchronous", f"write `await {caller.replace('()', '_async(...)')}`"
+    else:
+        problem, remedy = f"a {name} is not asynchronous", f"call {caller.replace('_async', '')}"
+    raise UsageError(problem, remedy=remedy, where=caller)
+
+
+def _outside_transaction(caller: str, kind: _Kind) -> UsageError:
+    return UsageError(
+        "the connection is in autocommit mode outside a transaction, so this would be committed without "
+        "your data",
+        remedy=kind.begin,
+        where=caller,
+    )

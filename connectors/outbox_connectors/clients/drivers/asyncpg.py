@@ -1,0 +1,41 @@
+"""The adapter of asyncpg. Statements are prepared and cached as the connection does with all others."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Any
+
+import asyncpg
+
+from outbox_connectors.clients.drivers.parameters import numbered
+from outbox_connectors.clients.drivers.protocol import Rows, Values, closed
+
+
+@dataclass
+class AsyncpgTransaction:
+    """The transaction of an asyncpg connection, which may belong to a pool."""
+
+    connection: asyncpg.Connection[Any]
+
+    @property
+    def autocommit(self) -> bool:
+        return not self.connection.is_in_transaction()
+
+    @property
+    def server_encoding(self) -> str:
+        return str(self.connection.get_settings().server_encoding)
+
+    async def execute(self, statement: str | bytes, values: Values) -> Rows:
+        text, ordered = numbered(statement, values)
+        rows = await self.connection.fetch(text, *ordered, record_class=asyncpg.Record)
+        return [tuple(row) for row in rows]
+
+
+async def join_async(held: asyncpg.Connection[Any]) -> AsyncpgTransaction:
+    """Adapt a connection."""
+    try:
+        if not held.is_closed():
+            return AsyncpgTransaction(held)
+    except asyncpg.InterfaceError:
+        pass  # it was given back to its pool
+    raise closed()

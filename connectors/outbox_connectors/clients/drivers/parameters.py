@@ -1,0 +1,90 @@
+"""Translate statements and values from psycopg 3's form into that of other drivers.
+
+Statements have `%(name)s` or `%(name)b` placeholders and cast them where the type is not evident. JSON is
+sent as text and cast by the server, so that an application's own JSON codecs never see it. `%(name)t` is a
+value that the server converts to whatever type its column has.
+
+Values are None, str, numbers, bytes, datetime, UUID, lists of these, and PackedIds.
+"""
+
+from __future__ import annotations
+
+import re
+import struct
+from collections.abc import Iterable, Sequence
+from functools import lru_cache
+from typing import Any, Final
+from uuid import UUID
+
+from psycopg import sql
+
+from outbox_connectors.clients.drivers.protocol import Rows, Values
+
+_UUID_OID: Final = 2950
+_SIXTEEN: Final = struct.pack("!i", 16)
+PLACEHOLDER: Final = re.compile(r"%%|%\((\w+)\)([sbt])")
+
+
+class PackedIds(bytes):
+    """Event ids encoded as a `uuid[]` in PostgreSQL's binary format.
+
+    In measurements, building this value was ten times faster than building a list of UUID objects.
+    """
+
+    @classmethod
+    def of(cls, ids: Sequence[bytes]) -> PackedIds:
+        """Pack ids of 16 bytes each."""
+        head = struct.pack("!iiiii", 1, 0, _UUID_OID, len(ids), 1)
+        return cls(head + _SIXTEEN + _SIXTEEN.join(ids)) if ids else cls(struct.pack("!iii", 0, 0, _UUID_OID))
+
+    def texts(self) -> list[str]:
+        """Return each id as 32 hexadecimal digits, which PostgreSQL and every driver take for a uuid."""
+        return [self[at : at + 16].hex() for at in range(24, len(self), 20)]
+
+
+def pyformat(statement: str | bytes, values: Values) -> tuple[str, dict[str, Any]]:
+    """Return the statement with `%(name)s` placeholders only, and its values."""
+    return _pyformat(statement), {name: _plain(value) for name, value in values.items()}
+
+
+def numbered(statement: str | bytes, values: Values) -> tuple[str, tuple[Any, ...]]:
+    """Return the statement with `$1` placeholders, and its values in their order.
+
+    asyncpg cannot send a value without knowing its type, so those of `%(name)t` become quoted literals.
+    """
+    text, names = _numbered(statement)
+    if "%" in text:
+        text = PLACEHOLDER.sub(lambda at: sql.quote(values[at[1]]) if at[1] else "%", text)
+    return text, tuple([_plain(values[name]) for name in names])
+
+
+def plain_rows(rows: Iterable[Iterable[Any]]) -> Rows:
+    """Return rows as tuples, with bytes where psycopg2 gives a memoryview."""
+    return [tuple([bytes(one) if type(one) is memoryview else one for one in row]) for row in rows]
+
+
+def _plain(value: object) -> object:
+    if isinstance(value, PackedIds):
+        return value.texts()
+    if isinstance(value, list):
+        return [str(one) if isinstance(one, UUID) else one for one in value]
+    return str(value) if isinstance(value, UUID) else value  # psycopg2 knows UUID only once it is told
+
+
+def _text(statement: str | bytes) -> str:
+    return statement if isinstance(statement, str) else statement.decode()
+
+
+@lru_cache(maxsize=256)
+def _pyformat(statement: str | bytes) -> str:
+    return PLACEHOLDER.sub(lambda at: f"%({at[1]})s" if at[1] else at[0], _text(statement))
+
+
+@lru_cache(maxsize=256)
+def _numbered(statement: str | bytes) -> tuple[str, tuple[str, ...]]:
+    numbers: dict[str, int] = {}
+
+    def number(at: re.Match[str]) -> str:
+        return f"${numbers.setdefault(at[1], len(numbers) + 1)}" if at[2] in ("s", "b") else at[0]
+
+    return PLACEHOLDER.sub(number, _text(statement)), tuple(numbers)

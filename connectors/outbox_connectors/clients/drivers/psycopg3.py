@@ -1,0 +1,91 @@
+"""The adapter of psycopg 3. It uses psycopg's own cursors, whatever factories the connection has."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Any, Final, Generic, TypeVar
+
+import psycopg
+from psycopg import pq
+from psycopg.adapt import Dumper
+from psycopg.rows import tuple_row
+
+from outbox_connectors.clients.drivers.parameters import PackedIds
+from outbox_connectors.clients.drivers.protocol import Rows, Values, closed
+
+_UUID_ARRAY_OID: Final = 2951
+C = TypeVar("C", bound=psycopg.BaseConnection[Any])
+
+
+class PackedIdsDumper(Dumper):
+    """A psycopg adapter that sends a `PackedIds` value to PostgreSQL as a binary `uuid[]`."""
+
+    format = pq.Format.BINARY
+    oid = _UUID_ARRAY_OID
+
+    def dump(self, obj: PackedIds) -> bytes:
+        """Return the bytes unchanged, since they are already in PostgreSQL's binary format."""
+        return obj
+
+
+@dataclass
+class PsycopgState(Generic[C]):
+    """The state of a psycopg connection of either kind."""
+
+    connection: C
+
+    @property
+    def autocommit(self) -> bool:
+        conn = self.connection
+        return conn.autocommit and conn.pgconn.transaction_status == pq.TransactionStatus.IDLE
+
+    @property
+    def server_encoding(self) -> str:
+        return self.connection.info.parameter_status("server_encoding") or ""
+
+
+class _Blocking(PsycopgState[psycopg.Connection[Any]]):
+    def execute(self, statement: str | bytes, values: Values) -> Rows:
+        with psycopg.Cursor(self.connection, row_factory=tuple_row) as cursor:
+            _prepare(cursor, values)
+            cursor.execute(statement, values)
+            return cursor.fetchall() if _has_rows(cursor, statement) else []
+
+
+class _Asynchronous(PsycopgState[psycopg.AsyncConnection[Any]]):
+    async def execute(self, statement: str | bytes, values: Values) -> Rows:
+        async with psycopg.AsyncCursor(self.connection, row_factory=tuple_row) as cursor:
+            _prepare(cursor, values)
+            await cursor.execute(statement, values)
+            return await cursor.fetchall() if _has_rows(cursor, statement) else []
+
+
+def join(held: psycopg.Connection[Any]) -> _Blocking:
+    """Adapt a Connection."""
+    _check_open(held)
+    return _Blocking(held)
+
+
+async def join_async(held: psycopg.AsyncConnection[Any]) -> _Asynchronous:
+    """Adapt an AsyncConnection."""
+    _check_open(held)
+    return _Asynchronous(held)
+
+
+def _check_open(conn: psycopg.BaseConnection[Any]) -> None:
+    if conn.closed and not conn.broken:  # a lost connection raises psycopg's error, which callers retry
+        raise closed()
+
+
+def _prepare(cursor: psycopg.Cursor[Any] | psycopg.AsyncCursor[Any], values: Values) -> None:
+    if PackedIds in map(type, values.values()):
+        cursor.adapters.register_dumper(PackedIds, PackedIdsDumper)
+
+
+def _has_rows(cursor: psycopg.Cursor[Any] | psycopg.AsyncCursor[Any], statement: str | bytes) -> bool:
+    if cursor.pgresult is not None:
+        return cursor.pgresult.nfields > 0
+    # In pipeline mode no result has arrived, and only a statement that has rows is worth waiting for.
+    text = statement if isinstance(statement, str) else statement.decode()
+    first = next(line for line in text.splitlines() if not line.startswith("--"))
+    return first.startswith("SELECT") or "\nRETURNING " in text or " RETURNING " in text

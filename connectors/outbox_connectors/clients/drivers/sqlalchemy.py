@@ -1,0 +1,123 @@
+"""The adapter of SQLAlchemy 2, on psycopg, psycopg2 or asyncpg.
+
+Statements go through SQLAlchemy's connection, so it begins the transaction, logs them, prepares them as it
+was told to for PgBouncer, and raises its own errors.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Any
+
+from sqlalchemy import Connection
+from sqlalchemy.exc import UnboundExecutionError
+from sqlalchemy.orm import Session, scoped_session
+
+from outbox_connectors.clients.drivers.parameters import numbered, plain_rows, pyformat
+from outbox_connectors.clients.drivers.protocol import Rows, Values, closed, not_postgresql
+from outbox_connectors.errors import UsageError
+
+
+@dataclass
+class _Blocking:
+    connection: Connection
+
+    @property
+    def autocommit(self) -> bool:
+        pooled: Any = self.connection.connection
+        if not pooled.dbapi_connection.autocommit:
+            return False
+        raw = pooled.driver_connection  # it may have executed a BEGIN of its own
+        return not (raw.is_in_transaction() if self._on_asyncpg else raw.info.transaction_status)
+
+    @property
+    def server_encoding(self) -> str:
+        raw: Any = self.connection.connection.driver_connection
+        if self._on_asyncpg:
+            return str(raw.get_settings().server_encoding)
+        return str(raw.info.parameter_status("server_encoding"))
+
+    @property
+    def _on_asyncpg(self) -> bool:
+        return self.connection.dialect.driver == "asyncpg"
+
+    def execute(self, statement: str | bytes, values: Values) -> Rows:
+        form = numbered if self._on_asyncpg else pyformat
+        text, sent = form(statement, values)
+        result = self.connection.exec_driver_sql(
+            text, [sent] if sent else None
+        )  # a list would mean many rows
+        return plain_rows(result) if result.returns_rows else []
+
+
+@dataclass
+class _Asynchronous:
+    """Runs the blocking form in SQLAlchemy's greenlet, as AsyncSession does with all of its methods."""
+
+    held: Any
+    blocking: _Blocking
+
+    @property
+    def autocommit(self) -> bool:
+        return self.blocking.autocommit
+
+    @property
+    def server_encoding(self) -> str:
+        return self.blocking.server_encoding
+
+    async def execute(self, statement: str | bytes, values: Values) -> Rows:
+        rows: Rows = await self.held.run_sync(lambda _: self.blocking.execute(statement, values))
+        return rows
+
+
+def join(held: Connection | Session | scoped_session[Any]) -> _Blocking:
+    """Adapt a Connection, or flush a Session and adapt its connection."""
+    if isinstance(held, Connection):
+        return _checked(held)
+    session = held if isinstance(held, Session) else held()
+    joined = _checked(_connection_of(session))
+    if not session._flushing:  # a listener of the flush is calling
+        session.flush()
+    return joined
+
+
+async def join_async(held: Any) -> _Asynchronous:
+    """Adapt an AsyncConnection, an AsyncSession or an async_scoped_session."""
+    held = held() if callable(held) else held
+    if getattr(held, "sync_connection", held) is None:
+        raise UsageError(
+            "the connection is not open yet", remedy="write `async with engine.begin() as conn:`"
+        )
+    return _Asynchronous(held, await held.run_sync(join))
+
+
+def _connection_of(session: Session) -> Connection:
+    try:
+        bind = session.get_bind()
+    except UnboundExecutionError:
+        raise UsageError(
+            "the session has no engine, or one for each model",
+            remedy='flush it, and pass session.connection(bind_arguments={"mapper": YourModel})',
+        ) from None
+    if bind.dialect.name != "postgresql":
+        raise not_postgresql(bind.dialect.name)
+    # A closed session looks like a new one. It would begin a transaction here that nobody commits.
+    if not session.in_transaction() and not (isinstance(bind, Connection) and bind.in_transaction()):
+        raise UsageError(
+            "the session has no transaction: it is closed, committed or not yet begun",
+            remedy="call it inside `session.begin()`, or between session.add() and the commit",
+        )
+    return session.connection()
+
+
+def _checked(connection: Connection) -> _Blocking:
+    dialect = connection.dialect
+    if dialect.name != "postgresql":
+        raise not_postgresql(dialect.name)
+    if dialect.driver not in ("psycopg", "psycopg2", "asyncpg"):
+        raise UsageError(
+            f"the driver {dialect.driver} is not supported", remedy="use psycopg, psycopg2 or asyncpg"
+        )
+    if connection.closed:
+        raise closed()
+    return _Blocking(connection)
