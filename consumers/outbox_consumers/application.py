@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import importlib
+import os
+import sys
 from types import ModuleType
 from typing import TypeAlias
 
@@ -12,6 +14,7 @@ from outbox_consumers.durable.job_application import JobApplication
 from outbox_consumers.errors import UsageError
 
 Application: TypeAlias = Consumer | JobApplication
+_DJANGO_SETTINGS = "DJANGO_SETTINGS_MODULE"
 
 
 def load(reference: str) -> Application:
@@ -19,6 +22,8 @@ def load(reference: str) -> Application:
 
     Raises UsageError if the reference is invalid or the import fails. An OutboxError raised by the module
     itself, such as a refused setting or a wrong handler signature, propagates unchanged.
+
+    If DJANGO_SETTINGS_MODULE is set, Django is set up first, so that the module can import models.
     """
     module_name, colon, attribute = reference.partition(":")
     if not colon or not module_name or not attribute:
@@ -35,6 +40,7 @@ def load(reference: str) -> Application:
 
 def _module(name: str) -> ModuleType:
     try:
+        _set_up_django()
         return importlib.import_module(name)
     except OutboxError:
         raise
@@ -46,7 +52,16 @@ def _module(name: str) -> ModuleType:
             ) from None
         raise UsageError(f"module {name} needs {error.name}, which is not installed") from error
     except Exception as error:
+        if type(error).__module__ == "django.core.exceptions" and _DJANGO_SETTINGS not in os.environ:
+            remedy = f"set {_DJANGO_SETTINGS}, or run manage.py consume"
+            raise UsageError(f"module {name} needs Django's settings", remedy=remedy) from error
         raise UsageError(f"module {name} cannot be imported: {type(error).__name__}: {error}") from error
+
+
+def _set_up_django() -> None:
+    registry = sys.modules.get("django.apps")
+    if os.environ.get(_DJANGO_SETTINGS) and not (registry and registry.apps.ready):
+        importlib.import_module("django").setup()
 
 
 def _attribute(module: ModuleType, path: str) -> object:

@@ -240,7 +240,7 @@ def look(ours: Operator) -> None:
         "upgrade-check --to 19",
     ):
         ours.run(line, codes=(0, 4, 5))
-    for line in ("send order 2 Placed {}", "tail --from-beginning --max 1", "support-bundle"):
+    for line in ("send order 2 Placed {}", "tail --from-beginning --max 1", "support-bundle", "ddl"):
         ours.run(line)
     ours.run("replay --aggregate order 2 --reason test")
 

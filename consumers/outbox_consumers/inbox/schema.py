@@ -73,6 +73,11 @@ def steps(
     )
 
 
+def without_days(todo: Iterable[Step]) -> tuple[Step, ...]:
+    """Leave out the daily partitions, so that the statements are the same on any day."""
+    return tuple(step for step in todo if step.kind != "partition" or step.name.endswith("_default"))
+
+
 def _job_steps(table: str) -> Iterator[Step]:
     job, parked = sql.job(table), sql.table(f"{table}_parked")
     yield Step("table", f"{table}_job", _filled("durable_create_job", {"job": job}))
@@ -127,14 +132,15 @@ def missing_tables(conn: psycopg.Connection[Any], tables: Iterable[str]) -> tupl
     return tuple(name for quoted, name in names.items() if quoted not in there)
 
 
+def relation(table: str, step: Step) -> Identifier:
+    """Return the quoted name of the table, partition, index or view that a step creates."""
+    schema = table[: table.find(".") + 1]  # an index is in the schema of its table
+    return sql.table(schema + step.name if step.kind == "index" else step.name)
+
+
 def existing(conn: psycopg.Connection[Any], table: str, todo: Sequence[Step]) -> set[Step]:
     """Return the steps whose table, partition, index or view exists already."""
-    schema = table[: table.find(".") + 1]  # an index is in the schema of its table
-    names = {
-        sql.table(schema + step.name if step.kind == "index" else step.name).as_string(None): step
-        for step in todo
-        if step.kind in RELATIONS
-    }
+    names = {relation(table, step).as_string(None): step for step in todo if step.kind in RELATIONS}
     found = psycopg.Cursor(conn, row_factory=tuple_row).execute(
         sql.get("find_tables"), {"tables": list(names)}
     )

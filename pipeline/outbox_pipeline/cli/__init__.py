@@ -25,40 +25,52 @@ from outbox_pipeline.interruption import PROBLEM, REMEDY, Interruption
 if TYPE_CHECKING:
     from outbox_connectors.definition import Definition
 
-# name -> (module:attribute, line in --help), in the order in which a pipeline needs them.
-COMMANDS: dict[str, tuple[str, str]] = {
-    "init": ("init:init", "Write a commented definition file to start with."),
-    "adopt": ("adopt:adopt", "Write a definition file for an outbox that already exists."),
-    "plan": ("provision:plan", "Show what differs between the definition and the live system."),
-    "apply": ("provision:apply", "Create or change the pipeline's objects, and check that it delivers."),
-    "destroy": ("provision:destroy", "Remove the objects that apply created."),
-    "render": ("provision:render", "Print the connector's configuration."),
-    "doctor": ("doctor:doctor", "Check server, privileges, connector and versions for known problems."),
-    "connectors": ("connectors:connectors", "Register, inspect and control connectors on Kafka Connect."),
-    "status": ("status:status", "Show the state of the pipeline: cause, time left and next step."),
-    "slots": ("slots:slots", "List every slot on the server and the WAL it keeps."),
-    "watch": ("watch:watch", "Monitor the pipeline and keep its slot moving."),
-    "alerts": ("alerts:alerts", "Print Prometheus alert rules with the definition's names and limits."),
-    "runbook": ("runbook:runbook_", "Print what to do about a verdict or an alert."),
-    "tail": ("tail:tail", "Print the events that arrive on Kafka."),
-    "send": ("send:send", "Write one event into the outbox."),
-    "audit": ("audit:audit_", "Compare the event ids in the outbox, the topics and an inbox."),
-    "replay": ("replay:replay_", "Publish retained events again, with the same ids."),
-    "recover": ("recover:recover_", "Repair a pipeline after a lost slot, a failover or a restore."),
-    "switch": ("switch:switch_", "Switch a live outbox from the connector to the relay, or back."),
-    "upgrade-check": ("upgrade_check:upgrade_check", "Show what to do before and after pg_upgrade."),
-    "reshard": ("reshard:reshard_", "Change the number of slots and connectors of a live outbox."),
-    "prune": ("prune:prune_", "Remove old, delivered rows from the outbox."),
-    "relay": ("relay:relay_", "Publish rows of the outbox to Kafka or RabbitMQ, without Kafka Connect."),
-    "consume": ("consume:consume", "Run a consumer application."),
-    "inbox": ("inbox:inbox", "Create, inspect and maintain a consumer's inbox table."),
-    "webhooks": ("webhooks:webhooks", "Manage webhook endpoints and their deliveries."),
-    "dead-letters": ("dead_letters:dead_letters", "List, redrive and discard dead letters."),
-    "parked": ("dead_letters:parked_events", "List, retry and discard parked events."),
-    "support-bundle": ("support_bundle:support_bundle", "Collect bug report data with secrets masked."),
-    "schema": ("json_schema:schema", "Print the JSON Schema of the definition file."),
-    "completion": ("completion:completion", "Print the completion script for bash, zsh or fish."),
+# heading in --help -> name -> (module:attribute, line in --help)
+_GROUPS: dict[str, dict[str, tuple[str, str]]] = {
+    "Everyday commands": {
+        "status": ("status:status", "Show the state of the pipeline: cause, time left and next step."),
+        "plan": ("provision:plan", "Show what differs between the definition and the live system."),
+        "apply": ("provision:apply", "Create or change the pipeline's objects, and check that it delivers."),
+        "watch": ("watch:watch", "Monitor the pipeline and keep its slot moving."),
+        "relay": ("relay:relay_", "Publish rows of the outbox to Kafka or RabbitMQ, without Kafka Connect."),
+        "consume": ("consume:consume", "Run a consumer application."),
+        "tail": ("tail:tail", "Print the events that arrive on Kafka."),
+        "send": ("send:send", "Write one event into the outbox."),
+    },
+    "Setting up": {
+        "init": ("init:init", "Write a commented definition file to start with."),
+        "adopt": ("adopt:adopt", "Write a definition file for an outbox that already exists."),
+        "ddl": ("provision:ddl", "Print the SQL of the outbox's tables, for a migration."),
+        "inbox": ("inbox:inbox", "Create, inspect and maintain a consumer's inbox table."),
+        "render": ("provision:render", "Print the connector's configuration."),
+        "doctor": ("doctor:doctor", "Check server, privileges, connector and versions for known problems."),
+    },
+    "When something is wrong": {
+        "runbook": ("runbook:runbook_", "Print what to do about a verdict or an alert."),
+        "audit": ("audit:audit_", "Compare the event ids in the outbox, the topics and an inbox."),
+        "recover": ("recover:recover_", "Repair a pipeline after a lost slot, a failover or a restore."),
+        "replay": ("replay:replay_", "Publish retained events again, with the same ids."),
+        "dead-letters": ("dead_letters:dead_letters", "List, redrive and discard dead letters."),
+        "parked": ("dead_letters:parked_events", "List, retry and discard parked events."),
+        "slots": ("slots:slots", "List every slot on the server and the WAL it keeps."),
+    },
+    "Operating": {
+        "connectors": ("connectors:connectors", "Register, inspect and control connectors on Kafka Connect."),
+        "webhooks": ("webhooks:webhooks", "Manage webhook endpoints and their deliveries."),
+        "alerts": ("alerts:alerts", "Print Prometheus alert rules with the definition's names and limits."),
+        "prune": ("prune:prune_", "Remove old, delivered rows from the outbox."),
+        "switch": ("switch:switch_", "Switch a live outbox from the connector to the relay, or back."),
+        "reshard": ("reshard:reshard_", "Change the number of slots and connectors of a live outbox."),
+        "upgrade-check": ("upgrade_check:upgrade_check", "Show what to do before and after pg_upgrade."),
+        "destroy": ("provision:destroy", "Remove the objects that apply created."),
+    },
+    "About outboxctl": {
+        "completion": ("completion:completion", "Print the completion script for bash, zsh or fish."),
+        "schema": ("json_schema:schema", "Print the JSON Schema of the definition file."),
+        "support-bundle": ("support_bundle:support_bundle", "Collect bug report data with secrets masked."),
+    },
 }
+COMMANDS = {name: command for group in _GROUPS.values() for name, command in group.items()}
 
 # The commands that read rows of the outbox, of those that work with --connector instead of a definition file.
 _READ_ROWS = ("status", "slots", "audit")
@@ -181,8 +193,10 @@ class LazyGroup(click.Group):
         return [*(CompletionItem(name, help=COMMANDS[name][1]) for name in names), *options]
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
-        with formatter.section("Commands"):
-            formatter.write_dl([(name, text) for name, (_, text) in COMMANDS.items()])
+        width = max(map(len, COMMANDS))
+        for heading, group in _GROUPS.items():
+            with formatter.section(heading):
+                formatter.write_dl([(name.ljust(width), text) for name, (_, text) in group.items()])
 
 
 @click.group(

@@ -56,7 +56,7 @@ def inbox() -> None:
 @click.option("--durable", "with_jobs", is_flag=True, help="Also create the table of DurableInbox workers.")
 @click.option("--webhooks", is_flag=True, help="Also create the tables of webhooks. Implies --durable.")
 @click.option("--dry-run", is_flag=True, help="Show what would be done and change nothing.")
-@click.option("--sql", "as_sql", is_flag=True, help="Print the SQL statements instead of running them.")
+@click.option("--sql", "as_sql", is_flag=True, help="Print the SQL instead, without the daily partitions.")
 @pass_invocation
 def init(
     invocation: Invocation,
@@ -78,7 +78,8 @@ def init(
         todo += webhook_tables.steps(table, roles)
         consumers += (webhook_tables.CONSUMER,) if consumers else ()
     if as_sql:
-        _show_sql(invocation, todo + row_security.steps(table, roles, consumers, jobs=with_jobs))
+        todo += row_security.steps(table, roles, consumers, jobs=with_jobs)
+        _show_sql(invocation, schema.without_days(todo))
         return
     with _session(dsn, "init", table) as conn:
         if schema.missing_tables(conn, [f"{table}_parked"]):

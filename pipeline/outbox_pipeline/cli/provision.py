@@ -1,4 +1,4 @@
-"""`outboxctl plan`, `apply`, `destroy` and `render`: compare, create and remove a pipeline's objects."""
+"""`outboxctl plan`, `apply`, `ddl`, `destroy` and `render`: compare, create and remove objects."""
 
 from __future__ import annotations
 
@@ -222,6 +222,22 @@ def _print_applied(invocation: Invocation, done: Plan, delivery: delivery_check.
             f"proved: the task is running (watched for {delivery.steady_seconds:.1f} s), and a canary went "
             f"from PostgreSQL to Kafka in {delivery.canary_seconds * 1000:.0f} ms"
         )
+
+
+@click.command()
+@pass_invocation
+def ddl(invocation: Invocation) -> None:
+    """Print the SQL that creates the outbox and the tables beside it, for a migration. Needs no server.
+
+    The SQL contains no date and creates only what is missing. For a consumer's tables, see inbox init --sql.
+    """
+    from outbox_pipeline.frameworks.ddl import outbox_script  # imports the consumers
+
+    script = outbox_script(invocation.definition())
+    if invocation.json:
+        output.json_document({"statements": [script]})
+    else:
+        output.lines(f"{script};")
 
 
 @click.command()

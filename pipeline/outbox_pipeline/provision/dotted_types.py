@@ -38,8 +38,7 @@ def with_check(
     constraint has to change. An adopted table and an outbox for RabbitMQ get no constraint.
     """
     outbox, kafka = definition.outbox, definition.kafka
-    one_topic = kafka.topic_of("") == kafka.topic
-    if planned.state is State.BLOCKED or outbox.columns is not None or definition.rabbitmq or one_topic:
+    if planned.state is State.BLOCKED or not _needs_check(definition):
         return planned
     allowed = _allowed(live)
     declared = [name for name in kafka.aggregates if "." in name]
@@ -56,12 +55,7 @@ def with_check(
             why = f"has the aggregate type {first}, and Kafka cannot tell its topic from that of {name}"
             return blocked(planned.kind, planned.name, why, f"write {first} in kafka.aggregates")
     dotted = sorted(n for n in spellings.values() if "." in n and re.fullmatch(AGGREGATE_TYPE_PATTERN, n))
-    statement = sql.SQL(statements.get("add_dotted_types_check")).format(
-        table=table,
-        check=sql.Identifier(CHECK),
-        dotted=_array(dotted),
-        underscored=_array(map(collision_key, dotted)),
-    )
+    statement = _statement(table, dotted)
     if live is not None and not live.ours:
         warning = f"to refuse types whose topics collide, run as {live.owner}: {text_of([statement])}"
         return replace(planned, warnings=(*planned.warnings, " ".join(warning.split())))
@@ -78,6 +72,28 @@ def with_check(
     have = "missing" if allowed is None else ", ".join(allowed) or "no dots"
     change = FieldChange(f"check {CHECK}", have, ", ".join(dotted) or "no dots")
     return replace(planned, state=State.DIFFERENT, changes=(*planned.changes, change))
+
+
+def first_check(definition: Definition) -> tuple[sql.Composed, ...]:
+    """Return the statement that gives a new, empty outbox the constraint, if it needs one. Pure."""
+    dotted = sorted(name for name in definition.kafka.aggregates if "." in name)
+    return (
+        (_statement(tables.identifier(definition.outbox.table), dotted),) if _needs_check(definition) else ()
+    )
+
+
+def _needs_check(definition: Definition) -> bool:
+    one_topic = definition.kafka.topic_of("") == definition.kafka.topic
+    return definition.outbox.columns is None and not definition.rabbitmq and not one_topic
+
+
+def _statement(table: sql.Identifier, dotted: list[str]) -> sql.Composed:
+    return sql.SQL(statements.get("add_dotted_types_check")).format(
+        table=table,
+        check=sql.Identifier(CHECK),
+        dotted=_array(dotted),
+        underscored=_array(map(collision_key, dotted)),
+    )
 
 
 def _allowed(live: LiveTable | None) -> list[str] | None:

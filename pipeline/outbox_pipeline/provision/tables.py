@@ -196,23 +196,31 @@ def block_untrusted(outbox: Outbox, found: Untrusted) -> ObjectPlan:
     `found` describes the cause, such as a table owner or a trigger that is not trusted.
     """
     own = found.object == str(outbox.table)
-    return blocked(
-        KIND, str(outbox.table), found.why if own else f"{found.object}: {found.why}", found.remedy
-    )
+    remedy = f"{found.remedy}; if your migrations run as {found.owner}, write that role into outbox.owner"
+    return blocked(KIND, str(outbox.table), found.why if own else f"{found.object}: {found.why}", remedy)
 
 
-def ddl(outbox: Outbox, today: date) -> tuple[sql.Composed, ...]:
-    """Return the statements that create the table, its trigger, parameters and partitions."""
+def ddl(outbox: Outbox, today: date | None) -> tuple[sql.Composed, ...]:
+    """Return the statements that create the table, its trigger, parameters and partitions.
+
+    Without `today`, the server chooses the days of the partitions when it runs the statements.
+    """
     created = _create(outbox)
     trigger = sql.SQL(statements.get("create_copy_trigger")).format(table=identifier(outbox.table))
     if outbox.partition is Partitioning.NONE:
         return created, trigger, _autovacuum(outbox.table)
     partitions = [
         statement
-        for name in expected_partitions(outbox, today)
+        for name in (expected_partitions(outbox, today) if today else [f"{outbox.table.name}_default"])
         for statement in (_partition(outbox, name), _autovacuum(TableName(outbox.table.schema, name)))
     ]
-    return created, trigger, *partitions
+    return created, trigger, *partitions, *(() if today else [_coming_days(outbox)])
+
+
+def _coming_days(outbox: Outbox) -> sql.Composed:
+    name = TableName(outbox.table.schema, f"{outbox.table.name}_<YYYYMMDD>")
+    template = text_of([_day_partition(outbox, name.name, "<day>", "<next day>"), _autovacuum(name)])
+    return sql.SQL(statements.get("migration_of_days")).format(days=DAYS_AHEAD, template=template)
 
 
 def _create(outbox: Outbox) -> sql.Composed:
@@ -491,12 +499,16 @@ def _partition(outbox: Outbox, name: str) -> sql.Composed:
         return sql.SQL(statements.get("create_outbox_default_partition")).format(
             partition=partition, table=identifier(outbox.table)
         )
-    first = datetime.combine(datetime.strptime(suffix, "%Y%m%d"), time(), UTC)
+    day = date.fromisoformat(suffix)
+    return _day_partition(outbox, name, str(day), str(day + timedelta(days=1)))
+
+
+def _day_partition(outbox: Outbox, name: str, day: str, next_day: str) -> sql.Composed:
     return sql.SQL(statements.get("create_outbox_partition")).format(
-        partition=partition,
+        partition=sql.Identifier(outbox.table.schema, name),
         table=identifier(outbox.table),
-        first=sql.Literal(f"{first:%Y-%m-%d} 00:00:00+00"),
-        behind=sql.Literal(f"{first + timedelta(days=1):%Y-%m-%d} 00:00:00+00"),
+        first=sql.Literal(f"{day} 00:00:00+00"),
+        behind=sql.Literal(f"{next_day} 00:00:00+00"),
     )
 
 

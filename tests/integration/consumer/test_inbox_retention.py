@@ -127,6 +127,8 @@ def test_setting_up_again_after_days_without_maintenance_keeps_the_ids(
         conn.execute("ALTER TABLE inbox_journal DROP COLUMN consumer")  # as it was at first
         if printed:
             conn.execute(outboxctl(capsys, "inbox", "init", "--sql").encode())
+            days = retention.plan(retention.partitions(conn, "inbox"), NOW, None, [])
+            retention.maintain(conn, "inbox", days)  # the printed SQL names no day
         else:
             schema.apply(conn, schema.steps())
         assert retention.window_start(conn, "inbox") == b""

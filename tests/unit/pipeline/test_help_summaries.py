@@ -6,7 +6,7 @@ from collections.abc import Iterator
 
 import click
 
-from outbox_pipeline.cli import cli
+from outbox_pipeline.cli import COMMANDS, cli
 
 WIDTH = 78  # what click uses on a terminal with 80 columns
 
@@ -28,3 +28,10 @@ def test_no_summary_is_cut_off_at_80_columns() -> None:
     assert len(texts) > 1
     assert lines
     assert [line for line in lines if line.endswith("...")] == []
+
+
+def test_the_everyday_commands_come_first_and_none_is_left_out() -> None:
+    text = click.Context(cli, info_name="outboxctl", terminal_width=200).get_help()
+    listed = text.partition("\nEveryday commands:\n")[2].partition("Exit:")[0].splitlines()
+    assert [line.split()[0] for line in listed if line.startswith("  ") and line.strip()] == list(COMMANDS)
+    assert listed[0].split()[0] == "status"

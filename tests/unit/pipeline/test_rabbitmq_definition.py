@@ -38,6 +38,7 @@ WORKING = {
     "init",
     "plan",
     "apply",
+    "ddl",
     "status",
     "slots",
     "watch",

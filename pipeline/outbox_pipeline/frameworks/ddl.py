@@ -1,0 +1,103 @@
+"""The tables of an outbox and of an inbox as SQL for a migration, made without a server.
+
+Each script is one statement that creates only what is missing, so it also upgrades. It contains no date. With
+nothing to do, it needs no privilege and no lock that writers would wait for. The statements in it are those
+of `outboxctl apply` and `outboxctl inbox init`.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable, Iterator
+
+from psycopg import sql
+
+from outbox_connectors.definition import Definition
+from outbox_consumers import sql as inbox_statements
+from outbox_consumers.inbox import job_tables, schema
+from outbox_consumers.inbox.claims import DEFAULT_TABLE
+from outbox_consumers.webhooks import webhook_tables
+from outbox_pipeline import sql as statements
+from outbox_pipeline.provision import dotted_types, tables
+from outbox_pipeline.servers import auxiliary_tables
+from outbox_pipeline.servers.plan import text_of
+
+
+def outbox_script(definition: Definition) -> str:
+    """Return the script for the outbox and its auxiliary tables. An adopted outbox must exist already."""
+    outbox = definition.outbox
+    table, namespace = tables.identifier(outbox.table), sql.Identifier(outbox.table.schema)
+    create_schema = sql.SQL(statements.get("create_schema")).format(schema=namespace)
+    parts = [_when(f"to_regnamespace({_literal(namespace)}) IS NULL", text_of([create_schema]))]
+    if outbox.columns is None:
+        created = (*tables.ddl(outbox, None), *dotted_types.first_check(definition))
+        parts.append(_when(_missing(table), text_of(created)))
+    for suffix in auxiliary_tables.CREATED:
+        name = tables.identifier(auxiliary_tables.name(outbox.table, suffix))
+        parts.append(_when(_missing(name), text_of(auxiliary_tables.ddl(outbox.table, suffix))))
+    return _script(table, parts)
+
+
+def inbox_script(table: str = DEFAULT_TABLE, *, webhooks: bool = False) -> str:
+    """Return the script for the tables of Consumer and DurableInbox, and optionally of Webhooks.
+
+    Daily partitions are left to `outboxctl inbox maintain`; until then ids go to the default partition.
+    """
+    steps = (_guarded(table, step) for step in _inbox_steps(table, webhooks=webhooks))
+    return _script(inbox_statements.table(table), steps)
+
+
+def table_names(definition: Definition | None, inbox: str | None) -> Iterator[sql.Identifier]:
+    """Yield the tables that the scripts create, without partitions and the tables of webhooks."""
+    if definition is not None:
+        outbox = definition.outbox.table
+        names = (auxiliary_tables.name(outbox, suffix) for suffix in auxiliary_tables.CREATED)
+        yield from map(tables.identifier, (outbox, *names))
+    if inbox is not None:
+        steps = _inbox_steps(inbox, webhooks=False)
+        yield from (inbox_statements.table(step.name) for step in steps if step.kind == "table")
+
+
+def name_pattern(outbox: str, inbox: str) -> re.Pattern[str]:
+    """Return a pattern for the name, without schema, of every table that we ever create for these two."""
+    outbox, inbox = outbox.split(".", 1)[-1], inbox.split(".", 1)[-1]
+    beside = "|".join((*auxiliary_tables.SUFFIXES, "legacy", r"(history_)?\d{8}"))
+    names = (re.escape(step.name) for step in _inbox_steps(inbox, webhooks=True))
+    return re.compile(
+        "|".join((f"{re.escape(outbox)}(_({beside}))?", rf"{re.escape(inbox)}_p\d{{8}}", *names))
+    )
+
+
+def _inbox_steps(table: str, *, webhooks: bool) -> tuple[schema.Step, ...]:
+    steps = schema.without_days(schema.steps(table)) + job_tables.steps(table)
+    return steps + webhook_tables.steps(table) if webhooks else steps
+
+
+def _guarded(table: str, step: schema.Step) -> str:
+    """IF NOT EXISTS is not enough: PostgreSQL takes its locks before it looks."""
+    statement = f"{step.statement.strip()};"
+    if step.kind == "column":
+        owner, _, column = step.name.rpartition(".")
+        relation, name = _literal(inbox_statements.table(owner)), sql.quote(column)
+        columns = f"SELECT FROM pg_attribute WHERE attrelid = to_regclass({relation}) AND attname = {name}"
+        return _when(f"NOT EXISTS ({columns})", statement)
+    if step.kind in schema.RELATIONS:
+        return _when(_missing(schema.relation(table, step)), statement)
+    return statement
+
+
+def _script(table: sql.Identifier, parts: Iterable[str]) -> str:
+    text = statements.get("migration_of_tables")
+    return text.format(name=_literal(table), statements="\n".join(parts)).strip()
+
+
+def _when(condition: str, text: str) -> str:
+    return f"IF {condition} THEN\n{text}\nEND IF;"
+
+
+def _missing(relation: sql.Identifier) -> str:
+    return f"to_regclass({_literal(relation)}) IS NULL"
+
+
+def _literal(name: sql.Identifier) -> str:
+    return sql.quote(name.as_string(None))

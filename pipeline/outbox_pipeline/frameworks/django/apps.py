@@ -1,0 +1,62 @@
+"""The Django app and its system checks."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from importlib.util import find_spec
+
+from django.apps import AppConfig
+from django.core import checks
+from django.db import connections
+from django.db.models.signals import post_migrate
+
+from outbox_connectors.errors import OutboxError
+from outbox_consumers import application
+from outbox_pipeline.frameworks.django import settings, tables
+
+
+class OutboxConfig(AppConfig):
+    """Registers the system checks, and keeps the tables up to date after `migrate`."""
+
+    name = "outbox_pipeline.frameworks.django"
+    label = "outbox_pipeline"
+    verbose_name = "Outbox"
+
+    def ready(self) -> None:
+        checks.register(check_project)
+        checks.register(check_driver)
+        post_migrate.connect(tables.after_migrate, sender=self)
+
+
+def check_project(databases: Sequence[str] | None = None, **_: object) -> list[checks.CheckMessage]:
+    """Report the first fault of the setting (E001), database (E002), definition (E003) or a consumer (E004).
+
+    The definition is read only before a database is used, since it may need the deployment's variables.
+    """
+    code = "E001"
+    try:
+        setting = settings.read()
+        code = "E002"
+        tables.require_postgresql(connections[setting.database])
+        code = "E003"
+        if databases:
+            setting.load_definition()
+        code = "E004"
+        for reference in setting.consumers:
+            application.load(reference)
+    except OutboxError as error:
+        problem = f"{error.where}: {error.problem}" if error.where else error.problem
+        return [checks.Error(problem, hint=error.remedy or None, id=f"outbox_pipeline.{code}")]
+    return []
+
+
+def check_driver(**_: object) -> list[checks.CheckMessage]:
+    """Warn (W001) that Django has left psycopg2: it prefers psycopg 3, which this package installs."""
+    if find_spec("psycopg2") is None:
+        return []
+    hint = (
+        "review code that imports psycopg2, such as its exceptions and adapters, then uninstall psycopg2 or "
+        "add this id to SILENCED_SYSTEM_CHECKS"
+    )
+    problem = "psycopg2 is installed, but Django now uses psycopg 3, which came with outbox-pipeline"
+    return [checks.Warning(problem, hint=hint, id="outbox_pipeline.W001")]

@@ -1,0 +1,1 @@
+"""What the Django app adds to manage.py."""

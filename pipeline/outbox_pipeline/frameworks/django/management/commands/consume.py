@@ -1,0 +1,56 @@
+"""`manage.py consume`: run a consumer of the project."""
+
+from __future__ import annotations
+
+import logging
+from typing import Any
+
+from django.core.management.base import BaseCommand, CommandError, CommandParser
+from django.db import connections
+
+from outbox_connectors.errors import OutboxError, UsageError
+from outbox_connectors.service.crash_trace import trace_crashes
+from outbox_connectors.service.http_port import listen_address
+from outbox_consumers import application
+from outbox_pipeline.frameworks.django import settings
+
+
+class Command(BaseCommand):
+    """Like `outboxctl consume`, with the project's settings and logging."""
+
+    help = "Run a Consumer, DurableInbox or Webhooks object until SIGTERM or Ctrl-C."
+
+    def add_arguments(self, parser: CommandParser) -> None:
+        parser.add_argument(
+            "reference", nargs="?", metavar="MODULE:APP", help='Default: the only one of OUTBOX["CONSUMERS"].'
+        )
+        parser.add_argument("--workers", type=int, default=1, help="Number of processes.")
+        parser.add_argument(
+            "--listen", metavar="HOST:PORT", help="Serve /health and /metrics on this address."
+        )
+
+    def handle(self, *_: object, **options: Any) -> None:
+        trace_crashes()
+        log = logging.getLogger("outbox_consumers")
+        if not log.hasHandlers():  # Django's default LOGGING covers only its own loggers
+            level = logging.INFO if options["verbosity"] else logging.WARNING
+            logging.basicConfig(level=level, format="%(asctime)s %(process)d %(levelname)-7s %(message)s")
+        try:
+            if options["workers"] < 1:
+                raise UsageError("--workers must be at least 1")
+            address = listen_address(options["listen"]) if options["listen"] else None
+            app = application.load(options["reference"] or _only_consumer())
+            connections.close_all()  # workers are forked, and must not share a connection
+            app.run(options["workers"], address)
+        except OutboxError as error:
+            raise CommandError(str(error), returncode=error.exit_code) from error
+
+
+def _only_consumer() -> str:
+    consumers = settings.read().consumers
+    if len(consumers) == 1:
+        return consumers[0]
+    raise UsageError(
+        f'OUTBOX["CONSUMERS"] lists {", ".join(consumers) or "no consumer"}',
+        remedy=f"name the one to run: manage.py consume {next(iter(consumers), 'MODULE:APP')}",
+    )

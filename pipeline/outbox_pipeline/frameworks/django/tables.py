@@ -1,0 +1,82 @@
+"""Create, upgrade and flush our tables in a Django project. They have no models."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from django.db import connections
+from django.db.backends.base.base import BaseDatabaseWrapper
+from django.db.backends.base.creation import TEST_DATABASE_PREFIX
+from django.db.backends.base.schema import BaseDatabaseSchemaEditor
+from django.db.migrations.operations.base import Operation
+from django.db.migrations.state import ProjectState
+from psycopg import sql
+
+from outbox_connectors.errors import UsageError
+from outbox_pipeline import sql as statements
+from outbox_pipeline.frameworks import ddl
+from outbox_pipeline.frameworks.django import settings
+
+
+class CreateTables(Operation):
+    """Create what is missing of the tables. Reversing it keeps them, since events may be undelivered."""
+
+    def describe(self) -> str:
+        return "Create the tables of outbox and inbox"
+
+    def state_forwards(self, app_label: str, state: ProjectState) -> None:
+        pass
+
+    def database_forwards(
+        self, app_label: str, editor: BaseDatabaseSchemaEditor, before: ProjectState, after: ProjectState
+    ) -> None:
+        for script in _scripts(editor.connection):
+            editor.execute(script, params=None)
+
+    def database_backwards(
+        self, app_label: str, editor: BaseDatabaseSchemaEditor, before: ProjectState, after: ProjectState
+    ) -> None:
+        pass
+
+
+def after_migrate(using: str, **signal: object) -> None:
+    """Receive post_migrate: add the tables that a new release or a changed setting needs.
+
+    `flush` sends the signal too, without a plan. In a test database our tables are then emptied like the
+    others. Elsewhere they are kept: undelivered events would be lost, and handled ones handled again.
+    """
+    connection, setting = connections[using], settings.read()
+    todo = list(_scripts(connection))
+    if todo and "plan" not in signal and _is_for_tests(connection):
+        names = sql.SQL(", ").join(ddl.table_names(setting.load_definition(), setting.inbox))
+        todo.append(sql.SQL(statements.get("empty_tables")).format(tables=names).as_string(None))
+    for statement in todo:
+        with connection.cursor() as cursor:
+            cursor.execute(statement)
+
+
+def require_postgresql(connection: BaseDatabaseWrapper) -> None:
+    """Raise UsageError if the connection is to another kind of database."""
+    if connection.vendor != "postgresql":
+        raise UsageError(
+            f"outbox and inbox need PostgreSQL, not {connection.display_name}",
+            where=f"DATABASES[{connection.alias!r}]",
+            remedy='use PostgreSQL, in tests too, or name another alias in OUTBOX["DATABASE"]',
+        )
+
+
+def _scripts(connection: BaseDatabaseWrapper) -> Iterator[str]:
+    setting = settings.read()
+    if connection.alias != setting.database:
+        return
+    require_postgresql(connection)
+    if definition := setting.load_definition():
+        yield ddl.outbox_script(definition)
+    if setting.inbox is not None:
+        yield ddl.inbox_script(setting.inbox, webhooks=setting.webhooks)
+
+
+def _is_for_tests(connection: BaseDatabaseWrapper) -> bool:
+    """Parallel test runs append a suffix to the name."""
+    name, chosen = connection.settings_dict["NAME"] or "", connection.settings_dict["TEST"]["NAME"]
+    return bool(name == chosen or name.startswith(f"{chosen}_" if chosen else TEST_DATABASE_PREFIX))

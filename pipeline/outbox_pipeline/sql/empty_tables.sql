@@ -1,0 +1,2 @@
+-- Remove all rows of these tables.
+TRUNCATE {tables}

@@ -1,0 +1,150 @@
+"""The Django app in a project of its own: migrate, flush, system checks, and loading a consumer."""
+
+from __future__ import annotations
+
+import json
+import os
+import subprocess
+import sys
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+import pytest
+from psycopg.conninfo import conninfo_to_dict
+
+from fixtures.provision import PROGRAM, NewSite, Site
+from fixtures.stack import Stack
+
+CONSUMER = """
+from django.contrib.contenttypes.models import ContentType
+from outbox_consumers import Consumer
+
+app = Consumer("billing", kafka={"bootstrap.servers": "127.0.0.1:1"}, topics=["orders"])
+"""
+CHECKED = """
+import json, sys
+from django.core import checks
+from django.test import override_settings
+
+for setting in json.load(sys.stdin):
+    with override_settings(OUTBOX=setting):
+        found = checks.run_checks(databases=["default"])
+        print(json.dumps(sorted(f"{one.id} {one.msg}; {one.hint}" for one in found)))
+"""
+ROWS = """
+    INSERT INTO outbox VALUES (gen_random_uuid(), 'a', '1', 'A', 1, NULL, now());
+    INSERT INTO inbox VALUES (gen_random_uuid(), 'billing')
+"""
+
+
+@dataclass(frozen=True, slots=True)
+class Project:
+    site: Site
+    folder: Path
+
+    def configure(self, setting: dict[str, Any], **database: object) -> None:
+        login = {key.upper(): value for key, value in conninfo_to_dict(self.site.database.conninfo).items()}
+        default = {
+            "ENGINE": "django.db.backends.postgresql",
+            "NAME": login.pop("DBNAME"),
+            **login,
+            **database,
+        }
+        databases = {
+            "default": default,
+            "other": {"ENGINE": "django.db.backends.sqlite3", "NAME": ":memory:"},
+        }
+        apps = ["django.contrib.contenttypes", "outbox_pipeline.frameworks.django"]
+        text = f"INSTALLED_APPS = {apps}\nDATABASES = {databases}\nOUTBOX = {setting}\n"
+        (self.folder / "settings.py").write_text(text)
+
+    def run(
+        self, *command: str | Path, given: str = "", **variables: str
+    ) -> subprocess.CompletedProcess[str]:
+        environ = {**os.environ, "PYTHONDONTWRITEBYTECODE": "1", **variables}
+        done = subprocess.run(
+            command, cwd=self.folder, env=environ, input=given, capture_output=True, text=True, check=False
+        )
+        assert "Traceback" not in done.stderr, done.stderr
+        return done
+
+    def manage(self, *arguments: str, given: str = "", code: int = 0) -> str:
+        done = self.run(
+            sys.executable, "-m", "django", *arguments, given=given, DJANGO_SETTINGS_MODULE="settings"
+        )
+        assert done.returncode == code, done.stderr
+        return done.stderr if code else done.stdout
+
+    def one(self, query: str) -> tuple[object, ...] | None:
+        with self.site.database.connect() as conn:
+            return conn.execute(query.encode()).fetchone()
+
+
+@pytest.fixture
+def project(new_site: NewSite, postgres: Stack, tmp_path: Path) -> Project:
+    made = Project(new_site(postgres), tmp_path)
+    (tmp_path / "outbox.yaml").write_text(json.dumps(made.site.document), "utf-8")
+    (tmp_path / "billing.py").write_text(CONSUMER)
+    made.configure({"DEFINITION": "outbox.yaml"})
+    return made
+
+
+def test_a_later_migrate_adds_what_a_changed_setting_needs(project: Project) -> None:
+    tables = "SELECT to_regclass('outbox')::text, to_regclass('inbox')::text"
+    project.configure({})
+    project.manage("migrate")
+    assert project.one(tables) == (None, "inbox")
+    project.configure({"DEFINITION": "outbox.yaml"})
+    assert "No migrations to apply" in project.manage("migrate")
+    assert project.one(tables) == ("outbox", "inbox")
+
+
+@pytest.mark.slow
+def test_only_the_flush_of_a_test_database_removes_rows(project: Project) -> None:
+    counts = "SELECT (SELECT count(*) FROM outbox), (SELECT count(*) FROM inbox)"
+    project.configure({"DEFINITION": "outbox.yaml"}, TEST={"NAME": "another"})
+    with project.site.database.connect() as conn:
+        conn.execute(project.manage("sqlmigrate", "outbox_pipeline", "0001").encode())
+        conn.execute(ROWS)
+    project.manage("migrate")
+    project.manage("migrate", "--database", "other")
+    project.manage("migrate", "outbox_pipeline", "zero")
+    project.manage("flush", "--no-input")
+    assert project.one(counts) == (1, 1)
+    project.configure({"DEFINITION": "outbox.yaml"}, TEST={"NAME": project.site.database.name})
+    project.manage("migrate")
+    assert project.one(counts) == (1, 1)
+    project.manage("flush", "--no-input")
+    assert project.one(counts) == (0, 0)
+
+
+def test_system_checks_name_each_mistake(project: Project) -> None:
+    mistakes: list[tuple[object, str]] = [
+        (None, "E001 settings.OUTBOX: is missing or not a dict"),
+        ({"CONSUMER": []}, "E001 settings.OUTBOX: unknown key 'CONSUMER'; did you mean"),
+        ({"CONSUMERS": "billing:app"}, "E001 settings.OUTBOX: CONSUMERS cannot be 'billing:app'"),
+        ({"DATABASE": "main"}, "E001 settings.OUTBOX: DATABASES has no alias 'main'"),
+        ({"DATABASE": "other"}, "E002 DATABASES['other']: outbox and inbox need PostgreSQL, not SQLite"),
+        ({"DEFINITION": "absent.yaml"}, "E003 absent.yaml: no such file"),
+        (
+            {"CONSUMERS": ["billing:ap"]},
+            "E004 module billing has no ap; the applications in it are billing:app",
+        ),
+        ({"CONSUMERS": ["billing:app"]}, "W001 psycopg2 is installed, but Django now uses psycopg 3"),
+    ]
+    given = json.dumps([setting for setting, _ in mistakes])
+    answers = project.manage("shell", "-v0", "-c", CHECKED, given=given).splitlines()
+    for (_, expected), answer in zip(mistakes, answers, strict=True):
+        assert json.loads(answer)[0].startswith(f"outbox_pipeline.{expected}")
+
+
+def test_consume_says_which_consumer_it_needs(project: Project) -> None:
+    assert "lists no consumer; name the one to run" in project.manage("consume", code=2)
+
+
+def test_outboxctl_loads_a_module_that_imports_models(project: Project) -> None:
+    without = project.run(PROGRAM, "consume", "billing:ap")
+    assert "needs Django's settings; set DJANGO_SETTINGS_MODULE" in without.stderr
+    loaded = project.run(PROGRAM, "consume", "billing:ap", DJANGO_SETTINGS_MODULE="settings")
+    assert "the applications in it are billing:app" in loaded.stderr

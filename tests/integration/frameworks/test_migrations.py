@@ -1,0 +1,225 @@
+"""Printed DDL and Alembic make the tables that `apply` and `inbox init` make, whoever comes first."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import re
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from io import StringIO
+from pathlib import Path
+from typing import Any
+
+import pytest
+import sqlalchemy
+from alembic.autogenerate import compare_metadata
+from alembic.migration import MigrationContext
+from alembic.operations import Operations
+from psycopg import sql
+from psycopg.conninfo import conninfo_to_dict
+from sqlalchemy.ext.asyncio import create_async_engine
+
+from fixtures.provision import NewSite, Site, run_outboxctl
+from fixtures.stack import Database, Stack
+from outbox_connectors.errors import UsageError
+from outbox_pipeline import provision
+from outbox_pipeline.frameworks import alembic, ddl
+from outbox_pipeline.provision import known_gaps
+from outbox_pipeline.servers.plan import State
+
+SHAPES: dict[str, dict[str, Any]] = {
+    "default": {},
+    "daily": {
+        "outbox": {"table": "events.outbox", "partition": "daily", "payload": "bytea"},
+        "kafka": {"aggregates": {"shop.order": {}}},
+    },
+}
+# Days are left out: a test may run at midnight.
+STRUCTURE = r"""
+    WITH ours AS (
+        SELECT oid, relkind, reloptions, regexp_replace(oid::regclass::text, '\d{8}', '') AS name FROM pg_class
+        WHERE relnamespace::regnamespace::text IN ('public', 'events') AND relname !~ '^inbox_p\d{8}'
+    )
+    SELECT concat_ws(' ', name, relkind, reloptions) FROM ours
+    UNION SELECT concat_ws(' ', name, attname, atttypid, attnotnull) FROM ours JOIN pg_attribute ON attrelid = oid
+    UNION SELECT concat_ws(' ', name, pg_get_constraintdef(c.oid)) FROM ours JOIN pg_constraint c ON conrelid = ours.oid
+    UNION SELECT concat_ws(' ', name, tgname) FROM ours JOIN pg_trigger ON tgrelid = ours.oid
+"""
+
+
+def structure(database: Database) -> set[str]:
+    with database.connect() as conn:
+        return {line for (line,) in conn.execute(STRUCTURE)}
+
+
+def written(site: Site, folder: Path) -> Path:
+    (file := folder / "outbox.yaml").write_text(json.dumps(site.document), "utf-8")
+    return file
+
+
+def set_up_by_commands(site: Site) -> None:
+    with site.admin() as conn:
+        provision.apply_postgres(conn, site.definition)
+        known_gaps.remember(conn, site.definition, (), lambda _: None)
+    assert run_outboxctl(["inbox", "init", "--webhooks", "--dsn", site.database.conninfo], ()).code == 0
+
+
+def scripts(site: Site) -> bytes:
+    return f"{ddl.outbox_script(site.definition)};\n{ddl.inbox_script(webhooks=True)}".encode()
+
+
+def let_the_writer_create(site: Site) -> None:
+    grant = sql.SQL("GRANT CREATE ON DATABASE {0} TO {1}; GRANT CREATE ON SCHEMA public TO {1}")
+    with site.admin() as conn:
+        conn.execute(grant.format(sql.Identifier(site.database.name), sql.Identifier(site.writer)))
+
+
+@pytest.mark.matrix
+@pytest.mark.parametrize("shape", SHAPES)
+def test_the_scripts_make_what_the_commands_make(
+    new_site: NewSite, server: Stack, new_database: Callable[[Stack], Database], shape: str
+) -> None:
+    site, migrated = new_site(server, **SHAPES[shape]), new_database(server)
+    set_up_by_commands(site)
+    with migrated.connect() as conn:
+        conn.execute(scripts(site))
+    assert structure(migrated) == structure(site.database)
+
+
+@pytest.mark.parametrize("shape", SHAPES)
+def test_apply_adds_no_table_to_those_of_the_application(
+    new_site: NewSite, postgres: Stack, shape: str
+) -> None:
+    site = new_site(postgres, **SHAPES[shape])
+    let_the_writer_create(site)
+    with site.connect(site.writer) as conn:
+        conn.execute(scripts(site))
+    before = structure(site.database)
+    with site.admin() as conn:
+        if shape == "default":  # in the other, the application owns the schema
+            (table,) = (
+                s.plan() for s in provision.postgres_steps(conn, site.definition) if s.kind == "table"
+            )
+            assert table.state is State.BLOCKED
+            assert f"migrations run as {site.writer}, write that role into outbox.owner" in table.remedy
+            site = Site(site.database, {**site.document, "outbox": {"owner": site.writer}})
+        done = provision.apply_postgres(conn, site.definition)
+        known_gaps.remember(conn, site.definition, (), lambda _: None)
+    created = {one.kind for one in done.objects if one.state is State.MISSING}
+    assert created <= {"role", "grants", "publication", "slot"}
+    assert [one.state for one in done.objects if one.kind == "table"] == [State.PRESENT]
+    assert structure(site.database) == before
+
+
+def test_tables_of_another_role_are_left_to_that_role(new_site: NewSite, postgres: Stack) -> None:
+    """A table of the application's among them would make `outboxctl watch` refuse them all."""
+    site = new_site(postgres)
+    set_up_by_commands(site)
+    let_the_writer_create(site)
+    with site.admin() as conn:
+        conn.execute("DROP TABLE outbox_heartbeat, inbox_worker")
+    before = structure(site.database)
+    with site.connect(site.writer) as conn:
+        conn.execute(scripts(site))
+    assert structure(site.database) == before
+
+
+def test_a_second_run_waits_for_no_writer_and_an_upgrade_keeps_the_rows(
+    new_site: NewSite, postgres: Stack
+) -> None:
+    site = new_site(postgres)
+    set_up_by_commands(site)
+    whole = structure(site.database)
+    with site.database.connect() as conn, site.database.connect() as writer:
+        conn.execute("SET lock_timeout = '1s'")
+        with writer.transaction():
+            names = sql.SQL(", ").join(ddl.table_names(site.definition, "inbox"))
+            writer.execute(sql.SQL("LOCK {} IN ROW EXCLUSIVE MODE").format(names))
+            conn.execute(scripts(site))
+        conn.execute("INSERT INTO inbox VALUES (gen_random_uuid(), 'billing')")
+        conn.execute("DROP TABLE outbox_heartbeat, inbox_group; DROP INDEX inbox_job_ready")
+        conn.execute("ALTER TABLE inbox_journal DROP COLUMN consumer")
+        conn.execute(scripts(site))
+        assert conn.execute("SELECT count(*) FROM inbox").fetchone() == (1,)
+    assert {line for line in structure(site.database) if "dropped" not in line} == {
+        line for line in whole if "dropped" not in line
+    }
+
+
+def test_the_printed_sql_needs_no_server_and_names_no_day(
+    new_site: NewSite, postgres: Stack, tmp_path: Path
+) -> None:
+    site = new_site(postgres, postgres={"admin": "host=127.0.0.1 port=1"}, **SHAPES["daily"])
+    file = str(written(site, tmp_path))
+    printed = run_outboxctl(["-f", file, "ddl"], ()).out + run_outboxctl(["inbox", "init", "--sql"], ()).out
+    assert re.findall(r"20\d\d-?\d\d-?\d\d", printed) == []
+    assert len(run_outboxctl(["-f", file, "--json", "ddl"], ()).document()["statements"]) == 1
+    with site.database.connect() as conn:
+        conn.execute(printed.encode())
+        conn.execute("INSERT INTO events.outbox VALUES (gen_random_uuid(), 'a', '1', 'A', 1, NULL, now())")
+        assert conn.execute("SELECT count(*) FROM events.outbox_default").fetchone() == (0,)
+
+
+def url(database: Database, driver: str) -> sqlalchemy.URL:
+    given = {key: str(value) for key, value in conninfo_to_dict(database.conninfo).items()}
+    login = given["user"], given["password"], given["host"], int(given["port"]), given["dbname"]
+    return sqlalchemy.URL.create(f"postgresql+{driver}", *login)
+
+
+@contextmanager
+def connected(database: Database, driver: str = "psycopg") -> Iterator[sqlalchemy.Connection]:
+    with sqlalchemy.create_engine(url(database, driver), poolclass=sqlalchemy.NullPool).begin() as conn:
+        yield conn
+
+
+@pytest.mark.parametrize("driver", ["psycopg", "psycopg2", "asyncpg", "offline"])
+def test_alembic_runs_the_scripts_on_every_driver(
+    new_site: NewSite, postgres: Stack, new_database: Callable[[Stack], Database], tmp_path: Path, driver: str
+) -> None:
+    site, reference = new_site(postgres, **SHAPES["daily"]), new_database(postgres)
+
+    def upgrade(conn: sqlalchemy.Connection | None, **options: Any) -> None:
+        with Operations.context(MigrationContext.configure(conn, **options)):
+            alembic.create_outbox(written(site, tmp_path))
+            alembic.create_inbox(webhooks=True)
+
+    async def upgrade_async() -> None:
+        async with create_async_engine(
+            url(site.database, driver), poolclass=sqlalchemy.NullPool
+        ).begin() as conn:
+            await conn.run_sync(upgrade)
+
+    if driver == "asyncpg":
+        asyncio.run(upgrade_async())
+    elif driver == "offline":
+        options = {"as_sql": True, "literal_binds": True, "output_buffer": (printed := StringIO())}
+        upgrade(None, dialect_name="postgresql", dialect_opts={"paramstyle": "named"}, opts=options)
+        with site.database.connect() as conn:
+            conn.execute(printed.getvalue().encode())
+    else:
+        with connected(site.database, driver) as connection:
+            upgrade(connection)
+    with reference.connect() as conn:
+        conn.execute(scripts(site))
+    assert structure(site.database) == structure(reference)
+
+
+@pytest.mark.parametrize("shape", SHAPES)
+def test_autogenerate_proposes_only_the_applications_own_changes(
+    new_site: NewSite, postgres: Stack, shape: str
+) -> None:
+    site = new_site(postgres, **SHAPES[shape])
+    set_up_by_commands(site)
+    with connected(site.database) as conn:
+        for name in ("inbox_message", "outbox_relay_batch", "outbox_history_20260101", "outbox_legacy"):
+            conn.exec_driver_sql(f"CREATE TABLE {name} (id int)")
+        options = {"include_object": alembic.include_object, "include_schemas": True}
+        changes = compare_metadata(MigrationContext.configure(conn, opts=options), sqlalchemy.MetaData())
+    assert [(action, table.name) for action, table in changes] == [("remove_table", "inbox_message")]
+
+
+def test_alembic_refuses_another_kind_of_database() -> None:
+    context = MigrationContext.configure(dialect_name="sqlite", opts={"as_sql": True})
+    with Operations.context(context), pytest.raises(UsageError, match="need PostgreSQL, not sqlite"):
+        alembic.create_inbox()
