@@ -23,6 +23,8 @@ from sqlalchemy.ext.asyncio import create_async_engine
 from fixtures.provision import NewSite, Site, run_outboxctl
 from fixtures.stack import Database, Stack
 from outbox_connectors.errors import UsageError
+from outbox_consumers.inbox import job_tables, schema
+from outbox_consumers.webhooks import webhook_tables
 from outbox_pipeline import provision
 from outbox_pipeline.frameworks import alembic, ddl
 from outbox_pipeline.provision import known_gaps
@@ -38,12 +40,15 @@ SHAPES: dict[str, dict[str, Any]] = {
 # Days are left out: a test may run at midnight.
 STRUCTURE = r"""
     WITH ours AS (
-        SELECT oid, relkind, reloptions, regexp_replace(oid::regclass::text, '\d{8}', '') AS name FROM pg_class
+        SELECT oid, relkind, reloptions, regexp_replace(oid::regclass::text, '\d{8}', '') AS name
+        FROM pg_class
         WHERE relnamespace::regnamespace::text IN ('public', 'events') AND relname !~ '^inbox_p\d{8}'
     )
     SELECT concat_ws(' ', name, relkind, reloptions) FROM ours
-    UNION SELECT concat_ws(' ', name, attname, atttypid, attnotnull) FROM ours JOIN pg_attribute ON attrelid = oid
-    UNION SELECT concat_ws(' ', name, pg_get_constraintdef(c.oid)) FROM ours JOIN pg_constraint c ON conrelid = ours.oid
+    UNION SELECT concat_ws(' ', name, attname, atttypid, attnotnull)
+    FROM ours JOIN pg_attribute ON attrelid = oid
+    UNION SELECT concat_ws(' ', name, pg_get_constraintdef(c.oid))
+    FROM ours JOIN pg_constraint c ON conrelid = ours.oid
     UNION SELECT concat_ws(' ', name, tgname) FROM ours JOIN pg_trigger ON tgrelid = ours.oid
 """
 
@@ -62,7 +67,7 @@ def set_up_by_commands(site: Site) -> None:
     with site.admin() as conn:
         provision.apply_postgres(conn, site.definition)
         known_gaps.remember(conn, site.definition, (), lambda _: None)
-    assert run_outboxctl(["inbox", "init", "--webhooks", "--dsn", site.database.conninfo], ()).code == 0
+        schema.apply(conn, [*schema.steps(), *job_tables.steps(), *webhook_tables.steps()])
 
 
 def scripts(site: Site) -> bytes:
