@@ -7,8 +7,9 @@ counterpart for `downgrade`: the tables hold events that may be undelivered, and
 from __future__ import annotations
 
 import os
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from pathlib import Path
+from typing import Any
 
 import sqlalchemy
 from alembic import op
@@ -18,7 +19,7 @@ from outbox_connectors.errors import UsageError
 from outbox_consumers.inbox.claims import DEFAULT_TABLE
 from outbox_pipeline.frameworks import ddl
 
-ObjectFilter = Callable[[object, str | None, str, bool, object], bool]
+NameFilter = Callable[[str | None, str, Mapping[Any, str | None]], bool]
 
 
 def create_outbox(definition: str | os.PathLike[str] = "outbox.yaml") -> None:
@@ -37,21 +38,26 @@ def create_inbox(table: str = DEFAULT_TABLE, *, webhooks: bool = False) -> None:
     _execute(ddl.inbox_script(table, webhooks=webhooks))
 
 
-def object_filter(outbox: str = "outbox", inbox: str = DEFAULT_TABLE) -> ObjectFilter:
-    """Return an `include_object` for `context.configure`, for an outbox and an inbox of these names.
+def name_filter(outbox: str | None = "outbox", inbox: str | None = DEFAULT_TABLE) -> NameFilter:
+    """Return an `include_name` for `context.configure` that hides our tables and their partitions.
 
-    It hides our tables and their partitions, unless the application has a model for one.
+    `outbox` and `inbox` are `table` or `schema.table`, or None if the database has no such table of ours.
     """
-    ours = ddl.name_pattern(outbox, inbox)
+    ours = [(outbox, ddl.outbox_names), (inbox, ddl.inbox_names)]
+    patterns = [(name.rpartition(".")[0], names(name.rpartition(".")[2])) for name, names in ours if name]
 
-    def include(_: object, name: str | None, kind: str, reflected: bool, model: object) -> bool:
-        return not (kind == "table" and reflected and model is None and ours.fullmatch(name or ""))
+    def include(name: str | None, kind: str, parents: Mapping[Any, str | None]) -> bool:
+        return kind != "table" or not any(
+            parents.get("schema_name") in (None, schema)
+            and pattern.fullmatch(name or "")  # None: the default
+            for schema, pattern in patterns
+        )
 
     return include
 
 
-#: The `object_filter` for the default names, `outbox` and `inbox`.
-include_object: ObjectFilter = object_filter()
+#: The `name_filter` for `outbox` and `inbox` in the default schema.
+include_name: NameFilter = name_filter()
 
 
 def _execute(script: str) -> None:

@@ -58,14 +58,16 @@ def table_names(definition: Definition | None, inbox: str | None) -> Iterator[sq
         yield from (inbox_statements.table(step.name) for step in steps if step.kind == "table")
 
 
-def name_pattern(outbox: str, inbox: str) -> re.Pattern[str]:
-    """Return a pattern for the name, without schema, of every table that we ever create for these two."""
-    outbox, inbox = outbox.split(".", 1)[-1], inbox.split(".", 1)[-1]
-    beside = "|".join((*auxiliary_tables.SUFFIXES, "legacy", r"(history_)?\d{8}"))
-    names = (re.escape(step.name) for step in _inbox_steps(inbox, webhooks=True))
-    return re.compile(
-        "|".join((f"{re.escape(outbox)}(_({beside}))?", rf"{re.escape(inbox)}_p\d{{8}}", *names))
-    )
+def outbox_names(table: str) -> re.Pattern[str]:
+    """Return a pattern for the name of an outbox and of every table that we ever create beside it."""
+    suffixes = "|".join((*auxiliary_tables.SUFFIXES, "legacy", r"(history_)?\d{8}"))
+    return re.compile(f"{re.escape(table)}(_({suffixes}))?")
+
+
+def inbox_names(table: str) -> re.Pattern[str]:
+    """Return a pattern for the name of an inbox and of every table that we ever create beside it."""
+    names = (re.escape(step.name) for step in _inbox_steps(table, webhooks=True))
+    return re.compile("|".join((*names, rf"{re.escape(table)}_p\d{{8}}")))
 
 
 def _inbox_steps(table: str, *, webhooks: bool) -> tuple[schema.Step, ...]:

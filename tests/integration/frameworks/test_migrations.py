@@ -184,7 +184,7 @@ def test_alembic_runs_the_scripts_on_every_driver(
 ) -> None:
     site, reference = new_site(postgres, **SHAPES["daily"]), new_database(postgres)
 
-    def upgrade(conn: sqlalchemy.Connection | None, **options: Any) -> None:
+    def upgrade(conn: sqlalchemy.Connection | None, /, **options: Any) -> None:
         with Operations.context(MigrationContext.configure(conn, **options)):
             alembic.create_outbox(written(site, tmp_path))
             alembic.create_inbox(webhooks=True)
@@ -219,7 +219,8 @@ def test_autogenerate_proposes_only_the_applications_own_changes(
     with connected(site.database) as conn:
         for name in ("inbox_message", "outbox_relay_batch", "outbox_history_20260101", "outbox_legacy"):
             conn.exec_driver_sql(f"CREATE TABLE {name} (id int)")
-        options = {"include_object": alembic.include_object, "include_schemas": True}
+        include = alembic.name_filter("events.outbox") if shape == "daily" else alembic.include_name
+        options = {"include_name": include, "include_schemas": True}
         changes = compare_metadata(MigrationContext.configure(conn, opts=options), sqlalchemy.MetaData())
     assert [(action, table.name) for action, table in changes] == [("remove_table", "inbox_message")]
 

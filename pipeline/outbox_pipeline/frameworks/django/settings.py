@@ -51,7 +51,8 @@ def read() -> OutboxSetting:
         if key not in _KEYS:
             raise UsageError(f"unknown key {key!r}", where=_WHERE, remedy=nearest(str(key).upper(), _KEYS))
         types, example = _KEYS[key]
-        if not isinstance(value, types) or (key == "CONSUMERS" and not all(type(v) is str for v in value)):
+        entries = value if isinstance(value, list | tuple) else ()
+        if not isinstance(value, types) or not all(isinstance(entry, str) for entry in entries):
             raise UsageError(f"{key} cannot be {value!r}", where=_WHERE, remedy=f"write it like {example}")
     found = OutboxSetting(**{key.lower(): value for key, value in given.items()})
     if found.database not in settings.DATABASES:
