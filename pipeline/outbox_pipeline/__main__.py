@@ -9,8 +9,8 @@ import gc
 import sys
 
 from outbox_connectors.service.crash_trace import trace_crashes
+from outbox_connectors.service.standard_output import outlive_readers
 from outbox_pipeline.interruption import Interruption
-from outbox_pipeline.standard_output import outlive_readers
 
 # New objects between two garbage collections. With the default of 700, imports take a tenth longer.
 COLLECTION_OBJECTS = 10_000

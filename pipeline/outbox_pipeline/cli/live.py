@@ -17,11 +17,11 @@ from outbox_connectors.definition import Definition
 from outbox_connectors.errors import ExitCode, Failed, UsageError
 from outbox_connectors.service.http_port import listen_address
 from outbox_connectors.service.signals import Stopping
+from outbox_connectors.service.standard_output import reader_gone
 from outbox_connectors.text import quantities
 from outbox_connectors.text.escaping import excerpt, json_text
 from outbox_pipeline.cli import Invocation, output, several_pipelines
 from outbox_pipeline.operations import maintenance
-from outbox_pipeline.standard_output import reader_gone
 from outbox_pipeline.watch.assess import Assessment
 from outbox_pipeline.watch.combined import CombinedWatch
 from outbox_pipeline.watch.live import RunningWatch, WatchOptions
