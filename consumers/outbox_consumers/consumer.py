@@ -4,10 +4,9 @@ from __future__ import annotations
 
 import logging
 import math
-import threading
 import uuid
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import contextmanager, suppress
+from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import ExitStack, asynccontextmanager, closing, contextmanager, suppress
 from datetime import timedelta
 from typing import Any, Final, TypeVar
 
@@ -22,6 +21,7 @@ from outbox_consumers.failures.dead_letter_topic import DeadLetterTopic
 from outbox_consumers.failures.parked import Parked
 from outbox_consumers.failures.process_crashes import ProcessCrashes
 from outbox_consumers.handlers.optional_tracing import trace_handlers
+from outbox_consumers.handlers.pool import Pool, PooledSession
 from outbox_consumers.handlers.retry import RetryStrategy
 from outbox_consumers.handlers.routes import (
     AsyncBatchHandler,
@@ -37,15 +37,19 @@ from outbox_consumers.handlers.routes import (
     Untyped,
 )
 from outbox_consumers.handlers.session import ConsumerSession, Database, located
+from outbox_consumers.handlers.shared_loop import SharedLoop, loop_in_thread
 from outbox_consumers.identity import IdentityRules
 from outbox_consumers.inbox import retention
 from outbox_consumers.inbox.claims import DEFAULT_TABLE, Inbox
 from outbox_consumers.loop import trial
 from outbox_consumers.loop.batches import Batches
+from outbox_consumers.loop.concurrent_loop import FINISH_SECONDS, ConcurrentLoop
+from outbox_consumers.loop.embedded import Embedded, Host, StopRequest
 from outbox_consumers.loop.event_reader import EventReader
 from outbox_consumers.loop.group_member import OPEN_SECONDS, GroupMember
 from outbox_consumers.loop.kafka_settings import checked, connection_settings, poll_budget
-from outbox_consumers.loop.loop import Loop, LoopSettings
+from outbox_consumers.loop.lanes import Lane, Lanes
+from outbox_consumers.loop.loop import Loop, LoopParts, LoopSettings
 from outbox_consumers.loop.offsets import Expired, OffsetRules, Offsets, Start
 from outbox_consumers.loop.topic_listing import TopicListing
 from outbox_consumers.loop.topic_retention import retentions
@@ -100,6 +104,14 @@ class Consumer:
       consumer then keeps no state in the session. As a result, it cannot identify an event that crashes its
       process, because that needs a session-level lock.
 
+    Handlers that wait, for example for HTTP:
+
+    - `concurrency` is how many handlers run at once: asynchronous ones in one event loop, others on threads.
+      Events with the same key still run one at a time and in order. Each event has a transaction of its own,
+      and a failing event holds up only its key.
+    - `pool_size` limits the connections that these handlers share. A handler holds one from its first
+      statement to its commit.
+
     Events that cannot be handled normally:
 
     - `unknown` applies to an event whose type has no handler: "skip", "dead_letter" or "fail".
@@ -136,6 +148,8 @@ class Consumer:
         dsn: str = "",
         retry: RetryStrategy | None = None,
         batch_size: int = 1000,
+        concurrency: int = 1,
+        pool_size: int = 10,
         table: str = DEFAULT_TABLE,
         start: Start = "earliest",
         expired: Expired = "stop",
@@ -157,7 +171,10 @@ class Consumer:
             raise UsageError("topics must be a list of topic names", where=f"Consumer({name!r})")
         if batch_size < 1:
             raise UsageError(f"batch_size={batch_size}: a batch holds at least one event")
+        if concurrency < 1 or pool_size < 1:
+            raise UsageError(f"concurrency={concurrency}, pool_size={pool_size}: both must be at least 1")
         self.name = name
+        self._concurrency, self._pool_size = concurrency, pool_size
         self.topics = tuple(topics)
         self.counters = ConsumerCounters()
         patterns = any(topic.startswith("^") for topic in topics)
@@ -172,7 +189,7 @@ class Consumer:
         self._commit_timeout = commit_timeout
         self._limit = dead_letter_limit or DeadLetterLimit()
         self._dead_letter_topic = dead_letter
-        self._stop = threading.Event()
+        self._stop = StopRequest()
         self._state = ProcessState()
 
     def __repr__(self) -> str:
@@ -191,7 +208,7 @@ class Consumer:
         The handler's writes through `conn` are committed in the same transaction that records the event in
         the inbox. It behaves as it would alone in that transaction, although events may share one. If it
         returns an awaitable, that is awaited, and `conn` is an AsyncConnection meanwhile. Tasks that it
-        leaves unfinished are cancelled.
+        leaves unfinished cannot use `conn`, and are cancelled if no other code shares the event loop.
 
         `on_failure` decides what happens to an event whose handler raises an exception:
 
@@ -263,31 +280,71 @@ class Consumer:
         FencedConsumer if Kafka removes it from the group permanently. If the database becomes unreachable
         after startup, the consumer waits for it.
         """
-        if not self._routes.by_type:
-            raise UsageError(f"{self!r} has no handlers", remedy='add one with @app.handler("OrderPlaced")')
+        self._check()
         if workers < 1:
             raise UsageError(f"workers={workers}: at least one worker is needed")
-        self._stop.clear()
-        if workers == 1:
-            fill(self.role(), self.name, listen)
-            return
-        roles = {f"{self.name}-{number}": self.role() for number in range(1, workers + 1)}
-        Fleet(roles, lambda name: None, STOP_SECONDS, listen).run(self._stop)
+        with self._stop.run():
+            if workers == 1:
+                fill(self.role(), self.name, listen)
+                return
+            roles = {f"{self.name}-{number}": self.role() for number in range(1, workers + 1)}
+            Fleet(roles, lambda name: None, STOP_SECONDS, listen).run(self._stop)
+
+    async def run_async(self) -> None:
+        """Consume events until `stop` is called or this task is cancelled. Takes no signal handlers.
+
+        Asynchronous handlers run in the caller's event loop. Kafka's client and synchronous handlers run on
+        threads. After `stop`, running handlers have 20 seconds to finish. A cancellation cancels them at
+        once: their writes are rolled back and their events are delivered again. Raises the errors of `run`.
+        """
+        await self._embedded().run()
+
+    @asynccontextmanager
+    async def running(self) -> AsyncIterator[None]:
+        """Consume events during an `async with` block, such as a web application's lifespan.
+
+        Entering raises if the consumer cannot start. Leaving stops it as `stop` does. If it fails in between,
+        the error is logged, the block is cancelled as in an asyncio.TaskGroup, and `async with` raises the
+        error. See `run_async`.
+        """
+        async with self._embedded().running():
+            yield
 
     def role(self) -> Role:
         """Describe how a worker process runs, stops and monitors this consumer."""
-        return Role(lambda name: self._consume(), self.stop, self.watched)
+        return Role(lambda name: self._consume_alone(self._stop), self.stop, self.watched)
 
-    def _consume(self) -> None:
+    def _check(self) -> None:
+        if not self._routes.by_type:
+            raise UsageError(f"{self!r} has no handlers", remedy='add one with @app.handler("OrderPlaced")')
+
+    def _embedded(self) -> Embedded:
+        self._check()
+        return Embedded(self.name, [self._consume], self._stop, FINISH_SECONDS)
+
+    def _consume_alone(self, stop: StopRequest) -> None:
+        with Stopping(stop.set), rare_collections(20 * self._loop_settings.batch_size):
+            self._consume(Host(None, stop.is_set))
+
+    def _consume(self, host: Host) -> None:
         database = located(self._database)
         crashes = ProcessCrashes(
             self.name, database.table, uuid.uuid4(), self._loop_settings.batch_size, disabled=database.pooler
         )
-        session = ConsumerSession(database, crashes.join)
-        session.open()
-        source = self._source(database, session)
-        loop = self._loop(source, session, crashes, database)
-        with Stopping(self.stop), rare_collections(20 * self._loop_settings.batch_size):
+        with ExitStack() as stack:
+            runner = host.runner
+            if runner is None and self._concurrency > 1:
+                runner = stack.enter_context(loop_in_thread())
+            session = ConsumerSession(database, crashes.join, runner=runner)
+            session.open()
+            source = self._source(database, session)
+            loop = self._loop(
+                source,
+                session,
+                crashes,
+                stack.enter_context(closing(Pool(database, self._pool_size))),
+                runner,
+            )
             try:
                 if topic := self._dead_letter_topic:
                     TopicListing(self._settings, OPEN_SECONDS).require_dead_letter_topic(topic)
@@ -298,7 +355,8 @@ class Consumer:
                 session.close()
                 raise
             log.info("%s: consuming %s", self.name, ", ".join(self.topics))
-            loop.run(self._stop.is_set)
+            host.started()
+            loop.run(host.stopping)
         log.info("%s: stopped, %s", self.name, self.counters)
 
     @contextmanager
@@ -317,11 +375,11 @@ class Consumer:
         `batch.transaction` raises Stopped for a stale event. To continue instead, create the consumer
         with stale="process" or stale="skip".
         """
-        self._stop.clear()
-        database = located(self._database)
-        session = ConsumerSession(database)
-        source, reader = self._source(database, session), self._reader()
-        try:
+        with self._stop.run(), ExitStack() as stack:
+            database = located(self._database)
+            session = stack.enter_context(closing(ConsumerSession(database)))
+            source, reader = stack.enter_context(closing(self._source(database, session))), self._reader()
+            stack.callback(session.rollback)
             session.open()
             source.open()
             yield Batches(
@@ -334,10 +392,6 @@ class Consumer:
                 wait=wait,
                 stopping=self._stop.is_set,
             )
-        finally:
-            session.rollback()
-            source.close()
-            session.close()
 
     def _source(self, database: Database, session: ConsumerSession) -> GroupMember:
         offsets = Offsets(self._offset_rules, database, session, self.counters, self._naming.topic_ids)
@@ -347,8 +401,14 @@ class Consumer:
         return EventReader(self._routes, self._naming, self.counters, self._layout)
 
     def _loop(
-        self, source: GroupMember, session: ConsumerSession, crashes: ProcessCrashes, database: Database
+        self,
+        source: GroupMember,
+        session: ConsumerSession,
+        crashes: ProcessCrashes,
+        pool: Pool,
+        runner: SharedLoop | None,
     ) -> Loop:
+        database = pool.database
         name, table = self.name, database.table
         copies = None
         if self._dead_letter_topic:
@@ -359,21 +419,26 @@ class Consumer:
         counters = self.counters
         trace_handlers(self._routes, self.name, str(self._settings["group.id"]))
         reader = self._reader()
-        parked = Parked(name, table, self._naming, self._layout)
-        claims = Inbox(name, table, database.begin, reader.keep_stale)
-        transaction = EventTransaction(session, claims, letters, parked, counters)
-        unparker = Unparker(session, letters, parked, self._routes, counters, self._loop_settings.retry)
-        return Loop(
-            source,
-            session,
-            reader,
-            transaction,
-            unparker,
-            crashes,
-            self._loop_settings,
-            counters,
-            self._state,
+        settings, concurrent = self._loop_settings, self._concurrency > 1
+
+        def lane_on(session: ConsumerSession) -> Lane:
+            parked = Parked(name, table, self._naming, self._layout, pooled=concurrent)
+            claims = Inbox(name, table, database.begin, reader.keep_stale)
+            transaction = EventTransaction(session, claims, letters, parked, counters)
+            unparker = Unparker(session, letters, parked, self._routes, counters, settings.retry)
+            return Lane(transaction, unparker, session.usable)
+
+        @contextmanager
+        def open_lane(cancelled: Callable[[], bool]) -> Iterator[Lane]:
+            assert runner is not None
+            with closing(PooledSession(pool, runner.also_cancelled_by(cancelled))) as pooled:
+                yield lane_on(pooled)
+
+        own = lane_on(session)
+        parts = LoopParts(
+            source, session, reader, own.transaction, own.unparker, crashes, settings, counters, self._state
         )
+        return ConcurrentLoop(parts, Lanes(self._concurrency, open_lane)) if concurrent else Loop(parts)
 
     def test(self, events: Iterable[Event], conn: psycopg.Connection[Any]) -> Result:
         """Run events through the handlers on a test connection, without Kafka, commits or retries.
@@ -422,5 +487,8 @@ class Consumer:
         return self._database.table
 
     def stop(self) -> None:
-        """Ask `run` to stop. May be called from any thread and from a signal handler."""
+        """Ask the consumer to stop. If it is not running, its next run ends at once.
+
+        May be called from any thread and from a signal handler.
+        """
         self._stop.set()

@@ -36,15 +36,15 @@ def bench(broker: Stack, database: Database, pipeline_name: str) -> Iterator[Ben
     run(broker.name, "up", "postgres", "kafka")  # the storm kills them
 
 
-@pytest.mark.parametrize("protocol", ["consumer", "classic"])
+@pytest.mark.parametrize(("protocol", "concurrency"), [("consumer", 1), ("classic", 1), ("classic", 8)])
 def test_a_storm_over_a_group_loses_repeats_and_reorders_nothing(
-    bench: Bench, tmp_path: Path, protocol: str
+    bench: Bench, tmp_path: Path, protocol: str, concurrency: int
 ) -> None:
     chance = random.Random(f"{SEED} {protocol}")
     environ = bench.server.environ
     writer = Writer(bench, RATE, random.Random(chance.random()))
     with CommitCutter(environ["PGHOST"], int(environ["PGPORT"])).running() as cutter:
-        storm = Storm(bench, protocol, tmp_path, cutter, chance)
+        storm = Storm(bench, protocol, tmp_path, cutter, chance, concurrency)
         try:
             storm.begin()
             writer.start()

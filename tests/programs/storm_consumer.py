@@ -17,6 +17,8 @@ app = Consumer(
     topics=[os.environ["STORM_TOPIC"]],
     batch_size=50,
     idle_timeout=1,
+    concurrency=int(os.environ["STORM_CONCURRENCY"]),
+    pool_size=3,
 )
 
 

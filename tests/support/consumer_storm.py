@@ -171,6 +171,7 @@ class Storm:
     folder: Path
     cutter: CommitCutter
     chance: random.Random
+    concurrency: int = 1
     members: dict[str, subprocess.Popen[bytes]] = field(default_factory=dict)
     frozen: dict[str, subprocess.Popen[bytes]] = field(default_factory=dict)
     happened: Counter[str] = field(default_factory=Counter)
@@ -328,6 +329,7 @@ class Storm:
         environ = {
             "STORM_KAFKA": json.dumps(kafka),
             "STORM_DSN": make_conninfo("", **{**server, **proxy}),
+            "STORM_CONCURRENCY": str(self.concurrency),
             "STORM_TOPIC": self.bench.topic,
         }
         command = [str(Path(sys.executable).with_name("outboxctl")), "consume", "storm_consumer:app"]

@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import os
 import socket
-import threading
 import time
 from abc import ABC, abstractmethod
-from collections.abc import Callable
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager
 from datetime import timedelta
+from functools import partial
 from typing import Any
 
 import psycopg
@@ -26,6 +27,7 @@ from outbox_consumers.handlers.session import Database
 from outbox_consumers.inbox import job_tables
 from outbox_consumers.inbox.claims import cursor_of
 from outbox_consumers.inbox.retention import window_of
+from outbox_consumers.loop.embedded import Embedded, Host, Part, StopRequest
 from outbox_consumers.processes.fleet import Address, Fleet, Role
 from outbox_consumers.records.subscription import Subscription
 
@@ -40,7 +42,7 @@ class JobApplication(ABC):
         self._grace = grace
         self._database = database
         self._now: Callable[[], float] = time.monotonic
-        self._stop = threading.Event()
+        self._stop = StopRequest()
         self._renewal: LeaseRenewal | None = None  # of the worker that runs in this process
         self._receiver: Consumer | None = None
 
@@ -58,22 +60,34 @@ class JobApplication(ABC):
 
         Raises Unreachable, ReadOnlyDatabase, InboxUnusable or Failed if startup fails.
         """
-        if workers < 1:
-            raise UsageError(f"workers={workers}: must be at least one")
+        _check_number(workers)
         self._check()
         worker = Role(self._run_worker, self.stop, self._monitored())
         roles = {f"worker-{number}": worker for number in range(1, workers + 1)}
         if self._receiver is not None:
-            roles["receiver"] = self._receiver.role()
-        self._stop.clear()
-        Fleet(roles, self._expire, self._grace, listen).run(self._stop)
+            receive = partial(self._receiver._consume_alone, self._stop)
+            roles["receiver"] = Role(lambda name: receive(), self.stop, self._receiver.watched)
+        with self._stop.run():
+            Fleet(roles, self._expire, self._grace, listen).run(self._stop)
+
+    async def run_async(self, workers: int = 4) -> None:
+        """Run `workers` workers and the receiver on threads, until `stop` or a cancellation.
+
+        As in `Consumer.run_async`, asynchronous handlers run in the caller's event loop. After `stop`, they
+        have `grace` seconds to finish. Each worker has two connections. Raises the errors of `run`.
+        """
+        await self._embedded(workers).run()
+
+    @asynccontextmanager
+    async def running(self, workers: int = 4) -> AsyncIterator[None]:
+        """Do what `run_async` does during an `async with` block. See `Consumer.running`."""
+        async with self._embedded(workers).running():
+            yield
 
     def work(self) -> None:
         """Run one worker in this thread until SIGTERM, SIGINT or `stop`. Raises the same errors as `run`."""
-        self._check()
-        self._stop.clear()
-        with Stopping(self._stop.set):
-            self._new_worker(f"{socket.gethostname()}/{os.getpid()}", kill=False).run(self._stop.is_set)
+        with self._stop.run(), Stopping(self._stop.set):
+            self._work("", Host(None, self._stop.is_set))
 
     def receive(self) -> None:
         """Store Kafka events as jobs, in this thread, until SIGTERM, SIGINT or `stop`.
@@ -82,13 +96,13 @@ class JobApplication(ABC):
         """
         if self._receiver is None:
             raise UsageError(f"{self!r} has no topics", remedy="pass kafka={...} and topics=[...]")
-        self._receiver.run()
+        self._receiver._check()
+        with self._stop.run():
+            self._receiver._consume_alone(self._stop)
 
     def stop(self) -> None:
-        """Ask `run`, `work` and `receive` to stop. Safe to call from any thread."""
+        """Ask `run`, `work` and `receive` to stop, as `Consumer.stop` does. Safe to call from any thread."""
         self._stop.set()
-        if self._receiver is not None:
-            self._receiver.stop()
 
     def window(self, keep: timedelta | None = None) -> timedelta | None:
         """Return how long the inbox must keep event ids, or None if it must keep them forever.
@@ -141,6 +155,17 @@ class JobApplication(ABC):
         finally:
             session.close()
 
+    def _embedded(self, workers: int) -> Embedded:
+        _check_number(workers)
+        parts: list[Part] = [partial(self._work, f"/{number}") for number in range(1, workers + 1)]
+        if self._receiver is not None:
+            parts.append(self._receiver._consume)
+        return Embedded(self.name, parts, self._stop, self._grace)
+
+    def _work(self, suffix: str, host: Host) -> None:
+        self._check()
+        self._new_worker(f"{socket.gethostname()}/{os.getpid()}{suffix}", kill=False).run_in(host)
+
     def _run_worker(self, name: str) -> None:
         worker = self._new_worker(name, kill=True)
         self._renewal = worker.renewal
@@ -157,3 +182,8 @@ class JobApplication(ABC):
             session.commit()
         finally:
             session.close()
+
+
+def _check_number(workers: int) -> None:
+    if workers < 1:
+        raise UsageError(f"workers={workers}: must be at least one")

@@ -23,6 +23,7 @@ from outbox_consumers.handlers.retry import TRANSIENT, RetryStrategy, is_transie
 from outbox_consumers.handlers.session import Database
 from outbox_consumers.inbox import job_tables
 from outbox_consumers.inbox.claims import cursor_of
+from outbox_consumers.loop.embedded import Host
 from outbox_consumers.records.record_layout import RecordLayout
 
 log = logging.getLogger("outbox_consumers")
@@ -62,6 +63,12 @@ class RegisteredWorker(ABC):
         self._worker_id = self._former_id = 0  # the former id is kept until it has been unregistered
         self._registered_conn: psycopg.Connection[Any] | None = None
         self._outages = 0
+        self._started: Callable[[], object] = bool
+
+    def run_in(self, host: Host) -> None:
+        """Do what `run` does, in the host's event loop if it has one."""
+        self._session.runner, self._started = host.runner or self._session.runner, host.started
+        self.run(host.stopping)
 
     def run(self, stopping: Callable[[], bool]) -> None:
         """Process jobs until `stopping` returns True, then finish the current job and release the rest.
@@ -73,6 +80,7 @@ class RegisteredWorker(ABC):
         self._ensure_registered()
         self.renewal.start()
         try:
+            self._started()
             while not stopping():
                 self._work_once(stopping)
         finally:

@@ -37,6 +37,7 @@ from outbox_consumers.records.record_layout import RecordLayout
 from outbox_consumers.sql import PARKED_SUFFIX
 
 TAKEN_SECONDS: Final = 2.0  # until an event is due again if its attempt leaves no result
+POOLED_TAKEN_SECONDS: Final = 10.0  # the same if the attempt may have to wait for a connection
 _STATEMENTS: Final = (
     "parked_add",
     "parked_any",
@@ -69,7 +70,16 @@ class ParkedEvent:
 class Parked:
     """Reads and writes the parked events of one consumer, in the caller's transaction."""
 
-    def __init__(self, consumer: str, table: str, naming: IdentityRules, layout: RecordLayout | None) -> None:
+    def __init__(
+        self,
+        consumer: str,
+        table: str,
+        naming: IdentityRules,
+        layout: RecordLayout | None,
+        *,
+        pooled: bool = False,
+    ) -> None:
+        self._taken_seconds = POOLED_TAKEN_SECONDS if pooled else TAKEN_SECONDS
         self._consumer = consumer
         self._name = consumer + PARKED_SUFFIX
         self._table = table
@@ -125,7 +135,7 @@ class Parked:
         self._queues.sort_new(conn)
         self._queues.activate_due(conn)
         cursor = psycopg.Cursor(conn, row_factory=dict_row)
-        found = self._run(cursor, "parked_take", delay=TAKEN_SECONDS).fetchone()
+        found = self._run(cursor, "parked_take", delay=self._taken_seconds).fetchone()
         if found is None:
             return None
         event = event_of(found, self._layout)

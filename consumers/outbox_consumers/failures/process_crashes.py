@@ -100,6 +100,10 @@ class ProcessCrashes:
         seen = {row[0] for row in cursor}
         return [event for event in events if event.packed_id not in seen]
 
+    def was_counted(self, conn: psycopg.Connection[Any], event: Event) -> bool:
+        """Return whether an attempt of this event was recorded and has not ended."""
+        return self._run(conn, "find_attempt", event_id=event.id).fetchone() is not None
+
     def count_attempt(self, conn: psycopg.Connection[Any], event: Event) -> int:
         """Durably record an attempt before it starts, and return the event's new attempt count."""
         self._uncleared.add(event.id)
@@ -122,6 +126,7 @@ _STATEMENTS: Final = (
     "remove_crashed_members",
     "leave_members",
     "seen_events",
+    "find_attempt",
     "count_attempt",
     "clear_attempts",
 )

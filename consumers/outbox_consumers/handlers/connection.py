@@ -1,8 +1,8 @@
 """What a handler receives as `conn`: a psycopg connection on which it cannot end the transaction.
 
-For the time of a call, the session's own connection object changes its class. A wrapper would not do: a
-decorator hides whether a handler is asynchronous until its coroutine exists, and by then the coroutine holds
-the connection. So that same object has to become an AsyncConnection.
+The handler's object shares its attributes with the session's own connection, and changes its class. A wrapper
+would not do: a decorator hides whether a handler is asynchronous until its coroutine exists, and by then the
+coroutine holds the connection. So that same object has to become an AsyncConnection.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from collections.abc import AsyncIterator, Callable, Coroutine, Iterator
 from contextlib import asynccontextmanager, contextmanager
 from dataclasses import dataclass, field
 from functools import cache, wraps
-from typing import Any, Final, NoReturn, cast
+from typing import Any, Final, NoReturn
 
 import psycopg
 from psycopg import pq
@@ -20,7 +20,7 @@ from psycopg._cursor_base import BaseCursor
 from psycopg.abc import PQGen
 from psycopg.sql import Composable
 
-from outbox_consumers.errors import TransactionEndedByHandler
+from outbox_consumers.errors import TransactionEndedByHandler, UsageError
 from outbox_consumers.handlers.statements import StatementKind, kind_of
 
 # PostgreSQL runs the query of a holdable cursor at COMMIT, and this query fails. So nobody can commit before
@@ -51,6 +51,24 @@ def transaction_ended() -> TransactionEndedByHandler:
         remedy="return from the handler to commit, raise an exception to roll back, "
         "or use `with conn.transaction():` for a savepoint",
     )
+
+
+def call_has_ended() -> UsageError:
+    """Return the error for a task or thread that uses `conn` after its handler has returned."""
+    return UsageError(
+        "a handler's connection was used after the handler had returned",
+        remedy="let the handler wait for every task that uses its connection",
+    )
+
+
+class _EndedLock:
+    """The lock of a connection object whose handler has returned. psycopg takes it before each statement."""
+
+    async def __aenter__(self) -> None:
+        raise call_has_ended()
+
+    async def __aexit__(self, *_: object) -> None:
+        pass
 
 
 def _refuse(*arguments: Any, **options: Any) -> NoReturn:
@@ -91,6 +109,9 @@ class _GuardedConnection(psycopg.BaseConnection[Any]):
     cursor_factory = _cursor_factory("cursor_factory")
     server_cursor_factory = _cursor_factory("server_cursor_factory")
 
+    def __del__(self, *_: object) -> None:
+        """Do not warn: the session closes the connection."""
+
     def _start_query(self) -> PQGen[None]:
         """Run by psycopg before each statement of any cursor. A job's transaction begins here."""
         state = self.state
@@ -105,7 +126,7 @@ class _GuardedConnection(psycopg.BaseConnection[Any]):
 
 
 class HandlerConnection(_GuardedConnection, psycopg.Connection[Any]):
-    """The class of the connection while a handler runs."""
+    """The class of a handler's connection."""
 
     commit = rollback = close = set_autocommit = set_read_only = _refuse
 
@@ -121,7 +142,7 @@ class HandlerConnection(_GuardedConnection, psycopg.Connection[Any]):
 
 
 class AsyncHandlerConnection(_GuardedConnection, psycopg.AsyncConnection[Any]):
-    """The class of the connection while a handler's result is awaited."""
+    """The class of a handler's connection once its result is awaited."""
 
     execute = _noted(psycopg.AsyncConnection.execute)
     commit = rollback = close = set_autocommit = set_read_only = _refuse
@@ -202,25 +223,35 @@ class _PipelineCursor(_InspectingCursor, psycopg.Cursor[Any]):
 
 
 class HandlerView:
-    """A context manager inside which a connection is a HandlerConnection. It can be entered repeatedly."""
+    """A context manager for a handler's call, which gets `connection`. It can be entered repeatedly."""
 
     def __init__(self, conn: psycopg.Connection[Any], state: TransactionState) -> None:
         self.pipelined = False
-        self._conn = cast(Any, conn)
-        self._conn.state = state
-        self._class, self._own = type(conn), {name: vars(conn)[name] for name in _RESTORED}
+        self._shared = vars(conn)
+        self._shared["state"] = state
+        self._own = {name: self._shared[name] for name in _RESTORED}
+        self.connection = self._new_connection()
 
     def __enter__(self) -> None:
-        self._conn.__class__ = HandlerConnection
         if self.pipelined:
-            self._conn.cursor_factory = _PipelineCursor
+            self.connection.cursor_factory = _PipelineCursor
 
     def make_asynchronous(self) -> None:
-        """Turn the connection into an AsyncHandlerConnection until the block ends."""
-        conn = self._conn
-        conn.__class__, conn.lock = AsyncHandlerConnection, asyncio.Lock()
+        """Turn `connection` into an AsyncHandlerConnection, which can be used until the block ends."""
+        conn = self.connection
+        conn.__class__ = AsyncHandlerConnection
+        if not hasattr(conn.lock, "__aenter__"):
+            conn.lock = asyncio.Lock()
         conn.cursor_factory, conn.server_cursor_factory = psycopg.AsyncCursor, psycopg.AsyncServerCursor
 
     def __exit__(self, *_: object) -> None:
-        self._conn.__class__ = self._class
-        vars(self._conn).update(self._own)
+        if self.connection.__class__ is AsyncHandlerConnection:
+            # In the application's event loop, the handler's tasks may live on.
+            self.connection.__dict__ = self._shared | {"lock": _EndedLock(), "state": TransactionState()}
+            self.connection = self._new_connection()
+        self._shared.update(self._own)
+
+    def _new_connection(self) -> Any:
+        conn = object.__new__(HandlerConnection)
+        conn.__dict__ = self._shared
+        return conn

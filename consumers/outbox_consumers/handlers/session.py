@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import logging
 from collections.abc import Callable
 from dataclasses import dataclass, replace
@@ -26,6 +25,7 @@ from outbox_consumers.errors import (
     Unreachable,
     UsageError,
 )
+from outbox_consumers.handlers.runner import PrivateLoop, Runner
 from outbox_consumers.inbox import row_security
 from outbox_consumers.inbox.claims import cursor_of, inbox_missing
 
@@ -76,9 +76,13 @@ class ConsumerSession:
     """A database connection that is replaced when it breaks. Used by one thread."""
 
     def __init__(
-        self, database: Database, on_connect: Callable[[psycopg.Connection[Any]], None] | None = None
+        self,
+        database: Database,
+        on_connect: Callable[[psycopg.Connection[Any]], None] | None = None,
+        *,
+        runner: Runner | None = None,
     ) -> None:
-        self.runner = new_runner()
+        self.runner = runner or PrivateLoop()
         self._database = database
         self._on_connect = on_connect
         self._conn: psycopg.Connection[Any] | None = None
@@ -159,18 +163,12 @@ class ConsumerSession:
     def close(self) -> None:
         """Close the connection, which rolls back any open transaction, and the event loop."""
         self.runner.close()
-        self.runner = new_runner()
         if self._conn is not None:
             self._conn.close()
             self._conn = None
 
     def _connect(self) -> psycopg.Connection[Any]:
         return connect(self._database, "outbox consumer")
-
-
-def new_runner() -> asyncio.Runner:
-    """Return a runner that creates its event loop on first use, and leaves the thread's own loop alone."""
-    return asyncio.Runner(loop_factory=asyncio.new_event_loop)
 
 
 def located(database: Database) -> Database:

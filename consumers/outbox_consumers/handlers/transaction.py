@@ -7,10 +7,7 @@ How a transaction begins and ends is up to a `Session`. What the handler receive
 
 from __future__ import annotations
 
-import asyncio
-import contextvars
 import inspect
-import logging
 from collections.abc import Iterator, Sequence
 from concurrent.futures import Future
 from contextlib import contextmanager
@@ -29,14 +26,13 @@ from outbox_consumers.handlers.connection import (
     transaction_ended,
 )
 from outbox_consumers.handlers.routes import Route, generator_refused
-
-log = logging.getLogger("outbox_consumers")
+from outbox_consumers.handlers.runner import Runner
 
 
 class Session(Protocol):
     """A connection, and the way in which its transactions begin and end."""
 
-    runner: asyncio.Runner  # the event loop of asynchronous handlers
+    runner: Runner  # the event loop of asynchronous handlers
 
     def begin(self) -> psycopg.Cursor[Any]:
         """Begin a transaction, now or with the next statement, and return a cursor for own statements."""
@@ -126,7 +122,7 @@ class HandlerTransaction:
         self._open_guard(savepoint=False)
         self._called += events
         with self._view:
-            yield self.connection
+            yield self._view.connection
         self._verify()
 
     @contextmanager
@@ -167,7 +163,7 @@ class HandlerTransaction:
 
     def _run(self, route: Route, events: Sequence[Event]) -> None:
         events[0]._route = route
-        result = route.function(self.connection, list(events) if route.batch_of else events[0])
+        result = route.function(self._view.connection, list(events) if route.batch_of else events[0])
         if result is None:
             return
         if isinstance(result, Future):
@@ -182,10 +178,13 @@ class HandlerTransaction:
             if inspect.iscoroutine(result):
                 result.close()
             raise UsageError("pipeline=True is for handlers that are not asynchronous", remedy="leave it out")
-        runner = self._session.runner
         self._view.make_asynchronous()
+        return self._session.runner.call(self._awaited(result))
+
+    async def _awaited(self, result: object) -> object:
         try:
-            result = runner.run(_awaited(result), context=contextvars.copy_context())
+            while inspect.isawaitable(result):
+                result = await result
             if any(inspect.getcoroutinestate(one) != inspect.CORO_CLOSED for one in self._state.statements):
                 raise UsageError(
                     "an asynchronous handler returned without awaiting one of its statements",
@@ -193,9 +192,9 @@ class HandlerTransaction:
                 )
             return result
         finally:
-            _end_tasks(runner.get_loop())
             while self._state.statements:
-                self._state.statements.pop().close()
+                if inspect.getcoroutinestate(one := self._state.statements.pop()) == inspect.CORO_CREATED:
+                    one.close()
 
     def _verify(self) -> None:
         status = self.connection.pgconn.transaction_status
@@ -213,18 +212,3 @@ class HandlerTransaction:
         if self._state.role:  # a tenant's role has no rights on the inbox
             self._state.role = False
             self.cursor.execute("RESET ROLE")
-
-
-async def _awaited(result: object) -> object:
-    while inspect.isawaitable(result):
-        result = await result
-    return result
-
-
-def _end_tasks(loop: asyncio.AbstractEventLoop) -> None:
-    """Cancel and await the tasks that a handler left, so that none continues in another transaction."""
-    while tasks := asyncio.all_tasks(loop):
-        log.warning("a handler left %d unfinished task(s); cancelling them", len(tasks))
-        for task in tasks:
-            task.cancel()
-        loop.run_until_complete(asyncio.gather(*tasks, return_exceptions=True))

@@ -335,14 +335,18 @@ class Inbox:
         back, begins a new transaction and uses INSERT ... ON CONFLICT.
         """
         fresh = self._insert(cursor, events)
-        if not _old([event.packed_id for event in fresh]):
-            return fresh
-        window = window_start(cursor.connection, self._table, self._consumer)
-        dropped = [e for e in fresh if _forgotten(e.packed_id, e, window) and not self._keep_stale(e)]
+        dropped = [event for event in self.stale(cursor.connection, fresh) if not self._keep_stale(event)]
         if not dropped:
             return fresh
         self.give_back(cursor, dropped)
         return first_occurrences(fresh, {e.packed_id for e in fresh} - {e.packed_id for e in dropped})
+
+    def stale(self, conn: psycopg.Connection[Any], events: Sequence[Event]) -> list[Event]:
+        """Return those of the new events that are so old that the inbox may have forgotten them."""
+        if not _old([event.packed_id for event in events]):
+            return []
+        window = window_start(conn, self._table, self._consumer)
+        return [event for event in events if _forgotten(event.packed_id, event, window)]
 
     def _insert(self, cursor: psycopg.Cursor[Any], events: Sequence[Event]) -> Sequence[Event]:
         values = self._values(events)

@@ -104,6 +104,8 @@ class GroupMember:
         commit_timeout: float = 45.0,
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
+        # Called inside `fetch`, while offsets can still be stored for the partitions that are being revoked.
+        self.before_revoking: Callable[[Collection[Partition]], None] | None = None
         self._without_timer = settings.get("group.protocol") == "consumer"
         self._watch = CommitWatch(commit_timeout if self._without_timer else math.inf, clock)
         self._paused_by_stall = False
@@ -395,6 +397,9 @@ class GroupMember:
         names = [(p.topic, p.partition) for p in partitions]
         if self._client not in (None, client):
             return  # a replaced client that took long to close
+        if self.before_revoking is not None and client is self._client:
+            with suppress(KafkaException):
+                self.before_revoking(names)
         self._forget(names)
         self._counters.revoked += len(names)
         self._watch.committed()  # stored offsets are committed while revoking, or their partition is lost

@@ -14,7 +14,7 @@ from __future__ import annotations
 import logging
 import random
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime
@@ -50,6 +50,7 @@ SETBACKS_BEFORE_PARKING: Final = 3
 _NO_EVENTS_FAULT: Final = (FailureKind.OUTAGE, FailureKind.TRANSIENT)
 
 Late: TypeAlias = Callable[[], bool]  # returns true when this iteration must not start any more work
+Retry: TypeAlias = tuple[float, FailureHistory]  # when to try an event again (monotonic clock), and its past
 
 
 @dataclass(frozen=True, slots=True)
@@ -71,33 +72,39 @@ def next_size(size: int, committed: Committed, settings: LoopSettings) -> int:
     return min(settings.batch_size, size + growth)
 
 
+@dataclass(frozen=True, slots=True)
+class LoopParts:
+    """What a loop works with."""
+
+    source: GroupMember
+    session: ConsumerSession
+    reader: EventReader
+    transaction: EventTransaction
+    unparker: Unparker
+    crashes: ProcessCrashes
+    settings: LoopSettings
+    counters: ConsumerCounters
+    state: ProcessState
+
+
 class Loop:
     """One run of a consumer, from joining the group to leaving it. Used by one thread."""
 
-    def __init__(
-        self,
-        source: GroupMember,
-        session: ConsumerSession,
-        reader: EventReader,
-        transaction: EventTransaction,
-        unparker: Unparker,
-        crashes: ProcessCrashes,
-        settings: LoopSettings,
-        counters: ConsumerCounters,
-        state: ProcessState,
-    ) -> None:
-        self._source = source
-        self._session = session
-        self._reader = reader
-        self._transaction = transaction
-        self._unparker = unparker
-        self._crashes = crashes
-        self._settings = settings
-        self._counters = counters
-        self._state = state
+    _BLOCKED = "its partition is blocked"  # by an event that waits for its retry
+
+    def __init__(self, parts: LoopParts) -> None:
+        self._source = parts.source
+        self._session = parts.session
+        self._reader = parts.reader
+        self._transaction = parts.transaction
+        self._unparker = parts.unparker
+        self._crashes = parts.crashes
+        self._settings = parts.settings
+        self._counters = parts.counters
+        self._state = parts.state
         self._backlog = Backlog()
-        self._outage = Outage(counters)
-        self._size = settings.batch_size  # records in a transaction
+        self._outage = Outage(parts.counters)
+        self._size = parts.settings.batch_size  # records in a transaction
         self._suspects: set[tuple[Partition, int | None]] = set()  # records to be tried alone
         self._unpark_at = 0.0
         self._more_parked = False  # parked events that are due already
@@ -145,19 +152,25 @@ class Loop:
         now = time.monotonic()
         busy = self._more_parked and not self._outage.waiting()
         wait = 0.0 if busy else self._backlog.seconds_until_due(now, POLL_SECONDS)
-        messages = self._source.fetch(self._size, wait)
-        self._state.polled_at = time.monotonic()
-        changed = self._source.changed_partitions()
-        if changed:
-            self._transaction.expect_duplicates()
-            self._backlog.drop(changed)
-            self._suspects = {place for place in self._suspects if place[0] not in changed}
-        self._apply(messages, self._deadline())
+        self._apply(self._fetch(self._size, wait), self._deadline())
         self._retry(self._deadline())
         self._handle_parked()
         self._source.pause(self._backlog.longer_than(self._settings.batch_size))
         self._state.held = len(self._backlog)
         self._state.database = not self._outage
+
+    def _fetch(self, limit: int, wait: float) -> list[Message]:
+        messages = self._source.fetch(limit, wait)
+        self._state.polled_at = time.monotonic()
+        if changed := self._source.changed_partitions():
+            self._drop(changed)
+        return messages
+
+    def _drop(self, partitions: Collection[Partition]) -> None:
+        """Forget the records of partitions that were revoked or assigned."""
+        self._transaction.expect_duplicates()
+        self._backlog.drop(partitions)
+        self._suspects = {place for place in self._suspects if place[0] not in partitions}
 
     def _deadline(self) -> Late:
         """Return a predicate that becomes true when it is time to poll again, or to stop."""
@@ -197,7 +210,8 @@ class Loop:
             if len(messages) > 1:
                 self._note_failure(failure, len(messages))
                 return 0
-            if not self._resolve(batch.events[0], failure, history):
+            if retry := self._resolve(batch.events[0], failure, history):
+                self._backlog.hold(messages, *retry)
                 return 1
         if batch.events:
             self._outage.end()
@@ -227,17 +241,23 @@ class Loop:
         try:
             if crashes < MAX_CRASHES:
                 return self._transaction.apply([event])
-            problem = CrashedTooOften(f"the process crashed {crashes} times while it handled this event")
-            self._transaction.add_dead_letter(event, FailureHistory(crashes, 0, history.since), problem)
+            self._give_up(event, history, crashes)
         except Reject as reason:
-            self._counters.rejected += 1
-            self._transaction.add_dead_letter(event, replace(history, attempts=event.attempt), reason)
+            self._reject(event, history, reason)
         finally:
             # Whatever was raised, the process has not crashed. If the connection was lost,
             # `ProcessCrashes.join` deletes the attempt count after reconnecting.
             if counted and self._session.usable():
                 self._crashes.clear_attempts(self._session.connection(), [event])
         return None
+
+    def _give_up(self, event: Event, history: FailureHistory, crashes: int) -> None:
+        problem = CrashedTooOften(f"the process crashed {crashes} times while it handled this event")
+        self._transaction.add_dead_letter(event, FailureHistory(crashes, 0, history.since), problem)
+
+    def _reject(self, event: Event, history: FailureHistory, reason: Reject) -> None:
+        self._counters.rejected += 1
+        self._transaction.add_dead_letter(event, replace(history, attempts=event.attempt), reason)
 
     def _note_failure(self, failure: Failure, size: int) -> None:
         """Halve the next batch, and single out the events that may have made this one fail."""
@@ -251,17 +271,16 @@ class Loop:
         self._suspects.update(_place(event.message) for event in suspects)
         log.info("a batch failed, trying %d of its events alone: %s", len(suspects), describe(failure.error))
 
-    def _resolve(self, event: Event, failure: Failure, history: FailureHistory) -> bool:
+    def _resolve(self, event: Event, failure: Failure, history: FailureHistory) -> Retry | None:
         """Count an event's failure and apply the failure policy.
 
-        Returns True if the event was parked or became a dead letter. Returns False if it is kept in memory
-        for a retry. Raises Stopped if the consumer must stop.
+        Returns None if the event was parked or became a dead letter. Otherwise the caller must keep it in
+        memory for the retry. Raises Stopped if the consumer must stop.
         """
         since = history.since or datetime.now(UTC)
         if failure.kind is FailureKind.OUTAGE:
             self._note_outage(failure.error)
-            self._backlog.hold([event.message], self._outage.retry_at, history)
-            return False
+            return self._outage.retry_at, history
         if failure.kind is FailureKind.TRANSIENT:
             self._counters.transient += 1
             history = FailureHistory(history.attempts, history.setbacks + 1, since)
@@ -273,11 +292,11 @@ class Loop:
         error = failure.error
         try:
             if self._move(event, failure, history, delay):
-                return True
+                return None
         except Exception as problem:
             error = self._classified(problem).error
-        self._hold(event, error, history, delay)
-        return False
+        self._log_retry(event, error, history, delay)
+        return time.monotonic() + delay, history
 
     def _move(self, event: Event, failure: Failure, history: FailureHistory, delay: float) -> bool:
         """Apply the failure policy to a failed event, and return whether the event was moved to a table.
@@ -307,15 +326,14 @@ class Loop:
                 ) from failure.error
         return True
 
-    def _hold(self, event: Event, error: Exception, history: FailureHistory, delay: float) -> None:
+    def _log_retry(self, event: Event, error: Exception, history: FailureHistory, delay: float) -> None:
         first = history.attempts == 1 and not history.setbacks
         attempt = history.attempts + history.setbacks
         log.error(
-            "%r failed, attempt %d, trying again in %.1f s; its partition is blocked: %s",
-            event, attempt, delay, _describe(error, event), extra=about(event, attempt),
+            "%r failed, attempt %d, trying again in %.1f s; %s: %s",
+            event, attempt, delay, self._BLOCKED, _describe(error, event), extra=about(event, attempt),
             exc_info=_without_own_frames(error) if first else None,
         )  # fmt: skip
-        self._backlog.hold([event.message], time.monotonic() + delay, history)
 
     def _classified(self, error: Exception) -> Failure:
         """Classify an error and return the Failure, or re-raise the error if it is fatal to the consumer."""
@@ -334,14 +352,9 @@ class Loop:
             while more and not late():
                 more = self._unparker.handle_next()
             self._outage.end()
-        except NotDelivered as error:
-            more = False
-            log.warning("parked events are delayed: %s", error)
         except Exception as error:
-            if self._classified(error).kind not in _NO_EVENTS_FAULT:
-                raise
             more = False
-            self._note_outage(error)
+            self._note_setback(error, connected=self._session.usable())
         self._more_parked = more
         self._unpark_at = now() if more else now() + UNPARK_SECONDS
         self._state.lag = self._source.lag()
@@ -364,9 +377,19 @@ class Loop:
             else:
                 self._apply(held.messages, late)
 
+    def _note_setback(self, error: Exception, *, connected: bool) -> None:
+        """Wait after an error that is no event's fault. Raises it if waiting cannot help."""
+        if isinstance(error, NotDelivered):
+            log.warning("parked events are delayed: %s", error)
+        elif classify(error, connected=connected).kind in _NO_EVENTS_FAULT:
+            self._note_outage(error)
+        else:
+            raise error
+
     def _note_outage(self, error: Exception) -> None:
         self._transaction.expect_duplicates()
-        self._outage.note_failure(error)
+        if not self._outage.waiting():  # concurrent attempts fail together
+            self._outage.note_failure(error)
 
 
 def _place(message: Message) -> tuple[Partition, int | None]:

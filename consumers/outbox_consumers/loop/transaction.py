@@ -8,7 +8,9 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import nullcontext
 from dataclasses import dataclass
 from itertools import groupby
-from typing import Final
+from typing import Any, Final
+
+import psycopg
 
 from outbox_consumers.event import Event, about
 from outbox_consumers.failures.dead_letter import DeadLetters, FailureHistory
@@ -16,7 +18,7 @@ from outbox_consumers.failures.parked import Parked
 from outbox_consumers.handlers.routes import REJECT_STALE, Route
 from outbox_consumers.handlers.session import ConsumerSession
 from outbox_consumers.handlers.transaction import HandlerTransaction
-from outbox_consumers.inbox.claims import Inbox
+from outbox_consumers.inbox.claims import Inbox, cursor_of
 from outbox_consumers.processes.counters import ConsumerCounters
 
 log = logging.getLogger("outbox_consumers")
@@ -86,14 +88,43 @@ class EventTransaction:
                 self._parked.park(cursor, event)
             if cut is not None:
                 self._claims.give_back(cursor, [*free[handled:], *waiting[len(parked) :]])
-        counters = self._counters
-        counters.batches += 1
-        counters.processed += handled
-        counters.latencies.note(free[:handled], time.time())
-        counters.parked += len(parked)
-        counters.duplicates += len(done) - handled - len(parked)
-        self._dead_letters.note_handled(handled)
+        self._count(free[:handled])
+        self._counters.parked += len(parked)
+        self._counters.duplicates += len(done) - handled - len(parked)
         return Committed(cut, seconds, transaction.stateful)
+
+    def unusual(self, conn: psycopg.Connection[Any], events: Sequence[Event]) -> set[bytes]:
+        """Return the ids of the new events that need `apply`: they are stale, or their key is parked.
+
+        The answer holds for an event once the earlier events of its key are in the inbox.
+        """
+        waiting = self._parked.split(cursor_of(conn), events)[1]
+        return {event.packed_id for event in (*waiting, *self._claims.stale(conn, events))}
+
+    def apply_late(self, event: Event) -> None:
+        """Call the handler first and record the event last. If it is a duplicate by then, roll back."""
+        transaction = HandlerTransaction(self._session)
+        try:
+            transaction.call(event._route, [event])
+            self._claims.careful = True
+            fresh = self._claims.claim(transaction.cursor, [event])
+            if event._route is REJECT_STALE:  # found only now
+                transaction.call(REJECT_STALE, [event])
+        except BaseException:
+            transaction.rollback()
+            raise
+        if fresh:
+            transaction.commit()
+            self._count(fresh)
+        else:
+            transaction.rollback()
+            self._counters.duplicates += 1
+
+    def _count(self, handled: Sequence[Event]) -> None:
+        self._counters.batches += 1
+        self._counters.latencies.note(handled, time.time())
+        self._dead_letters.note_handled(events := len(handled))
+        self._counters.processed += events
 
     def add_dead_letter(self, event: Event, history: FailureHistory, error: BaseException) -> None:
         """Record an event in the inbox and store it as a dead letter, without calling its handler.

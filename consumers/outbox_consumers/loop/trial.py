@@ -17,7 +17,7 @@ from outbox_consumers.errors import Reject, UsageError
 from outbox_consumers.event import Event
 from outbox_consumers.handlers.connection import transaction_ended
 from outbox_consumers.handlers.routes import Routes
-from outbox_consumers.handlers.session import new_runner
+from outbox_consumers.handlers.runner import PrivateLoop, Runner
 from outbox_consumers.handlers.transaction import HandlerTransaction
 from outbox_consumers.inbox.claims import claim, cursor_of
 from outbox_consumers.inbox.key_order import queue_of
@@ -52,7 +52,7 @@ class SavepointSession:
     def __init__(self, conn: psycopg.Connection[Any]) -> None:
         if conn.autocommit and conn.info.transaction_status == TransactionStatus.IDLE:
             raise UsageError("test() needs an open transaction", remedy="use testing.connection(dsn)")
-        self.runner = new_runner()
+        self.runner: Runner = PrivateLoop()
         self._cursor = cursor_of(conn)
 
     def begin(self) -> psycopg.Cursor[Any]:

@@ -9,7 +9,7 @@ from outbox_consumers.processes.latency import EventLatencies
 
 @dataclass(slots=True)
 class ConsumerCounters:
-    """Counts since the consumer started. Only the consumer thread updates them, so reads need no lock."""
+    """Counts since the consumer started. Reads need no lock."""
 
     processed: int = 0  # events whose effects are committed
     duplicates: int = 0  # handled before, nothing done

@@ -189,14 +189,9 @@ def _child(role: Role, name: str, listen: Address | None, parent: int, channel: 
 
 
 def _stop_when_requested(stopping: Callable[[], bool], stop: Callable[[], None]) -> None:
-    """Call `stop` repeatedly once `stopping` returns true.
-
-    A single call is not enough: it has no effect if the consumer or worker has not started running yet.
-    """
-    while True:
+    while not stopping():
         time.sleep(STOP_CHECK_SECONDS)
-        if stopping():
-            stop()
+    stop()
 
 
 def _described(code: int) -> str:

@@ -32,6 +32,11 @@ Cases: TypeAlias = dict[str, Case]
 Rows: TypeAlias = dict[str, list[tuple[Any, ...]]]  # by handler
 
 ONCE: Final = RetryStrategy(max_attempts=1, wait=0.05, exponential_wait=0)
+SETTINGS: Final[dict[str, dict[str, Any]]] = {
+    "batch_size=1": {"batch_size": 1},
+    "concurrency": {"concurrency": 8, "pool_size": 1},
+    "concurrency, parked": {"concurrency": 8, "pool_size": 2},
+}
 READ: Final = (
     "SELECT handler, 'outcome', n, seen FROM outcome ORDER BY place",
     "SELECT handler, 'account', id, total FROM account ORDER BY id",
@@ -105,7 +110,7 @@ def result(bench: Bench, events: list[Event], failed_ids: str) -> Rows:
 
 
 def consumer(bench: Bench, cases: Cases, path: str) -> Rows:
-    app = bench.app(retry=ONCE, batch_size=1 if path == "batch_size=1" else 1000)
+    app = bench.app(retry=ONCE, **SETTINGS.get(path, {}))
     events, counters = events_of(cases), app.counters
     for name, one in cases.items():
         if path == "batch handler":
@@ -119,9 +124,9 @@ def consumer(bench: Bench, cases: Cases, path: str) -> Rows:
         if counters.parked <= len(events):
             raise psycopg.errors.DeadlockDetected if counters.parked else LookupError
 
-    gates = [Event("Gate", {}, id=uuid7())] if path == "parked" else []
+    gates = [Event("Gate", {}, id=uuid7())] if path.endswith("parked") else []
     send(bench, gates + events)
-    with running(app):
+    with running(app, asynchronous=path == "run_async"):
         until(lambda: counters.processed + counters.dead_letters + counters.duplicates >= len(gates + events))
     assert counters.parked == (len(events) + 1 if gates else 0)
     return result(bench, events, "SELECT event_id FROM inbox_dead_letter")
@@ -182,6 +187,9 @@ PATHS: Final[dict[str, tuple[Callable[[Bench, Cases, str], Rows], Callable[[str,
     "default": (consumer, lambda name, one: True),
     "batch_size=1": (consumer, lambda name, one: True),
     "parked": (consumer, lambda name, one: True),
+    "concurrency": (consumer, lambda name, one: True),
+    "concurrency, parked": (consumer, lambda name, one: True),
+    "run_async": (consumer, lambda name, one: True),
     # psycopg raises for a named cursor in a pipeline, and then warns that it was left open.
     "pipeline": (consumer, lambda name, one: not one.awaited and name != "reads_a_server_side_cursor"),
     # One call is one transaction, and has one result.
@@ -194,7 +202,7 @@ PATHS: Final[dict[str, tuple[Callable[[Bench, Cases, str], Rows], Callable[[str,
     "jobs together": (jobs, lambda name, one: True),
     "app.test": (trial, lambda name, one: not one.needs_commit),  # it never commits
 }
-SHARING: Final = ("default", "pipeline", "batch handler", "jobs together", "app.test")
+SHARING: Final = ("default", "run_async", "pipeline", "batch handler", "jobs together", "app.test")
 
 
 @pytest.mark.parametrize("path", PATHS)

@@ -27,6 +27,7 @@ app = Consumer(
     kafka={"bootstrap.servers": os.environ["BENCH_KAFKA"], "group.id": TOPIC, "group.instance.id": "one"},
     dsn=os.environ["BENCH_DSN"],
     topics=[TOPIC],
+    concurrency=int(os.environ["CONCURRENCY"]),
 )
 
 @app.handler("Placed")
@@ -41,10 +42,13 @@ def placed(conn, event):
 
 
 @pytest.mark.slow
-def test_an_event_that_crashes_the_process_becomes_a_dead_letter(bench: Bench, tmp_path: Path) -> None:
+@pytest.mark.parametrize("concurrency", [1, 8])
+def test_an_event_that_crashes_the_process_becomes_a_dead_letter(
+    bench: Bench, tmp_path: Path, concurrency: int
+) -> None:
     (tmp_path / "deadly_app.py").write_text(APP)
     bench.send_many(60)
-    environ = bench.environ
+    environ = bench.environ | {"CONCURRENCY": str(concurrency)}
     command = [str(Path(sys.executable).parent / "outboxctl"), "consume", "deadly_app:app"]
     codes: list[int] = []
     while len(codes) < 8:

@@ -1,0 +1,149 @@
+"""`run_async` and `running`: a consumer inside an asyncio application."""
+
+from __future__ import annotations
+
+import asyncio
+import signal
+import threading
+from collections.abc import Callable
+from typing import Any
+
+import psycopg
+import pytest
+
+from fixtures.consumer import Bench
+from outbox_consumers import Consumer, DurableInbox, Event, RetryStrategy
+from outbox_consumers.errors import Failed, Stopped, UsageError
+from outbox_consumers.inbox import job_tables, schema
+from support.waiting import until
+
+INSERT = "INSERT INTO effect (event_id, consumer, key, n) VALUES (%s, 'billing', %s, %s)"
+KINDS = pytest.mark.parametrize("kind", ["one at a time", "concurrent", "durable"])
+
+
+def application(bench: Bench, kind: str) -> Consumer | DurableInbox:
+    once = RetryStrategy(max_attempts=1)
+    if kind != "durable":
+        return bench.app(concurrency=5 if kind == "concurrent" else 1, retry=once)
+    with bench.database.connect() as conn:
+        schema.apply(conn, job_tables.steps())
+    kafka = {"bootstrap.servers": bench.server.kafka, "group.id": bench.topic}
+    return DurableInbox("billing", kafka=kafka, dsn=bench.dsn, topics=[bench.topic], retry=once)
+
+
+async def write(conn: psycopg.AsyncConnection[Any], event: Event) -> None:
+    await conn.execute(INSERT, (event.id, event.key, event.data["n"]))
+
+
+async def reached(condition: Callable[[], object]) -> None:
+    await asyncio.to_thread(until, condition)
+
+
+@KINDS
+def test_handlers_run_in_the_caller_s_loop_and_leave_its_tasks_and_signals_alone(
+    bench: Bench, kind: str
+) -> None:
+    app, loops, left = application(bench, kind), set(), list[asyncio.Task[None]]()
+    handlers = [signal.getsignal(number) for number in (signal.SIGTERM, signal.SIGHUP)]
+
+    async def main() -> None:
+        later = asyncio.Event()
+
+        async def write_later(conn: psycopg.AsyncConnection[Any], event: Event) -> None:
+            await later.wait()
+            with pytest.raises(UsageError, match="after the handler had returned"):
+                await write(conn, event)
+
+        @app.handler("Placed")
+        async def placed(conn: psycopg.AsyncConnection[Any], event: Event) -> None:
+            loops.add(asyncio.get_running_loop())
+            await write(conn, event)
+            left.append(asyncio.create_task(write_later(conn, event)))
+
+        async with app.running():
+            await reached(lambda: len(bench.effects()) == 30)
+            assert [signal.getsignal(number) for number in (signal.SIGTERM, signal.SIGHUP)] == handlers
+            later.set()
+            await asyncio.gather(*left)
+        assert loops == {asyncio.get_running_loop()}
+
+    bench.send_many(30, keys=7)
+    asyncio.run(main())
+    bench.applied_once()
+    bench.applied_in_order()
+
+
+@KINDS
+def test_a_cancellation_rolls_back_and_counts_no_failure(bench: Bench, kind: str) -> None:
+    app, calls = application(bench, kind), list[int]()
+
+    @app.handler("Placed")
+    async def placed(conn: psycopg.AsyncConnection[Any], event: Event) -> None:
+        await write(conn, event)
+        calls.append(event.attempt)
+        if len(calls) == 1:
+            await conn.execute("SELECT pg_sleep(600)")
+
+    async def main() -> None:
+        task = asyncio.create_task(app.run_async())
+        await reached(lambda: calls)
+        task.cancel()
+        with pytest.raises(asyncio.CancelledError):
+            await task
+        assert bench.effects() == bench.query("SELECT * FROM inbox_member") == []
+        async with app.running():
+            await reached(lambda: len(calls) == 2)  # leaving waits for the handler
+
+    bench.send_many(1)
+    asyncio.run(main())
+    assert calls == [1, 1]
+    bench.applied_once()
+
+
+@KINDS
+def test_a_stop_before_the_start_is_not_lost(bench: Bench, kind: str) -> None:
+    app = application(bench, kind)
+    app.handler("Placed")(write)
+    app.stop()
+    asyncio.run(app.run_async())
+    app.stop()
+    app.work() if isinstance(app, DurableInbox) else app.run()
+    assert not [thread for thread in threading.enumerate() if thread.name.startswith("outbox lane")]
+
+
+def test_a_consumer_that_cannot_start_does_not_enter_the_block(bench: Bench) -> None:
+    app = bench.app(topics=[f"{bench.topic}.missing"])
+    app.handler("Placed")(write)
+
+    async def main() -> None:
+        async with app.running():
+            pytest.fail("entered")
+
+    with pytest.raises(Failed, match="no such topic"):
+        asyncio.run(main())
+
+
+def test_a_consumer_that_dies_ends_the_block_with_its_error(
+    bench: Bench, caplog: pytest.LogCaptureFixture
+) -> None:
+    app = bench.app(retry=RetryStrategy(max_attempts=1))
+
+    @app.handler("Placed", on_failure="stop")
+    async def placed(conn: psycopg.AsyncConnection[Any], event: Event) -> None:
+        raise SystemExit  # must not end the application's loop
+
+    async def serve() -> None:
+        async with app.running():
+            bench.send_many(1)
+            await asyncio.Event().wait()
+
+    async def main() -> None:
+        with pytest.raises(Stopped, match="SystemExit"):
+            await serve()
+        task = asyncio.current_task()
+        assert task is not None
+        assert not task.cancelling()
+
+    asyncio.run(main())
+    assert not app.health().healthy
+    assert "billing has stopped and handles no more events" in caplog.text
