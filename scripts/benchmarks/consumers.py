@@ -47,7 +47,7 @@ _numbers = count()
 
 def measure(servers: Servers, rounds: int, bulk_events: int, single_events: int, log: Log) -> list[Figure]:
     """Consume the same records with every variant in turn, each in its own process and group."""
-    _prepare(servers)
+    prepare(servers)
     plan = (
         (BULK_TOPIC, bulk_events, (BULK_PLAIN, BULK)),
         (SINGLE_TOPIC, single_events, (SINGLE_PLAIN, SINGLE, PIPELINED_PLAIN, PIPELINED, ONE_BY_ONE)),
@@ -60,16 +60,17 @@ def measure(servers: Servers, rounds: int, bulk_events: int, single_events: int,
             for variant in rotated(variants, number):
                 log(f"consumers, round {number + 1} of {rounds}: {variant}")
                 share = events // SLOW_SHARE if variant == ONE_BY_ONE else events
-                rates.setdefault(variant, []).append(_run(servers, variant, topic, share))
+                rates.setdefault(variant, []).append(run(servers, variant, topic, share))
     return [
-        *_figures(BULK_WORK, rates, BULK_PLAIN, BULK),
-        *_figures(SINGLE_WORK, rates, SINGLE_PLAIN, SINGLE),
-        *_figures(TEXTBOOK_WORK, rates, ONE_BY_ONE, SINGLE),
-        *_figures(PIPELINED_WORK, rates, PIPELINED_PLAIN, PIPELINED),
+        *figures(BULK_WORK, rates, BULK_PLAIN, BULK),
+        *figures(SINGLE_WORK, rates, SINGLE_PLAIN, SINGLE),
+        *figures(TEXTBOOK_WORK, rates, ONE_BY_ONE, SINGLE),
+        *figures(PIPELINED_WORK, rates, PIPELINED_PLAIN, PIPELINED),
     ]
 
 
-def _figures(work: str, rates: dict[str, list[float]], reference: str, *variants: str) -> list[Figure]:
+def figures(work: str, rates: dict[str, list[float]], reference: str, *variants: str) -> list[Figure]:
+    """Return a figure for the reference and for each variant."""
     return [
         Figure(
             work,
@@ -83,19 +84,26 @@ def _figures(work: str, rates: dict[str, list[float]], reference: str, *variants
     ]
 
 
-def _prepare(servers: Servers) -> None:
+def prepare(servers: Servers) -> None:
+    """Create the tables, unless they exist."""
     with psycopg.connect(servers.dsn(DATABASE), autocommit=True) as conn:
-        conn.execute("CREATE TABLE effect (key text NOT NULL, payload text NOT NULL)")
-        conn.execute("CREATE TABLE by_hand (consumer text, event_id uuid, PRIMARY KEY (consumer, event_id))")
+        conn.execute("CREATE TABLE IF NOT EXISTS effect (key text NOT NULL, payload text NOT NULL)")
+        conn.execute(
+            "CREATE TABLE IF NOT EXISTS by_hand"
+            " (consumer text, event_id uuid, PRIMARY KEY (consumer, event_id))"
+        )
         schema.apply(conn, schema.steps())
 
 
-def _run(servers: Servers, variant: str, topic: str, events: int) -> float:
+def run(
+    servers: Servers, variant: str, topic: str, events: int, module: str = "benchmarks.consumer_process"
+) -> float:
+    """Run a variant of a module in a new process and group, and return its events per second."""
     with psycopg.connect(servers.dsn(DATABASE), autocommit=True) as conn:
         conn.execute("TRUNCATE effect, by_hand, inbox")
         conn.execute("CHECKPOINT")
     name = f"bench-{next(_numbers)}"
-    command = [sys.executable, "-m", "benchmarks.consumer_process", variant, name, topic, str(events)]
+    command = [sys.executable, "-m", module, variant, name, topic, str(events)]
     environ = {**os.environ, "BENCH_DSN": servers.dsn(DATABASE), "PYTHONPATH": sys.path[0]}
     done = subprocess.run(command, env=environ, capture_output=True, text=True, timeout=TIMEOUT_SECONDS)
     if done.returncode != 0:
@@ -104,10 +112,10 @@ def _run(servers: Servers, variant: str, topic: str, events: int) -> float:
     return float(done.stdout.split()[-1])
 
 
-def fill(servers: Servers, topic: str, events: int) -> None:
+def fill(servers: Servers, topic: str, events: int, partitions: int = PARTITIONS, keys: int = 5000) -> None:
     """Create a topic with `events` distinct records, formatted as the connector writes them."""
     kafka = loading.load(DEFINITION_FILE, servers.environ).kafka
-    topics.create(kafka, [TopicSpec(topic, PARTITIONS, 1, {})])
+    topics.create(kafka, [TopicSpec(topic, partitions, 1, {})])
     failed: list[object] = []
     producer = Producer(
         {
@@ -118,19 +126,19 @@ def fill(servers: Servers, topic: str, events: int) -> None:
             "on_delivery": lambda error, _: failed.append(error) if error else None,
         }
     )
-    for record in _records(topic, events):
+    for record in _records(topic, events, keys):
         producer.produce(record.topic, record.value, record.key, headers=list(record.headers))
         producer.poll(0)
     if producer.flush(TIMEOUT_SECONDS) or failed:
         raise KafkaException(f"records not written to {topic}: {failed[:1]}")
 
 
-def _records(topic: str, events: int) -> Iterator[Record]:
+def _records(topic: str, events: int, keys: int) -> Iterator[Record]:
     for number in range(events):
         yield record_of(
             outbox.event(
                 aggregate_type="order",
-                aggregate_id=f"order-{number % 5000}",
+                aggregate_id=f"order-{number % keys}",
                 event_type="OrderPlaced",
                 payload={"order": number, "total": "19.90", "lines": [{"sku": "A-1", "count": 2}] * 4},
             ),

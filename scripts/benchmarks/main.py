@@ -28,6 +28,7 @@ from benchmarks import (
     startup,
     table,
     tuned_latency,
+    waiting_handlers,
     watch_cost,
     webhook_throughput,
 )
@@ -46,6 +47,7 @@ NEEDS = {
     "two-shards": _ALL,
     "tuning": _ALL,
     "consumers": _NO_CONNECT,
+    "concurrency": _NO_CONNECT,
     "durable": _NO_CONNECT,
     "webhooks": ("postgres",),
     "inbox": ("postgres",),
@@ -146,6 +148,7 @@ def _on_servers(
         "consumers": lambda: consumers.measure(
             servers, size.consumer_rounds, size.bulk_events, size.single_events, log
         ),
+        "concurrency": lambda: waiting_handlers.measure(servers, size.consumer_rounds, log),
         "durable": lambda: durable_inbox.measure(servers, size.durable_rounds, size.durable_jobs, log),
         "webhooks": lambda: webhook_throughput.measure(servers, size.webhook_rounds, log),
         "inbox": lambda: inbox_claims.measure(servers, size.inbox_rounds, size.inbox_rows, log),
@@ -229,6 +232,7 @@ GOALS = (
     Goal(consumers.BULK_WORK, plain_loops.BULK, at_least=0.7),
     Goal(consumers.SINGLE_WORK, plain_loops.SINGLE, at_least=0.9),
     Goal(consumers.TEXTBOOK_WORK, plain_loops.SINGLE, at_least=3),
+    *waiting_handlers.GOALS,
     *durable_inbox.GOALS,
     *webhook_throughput.GOALS,
     *inbox_claims.GOALS,

@@ -6,6 +6,7 @@ import asyncio
 import signal
 import threading
 from collections.abc import Callable
+from types import SimpleNamespace
 from typing import Any
 
 import psycopg
@@ -15,6 +16,7 @@ from fixtures.consumer import Bench
 from outbox_consumers import Consumer, DurableInbox, Event, RetryStrategy
 from outbox_consumers.errors import Failed, Stopped, UsageError
 from outbox_consumers.inbox import job_tables, schema
+from support import pages
 from support.waiting import until
 
 INSERT = "INSERT INTO effect (event_id, consumer, key, n) VALUES (%s, 'billing', %s, %s)"
@@ -147,3 +149,27 @@ def test_a_consumer_that_dies_ends_the_block_with_its_error(
     asyncio.run(main())
     assert not app.health().healthy
     assert "billing has stopped and handles no more events" in caplog.text
+
+
+def test_the_example_of_the_guide(bench: Bench) -> None:
+    async def rate(country: str) -> int:
+        return 2
+
+    bench.run("CREATE TABLE invoice (order_id text, total int)")
+    bench.send({"country": "FR", "total": 5}, kind="OrderPlaced", key="42")
+    bench.flush()
+    names = pages.example(
+        "how-to/consume-concurrently",
+        "Inside an asyncio application",
+        KAFKA={"bootstrap.servers": bench.server.kafka, "group.id": bench.topic},
+        DSN=bench.dsn,
+        TOPICS=[bench.topic],
+        tax_service=SimpleNamespace(rate=rate),
+    )
+
+    async def main() -> None:
+        async with names["lifespan"](None):
+            await reached(lambda: names["app"].counters.processed)
+
+    asyncio.run(main())
+    assert bench.query("SELECT * FROM invoice") == [("42", 10)]
