@@ -110,6 +110,8 @@ class HandlerTransaction:
             elif aborted:
                 self._session.rollback()
                 self._state.guarded = False
+                self.cursor = self._session.begin()  # a pooled session has given its connection back
+                self.connection = self.cursor.connection
         except (Exception, KeyboardInterrupt):
             raise
         except BaseException as error:

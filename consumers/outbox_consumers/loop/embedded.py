@@ -111,11 +111,13 @@ class Embedded:
             inside = True
             yield
         except asyncio.CancelledError:
-            if not interrupted or block.uncancel():
+            if not interrupted or block.cancelling() > 1:
                 run.cancel()
                 raise
         finally:
             inside, self._ending = False, True
+            if interrupted:
+                block.uncancel()
             await _end_of(run)
 
     def _set(self, event: asyncio.Event) -> None:

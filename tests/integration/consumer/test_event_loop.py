@@ -92,7 +92,7 @@ def test_a_cancellation_rolls_back_and_counts_no_failure(bench: Bench, kind: str
         task.cancel()
         with pytest.raises(asyncio.CancelledError):
             await task
-        assert bench.effects() == bench.query("SELECT * FROM inbox_member") == []
+        assert (bench.effects(), bench.query("SELECT * FROM inbox_member")) == ([], [])
         async with app.running():
             await reached(lambda: len(calls) == 2)  # leaving waits for the handler
 
