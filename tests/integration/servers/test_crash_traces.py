@@ -66,12 +66,12 @@ def caught_signals(pid: int) -> int:
     return next(int(line.split()[1], 16) for line in status.splitlines() if line.startswith("SigCgt"))
 
 
-def crash(process: subprocess.Popen[bytes], log: Path, innermost: str) -> None:
-    """Send SIGSEGV, and find the trace with the file where the main thread was."""
+def crash(process: subprocess.Popen[bytes], log: Path, named: str) -> None:
+    """Send SIGSEGV, and find the trace by a file that the main thread never leaves."""
     process.send_signal(signal.SIGSEGV)
     assert process.wait(PATIENCE_SECONDS) == -signal.SIGSEGV
     assert CRASHED in log.read_text()
-    assert innermost in log.read_text()
+    assert named in log.read_text()
 
 
 def start(folder: Path, *arguments: str, **environ: str) -> tuple[subprocess.Popen[bytes], Path]:
@@ -113,7 +113,7 @@ def test_a_consumer_that_crashes(bench: Bench, tmp_path: Path) -> None:
     bench.send_many(3)
     process, log = start(tmp_path, "consume", "crashing_app:app", **bench.environ)
     until(lambda: len(bench.effects()) == 3, "three effects")
-    crash(process, log, "outbox_consumers/loop/group_member.py")
+    crash(process, log, "outbox_consumers/consumer.py")
 
 
 @pytest.mark.slow
