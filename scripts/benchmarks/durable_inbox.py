@@ -157,7 +157,9 @@ def main(variant: str, jobs: int) -> None:
         conn.execute("TRUNCATE inbox_job, inbox_worker, job_effect")
         for first in range(0, jobs, 1000):
             numbers = range(first, min(first + 1000, jobs))
-            durable.put_many(conn, [Job(kind, {"n": n}, key=_key(variant, n)) for n in numbers])
+            durable.put_many(
+                conn, [Job(kind, {"n": n}, key=_key(variant, n)) for n in numbers], allow_autocommit=True
+            )
         conn.execute("CHECKPOINT")
     begun = time.perf_counter()
     ended: list[float] = []

@@ -75,7 +75,7 @@ class JobDatabase:
         ]
         self.job_ids += [job.id for job in jobs if job.id]
         with psycopg.connect(self.dsn) as conn:
-            assert new_inbox(self.dsn).put_many(conn, jobs) == count
+            assert new_inbox(self.dsn).put_many(conn, jobs, allow_autocommit=True) == count
 
     def query(self, statement: str, *values: object) -> list[tuple[Any, ...]]:
         return query(self.dsn, statement, *values)

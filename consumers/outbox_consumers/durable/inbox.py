@@ -3,13 +3,21 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from datetime import datetime
 from typing import Any, TypeVar
 from uuid import UUID
 
 import psycopg
-from psycopg import pq
 
+from outbox_connectors.clients.drivers import (
+    Joined,
+    Steps,
+    async_transaction_of,
+    run,
+    run_async,
+    transaction_of,
+)
 from outbox_connectors.definition import Secret
 from outbox_consumers.consumer import Consumer
 from outbox_consumers.durable import status
@@ -20,6 +28,7 @@ from outbox_consumers.durable.registered_worker import WorkerSettings
 from outbox_consumers.durable.status import Count
 from outbox_consumers.durable.worker import JobWorker
 from outbox_consumers.errors import UsageError
+from outbox_consumers.event import Event
 from outbox_consumers.failures import dead_jobs
 from outbox_consumers.failures.dead_jobs import DeadJob
 from outbox_consumers.failures.dead_letter import JOB, DeadLetterFilter, find
@@ -38,7 +47,7 @@ from outbox_consumers.handlers.routes import (
 )
 from outbox_consumers.handlers.session import Database, located
 from outbox_consumers.inbox import job_tables
-from outbox_consumers.inbox.claims import DEFAULT_TABLE, OnStale, claimed, cursor_of
+from outbox_consumers.inbox.claims import DEFAULT_TABLE, OnStale, claiming, cursor_of, giving_back
 from outbox_consumers.loop.offsets import Expired, Start
 from outbox_consumers.records.record_layout import RecordLayout, foreign_layout
 
@@ -189,7 +198,7 @@ class DurableInbox(JobApplication):
 
     def put(
         self,
-        conn: psycopg.Connection[Any],
+        conn: object,
         type: str,
         data: Any = None,
         *,
@@ -198,32 +207,70 @@ class DurableInbox(JobApplication):
         priority: int = 0,
         run_at: datetime | None = None,
         headers: Mapping[str, Any] | None = None,
+        allow_autocommit: bool = False,
     ) -> bool:
         """Add a job to the queue in the caller's transaction.
 
         Returns True if the job was added, or False if a job with this `id` was added before. Workers see the
         job once the caller commits. See `Job` for the arguments.
 
-        `conn` can be any connection to the inbox's database. This method never commits the caller's
-        transaction. In autocommit mode with no transaction open, it uses a transaction of its own. If it
-        raises, the `id` remains unused. A stale `id` raises Stopped unless `stale` is "process" or "skip".
+        `conn` is a connection or session on the inbox's database, as for `claim`. This method never commits
+        the caller's transaction, and raises UsageError outside one; with `allow_autocommit` it then uses a
+        transaction of its own. If it raises, the `id` remains unused. A stale `id` raises Stopped unless
+        `stale` is "process" or "skip".
         """
-        return bool(self.put_many(conn, [Job(type, data, key, id, priority, run_at, headers)]))
+        jobs = [Job(type, data, key, id, priority, run_at, headers)]
+        transaction = transaction_of(conn, "put()", allow_autocommit=allow_autocommit)
+        return bool(run(transaction, self._putting(transaction, jobs)))
 
-    def put_many(self, conn: psycopg.Connection[Any], jobs: Sequence[Job]) -> int:
+    async def put_async(
+        self,
+        conn: object,
+        type: str,
+        data: Any = None,
+        *,
+        key: str = "",
+        id: UUID | None = None,
+        priority: int = 0,
+        run_at: datetime | None = None,
+        headers: Mapping[str, Any] | None = None,
+        allow_autocommit: bool = False,
+    ) -> bool:
+        """Do as `put` on an asynchronous connection or session."""
+        jobs = [Job(type, data, key, id, priority, run_at, headers)]
+        transaction = await async_transaction_of(conn, "put_async()", allow_autocommit=allow_autocommit)
+        return bool(await run_async(transaction, self._putting(transaction, jobs)))
+
+    def put_many(self, conn: object, jobs: Sequence[Job], *, allow_autocommit: bool = False) -> int:
         """Add jobs to the queue in order, with one statement; return how many were new. See `put`."""
-        if conn.autocommit and conn.info.transaction_status == pq.TransactionStatus.IDLE:
-            with conn.transaction():
-                return self._put_many(conn, jobs)
-        return self._put_many(conn, jobs)
+        transaction = transaction_of(conn, "put_many()", allow_autocommit=allow_autocommit)
+        return run(transaction, self._putting(transaction, jobs))
 
-    def _put_many(self, conn: psycopg.Connection[Any], jobs: Sequence[Job]) -> int:
-        named = [job.id for job in jobs if job.id is not None]
-        with claimed(conn, self.name, named, self._table, self._stale) as fresh:
-            jobs = [job for job in jobs if job.id is None or _claim_first(job.id, fresh)]
-            if jobs:
-                self._writer.enqueue(conn, [job.event() for job in jobs], jobs)
-        return len(jobs)
+    async def put_many_async(
+        self, conn: object, jobs: Sequence[Job], *, allow_autocommit: bool = False
+    ) -> int:
+        """Do as `put_many` on an asynchronous connection or session."""
+        transaction = await async_transaction_of(conn, "put_many_async()", allow_autocommit=allow_autocommit)
+        return await run_async(transaction, self._putting(transaction, jobs))
+
+    def _putting(self, transaction: Joined, jobs: Sequence[Job]) -> Steps[int]:
+        steps = self._adding(transaction, [(job, job.event()) for job in jobs])
+        return _in_own_transaction(steps) if transaction.autocommit else steps
+
+    def _adding(self, transaction: Joined, jobs: Sequence[tuple[Job, Event]]) -> Steps[int]:
+        named = [job.id for job, _ in jobs if job.id is not None]
+        fresh: set[Any] = set((yield from claiming(self.name, named, self._table, self._stale)))
+        left = set(fresh)
+        new = [(job, event) for job, event in jobs if job.id is None or _claim_first(job.id, left)]
+        try:
+            if new:
+                yield from self._writer.enqueuing(transaction, [e for _, e in new], [job for job, _ in new])
+        except Exception:
+            if fresh:
+                with suppress(Exception):  # fails if the transaction is aborted, which releases them too
+                    yield giving_back(self.name, self._table, fresh)
+            raise
+        return len(new)
 
     # -- Running ---------------------------------------------------------------------------------------
 
@@ -283,6 +330,18 @@ class DurableInbox(JobApplication):
         )
         self._writer.notify(conn)
         return count.rowcount
+
+
+def _in_own_transaction(steps: Steps[int]) -> Steps[int]:
+    try:
+        yield "BEGIN", {}
+        count = yield from steps
+    except BaseException:
+        with suppress(Exception):
+            yield "ROLLBACK", {}
+        raise
+    yield "COMMIT", {}
+    return count
 
 
 def _claim_first(id: UUID, fresh: set[UUID]) -> bool:

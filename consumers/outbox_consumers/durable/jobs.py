@@ -13,7 +13,7 @@ import psycopg
 from psycopg import errors
 from uuid_utils.compat import uuid7
 
-from outbox_connectors.clients.drivers import PackedIds
+from outbox_connectors.clients.drivers import Joined, PackedIds, Steps, run, sqlstate_of, transaction_of
 from outbox_consumers.errors import InboxUnusable, UsageError
 from outbox_consumers.event import Event
 from outbox_consumers.failures.dead_letter import FailureHistory, event_of, row
@@ -115,20 +115,27 @@ class JobWriter:
         self._enqueue = job_tables.compose("durable_enqueue", table)
         self._notify = job_tables.compose("durable_notify", table)
 
-    def enqueue(
-        self, conn: psycopg.Connection[Any], events: Sequence[Event], jobs: Sequence[Job] | None = None
-    ) -> None:
+    def enqueue(self, conn: object, events: Sequence[Event]) -> None:
+        """Insert events as jobs that are due at once; see `enqueuing`."""
+        transaction = transaction_of(conn, "enqueue()", allow_autocommit=True)
+        run(transaction, self.enqueuing(transaction, events))
+
+    def enqueuing(
+        self, transaction: Joined, events: Sequence[Event], jobs: Sequence[Job] | None = None
+    ) -> Steps[None]:
         """Insert events as jobs, in order, and notify the workers on commit.
 
         `jobs`, if given, has one Job per event and supplies its priority and `run_at`. Raises InboxUnusable
         if the job table is missing.
         """
-        cursor = cursor_of(conn)
         try:
-            cursor.execute(self._enqueue, columns(conn, self._consumer, events, jobs), prepare=False)
-        except errors.UndefinedTable:
-            raise missing(self._table) from None
-        self.notify(conn)
+            yield self._enqueue, columns(transaction, self._consumer, events, jobs)
+        except Exception as error:
+            if sqlstate_of(error) == errors.UndefinedTable.sqlstate:
+                raise missing(self._table) from None
+            raise
+        if self._notifies:
+            yield self._notify, {"channel": self._channel}
 
     def notify(self, conn: psycopg.Connection[Any]) -> None:
         """Notify the workers when the transaction commits, unless the inbox was created with notify=False."""
@@ -142,7 +149,7 @@ def missing(table: str, name: str = "job") -> InboxUnusable:
 
 
 def columns(
-    conn: psycopg.Connection[Any] | None,
+    conn: Joined | None,
     consumer: str,
     events: Sequence[Event],
     jobs: Sequence[Job] | None = None,

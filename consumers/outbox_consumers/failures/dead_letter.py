@@ -21,6 +21,7 @@ from psycopg.rows import dict_row
 from psycopg.sql import DEFAULT, Placeholder
 from psycopg.types.json import Jsonb
 
+from outbox_connectors.clients.drivers import Joined
 from outbox_connectors.clients.record_headers import Headers
 from outbox_consumers import sql
 from outbox_consumers.errors import TooManyDeadLetters
@@ -188,7 +189,7 @@ def row(
     event: Event,
     history: FailureHistory,
     error: str,
-    conn: psycopg.Connection[Any] | None = None,
+    conn: psycopg.Connection[Any] | Joined | None = None,
 ) -> dict[str, object]:
     """Return the column values for storing an event as a dead letter or a parked event.
 
@@ -230,8 +231,10 @@ def storable(text: str, conn: psycopg.Connection[Any] | None = None) -> str:
     return _escaped(text[:MAX_ERROR_CHARACTERS], _stores_unicode(conn))
 
 
-def _stores_unicode(conn: psycopg.Connection[Any] | None) -> bool:
-    return conn is not None and conn.pgconn.parameter_status(b"server_encoding") == b"UTF8"
+def _stores_unicode(conn: psycopg.Connection[Any] | Joined | None) -> bool:
+    if isinstance(conn, psycopg.BaseConnection):
+        return conn.pgconn.parameter_status(b"server_encoding") == b"UTF8"
+    return conn is not None and conn.server_encoding == "UTF8"
 
 
 def _escaped(text: str, unicode: bool) -> str:

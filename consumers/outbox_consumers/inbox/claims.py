@@ -7,7 +7,7 @@ event (PostgreSQL docs, INSERT, in READ COMMITTED).
 
 from __future__ import annotations
 
-from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from datetime import UTC, datetime
 from typing import Any, Final, Literal, TypeAlias, TypeVar, get_args, overload
@@ -17,7 +17,15 @@ import psycopg
 from psycopg import errors, pq
 from psycopg.rows import tuple_row
 
-from outbox_connectors.clients.drivers import PackedIds
+from outbox_connectors.clients.drivers import (
+    PackedIds,
+    Steps,
+    async_transaction_of,
+    run,
+    run_async,
+    sqlstate_of,
+    transaction_of,
+)
 from outbox_connectors.clients.drivers.psycopg3 import PackedIdsDumper
 from outbox_consumers import sql
 from outbox_consumers.errors import InboxUnusable, Stopped, UsageError
@@ -28,11 +36,10 @@ from outbox_consumers.records.mapped_event import as_message, read_event
 from outbox_consumers.records.record_layout import RecordLayout, foreign_layout
 
 DEFAULT_TABLE: Final = "inbox"
+_MISSING: Final = (errors.UndefinedTable.sqlstate, errors.UndefinedColumn.sqlstate)
 
 Id = TypeVar("Id", bound=UUID | str | bytes)
 OnStale: TypeAlias = Literal["stop", "process", "skip"]
-# Yields statements with their values, is sent the first column of each result, and returns what is new.
-_Claiming: TypeAlias = Generator[tuple[bytes, dict[str, object]], list[bytes], set[Any] | list[Event]]
 
 
 def cursor_of(conn: psycopg.Connection[Any]) -> psycopg.Cursor[tuple[Any, ...]]:
@@ -44,7 +51,7 @@ def cursor_of(conn: psycopg.Connection[Any]) -> psycopg.Cursor[tuple[Any, ...]]:
 
 @overload
 def claim(
-    conn: psycopg.Connection[Any],
+    conn: object,
     consumer: str,
     ids: Id | Iterable[Id],
     *,
@@ -54,7 +61,7 @@ def claim(
 ) -> set[Id]: ...
 @overload
 def claim(
-    conn: psycopg.Connection[Any],
+    conn: object,
     consumer: str,
     ids: object,
     *,
@@ -64,7 +71,7 @@ def claim(
     table: str = ...,
 ) -> list[Event]: ...
 def claim(
-    conn: psycopg.Connection[Any],
+    conn: object,
     consumer: str,
     ids: Any,
     *,
@@ -78,6 +85,8 @@ def claim(
     Call this in your own transaction, and process the new events in that same transaction. It never commits.
     After a rollback, the ids can be claimed again. If another transaction has claimed one of the ids, the
     call waits for it, up to the session's `lock_timeout`.
+
+    `conn` is a connection of psycopg 3, psycopg2 or Django, or a SQLAlchemy Session or Connection.
 
     `ids` is one id or an iterable of ids. An id is a UUID, a str, or the bytes of that str, as in a Kafka
     header; all three mean the same event. The result holds each new id once, in the form first given.
@@ -97,26 +106,16 @@ def claim(
     whose `data` raises Reject. If decoding fails for another reason, such as an unreachable schema registry,
     the error is raised and nothing is claimed.
 
-    Raises UsageError if no transaction is open on an autocommit connection, if `conn` is not a psycopg 3
-    connection, or if an id is a placeholder (empty, blank, `null`, the nil UUID). Raises TypeError for an id
-    of another type, and InboxUnusable if the inbox table is missing.
+    Raises UsageError if `conn` is closed, not on PostgreSQL or outside a transaction, or if an id is a
+    placeholder (empty, blank, `null`, the nil UUID). Raises TypeError for an id of another type, and
+    InboxUnusable if the inbox table is missing.
     """
-    _check_transaction(conn, psycopg.Connection)
-    cursor, steps = cursor_of(conn), _claiming(consumer, ids, record, scope, stale, table)
-    try:
-        statement = next(steps)
-        while True:
-            statement = steps.send([row[0] for row in cursor.execute(*statement, binary=True)])
-    except StopIteration as end:
-        new: set[Any] | list[Event] = end.value
-        return new
-    except (errors.UndefinedTable, errors.UndefinedColumn):
-        raise inbox_missing(table) from None
+    return run(transaction_of(conn, "claim()"), claiming(consumer, ids, table, stale, record, scope))
 
 
 @overload
 async def claim_async(
-    conn: psycopg.AsyncConnection[Any],
+    conn: object,
     consumer: str,
     ids: Id | Iterable[Id],
     *,
@@ -126,7 +125,7 @@ async def claim_async(
 ) -> set[Id]: ...
 @overload
 async def claim_async(
-    conn: psycopg.AsyncConnection[Any],
+    conn: object,
     consumer: str,
     ids: object,
     *,
@@ -136,7 +135,7 @@ async def claim_async(
     table: str = ...,
 ) -> list[Event]: ...
 async def claim_async(
-    conn: psycopg.AsyncConnection[Any],
+    conn: object,
     consumer: str,
     ids: Any,
     *,
@@ -145,20 +144,9 @@ async def claim_async(
     stale: OnStale = "stop",
     table: str = DEFAULT_TABLE,
 ) -> set[Any] | list[Event]:
-    """Mark events as handled and return the new ones. This is the asynchronous version of `claim`."""
-    _check_transaction(conn, psycopg.AsyncConnection)
-    cursor = psycopg.AsyncCursor(conn, row_factory=tuple_row)
-    cursor.adapters.register_dumper(PackedIds, PackedIdsDumper)
-    steps = _claiming(consumer, ids, record, scope, stale, table)
-    try:
-        statement = next(steps)
-        while True:
-            statement = steps.send([row[0] async for row in await cursor.execute(*statement, binary=True)])
-    except StopIteration as end:
-        new: set[Any] | list[Event] = end.value
-        return new
-    except (errors.UndefinedTable, errors.UndefinedColumn):
-        raise inbox_missing(table) from None
+    """Do as `claim` on an asynchronous connection or session: of psycopg 3, asyncpg or SQLAlchemy."""
+    transaction = await async_transaction_of(conn, "claim_async()")
+    return await run_async(transaction, claiming(consumer, ids, table, stale, record, scope))
 
 
 @contextmanager
@@ -171,7 +159,7 @@ def claimed(
         yield set(fresh)
     except BaseException:
         if fresh and conn.info.transaction_status == pq.TransactionStatus.INTRANS:
-            cursor_of(conn).execute(*_statement("give_back", consumer, table, [one.bytes for one in fresh]))
+            cursor_of(conn).execute(*giving_back(consumer, table, fresh))
         raise
 
 
@@ -188,10 +176,15 @@ def stale_event(what: str) -> Stopped:
     )
 
 
-def _claiming(
-    consumer: str, given: Any, record: RecordLayout | str | None, scope: str, stale: OnStale, table: str
-) -> _Claiming:
-    """Do the work of `claim` without I/O, so that both kinds of connection share it."""
+def claiming(
+    consumer: str,
+    given: Any,
+    table: str,
+    stale: OnStale,
+    record: RecordLayout | str | None = None,
+    scope: str = "",
+) -> Steps[set[Any] | list[Event]]:
+    """Do the work of `claim` without I/O, so that all drivers share it."""
     if stale not in get_args(OnStale):
         raise UsageError(f"stale={stale!r} is not a valid policy", remedy="use stop, process or skip")
     if isinstance(given, Mapping):
@@ -204,16 +197,32 @@ def _claiming(
         else:
             event = read_event(as_message(one), IdentityRules(scope=scope or {}), foreign_layout(record))
             wanted.setdefault(event.packed_id, event)
-    fresh = set((yield _statement("claim", consumer, table, list(wanted)))) if wanted else set()
+    try:
+        fresh = yield from _new_ids(consumer, wanted, table, stale)
+    except Exception as error:
+        if sqlstate_of(error) in _MISSING:
+            raise inbox_missing(table) from None
+        raise
+    new = [one for packed, one in wanted.items() if packed in fresh]
+    return set(new) if record is None else new
+
+
+def _new_ids(consumer: str, wanted: Mapping[bytes, object], table: str, stale: OnStale) -> Steps[set[bytes]]:
+    rows = (yield _statement("claim", consumer, table, list(wanted))) if wanted else []
+    fresh = {row[0] for row in rows}
     if stale != "process" and (old := _old(fresh)):
         found = yield sql.compose("read_window", journal=sql.journal(table)), {"consumer": consumer}
-        if lost := [one for one in old if found and _forgotten(one, wanted[one], found[0])]:
+        if lost := [one for one in old if found and _forgotten(one, wanted[one], found[0][0])]:
             yield _statement("give_back", consumer, table, list(fresh) if stale == "stop" else lost)
             if stale == "stop":
                 raise stale_event(f"event {UUID(bytes=lost[0])}")
             fresh.difference_update(lost)
-    new = [one for packed, one in wanted.items() if packed in fresh]
-    return set(new) if record is None else new
+    return fresh
+
+
+def giving_back(consumer: str, table: str, ids: Iterable[UUID]) -> tuple[bytes, dict[str, object]]:
+    """Return the statement that releases claims, and its values."""
+    return _statement("give_back", consumer, table, [one.bytes for one in ids])
 
 
 def _statement(name: str, consumer: str, table: str, ids: Sequence[bytes]) -> tuple[bytes, dict[str, object]]:
@@ -258,39 +267,6 @@ def _packed(value: object, scope: str) -> bytes:
             remedy="pass an id that is different for every event",
         )
     return (packed_uuid(text) or scoped_id(scope, text)) if scope else unscoped_id(text)
-
-
-def _check_transaction(
-    conn: object, kind: type[psycopg.Connection[Any] | psycopg.AsyncConnection[Any]]
-) -> None:
-    name = "claim()" if kind is psycopg.Connection else "claim_async()"
-    if not isinstance(conn, kind):
-        raise UsageError(
-            f"{name} was given a {type(conn).__module__}.{type(conn).__qualname__}, "
-            f"not a psycopg.{kind.__name__}",
-            remedy=_connection_inside(conn, kind),
-        )
-    if conn.autocommit and conn.info.transaction_status == pq.TransactionStatus.IDLE:
-        raise UsageError(
-            f"{name} was called outside a transaction: the claim would be committed without its effect",
-            remedy="call it inside `with conn.transaction():`",
-        )
-
-
-def _connection_inside(conn: object, kind: type[object]) -> str:
-    """Return advice for a caller who passed something other than a psycopg 3 connection.
-
-    The advice depends on what `conn` is, for example a SQLAlchemy session or a psycopg2 connection.
-    """
-    module = type(conn).__module__.partition(".")[0]
-    if module == "psycopg2":
-        return "open the connection with psycopg 3"
-    if module == "sqlalchemy":
-        inside = "session.connection().connection" if hasattr(conn, "get_bind") else "conn.connection"
-        return f"pass {inside}.driver_connection, and use an engine URL with postgresql+psycopg://"
-    if isinstance(getattr(conn, "connection", None), kind):
-        return "pass its .connection"
-    return "pass psycopg 3's own connection"
 
 
 def _begin(cursor: psycopg.Cursor[Any]) -> None:

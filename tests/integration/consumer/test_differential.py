@@ -155,7 +155,9 @@ def jobs(bench: Bench, cases: Cases, path: str) -> Rows:
         register(durable.handler(name, together=path == "jobs together"), one, one.function)
     with psycopg.connect(bench.dsn, autocommit=True) as conn:
         schema.apply(conn, job_tables.steps())
-        durable.put_many(conn, [Job(event.type, event.data, id=event.id) for event in events])
+        durable.put_many(
+            conn, [Job(event.type, event.data, id=event.id) for event in events], allow_autocommit=True
+        )
     worker = threading.Thread(target=durable.work, daemon=True)
     worker.start()
     try:

@@ -84,7 +84,7 @@ def test_a_job_s_type_and_error(database: Database, encoded: psycopg.Connection[
     def fail(conn: psycopg.Connection[Any], event: Event) -> None:
         raise ValueError(UGLY)
 
-    jobs.put(encoded, KIND, "€", key="€", headers={"€": "€"})
+    jobs.put(encoded, KIND, "€", key="€", headers={"€": "€"}, allow_autocommit=True)
     with ThreadPoolExecutor() as threads:
         work = threads.submit(jobs.work)
         try:

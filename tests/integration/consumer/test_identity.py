@@ -209,4 +209,4 @@ def test_claim_refuses_an_id_that_identifies_nothing(bench: Bench, nothing: Any)
 def test_a_job_with_the_nil_uuid_is_refused(bench: Bench) -> None:
     durable = DurableInbox("billing", dsn=bench.dsn)
     with bench.database.connect() as conn, pytest.raises(UsageError, match="nil UUID"):
-        durable.put(conn, "Placed", id=UUID(int=0))
+        durable.put(conn, "Placed", id=UUID(int=0), allow_autocommit=True)

@@ -208,7 +208,7 @@ def test_the_commands_of_the_guide(bench: Bench, capsys: pytest.CaptureFixture[s
 def test_only_current_events_of_the_key_wait_and_jobs_are_separate(database: Database) -> None:
     with database.connect() as conn:
         schema.apply(conn, schema.steps())
-        DurableInbox("billing").put(conn, "Placed")
+        DurableInbox("billing").put(conn, "Placed", allow_autocommit=True)
         assert PARKED.take(conn) is None
         for key in "k", "":
             PARKED.park(conn.cursor(), routed(key))

@@ -115,7 +115,7 @@ def test_a_durable_inbox_reads_its_layout_and_the_jobs_that_are_put(bench: Bench
         schema.apply(conn, job_tables.steps())
         with running(durable._receiver) as receiver:
             until(lambda: receiver.counters.processed == 2)
-        durable.put(conn, "Placed", {"n": 3}, key="own")
+        durable.put(conn, "Placed", {"n": 3}, key="own", allow_autocommit=True)
         durable._new_worker("one", kill=False).run(lambda: bool(durable.dead(conn)))
         assert [(job.event.key, job.event.data) for job in durable.dead(conn)] == [("a", {"n": 2})]
         rejected.clear()

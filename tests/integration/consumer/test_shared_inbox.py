@@ -58,7 +58,7 @@ def test_a_restricted_role_reaches_no_row_of_another_consumer(role: str, databas
         assert outboxctl(OWN_ROWS, database.conninfo, role) == 0
     with database.connect() as owner, psycopg.connect(login(database, role), autocommit=True) as conn:
         owner.execute(ROWS_OF_MAIL)
-        DurableInbox("mail").put(owner, "Placed")
+        DurableInbox("mail").put(owner, "Placed", allow_autocommit=True)
         for suffix in TABLES:
             for attack in "TABLE inbox{}", "UPDATE inbox{} SET consumer = 'billing'", "DELETE FROM inbox{}":
                 assert conn.execute(attack.format(suffix).encode()).rowcount == 0
@@ -92,7 +92,7 @@ def test_a_restricted_role_does_all_of_its_own_work(role: str, bench: Bench) -> 
     durable = DurableInbox("billing", dsn=dsn)
     durable.handler("Placed")(write_effect)
     with psycopg.connect(dsn) as conn:
-        durable.put(conn, "Placed", {"n": 2}, key="k")
+        durable.put(conn, "Placed", {"n": 2}, key="k", allow_autocommit=True)
     durable._new_worker("one", kill=False).run(lambda: durable.counters.done == 1)
     assert (bench.effects(), bench.query("SELECT count(*) FROM inbox")) == ([1, 2], [(1,)])
 

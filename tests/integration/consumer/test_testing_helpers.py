@@ -222,7 +222,7 @@ def test_a_kill_after_any_step_of_a_durable_inbox_loses_and_repeats_nothing(
         count += 80
         bench.flush()
         with bench.database.connect() as conn:
-            durable.DurableInbox("billing", dsn=bench.dsn).put_many(conn, jobs)
+            durable.DurableInbox("billing", dsn=bench.dsn).put_many(conn, jobs, allow_autocommit=True)
 
     receiving = ("fetched", "claimed", "handled", "about to commit", "committed", "about to store", "stored")
     crashes = crash_matrix(

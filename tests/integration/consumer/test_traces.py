@@ -159,9 +159,9 @@ def test_a_job_s_span_is_a_child_of_its_writer_s(
         raise Skip
 
     with psycopg.connect(jobs_db.dsn, autocommit=True) as conn:
-        durable.put(conn, "Placed", {"n": 1})
+        durable.put(conn, "Placed", {"n": 1}, allow_autocommit=True)
         durable._store.function(conn, [received])
-        durable.put(conn, "Moved", {"n": 3})
+        durable.put(conn, "Moved", {"n": 3}, allow_autocommit=True)
     finish(jobs_db, durable)
     seen = {
         (span.name, str((span.attributes or {}).get("messaging.kafka.offset"))): span

@@ -170,7 +170,9 @@ def durable_of(jobs_db: JobDatabase) -> DurableInbox:
 def test_dead_jobs_are_listed_redriven_and_discarded(jobs_db: JobDatabase, program: Program) -> None:
     durable = durable_of(jobs_db)
     with psycopg.connect(jobs_db.dsn, autocommit=True) as conn:
-        durable.put_many(conn, [Job("Placed", {"n": n}, key=f"k{n % 2}") for n in range(-4, 4)])
+        durable.put_many(
+            conn, [Job("Placed", {"n": n}, key=f"k{n % 2}") for n in range(-4, 4)], allow_autocommit=True
+        )
     finish(jobs_db, durable)
     assert sorted(jobs_db.effects()) == [0, 1, 2, 3]
     assert sorted(program.dead()) == [-4, -3, -2, -1]
@@ -198,7 +200,7 @@ def test_dead_letters_and_dead_jobs_are_in_one_list(jobs_db: JobDatabase, progra
         book.add(cursor_of(conn), event, FailureHistory(1), Reject("an event"))
     durable = durable_of(jobs_db)
     with psycopg.connect(jobs_db.dsn, autocommit=True) as conn:
-        durable.put(conn, "Placed", {"n": -1})
+        durable.put(conn, "Placed", {"n": -1}, allow_autocommit=True)
     finish(jobs_db, durable)
     listed = json.loads(program("dead-letters", "list", "--json"))
     assert [letter["kind"] for letter in listed] == ["event", "job"]
@@ -212,8 +214,10 @@ def test_status_shows_the_queue(jobs_db: JobDatabase, program: Program) -> None:
     durable = durable_of(jobs_db)
     assert json.loads(program("inbox", "status", "--json"))["queues"] == []
     with psycopg.connect(jobs_db.dsn, autocommit=True) as conn:
-        durable.put_many(conn, [Job("Placed", {"n": n}) for n in (-1, 1)])
-        durable.put(conn, "Placed", {"n": 2}, run_at=datetime.now(UTC) + timedelta(days=1))
+        durable.put_many(conn, [Job("Placed", {"n": n}) for n in (-1, 1)], allow_autocommit=True)
+        durable.put(
+            conn, "Placed", {"n": 2}, run_at=datetime.now(UTC) + timedelta(days=1), allow_autocommit=True
+        )
     with running_workers(durable):
         until(lambda: jobs_db.states() == {"dead": 1, "later": 1})
         [queue] = json.loads(program("inbox", "status", "--json"))["queues"]

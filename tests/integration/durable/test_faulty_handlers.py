@@ -36,7 +36,7 @@ def test_a_fault_affects_only_its_own_job(jobs_db: JobDatabase) -> None:
         for n, kind in enumerate(chance.choices(["Alone", "Together"], k=JOBS))
     ]
     with psycopg.connect(jobs_db.dsn) as conn:
-        durable.put_many(conn, jobs)
+        durable.put_many(conn, jobs, allow_autocommit=True)
     finish(jobs_db, durable)
     with psycopg.connect(jobs_db.dsn) as conn:
         dead = {job.event.id for job in durable.dead(conn)}

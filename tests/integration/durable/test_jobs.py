@@ -41,8 +41,10 @@ def test_a_job_is_added_in_the_callers_transaction(jobs_db: JobDatabase) -> None
 def test_each_call_on_an_autocommit_connection_has_its_own_transaction(jobs_db: JobDatabase) -> None:
     durable = jobs_db.inbox()
     with psycopg.connect(jobs_db.dsn, autocommit=True) as conn:
-        assert durable.put(conn, "Work", {"n": 1})
-        assert durable.put_many(conn, [Job("Work", {"n": 2}), Job("Work", {"n": 3})]) == 2
+        assert durable.put(conn, "Work", {"n": 1}, allow_autocommit=True)
+        assert (
+            durable.put_many(conn, [Job("Work", {"n": 2}), Job("Work", {"n": 3})], allow_autocommit=True) == 2
+        )
     finish(jobs_db, durable)
     assert sorted(jobs_db.effects()) == [1, 2, 3]
 
@@ -50,12 +52,12 @@ def test_each_call_on_an_autocommit_connection_has_its_own_transaction(jobs_db: 
 def test_a_second_job_with_the_same_id_is_ignored(jobs_db: JobDatabase) -> None:
     durable, one = jobs_db.inbox(), uuid7()
     with psycopg.connect(jobs_db.dsn, autocommit=True) as conn:
-        assert durable.put(conn, "Work", {"n": 1}, id=one)
-        assert not durable.put(conn, "Work", {"n": 1}, id=one)
+        assert durable.put(conn, "Work", {"n": 1}, id=one, allow_autocommit=True)
+        assert not durable.put(conn, "Work", {"n": 1}, id=one, allow_autocommit=True)
         twice = [Job("Work", {"n": 2}, id=(two := uuid7())), Job("Work", {"n": 2}, id=two)]
-        assert durable.put_many(conn, [*twice, Job("Work", {"n": 1}, id=one)]) == 1
+        assert durable.put_many(conn, [*twice, Job("Work", {"n": 1}, id=one)], allow_autocommit=True) == 1
         finish(jobs_db, durable)
-        assert not durable.put(conn, "Work", {"n": 1}, id=one)
+        assert not durable.put(conn, "Work", {"n": 1}, id=one, allow_autocommit=True)
     assert sorted(jobs_db.effects()) == [1, 2]
 
 
@@ -63,19 +65,19 @@ def test_an_invalid_job_is_refused_when_it_is_added(jobs_db: JobDatabase) -> Non
     durable = jobs_db.inbox()
     with psycopg.connect(jobs_db.dsn) as conn:
         with pytest.raises(UsageError, match="needs a type"):
-            durable.put(conn, "")
+            durable.put(conn, "", allow_autocommit=True)
         with pytest.raises(UsageError, match="cannot be written as JSON"):
-            durable.put(conn, "Work", object())
+            durable.put(conn, "Work", object(), allow_autocommit=True)
         with pytest.raises(UsageError, match="no time zone"):
-            durable.put(conn, "Work", run_at=datetime(2026, 1, 1))
+            durable.put(conn, "Work", run_at=datetime(2026, 1, 1), allow_autocommit=True)
         with pytest.raises(UsageError, match="priority=40000"):
-            durable.put(conn, "Work", priority=40_000)
+            durable.put(conn, "Work", priority=40_000, allow_autocommit=True)
 
 
 def test_long_keys_are_handled_in_order_as_well(jobs_db: JobDatabase) -> None:
     durable, key = jobs_db.inbox(), "ключ" * 5000
     with psycopg.connect(jobs_db.dsn, autocommit=True) as conn:
-        durable.put_many(conn, [Job("Work", {"n": n}, key=key) for n in range(20)])
+        durable.put_many(conn, [Job("Work", {"n": n}, key=key) for n in range(20)], allow_autocommit=True)
     finish(jobs_db, durable, workers=2)
     assert jobs_db.effects(key) == list(range(20))
 
@@ -89,8 +91,10 @@ def test_the_handler_gets_the_job_as_it_was_added(jobs_db: JobDatabase) -> None:
 
     one = uuid7()
     with psycopg.connect(jobs_db.dsn, autocommit=True) as conn:
-        durable.put(conn, "Look", {"ä": [1, None]}, key="k", id=one, headers={"tenant": "x"})
-        durable.put(conn, "Look", None, id=(two := uuid7()))
+        durable.put(
+            conn, "Look", {"ä": [1, None]}, key="k", id=one, headers={"tenant": "x"}, allow_autocommit=True
+        )
+        durable.put(conn, "Look", None, id=(two := uuid7()), allow_autocommit=True)
     finish(jobs_db, durable)
     assert sorted(seen, key=lambda s: s[2]) == [
         ("Look", None, "", two, {}, 1),
@@ -104,7 +108,9 @@ def test_the_handler_gets_the_job_as_it_was_added(jobs_db: JobDatabase) -> None:
 def test_higher_priority_goes_first_then_the_older_job(jobs_db: JobDatabase) -> None:
     durable = jobs_db.inbox()
     with psycopg.connect(jobs_db.dsn, autocommit=True) as conn:
-        durable.put_many(conn, [Job("Work", {"n": n}, priority=n % 3) for n in range(9)])
+        durable.put_many(
+            conn, [Job("Work", {"n": n}, priority=n % 3) for n in range(9)], allow_autocommit=True
+        )
     finish(jobs_db, durable)
     assert jobs_db.effects() == [2, 5, 8, 1, 4, 7, 0, 3, 6]
 
@@ -115,11 +121,11 @@ def test_a_job_is_not_run_before_its_time(jobs_db: JobDatabase) -> None:
     soon, much_later = now + timedelta(seconds=1.5), now + timedelta(days=1)
     jobs_db.run("ALTER TABLE effect ADD COLUMN at timestamptz NOT NULL DEFAULT clock_timestamp()")
     with psycopg.connect(jobs_db.dsn, autocommit=True) as conn:
-        durable.put(conn, "Work", {"n": 1}, run_at=soon)
-        durable.put(conn, "Work", {"n": 2}, key="k", run_at=soon)
-        durable.put(conn, "Work", {"n": 3}, key="k")
-        durable.put(conn, "Work", {"n": 4})
-        durable.put(conn, "Work", {"n": 5}, run_at=much_later)
+        durable.put(conn, "Work", {"n": 1}, run_at=soon, allow_autocommit=True)
+        durable.put(conn, "Work", {"n": 2}, key="k", run_at=soon, allow_autocommit=True)
+        durable.put(conn, "Work", {"n": 3}, key="k", allow_autocommit=True)
+        durable.put(conn, "Work", {"n": 4}, allow_autocommit=True)
+        durable.put(conn, "Work", {"n": 5}, run_at=much_later, allow_autocommit=True)
     with running_workers(durable):
         until(lambda: len(jobs_db.effects()) == 4)
     at = dict(jobs_db.query("SELECT n, at FROM effect"))
@@ -141,7 +147,11 @@ def test_a_failing_job_delays_only_its_own_key(jobs_db: JobDatabase) -> None:
                 raise RuntimeError("not yet")
 
     with psycopg.connect(jobs_db.dsn, autocommit=True) as conn:
-        durable.put_many(conn, [Job("Work", {"n": n}, key="a" if n % 2 == 0 else "b") for n in range(10)])
+        durable.put_many(
+            conn,
+            [Job("Work", {"n": n}, key="a" if n % 2 == 0 else "b") for n in range(10)],
+            allow_autocommit=True,
+        )
     finish(jobs_db, durable, workers=2)
     assert tries == list(range(1, len(tries) + 1))
     assert len(tries) >= 4
@@ -168,7 +178,7 @@ def test_two_jobs_of_a_key_never_run_at_the_same_time(jobs_db: JobDatabase) -> N
     def put(key: str) -> None:
         with psycopg.connect(jobs_db.dsn) as conn:
             for n in range(60):
-                durable.put(conn, "Work", {"n": n}, key=key)
+                durable.put(conn, "Work", {"n": n}, key=key, allow_autocommit=True)
                 conn.commit()
 
     writers = [threading.Thread(target=put, args=(f"k{n}",)) for n in range(5)]
@@ -209,7 +219,7 @@ def test_a_job_that_is_rejected_or_fails_too_often_is_kept_with_its_error(
             raise Skip("nothing to do")
 
     with psycopg.connect(jobs_db.dsn, autocommit=True) as conn:
-        durable.put_many(conn, [Job("Work", {"n": n}, key="k") for n in range(5)])
+        durable.put_many(conn, [Job("Work", {"n": n}, key="k") for n in range(5)], allow_autocommit=True)
         finish(jobs_db, durable)
         assert jobs_db.effects() == [0, 3, 4]
         dead = {job.event.data["n"]: job for job in durable.dead(conn)}
@@ -276,7 +286,7 @@ def broken(conn: psycopg.Connection[Any]) -> bool:
 def test_jobs_without_a_handler_are_given_back(jobs_db: JobDatabase) -> None:
     durable = jobs_db.inbox()
     with psycopg.connect(jobs_db.dsn, autocommit=True) as conn:
-        durable.put_many(conn, [Job("Newer"), Job("Newer", key="other")])
+        durable.put_many(conn, [Job("Newer"), Job("Newer", key="other")], allow_autocommit=True)
     jobs_db.add_jobs(5)
     with running_workers(durable) as [one]:
         until(lambda: len(jobs_db.effects()) == 5)
@@ -328,9 +338,11 @@ def test_old_payloads_are_upcast_to_the_version_of_the_handler(jobs_db: JobDatab
     durable.handler("Work", version=2, max_attempts=2)(write_effect)
     durable.upcast("Work", from_version=1)(lambda data: {"n": data["number"]})
     with psycopg.connect(jobs_db.dsn, autocommit=True) as conn:
-        durable.put_many(conn, [Job("Work", {"number": 1}), Job("Work", {"n": 2}, version=2)])
-        durable.put(conn, "Work", {"n": 4})
-        durable.put_many(conn, [Job("Work", {"n": 3}, version=3)])
+        durable.put_many(
+            conn, [Job("Work", {"number": 1}), Job("Work", {"n": 2}, version=2)], allow_autocommit=True
+        )
+        durable.put(conn, "Work", {"n": 4}, allow_autocommit=True)
+        durable.put_many(conn, [Job("Work", {"n": 3}, version=3)], allow_autocommit=True)
         finish(jobs_db, durable)
         dead = {job.event.version: job.error for job in durable.dead(conn)}
     assert sorted(jobs_db.effects()) == [1, 2]
@@ -349,7 +361,7 @@ def test_a_missing_table_is_named(database: Database, jobs_db: JobDatabase) -> N
     with pytest.raises(InboxUnusable, match="no table inbox_job; run outboxctl inbox init"):
         durable.run()
     with pytest.raises(InboxUnusable, match="inbox_job"), psycopg.connect(jobs_db.dsn) as conn:
-        durable.put(conn, "Work", {"n": 1})
+        durable.put(conn, "Work", {"n": 1}, allow_autocommit=True)
 
 
 def test_an_unreachable_server_is_reported_in_one_line(jobs_db: JobDatabase) -> None:
@@ -384,6 +396,6 @@ def test_a_durable_inbox_in_another_schema(jobs_db: JobDatabase) -> None:
         for step in (*schema.steps(table), *steps(table)):
             conn.execute(step.statement.encode())
         durable = jobs_db.inbox(table=table)
-        durable.put_many(conn, [Job("Work", {"n": n}, key="k") for n in range(5)])
+        durable.put_many(conn, [Job("Work", {"n": n}, key="k") for n in range(5)], allow_autocommit=True)
     with running_workers(durable):
         until(lambda: jobs_db.effects() == [0, 1, 2, 3, 4])

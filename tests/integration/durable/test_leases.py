@@ -223,7 +223,7 @@ def done(jobs_db: JobDatabase, count: int) -> bool:
 def test_polling_finds_jobs_added_without_a_notification(jobs_db: JobDatabase) -> None:
     with running_workers(jobs_db.inbox()), psycopg.connect(jobs_db.dsn, autocommit=True) as conn:
         until(lambda: jobs_db.query("SELECT count(*) FROM inbox_worker") == [(1,)])
-        jobs_db.inbox(notify=False).put(conn, "Work", {"n": 1})
+        jobs_db.inbox(notify=False).put(conn, "Work", {"n": 1}, allow_autocommit=True)
         until(lambda: jobs_db.effects() == [1])
 
 

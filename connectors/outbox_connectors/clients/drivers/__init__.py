@@ -14,6 +14,7 @@ from typing import Any, Final, NamedTuple
 from outbox_connectors.clients.drivers.parameters import PackedIds
 from outbox_connectors.clients.drivers.protocol import (
     AsyncUserTransaction,
+    Joined,
     Rows,
     Steps,
     UserTransaction,
@@ -25,6 +26,7 @@ from outbox_connectors.errors import UsageError
 
 __all__ = [
     "AsyncUserTransaction",
+    "Joined",
     "PackedIds",
     "Rows",
     "Steps",

@@ -51,7 +51,7 @@ def run(transaction: UserTransaction, steps: Steps[T]) -> T:
         while True:
             try:
                 rows = transaction.execute(*step)
-            except Exception as error:
+            except BaseException as error:
                 step = steps.throw(error)
             else:
                 step = steps.send(rows)
@@ -67,7 +67,7 @@ async def run_async(transaction: AsyncUserTransaction, steps: Steps[T]) -> T:
         while True:
             try:
                 rows = await transaction.execute(*step)
-            except Exception as error:
+            except BaseException as error:
                 step = steps.throw(error)
             else:
                 step = steps.send(rows)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from dataclasses import dataclass
 from typing import Any, Final, Generic, TypeVar
 
@@ -14,6 +15,7 @@ from outbox_connectors.clients.drivers.parameters import PackedIds
 from outbox_connectors.clients.drivers.protocol import Rows, Values, closed
 
 _UUID_ARRAY_OID: Final = 2951
+_WITH_ROWS: Final = re.compile(r"\A(--.*\n)*SELECT\b|\bRETURNING\b")
 C = TypeVar("C", bound=psycopg.BaseConnection[Any])
 
 
@@ -29,7 +31,7 @@ class PackedIdsDumper(Dumper):
 
 
 @dataclass
-class PsycopgState(Generic[C]):
+class _State(Generic[C]):
     """The state of a psycopg connection of either kind."""
 
     connection: C
@@ -44,7 +46,7 @@ class PsycopgState(Generic[C]):
         return self.connection.info.parameter_status("server_encoding") or ""
 
 
-class _Blocking(PsycopgState[psycopg.Connection[Any]]):
+class _Blocking(_State[psycopg.Connection[Any]]):
     def execute(self, statement: str | bytes, values: Values) -> Rows:
         with psycopg.Cursor(self.connection, row_factory=tuple_row) as cursor:
             _prepare(cursor, values)
@@ -52,7 +54,7 @@ class _Blocking(PsycopgState[psycopg.Connection[Any]]):
             return cursor.fetchall() if _has_rows(cursor, statement) else []
 
 
-class _Asynchronous(PsycopgState[psycopg.AsyncConnection[Any]]):
+class _Asynchronous(_State[psycopg.AsyncConnection[Any]]):
     async def execute(self, statement: str | bytes, values: Values) -> Rows:
         async with psycopg.AsyncCursor(self.connection, row_factory=tuple_row) as cursor:
             _prepare(cursor, values)
@@ -86,6 +88,4 @@ def _has_rows(cursor: psycopg.Cursor[Any] | psycopg.AsyncCursor[Any], statement:
     if cursor.pgresult is not None:
         return cursor.pgresult.nfields > 0
     # In pipeline mode no result has arrived, and only a statement that has rows is worth waiting for.
-    text = statement if isinstance(statement, str) else statement.decode()
-    first = next(line for line in text.splitlines() if not line.startswith("--"))
-    return first.startswith("SELECT") or "\nRETURNING " in text or " RETURNING " in text
+    return bool(_WITH_ROWS.search(statement if isinstance(statement, str) else statement.decode()))

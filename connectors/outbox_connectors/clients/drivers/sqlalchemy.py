@@ -44,9 +44,8 @@ class _Blocking:
     def execute(self, statement: str | bytes, values: Values) -> Rows:
         form = numbered if self._on_asyncpg else pyformat
         text, sent = form(statement, values)
-        result = self.connection.exec_driver_sql(
-            text, [sent] if sent else None
-        )  # a list would mean many rows
+        # One row of values. Alone, a tuple that begins with a list would be taken for many rows.
+        result = self.connection.exec_driver_sql(text, [sent])
         return plain_rows(result) if result.returns_rows else []
 
 
