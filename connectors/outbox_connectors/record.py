@@ -98,14 +98,15 @@ MAX_EVENT_VERSION: Final = 2**31 - 1
 class OutboxEvent:
     """An event that an application writes to the outbox.
 
-    A `payload` of None produces a tombstone. A bytes payload requires an outbox with a bytea column.
+    `payload` is a JSON value, a JsonText, or an instance of a dataclass, pydantic model or msgspec struct.
+    None produces a tombstone. A bytes payload requires an outbox with a bytea column.
     """
 
     id: UUID
     aggregate_type: str
     aggregate_id: str
     event_type: str
-    payload: Json | JsonText | bytes
+    payload: object
     occurred_at: datetime
     event_version: int = 1
     traceparent: str | None = None
@@ -117,13 +118,12 @@ class OutboxEvent:
 class EventFields(TypedDict, total=False):
     """The keyword arguments common to all functions that create an OutboxEvent.
 
-    The event's id and timestamp are not among these arguments.
+    The event's id, timestamp and payload are not among these arguments.
     """
 
     aggregate_type: Required[str]
-    aggregate_id: Required[str]
-    event_type: Required[str]
-    payload: Required[Json | JsonText | bytes]
+    aggregate_id: Required[str | int | UUID]
+    event_type: str
     event_version: int
     headers: Json | JsonText
     correlation_id: str | None

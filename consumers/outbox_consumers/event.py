@@ -9,15 +9,17 @@ from __future__ import annotations
 import json
 from collections.abc import Mapping
 from datetime import UTC, datetime
-from typing import Any, Final
+from types import SimpleNamespace
+from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar
 from uuid import UUID
 
 from confluent_kafka import Message
 
 from outbox_connectors.clients.record_headers import Headers, header_value, read_headers
-from outbox_connectors.record import time_text
+from outbox_connectors.event.payload_classes import InvalidPayload, is_payload_class, reader_of, to_json
+from outbox_connectors.record import JsonText, time_text
 from outbox_connectors.text.escaping import excerpt
-from outbox_consumers.errors import UnreadablePayload
+from outbox_consumers.errors import UnreadablePayload, UsageError
 from outbox_consumers.identity import (
     ID_HEADER,
     TYPE_HEADER,
@@ -27,6 +29,13 @@ from outbox_consumers.identity import (
     position_id,
     type_of,
 )
+
+if TYPE_CHECKING:  # type checkers know typing_extensions; `typing` has defaults only from Python 3.13 on
+    import typing_extensions
+
+    Data = typing_extensions.TypeVar("Data", default=Any, covariant=True)
+else:
+    Data = TypeVar("Data", covariant=True)
 
 # Marks an event whose type has not been decoded yet. The reader skips that step for our outbox's own records.
 _NOT_READ: Final[Any] = object()
@@ -48,10 +57,11 @@ def about(event: Event, attempt: int | None = None) -> dict[str, object]:
     }
 
 
-class Event:
+class Event(Generic[Data]):
     """An event passed to a handler.
 
-    Tests can build one directly: `Event("OrderPlaced", {"total": 5}, key="42")`.
+    Tests can build one directly: `Event("OrderPlaced", {"total": 5}, key="42")`, or
+    `Event(OrderPlaced(total=5), key="42")`. In an `Event[OrderPlaced]`, `data` is an instance of that class.
 
     A Kafka record may have no id, or only a placeholder (empty, blank, `null`, the nil UUID). The event then
     gets an id derived from topic, partition and offset, and `has_own_id` is False. With such an id, the inbox
@@ -71,7 +81,7 @@ class Event:
 
     def __init__(
         self,
-        type: str,
+        type: object,
         data: Any = None,
         *,
         id: UUID | None = None,
@@ -79,11 +89,13 @@ class Event:
         version: int = 1,
         occurred_at: datetime | None = None,
         headers: Mapping[str, Any] | None = None,
+        traceparent: str | None = None,
         topic: str = "test",
         partition: int = 0,
         offset: int = 0,
     ) -> None:
         """Build an event for a unit test. A consumer makes its events from Kafka records."""
+        type, data = type_and_data(type, data)
         packed = id.bytes if id and id.int else position_id(topic, partition, offset)
         record: Headers = [
             (ID_HEADER, str(UUID(bytes=packed)).encode()),
@@ -92,7 +104,15 @@ class Event:
             ("occurred_at", time_text(occurred_at or datetime.now(UTC)).encode()),
             ("headers", json.dumps(headers).encode() if headers is not None else None),
         ]
-        value = data if data is None or isinstance(data, bytes) else json.dumps(data).encode()
+        if traceparent is not None:
+            record.append(("traceparent", traceparent.encode()))
+        if isinstance(data, JsonText):
+            data = data.text.encode()
+        elif is_payload_class(data.__class__):
+            self._route = SimpleNamespace(version=None, upcasts={}, payload_class=data.__class__)
+        # A lone surrogate, which UTF-8 cannot hold, becomes its escape in JSON.
+        plain = data is None or isinstance(data, bytes)
+        value = data if plain else to_json(data).encode(errors="backslashreplace")
         self.message = Message(topic, partition, offset, key.encode(), value, record)
         self.packed_id = packed
 
@@ -184,25 +204,45 @@ class Event:
             raise UnreadablePayload(f"key is not UTF-8: {key!r}") from None
 
     @property
-    def data(self) -> Any:
-        """The payload, parsed, in the version that the handler expects; None for a tombstone.
+    def data(self) -> Data:
+        """The payload, parsed, in the version and class that the handler expects; None for a tombstone.
 
-        Raises UnreadablePayload if it is not JSON, or if it cannot be upcast to that version.
+        Raises UnreadablePayload if it is not JSON, or if it cannot be converted to that version and class.
         """
-        try:
-            return self._data
-        except AttributeError:
-            pass
+        if not hasattr(self, "_data"):
+            route = getattr(self, "_route", None)
+            if route is None or route.payload_class is None:
+                parsed = self._parse()
+                self._data = parsed if parsed is None else self._upcast(parsed)
+            else:
+                self._data = self._instance(route)
+        data: Data = self._data
+        return data
+
+    def _parse(self) -> Any:
         value = self.message.value()
         try:
-            data = None if value is None else json.loads(value)
-        except (
-            ValueError,
-            RecursionError,
-        ) as error:  # JSONDecodeError and UnicodeDecodeError are ValueErrors
+            return None if value is None else json.loads(value)
+        except (ValueError, RecursionError) as error:  # also JSONDecodeError and UnicodeDecodeError
             raise UnreadablePayload(f"the payload of {self!r} is not JSON: {error}") from None
-        self._data = data if data is None else self._upcast(data)
-        return self._data
+
+    def _json(self) -> str | bytes | None:
+        """Return the payload as JSON text."""
+        return self.message.value()
+
+    def _instance(self, route: Any) -> Any:
+        text = self._json()
+        if text is not None and (route.version is not None or route.upcasts):
+            upcast = self._upcast(parsed := self._parse())
+            if upcast is not parsed or self.version in route.upcasts:  # else its numbers keep every digit
+                text = to_json(upcast)
+        try:
+            if text is None:
+                raise InvalidPayload("it is a tombstone")
+            return reader_of(route.payload_class)(text)
+        except InvalidPayload as error:
+            name = route.payload_class.__name__
+            raise UnreadablePayload(f"the payload of {self!r} is not a valid {name}: {error}") from None
 
     def forget_data(self) -> None:
         """Drop the parsed payload, which a handler may have changed. `data` parses it again."""
@@ -282,6 +322,18 @@ class Event:
 
     def _text(self, name: str, expected_at: int) -> str | None:
         return decoded_text(f"header {name}", self._header(name, expected_at))
+
+
+def type_and_data(type: object, data: object) -> tuple[str, Any]:
+    """Return the arguments `("OrderPlaced", data)` as they are, and name `(OrderPlaced(...), None)`."""
+    if isinstance(type, str):
+        return type, data
+    if data is None and is_payload_class(type.__class__):
+        return type.__class__.__name__, type
+    raise UsageError(
+        f"a {type.__class__.__name__} is not an event type",
+        remedy="pass a name and the data, or only an instance of a dataclass, pydantic model or msgspec struct",
+    )
 
 
 def decoded_text(what: str, value: bytes | None) -> str | None:

@@ -15,14 +15,15 @@ from outbox_pipeline import sql as statements
 
 
 @cache
-def add_event(payload: Payload | None) -> LiteralString:
+def add_event(payload: Payload | None, once: bool = False) -> LiteralString:
     """Build the INSERT statement for one event.
 
     `payload` is the type of the payload column, jsonb or bytea. Pass None for a tombstone (an event without a
-    payload). That statement works with both column types.
+    payload). That statement works with both column types. With `once`, it also has `{dedup}` and `%(key_hash)s`.
     """
-    return statements.get("add_event").format(
+    return statements.get("add_event_once" if once else "add_event").format(
         table="{table}",
+        dedup="{dedup}",
         columns=", ".join(column.name for column in WRITTEN),
         values=", ".join(_value(column, payload) for column in WRITTEN),
     )

@@ -6,42 +6,63 @@
                    payload={"total": 99})
     # both are committed here, or neither is
 
-Nothing here commits, opens a connection or retries: the transaction is the caller's, and psycopg's errors
-are raised unchanged. An event that could never be delivered raises an EventError (a ValueError) before the
-database is touched. Ids are UUIDv7 and increase within a process, across threads too; a forked child
-generates its own ids.
+`conn` is a connection of psycopg 3, psycopg2 or Django, or a SQLAlchemy Session or Connection. The functions
+that end in `_async` take psycopg's AsyncConnection, a connection of asyncpg, or SQLAlchemy's AsyncSession or
+AsyncConnection. A session is flushed first, so that the aggregate's row is locked before its event is
+written. For other drivers, `statement(event(...))` returns the SQL and its parameters.
 
-On a connection in autocommit mode an event would be committed separately from the application's data. The
-functions therefore raise UsageError on such a connection, unless `conn.transaction()` is open. Pass
-`allow_autocommit=True` if the event has no accompanying data.
+Nothing here commits, opens a connection or retries: the transaction is the caller's, and the errors of its
+driver or ORM are raised unchanged. An event that could never be delivered raises an EventError (a ValueError)
+before the database is touched. Ids are UUIDv7 and increase within a process, across threads too; a forked
+child generates its own ids.
 
-For other database drivers, `statement(event(...))` returns the SQL and its parameters.
+Outside a transaction an event would be committed separately from the application's data, or never. The
+functions therefore raise UsageError there. On a connection in autocommit mode, pass `allow_autocommit=True`
+if the event has no accompanying data.
 """
 
 from __future__ import annotations
 
+import hashlib
 import inspect
 import re
 from collections.abc import Callable, Iterable, Iterator
+from dataclasses import replace
 from datetime import UTC, datetime
 from functools import lru_cache
 from operator import attrgetter
-from typing import Any, Literal, LiteralString, NoReturn, TypeAlias, TypeVar, Unpack, overload
+from typing import Any, Literal, LiteralString, TypeAlias, TypeVar, Unpack, overload
 from uuid import UUID
 
-import psycopg
-from psycopg import sql
-from psycopg.errors import DatatypeMismatch
-from psycopg.pq import TransactionStatus
+from psycopg import errors, sql
 from uuid_utils.compat import uuid7
 
+from outbox_connectors.clients.drivers import (
+    Rows,
+    Steps,
+    async_transaction_of,
+    must_be_awaited,
+    run,
+    run_async,
+    sqlstate_of,
+    transaction_of,
+)
 from outbox_connectors.definition import Payload, TableName
-from outbox_connectors.event import Encoded, encode
+from outbox_connectors.event import Encoded, InvalidField, InvalidJson, encode
+from outbox_connectors.event.payload_classes import is_encoded, is_payload_class
+from outbox_connectors.event.trace_context import current_traceparent
 from outbox_connectors.record import WRITTEN, EventFields, JsonText, OutboxEvent
 from outbox_pipeline import inserts
 from outbox_pipeline import sql as statements
 from outbox_pipeline.errors import EventError, UsageError
-from outbox_pipeline.outbox_table import OutboxTable, insertion, name_parts, parameters, relay_settings_name
+from outbox_pipeline.outbox_table import (
+    OutboxTable,
+    dedup_table,
+    insertion,
+    name_parts,
+    parameters,
+    relay_settings_name,
+)
 
 __all__ = [
     "EventError",
@@ -62,13 +83,23 @@ DEFAULT_TABLE = "public.outbox"
 CHUNK_ROWS = 1000
 CHUNK_BYTES = 4_000_000
 
-Connection: TypeAlias = "psycopg.Connection[Any] | psycopg.AsyncConnection[Any]"
+Table: TypeAlias = str | TableName | OutboxTable
+_Statement: TypeAlias = tuple[str, dict[str, Any]]
 ParamStyle = Literal["pyformat", "format", "named", "qmark", "numeric", "numeric_dollar"]
-_PLACEHOLDER = re.compile(r"%\((\w+)\)s")
+_PLACEHOLDER = re.compile(r"%\((\w+)\)[st]")
 _COLUMNS = tuple(column.name for column in WRITTEN)
 _fields = attrgetter(*_COLUMNS)
 _COMMENT = re.compile(r"^--.*$", re.M)
-
+_MISMATCHES: dict[tuple[str, ...], tuple[str, str]] = {
+    ("bytea", "jsonb"): (
+        "the payload is JSON, but the outbox stores bytea",
+        "pass bytes, such as json.dumps(payload).encode()",
+    ),
+    ("jsonb", "bytea"): (
+        "the payload is bytes, but the outbox stores jsonb",
+        "pass a JSON value, or a JsonText if it is encoded already",
+    ),
+}
 
 _F = TypeVar("_F", bound=Callable[..., object])
 
@@ -78,6 +109,7 @@ def _shows_event_fields(function: _F) -> _F:
     own = inspect.signature(function)
     fields = inspect.signature(OutboxEvent).parameters
     shown = {name: fields[name] for name in EventFields.__annotations__}
+    shown["event_type"] = shown["event_type"].replace(default="")
     shown |= {name: one for name, one in own.parameters.items() if one.kind is not one.VAR_KEYWORD}
     order = sorted(shown.values(), key=lambda one: (one.kind, one.default is not one.empty))
     function.__dict__["__signature__"] = own.replace(parameters=order)
@@ -91,38 +123,90 @@ def new_id() -> UUID:
 
 @_shows_event_fields
 def event(
+    payload: object,
     *,
     event_id: UUID | None = None,
     occurred_at: datetime | None = None,
     **fields: Unpack[EventFields],
 ) -> OutboxEvent:
     """Create an event to pass to `add_many` or `statement`. See `add` for the fields."""
-    return OutboxEvent(id=event_id or new_id(), occurred_at=occurred_at or datetime.now(UTC), **fields)
+    given: dict[str, Any] = dict(fields)
+    if "event_type" not in given:
+        if not is_payload_class(type(payload)) or isinstance(payload, JsonText | OutboxEvent):
+            raise InvalidField("event_type is missing", remedy="pass it, or a payload whose class names it")
+        given["event_type"] = type(payload).__name__
+    key = given.get("aggregate_id", "")
+    if key is None:
+        raise InvalidField("aggregate_id is None", remedy="if the database assigns it, flush or save first")
+    if isinstance(key, int | UUID) and not isinstance(key, bool):
+        given["aggregate_id"] = str(key)
+    for name, value in (("payload", payload), ("headers", given.get("headers"))):
+        if is_encoded(value):
+            raise InvalidJson(
+                f"{name} is a string that holds JSON, which would be encoded twice",
+                remedy="pass the value itself, or wrap the string in JsonText",
+            )
+    return OutboxEvent(
+        id=event_id or new_id(), occurred_at=occurred_at or datetime.now(UTC), payload=payload, **given
+    )
 
 
-@_shows_event_fields
+@overload
 def add(
-    conn: psycopg.Connection[Any],
+    conn: object,
+    payload: object,
     *,
+    dedup_key: None = None,
     event_id: UUID | None = None,
     occurred_at: datetime | None = None,
     keep: bool = True,
-    table: str | TableName | OutboxTable = DEFAULT_TABLE,
+    table: Table = DEFAULT_TABLE,
     allow_autocommit: bool = False,
     **fields: Unpack[EventFields],
-) -> UUID:
+) -> UUID: ...
+@overload
+def add(
+    conn: object,
+    payload: object,
+    *,
+    dedup_key: str | UUID | None,
+    event_id: UUID | None = None,
+    occurred_at: datetime | None = None,
+    keep: bool = True,
+    table: Table = DEFAULT_TABLE,
+    allow_autocommit: bool = False,
+    **fields: Unpack[EventFields],
+) -> UUID | None: ...
+@_shows_event_fields
+def add(
+    conn: object,
+    payload: object,
+    *,
+    dedup_key: str | UUID | None = None,
+    event_id: UUID | None = None,
+    occurred_at: datetime | None = None,
+    keep: bool = True,
+    table: Table = DEFAULT_TABLE,
+    allow_autocommit: bool = False,
+    **fields: Unpack[EventFields],
+) -> UUID | None:
     """Write one event in the caller's transaction and return the event's id. Never commits.
 
-    `aggregate_type` selects the topic. `aggregate_id` becomes the key of the Kafka record. The events
-    of one aggregate are delivered in commit order. `traceparent` is not taken from the current trace
-    context, so pass it explicitly.
+    `aggregate_type` selects the topic. `aggregate_id`, a str, int or UUID, becomes the key of the Kafka
+    record. The events of one aggregate are delivered in commit order. `traceparent` defaults to
+    OpenTelemetry's current span, if there is one.
 
-    `payload` is normally a JSON value. Wrap JSON that is already encoded in JsonText. Pass bytes if
-    the payload column has type bytea, or None for a tombstone.
+    `payload` is an instance of a dataclass, pydantic model or msgspec struct, whose class name is the default
+    `event_type`, or a JSON value. Decimal, UUID and datetime become strings. Wrap JSON that is already
+    encoded in JsonText. Pass bytes if the payload column has type bytea, or None for a tombstone.
 
-    `event_id` defaults to a new UUIDv7. Pass your own id to keep a retried request from writing the
-    event twice: the primary key rejects the duplicate. `occurred_at` defaults to the current time on
-    this machine.
+    `dedup_key` keeps a retried request from writing its event twice. If an event with the same key,
+    aggregate type and event type was written before, nothing is written and the result is None. The
+    transaction remains usable: roll it back to undo the rest of the request. A key is remembered for
+    `outbox.keep` (7 days by default) or longer. If an open transaction has the key, the call waits for it.
+
+    `event_id` defaults to a new UUIDv7, and `occurred_at` to the current time on this machine. An id of your
+    own does not make a retry safe: the table need not reject a second one.
 
     With `keep=False`, the row is inserted and then deleted in the same transaction. Debezium still
     reads the event from the WAL. The option is ignored if the outbox is set up for the relay, this
@@ -131,58 +215,66 @@ def add(
     `table` is the name of the outbox table. If the table has custom columns, pass an OutboxTable. If
     the table generates its own ids, the returned id is not the id of the row.
 
-    Raises EventError for an invalid event, before any SQL is sent. Raises UsageError if `conn` is in
-    autocommit mode outside a transaction, unless `allow_autocommit` is set. Also raises UsageError if
-    the payload's type does not match its column; the transaction is then aborted. Other psycopg
-    errors are raised unchanged.
+    Raises EventError for an invalid event, before any SQL is sent. Raises UsageError if `conn` is closed,
+    not on PostgreSQL or outside a transaction. Also raises UsageError if the payload's type does not match
+    its column, or the table of dedup keys is missing; the transaction is then aborted.
     """
-    one = event(event_id=event_id, occurred_at=occurred_at, **fields)
-    query, values = _one(one, table)
-    removal = None if keep else _removal([one.id], table)
-    _check_connection(conn, psycopg.Connection, allow_autocommit)
-    # psycopg.Cursor, because the connection's own cursor_factory may not support %(name)s.
-    with psycopg.Cursor(conn) as cursor:
-        try:
-            cursor.execute(query, values)
-        except DatatypeMismatch as error:
-            _explain_mismatch(error)
-        if removal:
-            cursor.execute(*removal)
-    return one.id
+    steps = _one(event(payload, event_id=event_id, occurred_at=occurred_at, **fields), dedup_key, keep, table)
+    return run(transaction_of(conn, "outbox.add()", allow_autocommit=allow_autocommit), steps)
 
 
-@_shows_event_fields
+@overload
 async def add_async(
-    conn: psycopg.AsyncConnection[Any],
+    conn: object,
+    payload: object,
     *,
+    dedup_key: None = None,
     event_id: UUID | None = None,
     occurred_at: datetime | None = None,
     keep: bool = True,
-    table: str | TableName | OutboxTable = DEFAULT_TABLE,
+    table: Table = DEFAULT_TABLE,
     allow_autocommit: bool = False,
     **fields: Unpack[EventFields],
-) -> UUID:
-    """Write one event in the caller's transaction on an AsyncConnection; see `add`."""
-    one = event(event_id=event_id, occurred_at=occurred_at, **fields)
-    query, values = _one(one, table)
-    removal = None if keep else _removal([one.id], table)
-    _check_connection(conn, psycopg.AsyncConnection, allow_autocommit)
-    async with psycopg.AsyncCursor(conn) as cursor:
-        try:
-            await cursor.execute(query, values)
-        except DatatypeMismatch as error:
-            _explain_mismatch(error)
-        if removal:
-            await cursor.execute(*removal)
-    return one.id
+) -> UUID: ...
+@overload
+async def add_async(
+    conn: object,
+    payload: object,
+    *,
+    dedup_key: str | UUID | None,
+    event_id: UUID | None = None,
+    occurred_at: datetime | None = None,
+    keep: bool = True,
+    table: Table = DEFAULT_TABLE,
+    allow_autocommit: bool = False,
+    **fields: Unpack[EventFields],
+) -> UUID | None: ...
+@_shows_event_fields
+@must_be_awaited
+async def add_async(
+    conn: object,
+    payload: object,
+    *,
+    dedup_key: str | UUID | None = None,
+    event_id: UUID | None = None,
+    occurred_at: datetime | None = None,
+    keep: bool = True,
+    table: Table = DEFAULT_TABLE,
+    allow_autocommit: bool = False,
+    **fields: Unpack[EventFields],
+) -> UUID | None:
+    """Write one event in the transaction of an asynchronous connection or session; see `add`."""
+    steps = _one(event(payload, event_id=event_id, occurred_at=occurred_at, **fields), dedup_key, keep, table)
+    transaction = await async_transaction_of(conn, "outbox.add_async()", allow_autocommit=allow_autocommit)
+    return await run_async(transaction, steps)
 
 
 def add_many(
-    conn: psycopg.Connection[Any],
+    conn: object,
     events: Iterable[OutboxEvent],
     *,
     keep: bool = True,
-    table: str | TableName | OutboxTable = DEFAULT_TABLE,
+    table: Table = DEFAULT_TABLE,
     allow_autocommit: bool = False,
 ) -> list[UUID]:
     """Write events to the outbox in the given order, and return their ids. Never commits.
@@ -192,41 +284,25 @@ def add_many(
 
     Raises EventError for the first invalid event. Raises UsageError in the same cases as `add`.
     """
-    ids, chunks = _many(events, table)
-    removal = None if keep else _removal(ids, table)
-    _check_connection(conn, psycopg.Connection, allow_autocommit)
-    with psycopg.Cursor(conn) as cursor:
-        for query, values in chunks:
-            try:
-                cursor.execute(query, values)
-            except DatatypeMismatch as error:
-                _explain_mismatch(error)
-        if removal:
-            cursor.execute(*removal)
-    return ids
+    steps = _many(events, keep, table)
+    return run(transaction_of(conn, "outbox.add_many()", allow_autocommit=allow_autocommit), steps)
 
 
+@must_be_awaited
 async def add_many_async(
-    conn: psycopg.AsyncConnection[Any],
+    conn: object,
     events: Iterable[OutboxEvent],
     *,
     keep: bool = True,
-    table: str | TableName | OutboxTable = DEFAULT_TABLE,
+    table: Table = DEFAULT_TABLE,
     allow_autocommit: bool = False,
 ) -> list[UUID]:
-    """Write events on an AsyncConnection; see `add_many`."""
-    ids, chunks = _many(events, table)
-    removal = None if keep else _removal(ids, table)
-    _check_connection(conn, psycopg.AsyncConnection, allow_autocommit)
-    async with psycopg.AsyncCursor(conn) as cursor:
-        for query, values in chunks:
-            try:
-                await cursor.execute(query, values)
-            except DatatypeMismatch as error:
-                _explain_mismatch(error)
-        if removal:
-            await cursor.execute(*removal)
-    return ids
+    """Write events in the transaction of an asynchronous connection or session; see `add_many`."""
+    steps = _many(events, keep, table)
+    transaction = await async_transaction_of(
+        conn, "outbox.add_many_async()", allow_autocommit=allow_autocommit
+    )
+    return await run_async(transaction, steps)
 
 
 @overload
@@ -234,22 +310,22 @@ def statement(
     event: OutboxEvent,
     paramstyle: Literal["pyformat", "named"] = "pyformat",
     *,
-    table: str | TableName | OutboxTable = DEFAULT_TABLE,
+    table: Table = DEFAULT_TABLE,
 ) -> tuple[str, dict[str, Any]]: ...
 @overload
 def statement(
     event: OutboxEvent,
     paramstyle: Literal["format", "qmark", "numeric", "numeric_dollar"],
     *,
-    table: str | TableName | OutboxTable = DEFAULT_TABLE,
+    table: Table = DEFAULT_TABLE,
 ) -> tuple[str, tuple[Any, ...]]: ...
 def statement(
     event: OutboxEvent,
     paramstyle: ParamStyle = "pyformat",
     *,
-    table: str | TableName | OutboxTable = DEFAULT_TABLE,
+    table: Table = DEFAULT_TABLE,
 ) -> tuple[str, dict[str, Any] | tuple[Any, ...]]:
-    """Return the INSERT of an event and its parameters, for a driver other than psycopg 3.
+    """Return the INSERT of an event and its parameters, for a driver that `add` does not take.
 
     `paramstyle` is the driver's placeholder style, as named in PEP 249. For `pyformat` and `named`, the
     parameters are a dict. For `format`, `qmark` and `numeric`, they are a tuple. The additional style
@@ -258,16 +334,17 @@ def statement(
     The values are str, int, bytes, None or an aware datetime, which every driver can send. Execute the
     statement in the same transaction as the application's data. Raises EventError.
 
-        cursor.execute(*outbox.statement(event))                # Django, psycopg2: inside atomic()
-        text, values = outbox.statement(event, "named")
-        session.execute(sqlalchemy.text(text), values)          # SQLAlchemy
+        cursor.execute(*outbox.statement(event, "format"))      # pg8000
     """
-    text, values = _statement(event, table)
+    text, values = _insert(_traced(event, table), table)
+    text = " ".join(_COMMENT.sub("", text).split())
+    if "id" in values:
+        values["id"] = str(event.id)
     if paramstyle not in ("pyformat", "format"):
         text = text.replace("%%", "%")
     names: list[str] = _PLACEHOLDER.findall(text)
     if paramstyle == "pyformat":
-        return text, values
+        return _PLACEHOLDER.sub(r"%(\1)s", text), values
     numbers = iter(range(1, len(names) + 1))
     forms = {"format": "%s", "named": ":{name}", "qmark": "?", "numeric": ":{n}", "numeric_dollar": "${n}"}
     if paramstyle not in forms:
@@ -277,19 +354,6 @@ def statement(
     form = forms[paramstyle]
     text = _PLACEHOLDER.sub(lambda found: form.format(name=found[1], n=next(numbers)), text)
     return text, values if paramstyle == "named" else tuple(values[name] for name in names)
-
-
-def _statement(event: OutboxEvent, table: str | TableName | OutboxTable) -> tuple[str, dict[str, Any]]:
-    """Return (SQL, parameters) for an event's INSERT.
-
-    The SQL is a single line with `%(name)s` placeholders. Literal percent signs are doubled.
-    """
-    if isinstance(table, OutboxTable):
-        return " ".join(_COMMENT.sub("", insertion(table)).split()), parameters(event, table)
-    payload, values = _parameters(event)
-    text = " ".join(_COMMENT.sub("", inserts.add_event(payload)).split())
-    text = text.replace("{table}", _quoted(table))
-    return text, {**values, "id": str(event.id)}
 
 
 def _parameters(event: OutboxEvent) -> tuple[Payload | None, dict[str, Any]]:
@@ -304,14 +368,24 @@ def _parameters(event: OutboxEvent) -> tuple[Payload | None, dict[str, Any]]:
     return (Payload.JSONB if isinstance(encoded.payload, str) else Payload.BYTEA), values
 
 
-def _one(event: OutboxEvent, table: str | TableName | OutboxTable) -> tuple[sql.SQL, dict[str, Any]]:
+def _traced(event: OutboxEvent, table: Table) -> OutboxEvent:
+    """Give an event without a trace context the current one, if the table has a column for it."""
+    if event.traceparent is not None or (
+        isinstance(table, OutboxTable) and "traceparent" not in table.columns
+    ):
+        return event
+    current = current_traceparent()
+    return event if current is None else replace(event, traceparent=current)
+
+
+def _insert(event: OutboxEvent, table: Table, once: bool = False) -> _Statement:
     if isinstance(table, OutboxTable):
-        return sql.SQL(insertion(table)), parameters(event, table)
+        return insertion(table, once), parameters(event, table)
     payload, values = _parameters(event)
-    return _composed(inserts.add_event(payload), table), values
+    return _composed(inserts.add_event(payload, once), table), values
 
 
-def _removal(ids: list[UUID], table: str | TableName | OutboxTable) -> tuple[sql.SQL, dict[str, Any]]:
+def _removal(ids: list[UUID], table: Table) -> _Statement:
     if isinstance(table, OutboxTable):
         raise UsageError(f"keep=False is not supported for table {table.name}", remedy="leave it out")
     *schema, name = name_parts(table)
@@ -319,13 +393,55 @@ def _removal(ids: list[UUID], table: str | TableName | OutboxTable) -> tuple[sql
     return _composed(statements.get("remove_events"), table), {"ids": ids, "relay_settings": settings}
 
 
-def _many(
-    events: Iterable[OutboxEvent], table: str | TableName | OutboxTable
-) -> tuple[list[UUID], Iterator[tuple[sql.SQL, dict[str, Any]]]]:
-    """Validate all events, and return their ids and an iterator of (INSERT statement, parameters) pairs."""
-    if isinstance(table, OutboxTable):
-        pairs = [(one.id, _one(one, table)) for one in events]
-        return [event_id for event_id, _ in pairs], (statement for _, statement in pairs)
+def _one(event: OutboxEvent, dedup_key: object, keep: bool, table: Table) -> Steps[UUID | None]:
+    """Validate an event at once, and return the steps that write it."""
+    text, values = _insert(_traced(event, table), table, once=dedup_key is not None)
+    if dedup_key is not None:
+        values["key_hash"] = _key_hash(event, dedup_key)
+    removal = None if keep else _removal([event.id], table)
+
+    def steps() -> Steps[UUID | None]:
+        rows = yield from _explained((text, values))
+        if dedup_key is not None and not rows:
+            return None
+        if removal:
+            yield removal
+        return event.id
+
+    return steps()
+
+
+def _key_hash(event: OutboxEvent, key: object) -> bytes:
+    """Return what is stored of a dedup key. The aggregate's id is no part of it: a retry may get a new one."""
+    if not isinstance(key, str | UUID) or not str(key).strip():
+        raise InvalidField(
+            f"dedup_key is {'empty' if isinstance(key, str) else f'a {type(key).__name__}'}",
+            remedy="pass a string or UUID that only the retries of this request share, or None",
+        )
+    scoped = f"{event.aggregate_type}\0{event.event_type}\0{key}"
+    return hashlib.sha256(scoped.encode(errors="surrogatepass")).digest()
+
+
+def _many(events: Iterable[OutboxEvent], keep: bool, table: Table) -> Steps[list[UUID]]:
+    """Validate all events at once, and return the steps that write them."""
+    traced = [_traced(one, table) for one in events]
+    ids = [one.id for one in traced]
+    inserting = (
+        [_insert(one, table) for one in traced] if isinstance(table, OutboxTable) else _bulk(traced, table)
+    )
+    removal = None if keep else _removal(ids, table)
+
+    def steps() -> Steps[list[UUID]]:
+        for one in inserting:
+            yield from _explained(one)
+        if removal:
+            yield removal
+        return ids
+
+    return steps()
+
+
+def _bulk(events: list[OutboxEvent], table: str | TableName) -> Iterator[_Statement]:
     checked = [(event, encode(event)) for event in events]
     has_text = any(isinstance(encoded.payload, str) for _, encoded in checked)
     has_bytes = any(isinstance(encoded.payload, bytes) for _, encoded in checked)
@@ -334,10 +450,9 @@ def _many(
             "some payloads are JSON and some are bytes, but a table holds one kind",
             remedy="write them with one call for each table",
         )
-    ids = [event.id for event, _ in checked]
     payload = Payload.JSONB if has_text else Payload.BYTEA if has_bytes else None
     query = _composed(inserts.add_events(payload), table)
-    return ids, ((query, _columns(part)) for part in _chunks(checked))
+    return ((query, _columns(part)) for part in _chunks(checked))
 
 
 def _chunks(checked: list[tuple[OutboxEvent, Encoded]]) -> Iterator[list[tuple[OutboxEvent, Encoded]]]:
@@ -362,41 +477,26 @@ def _columns(part: list[tuple[OutboxEvent, Encoded]]) -> dict[str, Any]:
 
 
 @lru_cache(maxsize=64)
-def _composed(text: LiteralString, table: str | TableName) -> sql.SQL:
-    # As one SQL object: psycopg would join the parts of a Composed at every execution.
-    return sql.SQL(sql.SQL(text).format(table=sql.SQL(_quoted(table))).as_string(None))
+def _composed(text: LiteralString, table: str | TableName) -> str:
+    """Fill in the tables' names, doubling percent signs so that the driver does not take them for placeholders."""
+    names = {"table": sql.Identifier(*name_parts(table)), "dedup": dedup_table(table)}
+    return text.format(**{place: name.as_string(None).replace("%", "%%") for place, name in names.items()})
 
 
-def _quoted(table: str | TableName) -> str:
-    """Quote a table name, doubling percent signs so that the driver does not treat them as placeholders."""
-    return sql.Identifier(*name_parts(table)).as_string(None).replace("%", "%%")
-
-
-def _explain_mismatch(error: DatatypeMismatch) -> NoReturn:
-    """Raise UsageError if `error` was caused by a payload of the wrong type. Otherwise re-raise `error`."""
-    # The server's message names the column's type first, then the value's type. The error raised here is
-    # not an EventError, because that would tell the caller that the transaction is still usable.
-    match re.findall(r"\b(?:bytea|jsonb)\b", error.diag.message_primary or ""):
-        case ["bytea", "jsonb"]:
-            problem = "the payload is JSON, but the outbox stores bytea"
-            remedy = "pass bytes, such as json.dumps(payload).encode()"
-        case ["jsonb", "bytea"]:
-            problem = "the payload is bytes, but the outbox stores jsonb"
-            remedy = "pass a JSON value, or a JsonText if it is encoded already"
-        case _:
-            raise error
-    raise UsageError(problem, remedy=f"roll back, and {remedy}") from error
-
-
-def _check_connection(conn: object, kind: type[Connection], allow_autocommit: bool) -> None:
-    """Raise UsageError for a connection of the wrong type, or in autocommit mode outside a transaction."""
-    if not isinstance(conn, kind):
-        raise UsageError(
-            f"conn is a {type(conn).__module__}.{type(conn).__qualname__}, not a psycopg.{kind.__name__}",
-            remedy="pass the driver's own connection, or execute outbox.statement()",
-        )
-    if conn.autocommit and not allow_autocommit and conn.info.transaction_status == TransactionStatus.IDLE:
-        raise UsageError(
-            "the connection is in autocommit mode, so the event would be committed without its data",
-            remedy="open conn.transaction() around both writes, or pass allow_autocommit=True",
-        )
+def _explained(insert: _Statement) -> Steps[Rows]:
+    """Execute an INSERT. Raises UsageError where the server's error would not say what to do."""
+    try:
+        return (yield insert)
+    except Exception as error:
+        # Not an EventError, because that would tell the caller that the transaction is still usable.
+        state, message = sqlstate_of(error), str(error).partition("\n")[0]
+        if state == errors.UndefinedTable.sqlstate and "_dedup" in message:
+            raise UsageError(
+                "the table of dedup keys does not exist", remedy="run outboxctl apply, or your migrations"
+            ) from error
+        # The server's message names the column's type first, then the value's type.
+        types = tuple(re.findall(r"\b(?:bytea|jsonb)\b", message))
+        if state != errors.DatatypeMismatch.sqlstate or types not in _MISMATCHES:
+            raise
+        problem, remedy = _MISMATCHES[types]
+        raise UsageError(problem, remedy=f"roll back, and {remedy}") from error

@@ -76,15 +76,25 @@ def relay_settings_name(outbox: str) -> str:
     return f"{outbox}_relay"
 
 
+def dedup_table(outbox: str | TableName) -> sql.Identifier:
+    """Return the table that holds the dedup keys of an outbox table."""
+    *schema, name = name_parts(outbox)
+    return sql.Identifier(*schema, f"{name}_dedup")
+
+
 @lru_cache(maxsize=64)
-def insertion(table: OutboxTable) -> LiteralString:
-    """Build the INSERT statement for one event. Call `parameters` to get the values to bind."""
+def insertion(table: OutboxTable, once: bool = False) -> LiteralString:
+    """Build the INSERT statement for one event. Call `parameters` to get the values to bind.
+
+    With `once`, the statement has the further parameter `key_hash`.
+    """
     names = [*table.columns.values(), *table.constants]
-    places = [f"%({one})s" for one in (*table.columns, *_constants(table))]
+    places = [f"%({one})t" for one in (*table.columns, *_constants(table))]
     text: LiteralString = (
-        sql.SQL(statements.get("add_event_elsewhere"))
+        sql.SQL(statements.get("add_event_once" if once else "add_event_elsewhere"))
         .format(
             table=sql.SQL(_doubled(table.identifier)),
+            dedup=sql.SQL(_doubled(dedup_table(table.name))),
             columns=sql.SQL(", ".join(_doubled(sql.Identifier(name)) for name in names)),
             values=sql.SQL(", ".join(places)),
         )

@@ -14,6 +14,7 @@ from outbox_connectors.clients.drivers import (
     Joined,
     Steps,
     async_transaction_of,
+    must_be_awaited,
     run,
     run_async,
     transaction_of,
@@ -28,7 +29,7 @@ from outbox_consumers.durable.registered_worker import WorkerSettings
 from outbox_consumers.durable.status import Count
 from outbox_consumers.durable.worker import JobWorker
 from outbox_consumers.errors import UsageError
-from outbox_consumers.event import Event
+from outbox_consumers.event import Event, type_and_data
 from outbox_consumers.failures import dead_jobs
 from outbox_consumers.failures.dead_jobs import DeadJob
 from outbox_consumers.failures.dead_letter import JOB, DeadLetterFilter, find
@@ -199,10 +200,10 @@ class DurableInbox(JobApplication):
     def put(
         self,
         conn: object,
-        type: str,
+        type: object,
         data: Any = None,
         *,
-        key: str = "",
+        key: str | int | UUID = "",
         id: UUID | None = None,
         priority: int = 0,
         run_at: datetime | None = None,
@@ -212,24 +213,26 @@ class DurableInbox(JobApplication):
         """Add a job to the queue in the caller's transaction.
 
         Returns True if the job was added, or False if a job with this `id` was added before. Workers see the
-        job once the caller commits. See `Job` for the arguments.
+        job once the caller commits. See `Job` for the arguments. `put(conn, SendMail(...))` takes an
+        instance of a dataclass, pydantic model or msgspec struct for both `type` and `data`.
 
         `conn` is a connection or session on the inbox's database, as for `claim`. This method never commits
         the caller's transaction, and raises UsageError outside one; with `allow_autocommit` it then uses a
         transaction of its own. If it raises, the `id` remains unused. A stale `id` raises Stopped unless
         `stale` is "process" or "skip".
         """
-        jobs = [Job(type, data, key, id, priority, run_at, headers)]
+        jobs = [Job(*type_and_data(type, data), _key_text(key), id, priority, run_at, headers)]
         transaction = transaction_of(conn, "put()", allow_autocommit=allow_autocommit)
         return bool(run(transaction, self._putting(transaction, jobs)))
 
+    @must_be_awaited
     async def put_async(
         self,
         conn: object,
-        type: str,
+        type: object,
         data: Any = None,
         *,
-        key: str = "",
+        key: str | int | UUID = "",
         id: UUID | None = None,
         priority: int = 0,
         run_at: datetime | None = None,
@@ -237,7 +240,7 @@ class DurableInbox(JobApplication):
         allow_autocommit: bool = False,
     ) -> bool:
         """Do as `put` on an asynchronous connection or session."""
-        jobs = [Job(type, data, key, id, priority, run_at, headers)]
+        jobs = [Job(*type_and_data(type, data), _key_text(key), id, priority, run_at, headers)]
         transaction = await async_transaction_of(conn, "put_async()", allow_autocommit=allow_autocommit)
         return bool(await run_async(transaction, self._putting(transaction, jobs)))
 
@@ -246,6 +249,7 @@ class DurableInbox(JobApplication):
         transaction = transaction_of(conn, "put_many()", allow_autocommit=allow_autocommit)
         return run(transaction, self._putting(transaction, jobs))
 
+    @must_be_awaited
     async def put_many_async(
         self, conn: object, jobs: Sequence[Job], *, allow_autocommit: bool = False
     ) -> int:
@@ -330,6 +334,10 @@ class DurableInbox(JobApplication):
         )
         self._writer.notify(conn)
         return count.rowcount
+
+
+def _key_text(key: str | int | UUID) -> str:
+    return str(key) if isinstance(key, int | UUID) else key
 
 
 def _in_own_transaction(steps: Steps[int]) -> Steps[int]:

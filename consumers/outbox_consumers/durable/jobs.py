@@ -14,6 +14,8 @@ from psycopg import errors
 from uuid_utils.compat import uuid7
 
 from outbox_connectors.clients.drivers import Joined, PackedIds, Steps, run, sqlstate_of, transaction_of
+from outbox_connectors.event.payload_classes import is_encoded
+from outbox_connectors.event.trace_context import current_traceparent
 from outbox_consumers.errors import InboxUnusable, UsageError
 from outbox_consumers.event import Event
 from outbox_consumers.failures.dead_letter import FailureHistory, event_of, row
@@ -65,6 +67,11 @@ class Job:
 
     def event(self) -> Event:
         """Return the event that the handler will get. Raises UsageError for data that is not JSON."""
+        if is_encoded(self.data):
+            raise UsageError(
+                f"the data of job {self.type} is a string that holds JSON, which would be encoded twice",
+                remedy="pass the value itself, or the string as bytes",
+            )
         try:
             return Event(
                 self.type,
@@ -73,6 +80,7 @@ class Job:
                 key=self.key,
                 version=self.version,
                 headers=self.headers,
+                traceparent=current_traceparent(),
                 topic="",
             )
         except (TypeError, ValueError) as error:

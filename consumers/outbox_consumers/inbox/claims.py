@@ -21,6 +21,7 @@ from outbox_connectors.clients.drivers import (
     PackedIds,
     Steps,
     async_transaction_of,
+    must_be_awaited,
     run,
     run_async,
     sqlstate_of,
@@ -134,6 +135,7 @@ async def claim_async(
     stale: OnStale = ...,
     table: str = ...,
 ) -> list[Event]: ...
+@must_be_awaited
 async def claim_async(
     conn: object,
     consumer: str,

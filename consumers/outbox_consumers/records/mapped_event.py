@@ -8,6 +8,7 @@ from typing import Any
 
 from confluent_kafka import Message
 
+from outbox_connectors.event.payload_classes import to_json
 from outbox_consumers.errors import Reject, UnreadablePayload, UsageError
 from outbox_consumers.event import Event, decoded_text
 from outbox_consumers.identity import IdentityRules, identity_of, unless_blank
@@ -86,15 +87,17 @@ class MappedEvent(Event):
         """The time of the event by the writer's clock (UTC), or None if the record has no valid time."""
         return parse_time(self._fields.text("occurred_at") or b"")
 
-    @property
-    def data(self) -> Any:
-        """The payload, decoded, in the version that the handler expects; None for a tombstone."""
+    def _parse(self) -> Any:
         if self.error is not None:
             raise self.error
-        if not hasattr(self, "_data"):
-            data = self._fields.data()
-            self._data = data if data is None else self._upcast(data)
-        return self._data
+        return self._fields.data()
+
+    def _json(self) -> str | None:
+        parsed = self._parse()
+        try:
+            return None if parsed is None else to_json(parsed)
+        except (TypeError, ValueError, RecursionError) as error:
+            raise UnreadablePayload(f"the payload of {self!r} has no JSON form: {error}") from None
 
 
 def read_event(message: Message, naming: IdentityRules, layout: RecordLayout | None) -> Event:

@@ -6,10 +6,12 @@ Each driver has one adapter module, which is imported when its connection is fir
 
 from __future__ import annotations
 
+import asyncio
 import inspect
-from functools import lru_cache
+from collections.abc import Callable
+from functools import lru_cache, wraps
 from importlib import import_module
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple, TypeVar, cast
 
 from outbox_connectors.clients.drivers.parameters import PackedIds
 from outbox_connectors.clients.drivers.protocol import (
@@ -32,11 +34,14 @@ __all__ = [
     "Steps",
     "UserTransaction",
     "async_transaction_of",
+    "must_be_awaited",
     "run",
     "run_async",
     "sqlstate_of",
     "transaction_of",
 ]
+
+F = TypeVar("F", bound=Callable[..., Any])
 
 
 class _Kind(NamedTuple):
@@ -97,6 +102,27 @@ async def async_transaction_of(
     if transaction.autocommit and not allow_autocommit:
         raise _outside_transaction(caller, kind)
     return transaction
+
+
+def must_be_awaited(function: F) -> F:
+    """Make a SQLAlchemy session refuse to commit while a call of this coroutine function is not awaited.
+
+    The drivers have no hook before a commit. There, Python's warning "was never awaited" is all.
+    """
+
+    @wraps(function)
+    def call(*arguments: Any, **options: Any) -> Any:
+        coroutine = function(*arguments, **options)
+        for held in (*arguments[:2], options.get("conn")):  # the second, if the function is a method
+            if (kind := _known(held.__class__)) and kind.adapter == "sqlalchemy":
+                _adapter(kind.adapter).expect_await(held, coroutine)
+        return coroutine
+
+    # It remains a coroutine function for those who ask, such as unittest.mock.
+    if mark := getattr(inspect, "markcoroutinefunction", None):  # Python 3.12 and later
+        return cast(F, mark(call))
+    vars(call)["_is_coroutine"] = vars(asyncio.coroutines)["_is_coroutine"]
+    return cast(F, call)
 
 
 @lru_cache

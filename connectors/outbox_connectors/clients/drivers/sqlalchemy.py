@@ -6,16 +6,19 @@ was told to for PgBouncer, and raises its own errors.
 
 from __future__ import annotations
 
+import inspect
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, Final
 
-from sqlalchemy import Connection
+from sqlalchemy import Connection, event
 from sqlalchemy.exc import UnboundExecutionError
 from sqlalchemy.orm import Session, scoped_session
 
 from outbox_connectors.clients.drivers.parameters import numbered, plain_rows, pyformat
 from outbox_connectors.clients.drivers.protocol import Rows, Values, closed, not_postgresql
 from outbox_connectors.errors import UsageError
+
+_CALLS: Final = "outbox_calls"  # in Session.info: our coroutines that have not started
 
 
 @dataclass
@@ -88,6 +91,33 @@ async def join_async(held: Any) -> _Asynchronous:
             "the connection is not open yet", remedy="write `async with engine.begin() as conn:`"
         )
     return _Asynchronous(held, await held.run_sync(join))
+
+
+def expect_await(held: Any, coroutine: Any) -> None:
+    """Note a coroutine that must have started before the session commits."""
+    session = held() if callable(held) else held
+    if not isinstance(session := getattr(session, "sync_session", session), Session):
+        return
+    session.info[_CALLS] = [*_not_started(session), coroutine]
+
+
+def _not_started(session: Session) -> list[Any]:
+    calls = session.info.pop(_CALLS, ())
+    return [one for one in calls if inspect.getcoroutinestate(one) == inspect.CORO_CREATED]
+
+
+def _refuse_commit_without_await(session: Session) -> None:
+    forgotten = _not_started(session)
+    for coroutine in forgotten:
+        coroutine.close()
+    if forgotten:
+        raise UsageError(
+            f"{forgotten[0].__name__}() was not awaited, so your data would be committed without it",
+            remedy="roll back, and put `await` before the call",
+        )
+
+
+event.listen(Session, "before_commit", _refuse_commit_without_await)
 
 
 def _connection_of(session: Session) -> Connection:

@@ -19,6 +19,7 @@ from uuid import UUID
 from outbox_connectors import record
 from outbox_connectors.definition import Payload
 from outbox_connectors.errors import EventError
+from outbox_connectors.event.payload_classes import to_json
 from outbox_connectors.record import Json, JsonText, OutboxEvent, Record
 
 _AGGREGATE_TYPE = re.compile(record.AGGREGATE_TYPE_PATTERN)
@@ -90,7 +91,7 @@ def encode(event: OutboxEvent, payload: Payload | None = None) -> Encoded:
     return Encoded(_payload(event.payload, payload), headers)
 
 
-def _payload(value: Json | JsonText | bytes, kind: Payload | None) -> str | bytes | None:
+def _payload(value: object, kind: Payload | None) -> str | bytes | None:
     if value is None:
         return None
     if isinstance(value, (bytes, bytearray, memoryview)):
@@ -169,7 +170,7 @@ def _utf8(name: str, text: str) -> bytes:
         raise InvalidText(f"{name} contains a lone surrogate, which is not Unicode text") from None
 
 
-def json_text(name: str, value: Json | JsonText, limit: int) -> str:
+def json_text(name: str, value: object, limit: int) -> str:
     """Encode a JSON value for a jsonb column.
 
     Raises InvalidJson or InvalidText if PostgreSQL would reject the value. Raises TooLarge if the value takes
@@ -180,7 +181,7 @@ def json_text(name: str, value: Json | JsonText, limit: int) -> str:
         if isinstance(value, JsonText):
             text, printed = value.text, jsonb_text(value.text)
         else:
-            text = printed = _written(value)
+            text = printed = to_json(value)
         size = len(_utf8(name, printed))
         if "\\u0000" in text and any("\0" in part for part in _strings(json.loads(text))):
             raise InvalidJson(f"{name} contains a NUL character, which PostgreSQL's jsonb cannot hold")
@@ -258,8 +259,6 @@ def _printed(tree: _Tree) -> Iterator[str]:
 
 
 _quoted: Final[Callable[[object], str]] = json.JSONEncoder(ensure_ascii=False).encode
-# Created once, because json.dumps creates an encoder for every call that has options.
-_written: Final[Callable[[object], str]] = json.JSONEncoder(ensure_ascii=False, allow_nan=False).encode
 
 
 def _key_order(key: str) -> tuple[int, bytes]:

@@ -1,0 +1,283 @@
+"""Turn instances of dataclasses, pydantic models and msgspec structs into JSON, and back.
+
+pydantic and msgspec are recognised by the attributes that they give their classes, and do their own work.
+Dataclasses get the same form as theirs: Decimal, UUID, date, time and datetime are strings.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import json
+import types
+import typing
+from collections import abc
+from collections.abc import Callable, Iterable
+from datetime import date, datetime, time
+from decimal import Decimal
+from enum import Enum
+from functools import cache, partial
+from importlib import import_module
+from typing import Any, Final, TypeAlias
+from uuid import UUID
+
+from outbox_connectors.errors import UsageError
+
+# Converts a parsed JSON value, in which fractions are Decimal. Its second argument is the path for errors.
+_Convert: TypeAlias = Callable[[Any, str], Any]
+_FROM_TEXT: Final[dict[object, Callable[[str], object]]] = {
+    str: str,
+    UUID: UUID,
+    datetime: datetime.fromisoformat,
+    date: date.fromisoformat,
+    time: time.fromisoformat,
+}
+_COLLECTIONS: Final[dict[object, Callable[[Iterable[Any]], object]]] = {
+    list: list,
+    tuple: tuple,
+    set: set,
+    frozenset: frozenset,
+    abc.Sequence: list,
+    abc.Set: frozenset,
+}
+_SHOWN_ERRORS: Final = 5
+
+
+class InvalidPayload(ValueError):
+    """A payload that does not fit its class. The message names the field, and not its value."""
+
+
+def is_payload_class(cls: object) -> bool:
+    """Return whether `cls` is a dataclass, a pydantic model or a msgspec struct."""
+    return isinstance(cls, type) and (_is_foreign(cls) or dataclasses.is_dataclass(cls))
+
+
+def _is_foreign(cls: type) -> bool:
+    return hasattr(cls, "__pydantic_validator__") or hasattr(cls, "__struct_fields__")
+
+
+def to_json(value: object) -> str:
+    """Encode a payload. Raises TypeError or ValueError for what has no JSON form."""
+    return _foreign_json(value) if _is_foreign(type(value)) else _encode(value)
+
+
+def _foreign_json(value: Any) -> str:
+    if hasattr(value, "__struct_fields__"):
+        return str(import_module("msgspec.json").encode(value).decode())
+    return str(value.__pydantic_serializer__.to_json(value, by_alias=True, round_trip=True).decode())
+
+
+def _jsonable(value: Any) -> object:
+    if isinstance(value, Decimal | UUID):
+        return str(value)
+    if isinstance(value, date | time):
+        return value.isoformat()
+    if isinstance(value, Enum):
+        return value.value
+    if isinstance(value, set | frozenset):
+        return list(value)
+    if _is_foreign(type(value)):
+        return json.loads(_foreign_json(value))
+    if dataclasses.is_dataclass(type(value)):
+        return {field.name: getattr(value, field.name) for field in dataclasses.fields(value)}
+    raise TypeError(f"Object of type {type(value).__name__} is not JSON serializable")
+
+
+# Created once, because json.dumps creates an encoder for every call that has options.
+_encode: Final[Callable[[object], str]] = json.JSONEncoder(
+    ensure_ascii=False, allow_nan=False, default=_jsonable
+).encode
+
+
+def is_encoded(value: object) -> bool:
+    """Return whether a value is a string that holds a JSON object or array: it would be encoded twice."""
+    if not isinstance(value, str) or not value.lstrip().startswith(("{", "[")):
+        return False
+    try:
+        json.loads(value)
+    except (ValueError, RecursionError):
+        return False
+    return True
+
+
+@cache
+def reader_of(cls: type) -> Callable[[str | bytes], Any]:
+    """Return a function that makes an instance of a payload class from JSON, or raises InvalidPayload.
+
+    A dataclass ignores members that it does not know, so that writers can add some. Raises UsageError if a
+    field of a dataclass has a type that cannot be read from JSON.
+    """
+    if _is_foreign(cls):
+        return partial(_read_foreign, cls)
+    convert = _converter(cls, cls.__name__, {})
+
+    def read(text: str | bytes) -> Any:
+        try:
+            return convert(json.loads(text, parse_float=Decimal), "$")
+        except InvalidPayload:
+            raise
+        except (ValueError, ArithmeticError, RecursionError) as error:
+            raise InvalidPayload(f"not JSON: {error}") from None
+
+    return read
+
+
+def _read_foreign(cls: Any, text: str | bytes, path: str = "$") -> Any:
+    if hasattr(cls, "__struct_fields__"):
+        msgspec = import_module("msgspec")
+        try:
+            return msgspec.json.decode(text, type=cls)
+        except (msgspec.DecodeError, ValueError, RecursionError) as error:
+            raise InvalidPayload(str(error).replace("`$", f"`{path}")) from None
+    try:
+        return cls.__pydantic_validator__.validate_json(text)
+    except import_module("pydantic").ValidationError as error:
+        found = error.errors()[:_SHOWN_ERRORS]
+        lines = (f"{'.'.join([path, *map(str, one['loc'])])}: {one['msg']}" for one in found)
+        raise InvalidPayload("; ".join(lines)) from None
+
+
+def _converter(hint: Any, field: str, known: dict[type, _Convert]) -> _Convert:
+    """Build the converter of a type. `known` holds those of dataclasses, which may contain themselves."""
+    origin, arguments = typing.get_origin(hint) or hint, typing.get_args(hint)
+    if isinstance(hint, typing.NewType) or hasattr(hint, "__value__"):  # or an alias of a `type` statement
+        return _converter(getattr(hint, "__supertype__", None) or hint.__value__, field, known)
+    if is_payload_class(origin) and not arguments:
+        if _is_foreign(hint):
+            return lambda value, path: _read_foreign(hint, _encode(_untyped(value, path)), path)
+        return known.get(hint) or _dataclass(hint, known)
+    if origin is typing.Literal:
+        return partial(_choice, {one.value if isinstance(one, Enum) else one: one for one in arguments})
+    if simple := _simple(hint):
+        return simple
+    inner = [_converter(one, field, known) for one in arguments if one is not Ellipsis]
+    if origin in (typing.Union, types.UnionType):
+        return partial(_union, types.NoneType in arguments, [one for one in inner if one is not _null])
+    if origin in (dict, abc.Mapping):
+        return partial(_mapping, arguments[:1] == (int,), *(inner or [_untyped, _untyped]))
+    if origin is tuple and arguments and Ellipsis not in arguments:
+        return partial(_fixed_tuple, inner)
+    if origin in _COLLECTIONS:
+        return partial(_collection, _COLLECTIONS[origin], inner[0] if inner else _untyped)
+    raise UsageError(
+        f"{field} has the type {getattr(hint, '__name__', hint)}, which cannot be read from JSON",
+        remedy="change it, or use a pydantic model or a msgspec struct",
+    )
+
+
+def _simple(hint: Any) -> _Convert | None:
+    if isinstance(hint, type) and issubclass(hint, Enum):
+        return partial(_member, hint)
+    if hint in _FROM_TEXT:
+        return partial(_parsed, hint, (str,), _FROM_TEXT[hint])
+    numbers: dict[object, tuple[type, ...]] = {
+        bool: (bool,),
+        int: (int,),
+        float: (int, Decimal),
+        Decimal: (str, int, Decimal),
+    }
+    if hint in numbers:
+        return partial(_parsed, hint, numbers[hint], hint)
+    return _untyped if hint in (Any, object) else _null if hint is types.NoneType else None
+
+
+def _dataclass(cls: type, known: dict[type, _Convert]) -> _Convert:
+    fields: dict[str, _Convert] = {}
+    given = [field for field in dataclasses.fields(cls) if field.init]
+    required = [one.name for one in given if one.default is one.default_factory is dataclasses.MISSING]
+
+    def convert(value: Any, path: str) -> Any:
+        _expect(value, dict, "an object", path)
+        for name in required:
+            if name not in value:
+                raise InvalidPayload(f"{path}.{name}: is missing")
+        members = {name: one(value[name], f"{path}.{name}") for name, one in fields.items() if name in value}
+        try:
+            return cls(**members)
+        except (ValueError, TypeError, AssertionError) as error:  # of its __post_init__
+            raise InvalidPayload(f"{path}: {error}") from None
+
+    known[cls] = convert
+    try:
+        hints = typing.get_type_hints(cls)
+    except NameError as error:
+        raise UsageError(
+            f"the types of {cls.__name__} are unknown: {error}", remedy="import it at run time"
+        ) from None
+    for field in given:
+        fields[field.name] = _converter(hints[field.name], f"{cls.__name__}.{field.name}", known)
+    return convert
+
+
+def _expect(value: object, kind: type, what: str, path: str) -> None:
+    if type(value) is not kind:
+        raise InvalidPayload(f"{path}: is not {what}")
+
+
+def _null(value: Any, path: str) -> None:
+    _expect(value, types.NoneType, "null", path)
+
+
+def _untyped(value: Any, path: str) -> Any:
+    """Return a value as `json.loads` would have parsed it."""
+    if isinstance(value, dict):
+        return {key: _untyped(member, path) for key, member in value.items()}
+    if isinstance(value, list):
+        return [_untyped(member, path) for member in value]
+    return float(value) if isinstance(value, Decimal) else value
+
+
+def _parsed(
+    hint: type, kinds: tuple[type, ...], parse: Callable[[Any], object], value: Any, path: str
+) -> Any:
+    try:
+        if type(value) in kinds:
+            return parse(value)
+    except (ValueError, ArithmeticError):
+        pass
+    raise InvalidPayload(f"{path}: is not a valid {hint.__name__}")
+
+
+def _member(cls: type[Enum], value: Any, path: str) -> Any:
+    try:
+        return cls(_untyped(value, path))
+    except (ValueError, TypeError):
+        raise InvalidPayload(f"{path}: is not a valid {cls.__name__}") from None
+
+
+def _choice(choices: dict[object, object], value: Any, path: str) -> Any:
+    for written, choice in choices.items():
+        if type(written) is type(value) and written == value:
+            return choice
+    raise InvalidPayload(f"{path}: is not one of {', '.join(map(repr, choices))}")
+
+
+def _union(optional: bool, converters: list[_Convert], value: Any, path: str) -> Any:
+    if value is None and optional:
+        return None
+    errors = []
+    for convert in converters:
+        try:
+            return convert(value, path)
+        except InvalidPayload as error:
+            errors.append(str(error))
+    raise InvalidPayload(" and ".join(errors))
+
+
+def _mapping(numbered: bool, key_of: _Convert, member_of: _Convert, value: Any, path: str) -> Any:
+    _expect(value, dict, "an object", path)
+    key_of = partial(_parsed, int, (str,), int) if numbered else key_of
+    return {key_of(key, f"a key of {path}"): member_of(one, f"{path}[...]") for key, one in value.items()}
+
+
+def _fixed_tuple(converters: list[_Convert], value: Any, path: str) -> Any:
+    if type(value) is not list or len(value) != len(converters):
+        raise InvalidPayload(f"{path}: is not an array of {len(converters)}")
+    return tuple(convert(value[at], f"{path}[{at}]") for at, convert in enumerate(converters))
+
+
+def _collection(make: Callable[[Iterable[Any]], object], convert: _Convert, value: Any, path: str) -> Any:
+    _expect(value, list, "an array", path)
+    try:
+        return make([convert(one, f"{path}[{at}]") for at, one in enumerate(value)])
+    except TypeError:
+        raise InvalidPayload(f"{path}: has a member that a set cannot hold") from None
