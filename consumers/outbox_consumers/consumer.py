@@ -35,6 +35,7 @@ from outbox_consumers.handlers.routes import (
     U,
     Unknown,
     Untyped,
+    type_name,
 )
 from outbox_consumers.handlers.session import ConsumerSession, Database, located
 from outbox_consumers.handlers.shared_loop import SharedLoop, loop_in_thread
@@ -197,13 +198,17 @@ class Consumer:
 
     def handler(
         self,
-        event_type: str,
+        event_type: str | type,
         *,
         on_failure: OnFailure = "block",
         pipeline: bool = False,
         version: int | None = None,
     ) -> Callable[[H], H]:
         """Register a function `(conn, event)` as the handler for an event type.
+
+        `event_type` is a name, or a dataclass, pydantic model or msgspec struct of that name. With such a
+        class, given here or in the annotation `Event[OrderPlaced]`, `event.data` is an instance of it. A
+        payload that does not fit becomes a dead letter that names the field, and the handler is not called.
 
         The handler's writes through `conn` are committed in the same transaction that records the event in
         the inbox. It behaves as it would alone in that transaction, although events may share one. If it
@@ -228,15 +233,15 @@ class Consumer:
         """
 
         def register(function: H) -> H:
-            route = Route(event_type, function, 0, pipeline, on_failure, version)
-            self._routes.add(route)
+            route = Route(type_name(event_type), function, 0, pipeline, on_failure, version)
+            self._routes.add(route, event_type)
             return function
 
         return register
 
     def batch_handler(
         self,
-        event_type: str,
+        event_type: str | type,
         *,
         max_size: int = 1000,
         on_failure: OnFailure = "block",
@@ -252,13 +257,13 @@ class Consumer:
         def register(function: B) -> B:
             if max_size < 1:
                 raise UsageError(f"max_size={max_size}: a batch holds at least one event")
-            route = Route(event_type, function, max_size, False, on_failure, version=version)
-            self._routes.add(route)
+            route = Route(type_name(event_type), function, max_size, False, on_failure, version=version)
+            self._routes.add(route, event_type)
             return function
 
         return register
 
-    def upcast(self, event_type: str, *, from_version: int) -> Callable[[U], U]:
+    def upcast(self, event_type: str | type, *, from_version: int) -> Callable[[U], U]:
         """Return a decorator that registers a function to upgrade old payloads of `event_type`.
 
         The function takes a payload of version `from_version` and returns the payload of the next version.

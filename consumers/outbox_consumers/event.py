@@ -332,7 +332,7 @@ def type_and_data(type: object, data: object) -> tuple[str, Any]:
         return type.__class__.__name__, type
     raise UsageError(
         f"a {type.__class__.__name__} is not an event type",
-        remedy="pass a name and the data, or only an instance of a dataclass, pydantic model or msgspec struct",
+        remedy="pass a name and the data, or an instance of a dataclass, pydantic model or msgspec struct",
     )
 
 

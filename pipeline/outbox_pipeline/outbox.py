@@ -132,7 +132,7 @@ def event(
     """Create an event to pass to `add_many` or `statement`. See `add` for the fields."""
     given: dict[str, Any] = dict(fields)
     if "event_type" not in given:
-        if not is_payload_class(type(payload)) or isinstance(payload, JsonText | OutboxEvent):
+        if not is_payload_class(type(payload)):
             raise InvalidField("event_type is missing", remedy="pass it, or a payload whose class names it")
         given["event_type"] = type(payload).__name__
     key = given.get("aggregate_id", "")
@@ -412,7 +412,7 @@ def _one(event: OutboxEvent, dedup_key: object, keep: bool, table: Table) -> Ste
 
 
 def _key_hash(event: OutboxEvent, key: object) -> bytes:
-    """Return what is stored of a dedup key. The aggregate's id is no part of it: a retry may get a new one."""
+    """Return what is stored of a dedup key. The aggregate's id is left out: a retry may get a new one."""
     if not isinstance(key, str | UUID) or not str(key).strip():
         raise InvalidField(
             f"dedup_key is {'empty' if isinstance(key, str) else f'a {type(key).__name__}'}",
@@ -478,7 +478,7 @@ def _columns(part: list[tuple[OutboxEvent, Encoded]]) -> dict[str, Any]:
 
 @lru_cache(maxsize=64)
 def _composed(text: LiteralString, table: str | TableName) -> str:
-    """Fill in the tables' names, doubling percent signs so that the driver does not take them for placeholders."""
+    """Fill in the tables' names, doubling percent signs so that they are not taken for placeholders."""
     names = {"table": sql.Identifier(*name_parts(table)), "dedup": dedup_table(table)}
     return text.format(**{place: name.as_string(None).replace("%", "%%") for place, name in names.items()})
 

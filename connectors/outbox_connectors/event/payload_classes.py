@@ -21,6 +21,7 @@ from typing import Any, Final, TypeAlias
 from uuid import UUID
 
 from outbox_connectors.errors import UsageError
+from outbox_connectors.record import JsonText, OutboxEvent
 
 # Converts a parsed JSON value, in which fractions are Decimal. Its second argument is the path for errors.
 _Convert: TypeAlias = Callable[[Any, str], Any]
@@ -48,6 +49,8 @@ class InvalidPayload(ValueError):
 
 def is_payload_class(cls: object) -> bool:
     """Return whether `cls` is a dataclass, a pydantic model or a msgspec struct."""
+    if cls is JsonText or cls is OutboxEvent:
+        return False
     return isinstance(cls, type) and (_is_foreign(cls) or dataclasses.is_dataclass(cls))
 
 
@@ -77,7 +80,7 @@ def _jsonable(value: Any) -> object:
         return list(value)
     if _is_foreign(type(value)):
         return json.loads(_foreign_json(value))
-    if dataclasses.is_dataclass(type(value)):
+    if is_payload_class(type(value)):
         return {field.name: getattr(value, field.name) for field in dataclasses.fields(value)}
     raise TypeError(f"Object of type {type(value).__name__} is not JSON serializable")
 

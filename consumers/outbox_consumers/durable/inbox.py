@@ -45,6 +45,7 @@ from outbox_consumers.handlers.routes import (
     U,
     Unknown,
     Untyped,
+    type_name,
 )
 from outbox_consumers.handlers.session import Database, located
 from outbox_consumers.inbox import job_tables
@@ -138,14 +139,14 @@ class DurableInbox(JobApplication):
 
     def handler(
         self,
-        event_type: str,
+        event_type: str | type,
         *,
         max_attempts: int | None = None,
         timeout: float | None = None,
         together: bool = False,
         version: int | None = None,
     ) -> Callable[[H], H]:
-        """Register a function `(conn, event)` for an event type.
+        """Register a function `(conn, event)` for an event type, or for a payload class as `Consumer` does.
 
         The outcome of a call decides what happens to the job:
 
@@ -173,21 +174,22 @@ class DurableInbox(JobApplication):
             attempts = DEFAULT_JOB_ATTEMPTS if given is None else given
             self._routes.add(
                 Route(
-                    event_type,
+                    type_name(event_type),
                     function,
                     version=version,
                     max_attempts=attempts,
                     timeout=timeout,
                     together=together,
-                )
+                ),
+                event_type,
             )
             if self._receiver is not None:
-                self._receiver._routes.by_type[event_type.encode()] = self._store
+                self._receiver._routes.by_type[type_name(event_type).encode()] = self._store
             return function
 
         return register
 
-    def upcast(self, event_type: str, *, from_version: int) -> Callable[[U], U]:
+    def upcast(self, event_type: str | type, *, from_version: int) -> Callable[[U], U]:
         """Register a function `(data)` that converts a payload from `from_version` to the next version.
 
         Upcasts form a chain: a payload of version 1 passes through the upcasts from version 1, 2 and so on.

@@ -11,18 +11,21 @@ from collections import defaultdict
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import dataclass, field
-from typing import Any, Final, Literal, TypeAlias, TypeVar, get_args
+from types import SimpleNamespace
+from typing import Any, Final, Literal, TypeAlias, TypeVar, get_args, get_origin, get_type_hints
 
-from psycopg import AsyncConnection, Connection
+from psycopg import Connection
 
+from outbox_connectors.event.payload_classes import is_payload_class, reader_of
 from outbox_consumers.errors import Reject, UnknownEventType, UsageError
 from outbox_consumers.event import Event
 from outbox_consumers.handlers.retry import RetryStrategy
 
-Handler: TypeAlias = Callable[[Connection[Any], Event], object]
-BatchHandler: TypeAlias = Callable[[Connection[Any], list[Event]], object]
-AsyncHandler: TypeAlias = Callable[[AsyncConnection[Any], Event], Awaitable[object]]
-AsyncBatchHandler: TypeAlias = Callable[[AsyncConnection[Any], list[Event]], Awaitable[object]]
+# The first parameter is a connection or a session of any driver or ORM.
+Handler: TypeAlias = Callable[[Any, Event], object]
+BatchHandler: TypeAlias = Callable[[Any, list[Event]], object]
+AsyncHandler: TypeAlias = Callable[[Any, Event], Awaitable[object]]
+AsyncBatchHandler: TypeAlias = Callable[[Any, list[Event]], Awaitable[object]]
 Upcast: TypeAlias = Callable[[Any], Any]
 U = TypeVar("U", bound=Upcast)
 OnFailure: TypeAlias = Literal["block", "park", "dead_letter", "stop"]
@@ -50,12 +53,22 @@ class Route:
     # Used by both.
     version: int | None = None  # of the payload that the function takes; None: any
     upcasts: Mapping[int, Upcast] = field(default_factory=dict)  # by the version they start from
+    payload_class: type | None = None  # of `event.data`; None: parsed JSON
     span: Callable[[Sequence[Event]], AbstractContextManager[None]] | None = None  # traces a call
     # Used by a worker of a DurableInbox.
     max_attempts: int = DEFAULT_JOB_ATTEMPTS
     timeout: float | None = None  # seconds for one call
     together: bool = False  # quick calls may share a transaction
     seconds: float = _NOT_CALLED  # estimated duration of a call
+
+    def prepare(self, events: Sequence[Event]) -> None:
+        """Make events ready for this handler. Raises UnreadablePayload for one that does not fit its class."""
+        events[0]._route = self
+        if self.payload_class is not None:
+            for event in events:
+                event._route = self
+                event.forget_data()
+                _ = event.data
 
     def note_duration(self, seconds: float) -> None:
         """Update the estimated duration of this route's handler after a call that took `seconds`.
@@ -122,8 +135,10 @@ class Routes:
         self.trusts_stale = stale == "process"
         self.stale = REJECT_STALE if stale == "dead_letter" else None
 
-    def add(self, route: Route) -> None:
+    def add(self, route: Route, declared: str | type = "") -> None:
         """Register a handler, which may be a function or a coroutine function.
+
+        `declared` is the event type as the application gave it: a name or a payload class.
 
         Raises UsageError for a wrong signature or option, and for a second handler of an event type.
         """
@@ -143,14 +158,16 @@ class Routes:
             raise generator_refused(route)
         if route.pipeline and inspect.iscoroutinefunction(inspect.unwrap(route.function)):
             raise UsageError("pipeline=True is for handlers that are not asynchronous", remedy="leave it out")
+        route.payload_class = _payload_class(route, declared)
         key = route.event_type.encode()
         if key in self.by_type:
             raise UsageError(f"two handlers for {route.event_type}", remedy="keep one of them")
         route.upcasts = self._upcasts[route.event_type]  # not a copy: later upcasts appear in it
         self.by_type[key] = route
 
-    def upcast(self, event_type: str, from_version: int) -> Callable[[U], U]:
+    def upcast(self, declared: str | type, from_version: int) -> Callable[[U], U]:
         """Return a decorator that registers an upcast. It raises UsageError for a second one of a version."""
+        event_type = type_name(declared)
 
         def register(function: U) -> U:
             if from_version in self._upcasts[event_type]:
@@ -168,6 +185,56 @@ class Routes:
     def find(self, event_type: bytes | None) -> Route | None:
         """Return the route for `event_type`, or the fallback route if that type has no handler."""
         return self.by_type.get(event_type, self.fallback)
+
+
+def type_name(declared: object) -> str:
+    """Return the event type that a name or a payload class stands for. Raises UsageError for anything else."""
+    if isinstance(declared, str):
+        return declared
+    if isinstance(declared, type) and is_payload_class(declared):
+        return declared.__name__
+    raise UsageError(
+        f"{getattr(declared, '__name__', type(declared).__name__)} is not an event type",
+        remedy='write handler("OrderPlaced"), or pass a dataclass, a pydantic model or a msgspec struct',
+    )
+
+
+def _payload_class(route: Route, declared: str | type) -> type | None:
+    """Return the class of a handler's payloads, so that `event.data` is what its annotation says."""
+    try:
+        annotated = _annotated_class(route.function)
+    except NameError as error:
+        if isinstance(declared, str):
+            raise UsageError(
+                f"the event of the handler of {declared} has an unknown type: {error}",
+                remedy="import it at run time, at the top of the module",
+            ) from None
+        annotated = None
+    found = annotated if isinstance(declared, str) else declared
+    if found is not None and annotated is not None and not issubclass(found, annotated):
+        raise UsageError(
+            f"the handler of {found.__name__} takes an Event[{annotated.__name__}]",
+            remedy="name the same class in both places",
+        )
+    if found is not None:
+        reader_of(found)  # a class that cannot be read is refused now, not at its first event
+    return found
+
+
+def _annotated_class(function: Callable[..., object]) -> type | None:
+    """Return the payload class in a second parameter `Event[...]` or `list[Event[...]]`, if there is one."""
+    parameters = list(inspect.signature(function).parameters.values())
+    hint = parameters[1].annotation if len(parameters) > 1 else None
+    names = getattr(inspect.unwrap(function), "__globals__", {})
+    if isinstance(hint, str) and "Event[" not in hint:
+        return None  # it may name what only a type checker imports
+    hint = get_type_hints(SimpleNamespace(__annotations__={"event": hint}), {"Event": Event, **names})[
+        "event"
+    ]
+    if get_origin(hint) is not Event and get_args(hint):
+        hint = get_args(hint)[0]
+    found = get_args(hint)[0] if get_origin(hint) is Event else None
+    return found if is_payload_class(found) else None
 
 
 def generator_refused(route: Route) -> UsageError:

@@ -164,7 +164,7 @@ class HandlerTransaction:
         return savepoint
 
     def _run(self, route: Route, events: Sequence[Event]) -> None:
-        events[0]._route = route
+        route.prepare(events)
         result = route.function(self._view.connection, list(events) if route.batch_of else events[0])
         if result is None:
             return
