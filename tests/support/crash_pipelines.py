@@ -97,7 +97,7 @@ class ProvisionedPipeline:
         values: dict[str, Any] = {"aggregate_type": "order", "aggregate_id": "1", "event_type": "OrderPlaced"}
         if conn is None:
             with self.conn.transaction():
-                event = outbox.add(self.conn, payload=payload, **values)
+                event: UUID = outbox.add(self.conn, payload=payload, **values)
         else:
             event = outbox.add(conn, payload=payload, **values)
         self.written.append(event)

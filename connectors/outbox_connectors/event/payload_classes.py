@@ -156,7 +156,9 @@ def _converter(hint: Any, field: str, known: dict[type, _Convert]) -> _Convert:
     if origin in (typing.Union, types.UnionType):
         return partial(_union, types.NoneType in arguments, [one for one in inner if one is not _null])
     if origin in (dict, abc.Mapping):
-        return partial(_mapping, arguments[:1] == (int,), *(inner or [_untyped, _untyped]))
+        key_of, member_of = inner or [_untyped, _untyped]
+        numbered = arguments[:1] == (int,)  # JSON has only strings as keys
+        return partial(_mapping, partial(_parsed, int, (str,), int) if numbered else key_of, member_of)
     if origin is tuple and arguments and Ellipsis not in arguments:
         return partial(_fixed_tuple, inner)
     if origin in _COLLECTIONS:
@@ -266,9 +268,8 @@ def _union(optional: bool, converters: list[_Convert], value: Any, path: str) ->
     raise InvalidPayload(" and ".join(errors))
 
 
-def _mapping(numbered: bool, key_of: _Convert, member_of: _Convert, value: Any, path: str) -> Any:
+def _mapping(key_of: _Convert, member_of: _Convert, value: Any, path: str) -> Any:
     _expect(value, dict, "an object", path)
-    key_of = partial(_parsed, int, (str,), int) if numbered else key_of
     return {key_of(key, f"a key of {path}"): member_of(one, f"{path}[...]") for key, one in value.items()}
 
 

@@ -62,7 +62,7 @@ class Route:
     seconds: float = _NOT_CALLED  # estimated duration of a call
 
     def prepare(self, events: Sequence[Event]) -> None:
-        """Make events ready for this handler. Raises UnreadablePayload for one that does not fit its class."""
+        """Ready events for this handler. Raises UnreadablePayload if one does not fit its class."""
         events[0]._route = self
         if self.payload_class is not None:
             for event in events:
@@ -188,7 +188,7 @@ class Routes:
 
 
 def type_name(declared: object) -> str:
-    """Return the event type that a name or a payload class stands for. Raises UsageError for anything else."""
+    """Return the event type of a name or a payload class. Raises UsageError for anything else."""
     if isinstance(declared, str):
         return declared
     if isinstance(declared, type) and is_payload_class(declared):

@@ -121,14 +121,14 @@ def test_a_slot_that_was_dropped(pipeline: Pipeline) -> None:
 def fail_on_a_colliding_type(pipeline: Pipeline, *, keep: bool = True) -> str:
     """Write a row whose topic collides with an existing one, and return its id once the task has failed."""
     pipeline.sql("ALTER TABLE outbox DROP CONSTRAINT dotted_type_is_in_kafka_aggregates")
-    event: EventFields = {"aggregate_type": "a_b", "aggregate_id": "1", "event_type": "E", "payload": {}}
+    event: EventFields = {"aggregate_type": "a_b", "aggregate_id": "1", "event_type": "E"}
     with psycopg.connect(pipeline.site.database.conninfo) as conn:
-        outbox.add(conn, **event)
+        outbox.add(conn, {}, **event)
     kafka = pipeline.site.definition.kafka
     until(lambda: all(topics.inspect(kafka, [kafka.topic_of("a_b")]).values()), "the topic of a_b")
     event["aggregate_type"] = "a.b"
     with psycopg.connect(pipeline.site.database.conninfo) as conn:
-        bad = outbox.add(conn, **event, keep=keep)
+        bad = outbox.add(conn, {}, **event, keep=keep)
     name = pipeline.site.definition.connect.connector
     with pipeline.client() as client:
         until(lambda: (status := client.status(name)) is not None and status.failed, "the task fails")

@@ -211,7 +211,7 @@ def test_autocommit_needs_an_open_transaction(conn: psycopg.Connection, database
         }
         with pytest.raises(UsageError, match="autocommit mode"):
             outbox.add(single, **fields)
-        with pytest.raises(UsageError, match=r"open conn.transaction\(\)"):
+        with pytest.raises(UsageError, match=r"inside `with conn.transaction\(\):`"):
             outbox.add_many(single, [placed(1)])
         assert rows(single) == []
         with single.transaction():
@@ -222,23 +222,6 @@ def test_autocommit_needs_an_open_transaction(conn: psycopg.Connection, database
             outbox.add(single, **fields)
         outbox.add(single, **fields, allow_autocommit=True)
         assert len(rows(single)) == 4
-
-
-def test_what_is_no_connection_is_refused_by_name(conn: psycopg.Connection, database: Database) -> None:
-    wrong: Any = conn.cursor()
-    with pytest.raises(UsageError, match=r"conn is a psycopg\.Cursor, not a psycopg\.Connection; pass"):
-        outbox.add_many(wrong, [placed(1)])
-
-    async def mixed_up() -> None:
-        async with await psycopg.AsyncConnection.connect(database.conninfo) as other:
-            wrong: Any = other
-            with pytest.raises(UsageError, match=r"AsyncConnection, not a psycopg\.Connection"):
-                outbox.add_many(wrong, [placed(1)])
-            wrong = conn
-            with pytest.raises(UsageError, match=r"not a psycopg\.AsyncConnection"):
-                await outbox.add_many_async(wrong, [placed(1)])
-
-    asyncio.run(mixed_up())
 
 
 def test_a_savepoint_takes_its_events_with_it(conn: psycopg.Connection) -> None:

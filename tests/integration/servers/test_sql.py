@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 import string
+from collections.abc import Callable
 from dataclasses import replace
 from datetime import date
 from pathlib import Path
@@ -25,7 +26,7 @@ from outbox_pipeline.outbox_table import OutboxTable, insertion
 from outbox_pipeline.provision import tables
 from outbox_pipeline.relay import relay_objects
 from outbox_pipeline.relay.names import identifiers, relay_names
-from outbox_pipeline.servers import admin_rights, outbox_shape, row_format
+from outbox_pipeline.servers import admin_rights, auxiliary_tables, outbox_shape, row_format
 from outbox_pipeline.servers.outbox_shape import IdKind, OutboxShape
 from outbox_pipeline.servers.postgres import server_major
 from outbox_pipeline.servers.row_format import RowFormat
@@ -43,13 +44,18 @@ OF_THE_RELAY = (
     "watch_relay_oldest",
 )
 RELAY_QUERIES = {name for name in NAMES if name.startswith(OF_THE_RELAY) and "create" not in name}
-INSERTS = {"add_event": inserts.add_event, "add_events": inserts.add_events}
+INSERTS: dict[str, Callable[[Payload | None], LiteralString]] = {
+    "add_event": inserts.add_event,
+    "add_events": inserts.add_events,
+}
+INSERTS["add_event_once"] = lambda payload: inserts.add_event(payload, once=True)
 TODAY = date(2026, 11, 29)
 BYTEA = TableName("public", "outbox_bytea")
 # What the placeholders of a statement stand for, where it is no identifier.
 LITERALS = {"slot", "verifier", "first", "behind", "operations", "aggregate_type_pattern", "comment"}
 LITERALS |= {"dotted", "underscored"}
 WORDS = {
+    "dedup": sql.SQL("outbox_dedup"),
     "webhook_status": sql.SQL("inbox_webhook_status"),
     "partition_by": sql.SQL("PARTITION BY RANGE (occurred_at)"),
     "payload_type": sql.SQL("jsonb"),
@@ -83,6 +89,8 @@ def test_every_statement_is_understood(site: Site) -> None:
         conn.execute(
             "CREATE UNIQUE INDEX ON x (slot, code) WHERE ended_at IS NULL AND closed_at IS NULL"
         )  # for the ON CONFLICT of gap_begin
+        for statement in auxiliary_tables.ddl(site.definition.outbox.table, "dedup"):
+            conn.execute(statement)
         schema.apply(conn, [*schema.steps(), *job_tables.steps(), *webhook_tables.steps()])
         for statement in relay_ddl(row_format.read(conn, site.definition)):
             conn.execute(statement)
@@ -215,6 +223,7 @@ def _refusal(conn: psycopg.Connection, site: Site, name: str) -> str:
         return _prepared(conn, _of_relay(name, row_format.read(conn, site.definition)))
     definition = site.definition
     table = definition.heartbeat_table if name.startswith("heartbeat_") else definition.outbox.table
+    table = auxiliary_tables.name(table, "dedup") if name.startswith("dedup_") else table
     return _prepared(conn, _filled(text, OutboxShape(table)))
 
 
@@ -248,4 +257,4 @@ def _numbered(text: str) -> str:
             names.append(match[1])
         return f"${names.index(match[1]) + 1}"
 
-    return re.sub(r"%\((\w+)\)[sb]", number, text).replace("%%", "%")
+    return re.sub(r"%\((\w+)\)[sbt]", number, text).replace("%%", "%")

@@ -82,7 +82,7 @@ def deep(levels: int) -> Any:
         ({"payload": {"a": "\0"}}, InvalidJson),
         ({"payload": {"\0": 1}}, InvalidJson),
         ({"payload": {"a": "\udfff"}}, InvalidText),
-        ({"payload": {"a": {1, 2}}}, InvalidJson),
+        ({"payload": {"a": b"bytes"}}, InvalidJson),
         ({"payload": {("a", "b"): 1}}, InvalidJson),
         ({"payload": GOOD}, InvalidJson),
         ({"payload": deep(200_000)}, InvalidJson),

@@ -40,7 +40,7 @@ def test_row_event_and_keyword_arguments_have_the_columns() -> None:
     written = [column.name for column in WRITTEN]
     assert list(Row._fields) == written
     assert {field.name for field in fields(OutboxEvent)} == set(written)
-    assert EventFields.__annotations__.keys() == set(written) - {"id", "occurred_at"}
+    assert EventFields.__annotations__.keys() == set(written) - {"id", "occurred_at", "payload"}
 
 
 def test_one_column_each_becomes_topic_key_and_value() -> None:

@@ -12,13 +12,13 @@ from typing import Any, Final
 
 from sqlalchemy import Connection, event
 from sqlalchemy.exc import UnboundExecutionError
-from sqlalchemy.orm import Session, scoped_session
+from sqlalchemy.orm import Session, SessionTransaction, scoped_session
 
 from outbox_connectors.clients.drivers.parameters import numbered, plain_rows, pyformat
 from outbox_connectors.clients.drivers.protocol import Rows, Values, closed, not_postgresql
 from outbox_connectors.errors import UsageError
 
-_CALLS: Final = "outbox_calls"  # in Session.info: our coroutines that have not started
+_CALLS: Final = "outbox_calls"  # in Session.info: our coroutines of this transaction
 
 
 @dataclass
@@ -102,22 +102,25 @@ def expect_await(held: Any, coroutine: Any) -> None:
 
 
 def _not_started(session: Session) -> list[Any]:
-    calls = session.info.pop(_CALLS, ())
+    calls = session.info.get(_CALLS, ())
     return [one for one in calls if inspect.getcoroutinestate(one) == inspect.CORO_CREATED]
 
 
 def _refuse_commit_without_await(session: Session) -> None:
-    forgotten = _not_started(session)
-    for coroutine in forgotten:
-        coroutine.close()
-    if forgotten:
+    for coroutine in _not_started(session):
         raise UsageError(
-            f"{forgotten[0].__name__}() was not awaited, so your data would be committed without it",
+            f"{coroutine.__name__}() was not awaited, so your data would be committed without it",
             remedy="roll back, and put `await` before the call",
         )
 
 
+def _forget_calls(session: Session, transaction: SessionTransaction) -> None:
+    if transaction.parent is None and _CALLS in session.info:
+        session.info.pop(_CALLS)  # Python then warns of those that were never awaited
+
+
 event.listen(Session, "before_commit", _refuse_commit_without_await)
+event.listen(Session, "after_transaction_end", _forget_calls)
 
 
 def _connection_of(session: Session) -> Connection:

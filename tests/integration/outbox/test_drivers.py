@@ -1,0 +1,277 @@
+"""add, add_many, claim and put in the transaction of every driver and ORM: same rows, same refusals."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterator
+from dataclasses import replace
+from datetime import UTC, date, datetime
+from pathlib import Path
+from typing import Any
+from unittest import mock
+from uuid import UUID, uuid4
+
+import psycopg
+import pytest
+import sqlalchemy as sa
+from django.db import connection
+from psycopg import sql
+from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column
+
+import outbox_consumers
+from fixtures.pooler import PGBOUNCER, pgbouncer
+from fixtures.stack import Database
+from outbox_connectors import loading
+from outbox_connectors.definition import Payload, TableName
+from outbox_consumers import DurableInbox, Job
+from outbox_consumers.errors import InboxUnusable
+from outbox_consumers.inbox import job_tables, schema
+from outbox_pipeline import outbox
+from outbox_pipeline.errors import UsageError
+from outbox_pipeline.provision import tables
+from outbox_pipeline.servers import auxiliary_tables
+from support.user_transactions import (
+    CONNECTIONS,
+    DJANGO,
+    DRIVERS,
+    KINDS,
+    SESSIONS,
+    Application,
+    application,
+    django_database,
+)
+
+OUTBOX = loading.load(Path(__file__).parents[3] / "connectors" / "outbox.yaml", {}).outbox
+UGLY = "100% %(id)s :sure? $1 \\ 'quoted' \"é€\" {NULL}"
+WHEN = datetime(2026, 11, 29, 12, 0, 0, 123456, UTC)
+FIELDS: dict[str, Any] = {"aggregate_type": "order", "aggregate_id": 1, "event_type": "Placed"}
+THEIRS = outbox.OutboxTable(
+    "100% theirs",
+    {"id": "id", "aggregate_id": "key", "payload": "body", "occurred_at": "at", "event_version": "version"}
+    | {"aggregate_type": "kind", "event_type": "type"},
+    {"note": UGLY},
+)
+JOBS = DurableInbox("mail")
+
+
+class Base(DeclarativeBase):
+    pass
+
+
+class Order(Base):
+    __tablename__ = "orders"
+    id: Mapped[int] = mapped_column(primary_key=True)
+
+
+@pytest.fixture
+def shop(database: Database) -> Database:
+    binary = replace(OUTBOX, table=TableName("public", "outbox_bytea"), payload=Payload.BYTEA)
+    with database.connect() as conn, conn.transaction():
+        for one in (OUTBOX, binary):
+            for statement in tables.ddl(one, date(2026, 11, 29)):
+                conn.execute(statement)
+        for table in (OUTBOX.table, TableName("public", "100% theirs")):
+            for statement in auxiliary_tables.ddl(table, "dedup"):
+                conn.execute(statement)
+        conn.execute("CREATE TABLE orders (id int PRIMARY KEY)")
+        conn.execute(
+            'CREATE TABLE "100% theirs" '
+            "(id text, key bigint, body json, at timestamp, version text, kind text, type text, note text)"
+        )
+    with database.connect() as conn:
+        schema.apply(conn, [*schema.steps(), *job_tables.steps()])
+    return database
+
+
+def query(shop: Database, text: str) -> list[tuple[Any, ...]]:
+    with shop.connect() as conn:
+        return conn.execute(text.encode()).fetchall()
+
+
+def counts(shop: Database) -> list[int]:
+    names = ("outbox", "outbox_dedup", "inbox", "inbox_job")
+    with shop.connect() as conn:
+        return [conn.execute(sql.SQL("TABLE {}").format(sql.Identifier(name))).rowcount for name in names]
+
+
+def use_everything(app: Application, seen: UUID) -> list[UUID]:
+    """Write four events, claim two ids and put three jobs. Return the events' ids."""
+    fields = FIELDS | {"occurred_at": WHEN}
+    first = app.call(outbox, "add", {"n": UGLY}, **fields, headers={"h": UGLY}, dedup_key=UGLY)
+    assert app.call(outbox, "add", {}, **fields, dedup_key=UGLY) is None
+    many = [outbox.event(one, **fields, causation_id=UGLY if one else None) for one in ([UGLY], None)]
+    ids = [first, *app.call(outbox, "add_many", many), app.call(outbox, "add", None, **fields)]
+    app.call(outbox, "add", {}, **fields, keep=False)
+    assert app.call(outbox_consumers, "claim", UGLY, [seen, "42"]) == {seen, "42"}
+    assert app.call(outbox_consumers, "claim", UGLY, [str(seen), b"42"]) == set()
+    assert [app.call(JOBS, "put", "Maïl", {"n": UGLY}, key=7, id=seen) for _ in range(2)] == [True, False]
+    assert app.call(JOBS, "put_many", [Job("Mail", run_at=WHEN, priority=-1), Job("Mail", b"\0\xff")]) == 2
+    return ids
+
+
+@pytest.mark.parametrize("kind", KINDS)
+def test_everything_commits_and_rolls_back_with_the_transaction(shop: Database, kind: str) -> None:
+    seen = outbox.new_id()
+    with application(kind, shop.conninfo) as app:
+        with app.transaction(commit=False):
+            use_everything(app, seen)
+        with app.transaction():
+            ids = use_everything(app, seen)
+            assert counts(shop) == [0, 0, 0, 0]
+        check_other_tables(app, shop)
+    assert query(
+        shop,
+        "SELECT id, aggregate_id, payload, payload IS NULL, headers, causation_id, occurred_at "
+        "FROM outbox ORDER BY position",
+    ) == [
+        (ids[0], "1", {"n": UGLY}, False, {"h": UGLY}, None, WHEN),
+        (ids[1], "1", [UGLY], False, None, UGLY, WHEN),
+        (ids[2], "1", None, True, None, None, WHEN),
+        (ids[3], "1", None, True, None, None, WHEN),
+    ]
+    assert counts(shop) == [4, 1, 3, 3]
+    jobs = query(
+        shop, "SELECT event_type, key, length(payload), priority, due_at FROM inbox_job ORDER BY position"
+    )
+    assert [job[:2] for job in jobs] == [("Maïl", b"7"), ("Mail", b""), ("Mail", b"")]
+    assert (jobs[1][2:], jobs[2][2]) == ((None, -1, WHEN), 2)
+
+
+def check_other_tables(app: Application, shop: Database) -> None:
+    with app.transaction():
+        app.call(outbox, "add", b"\0\xff", **FIELDS, table="outbox_bytea")
+        app.call(outbox, "add_many", [outbox.event(x, **FIELDS) for x in (b"\\", None)], table="outbox_bytea")
+        own = app.call(outbox, "add", {"n": UGLY}, **FIELDS, occurred_at=WHEN, table=THEIRS, dedup_key="k")
+        assert app.call(outbox, "add", {}, **FIELDS, table=THEIRS, dedup_key="k") is None
+    written = query(shop, "SELECT payload FROM outbox_bytea ORDER BY position")
+    assert written == [(b"\0\xff",), (b"\\",), (None,)]
+    assert query(shop, 'SELECT * FROM "100% theirs"') == [
+        (str(own), 1, {"n": UGLY}, WHEN.replace(tzinfo=None), "1", "order", "Placed", UGLY)
+    ]
+    with pytest.raises(UsageError, match="the payload is bytes, but the outbox stores"), app.transaction():
+        app.call(outbox, "add", b"x", **FIELDS)
+    with pytest.raises(UsageError, match="table of dedup keys does not exist"), app.transaction():
+        app.call(outbox, "add", b"x", **FIELDS, table="outbox_bytea", dedup_key="k")
+    with pytest.raises(InboxUnusable, match="there is no table nowhere"), app.transaction():
+        app.call(outbox_consumers, "claim", "billing", uuid4(), table="nowhere")
+
+
+def refused(app: Application, why: str) -> None:
+    calls: list[tuple[object, str, tuple[Any, ...]]] = [
+        (outbox, "add_many", ([outbox.event({}, **FIELDS)],)),
+        (outbox_consumers, "claim", ("billing", uuid4())),
+        (JOBS, "put", ("Mail",)),
+    ]
+    for owner, name, arguments in calls:
+        with pytest.raises(UsageError, match=rf"^(outbox\.)?{name}(_async)?\(\): [^\n]*{why}[^\n]*; .+$"):
+            app.call(owner, name, *arguments)
+
+
+def test_autocommit_is_refused_unless_it_is_allowed(shop: Database) -> None:
+    for kind in KINDS:
+        with application(kind, shop.conninfo, autocommit=True) as app:
+            if kind in SESSIONS:
+                app.wait(app.begin())  # under AUTOCOMMIT this sends no BEGIN
+            before = counts(shop)
+            refused(app, "autocommit mode outside a transaction")
+            app.call(outbox, "add", {}, **FIELDS, dedup_key=kind, allow_autocommit=True)
+            app.call(JOBS, "put", "Mail", id=uuid4(), allow_autocommit=True)
+            assert counts(shop) == [count + 1 for count in before], kind
+
+
+def test_what_is_closed_is_refused(shop: Database) -> None:
+    for kind in (*DRIVERS, *SESSIONS, *CONNECTIONS):
+        with application(kind, shop.conninfo) as app:
+            if kind in SESSIONS:
+                with app.transaction():
+                    pass
+                refused(app, "no transaction: it is closed, committed")
+            app.wait(app.held.close())
+            refused(app, "closed")
+
+
+def test_a_call_of_the_other_kind_says_what_to_write(shop: Database) -> None:
+    for kind in ("psycopg async", "asyncpg", "AsyncSession on asyncpg"):
+        with application(kind, shop.conninfo) as app:
+            refused(replace(app, asynchronous=False), "is asynchronous")
+    for kind in ("psycopg2", "Session on psycopg", "Django"):
+        with application(kind, shop.conninfo) as app:
+            refused(replace(app, asynchronous=True), "is not asynchronous")
+
+
+def test_what_is_no_transaction_on_postgresql_is_refused() -> None:
+    engine = sa.create_engine("sqlite://")
+    waiting = asyncio.sleep(0)
+    with asyncio.Runner() as runner, Session(engine) as session, engine.connect() as conn:
+        for held, why in (
+            (session, "sqlite, not PostgreSQL"),
+            (conn, "sqlite, not PostgreSQL"),
+            (Session(), "has no engine"),
+            (engine, "Engine is not a connection"),
+            (None, "NoneType is not a connection"),
+            (waiting, "coroutine is not a connection yet"),
+        ):
+            refused(Application(held, False, list, runner), why)
+        with django_database({"ENGINE": "django.db.backends.sqlite3", "NAME": ":memory:"}):
+            refused(Application(connection, False, list, runner), "sqlite, not PostgreSQL")
+    waiting.close()
+    engine.dispose()
+
+
+def test_a_session_is_flushed_before_the_event_is_written(shop: Database) -> None:
+    with shop.connect() as conn:
+        conn.execute("ALTER TABLE outbox ADD FOREIGN KEY (event_version) REFERENCES orders")
+    for number, kind in enumerate(SESSIONS):
+        with application(kind, shop.conninfo) as app:
+            app.held.add(Order(id=number))  # this begins the transaction
+            app.call(outbox, "add", {}, **FIELDS, event_version=number)
+            app.wait(app.held.commit())
+    assert counts(shop)[0] == len(SESSIONS)
+
+
+def test_a_listener_of_the_flush_may_write_events(shop: Database) -> None:
+    for number, kind in enumerate(("Session on psycopg2", "AsyncSession on asyncpg")):
+        with application(kind, shop.conninfo) as app, app.transaction():
+            session = getattr(app.held, "sync_session", app.held)
+            sa.event.listen(session, "after_flush", lambda session, _: outbox.add(session, {}, **FIELDS))
+            app.held.add(Order(id=number))
+    assert counts(shop)[0] == 2
+
+
+def test_a_session_does_not_commit_after_a_forgotten_await(shop: Database) -> None:
+    with application("AsyncSession on asyncpg", shop.conninfo) as app:
+        for forgotten in (
+            lambda: outbox.add_async(app.held, {}, **FIELDS),
+            lambda: outbox_consumers.claim_async(app.held, "billing", uuid4()),
+            lambda: JOBS.put_async(conn=app.held, type="Mail"),
+        ):
+            app.held.add(Order(id=1))
+            coroutine = forgotten()
+            for _ in range(2):
+                with pytest.raises(UsageError, match=r"_async\(\) was not awaited"):
+                    app.wait(app.held.commit())
+            app.wait(app.held.rollback())
+            coroutine.close()
+        assert query(shop, "SELECT id FROM orders") == []
+        with app.transaction():
+            app.call(outbox, "add", {}, **FIELDS)
+    assert counts(shop)[0] == 1
+    with mock.patch.object(outbox, "add_async") as replaced:
+        assert isinstance(replaced, mock.AsyncMock)
+
+
+@pytest.fixture
+def pooled(shop: Database, tmp_path: Path) -> Iterator[str]:
+    with pgbouncer(shop.conninfo, tmp_path, size=1) as dsn:
+        yield dsn
+
+
+@pytest.mark.skipif(PGBOUNCER is None, reason="pgbouncer is not installed")
+def test_nothing_is_prepared_behind_pgbouncer(pooled: str) -> None:
+    for kind in ("psycopg", "psycopg2", "asyncpg", "AsyncSession on asyncpg", DJANGO[0]):
+        with application(kind, pooled) as app:
+            for _ in range(7):  # psycopg would prepare at the fifth
+                with app.transaction(commit=False):
+                    use_everything(app, outbox.new_id())
+    with psycopg.connect(pooled) as conn:
+        assert conn.execute("SELECT statement FROM pg_prepared_statements").fetchall() == []
