@@ -194,7 +194,7 @@ def test_a_put_that_raises_leaves_no_claim(database: Database) -> None:
     with database.connect() as conn, conn.transaction():
         schema.apply(conn, schema.steps() + durable.steps())
         with pytest.raises(UsageError, match="cannot be written as JSON"):
-            jobs.put_many(conn, [Job("Placed", id=ids[0]), Job("Placed", {1}, id=ids[1])])
+            jobs.put_many(conn, [Job("Placed", id=ids[0]), Job("Placed", object(), id=ids[1])])
         assert [jobs.put(conn, "Placed", id=one) for one in ids] == [True, True]
 
 

@@ -1,7 +1,7 @@
 """Translate statements and values from psycopg 3's form into that of other drivers.
 
-Statements have `%(name)s` or `%(name)b` placeholders and cast them where the type is not evident. JSON is
-sent as text and cast by the server, so that an application's own JSON codecs never see it. `%(name)t` is a
+Statements have `%(name)s` or `%(name)b` placeholders, and cast arrays and whatever has no evident type. JSON
+is sent as text and cast by the server, so that an application's own JSON codecs never see it. `%(name)t` is a
 value that the server converts to whatever type its column has.
 
 Values are None, str, numbers, bytes, datetime, UUID, lists of these, and PackedIds.
@@ -22,7 +22,7 @@ from outbox_connectors.clients.drivers.protocol import Rows, Values
 
 _UUID_OID: Final = 2950
 _SIXTEEN: Final = struct.pack("!i", 16)
-PLACEHOLDER: Final = re.compile(r"%%|%\((\w+)\)([sbt])")
+_PLACEHOLDER: Final = re.compile(r"%%|%\((\w+)\)([sbt])")
 
 
 class PackedIds(bytes):
@@ -51,11 +51,25 @@ def numbered(statement: str | bytes, values: Values) -> tuple[str, tuple[Any, ..
     """Return the statement with `$1` placeholders, and its values in their order.
 
     asyncpg cannot send a value without knowing its type, so those of `%(name)t` become quoted literals.
+    Arrays are sent as text: for their types asyncpg asks the catalogs once per connection, with a named
+    prepared statement that would stay behind in a session of PgBouncer.
     """
-    text, names = _numbered(statement)
+    plain = {name: _plain(value) for name, value in values.items()}
+    arrays = tuple([name for name, value in plain.items() if isinstance(value, list)])
+    text, names = _numbered(statement, arrays)
     if "%" in text:
-        text = PLACEHOLDER.sub(lambda at: sql.quote(values[at[1]]) if at[1] else "%", text)
-    return text, tuple([_plain(values[name]) for name in names])
+        text = _PLACEHOLDER.sub(lambda at: sql.quote(values[at[1]]) if at[1] else "%", text)
+    return text, tuple([_array_text(plain[name]) if name in arrays else plain[name] for name in names])
+
+
+def _array_text(elements: Any) -> str:
+    """Write an array as in PostgreSQL docs, Array Input and Output Syntax."""
+    texts = (f"\\x{one.hex()}" if isinstance(one, bytes) else one for one in elements)
+    quoted = (
+        "NULL" if one is None else '"' + str(one).replace("\\", "\\\\").replace('"', '\\"') + '"'
+        for one in texts
+    )
+    return "{" + ",".join(quoted) + "}"
 
 
 def plain_rows(rows: Iterable[Iterable[Any]]) -> Rows:
@@ -77,14 +91,17 @@ def _text(statement: str | bytes) -> str:
 
 @lru_cache(maxsize=256)
 def _pyformat(statement: str | bytes) -> str:
-    return PLACEHOLDER.sub(lambda at: f"%({at[1]})s" if at[1] else at[0], _text(statement))
+    return _PLACEHOLDER.sub(lambda at: f"%({at[1]})s" if at[1] else at[0], _text(statement))
 
 
 @lru_cache(maxsize=256)
-def _numbered(statement: str | bytes) -> tuple[str, tuple[str, ...]]:
+def _numbered(statement: str | bytes, arrays: tuple[str, ...]) -> tuple[str, tuple[str, ...]]:
     numbers: dict[str, int] = {}
 
     def number(at: re.Match[str]) -> str:
-        return f"${numbers.setdefault(at[1], len(numbers) + 1)}" if at[2] in ("s", "b") else at[0]
+        if at[2] not in ("s", "b"):
+            return at[0]
+        place = f"${numbers.setdefault(at[1], len(numbers) + 1)}"
+        return f"CAST({place} AS text)" if at[1] in arrays else place
 
-    return PLACEHOLDER.sub(number, _text(statement)), tuple(numbers)
+    return _PLACEHOLDER.sub(number, _text(statement)), tuple(numbers)
