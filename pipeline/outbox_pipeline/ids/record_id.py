@@ -50,12 +50,21 @@ def packed_id(headers: Headers, names: HeaderNames) -> bytes | None:
     for wanted in names.id:
         for name, value in headers:
             if names.id_kind is not IdKind.UUID:
-                one = packed(names.id_kind, _plain(value)) if name == wanted else None
+                one = packed(names.id_kind, unwrapped(value)) if name == wanted else None
                 if one is not None:
                     return one
-            elif name == wanted and (match := _UUID.fullmatch(_plain(value))):
+            elif name == wanted and (match := _UUID.fullmatch(unwrapped(value))):
                 return unhexlify(match[1].replace(b"-", b""))
     return None
+
+
+def id_text(headers: Headers, names: HeaderNames) -> bytes | None:
+    """Return the event id in `headers` as a text that the id column accepts, or None if there is none."""
+    if names.id_kind is IdKind.UUID:
+        one = packed_id(headers, names)
+        return one and one.hex().encode()
+    texts = (unwrapped(value) for wanted in names.id for name, value in headers if name == wanted)
+    return next((text for text in texts if packed(names.id_kind, text)), None)
 
 
 def occurred_before(headers: Headers, names: HeaderNames, since: bytes) -> bool:
@@ -66,13 +75,13 @@ def occurred_before(headers: Headers, names: HeaderNames, since: bytes) -> bool:
     """
     for wanted in names.occurred_at:
         for name, value in headers:
-            if name == wanted and _TIME.match(text := _plain(value)):
+            if name == wanted and _TIME.match(text := unwrapped(value)):
                 return text < since
     return False
 
 
-def _plain(value: str | bytes | None) -> bytes:
-    """Return a header's value without JSON quotes, and without the schema that JsonConverter may add."""
+def unwrapped(value: str | bytes | None) -> bytes:
+    """Return a header's value or a key without JSON quotes, and without the schema that JsonConverter may add."""
     raw = value.encode() if isinstance(value, str) else value or b""
     raw = raw.strip()
     if raw[:1] not in (b'"', b"{"):

@@ -16,6 +16,7 @@ from outbox_pipeline import sql as statements
 # The tables that exist from the start: suffix -> the statements that create the table and its indexes.
 CREATED: Final[Mapping[str, tuple[str, ...]]] = {
     "heartbeat": ("heartbeat_create",),
+    "checkpoint": ("checkpoint_create",),
     "dedup": ("dedup_create", "dedup_create_index"),
     "gap": ("gap_create", "gap_create_index"),
 }

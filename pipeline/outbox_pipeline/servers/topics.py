@@ -86,10 +86,10 @@ def inspect(
     answer within `timeout_seconds`.
     """
     admin = administrator(kafka, clock=clock)
-    descriptions = _describe(admin, list(dict.fromkeys(names)), timeout_seconds)
-    configs = _configs(admin, [name for name, found in descriptions.items() if found], timeout_seconds)
+    descriptions = describe(admin, list(dict.fromkeys(names)), timeout_seconds)
+    properties = configs(admin, [name for name, found in descriptions.items() if found], timeout_seconds)
     return {
-        name: _state(found, configs[name]) if found and name in configs else None
+        name: _state(found, properties[name]) if found and name in properties else None
         for name, found in descriptions.items()
     }
 
@@ -189,7 +189,7 @@ def alter_config(
         except KafkaException as error:
             raise _failed(error, f"topic {resource.name} cannot be changed", admin.servers) from error
     deadline = clock() + timeout_seconds
-    while not _shows(_configs(admin, list(changes), timeout_seconds), changes):
+    while not _shows(configs(admin, list(changes), timeout_seconds), changes):
         if clock() > deadline:
             raise Failed(
                 "the broker accepted the new topic properties but does not report them", where=admin.servers
@@ -245,9 +245,10 @@ def _state(found: TopicDescription, config: Mapping[str, ConfigEntry]) -> TopicS
     )
 
 
-def _describe(
+def describe(
     admin: Administrator, names: Sequence[str], timeout_seconds: float
 ) -> dict[str, TopicDescription | None]:
+    """Return the id and the partitions of each topic, or None for a topic that does not exist."""
     if not names:
         return {}
     if "" in names:
@@ -267,7 +268,7 @@ def _described(
         raise _failed(error, f"topic {name} cannot be described", admin.servers) from error
 
 
-def _configs(
+def configs(
     admin: Administrator, names: Sequence[str], timeout_seconds: float
 ) -> dict[str, Mapping[str, ConfigEntry]]:
     """Return the properties of each topic, leaving out topics that have been deleted in the meantime."""
@@ -275,16 +276,16 @@ def _configs(
         return {}
     resources = [ConfigResource(ResourceType.TOPIC, name) for name in names]
     answers = admin.client.describe_configs(resources, request_timeout=timeout_seconds)
-    configs: dict[str, Mapping[str, ConfigEntry]] = {}
+    found: dict[str, Mapping[str, ConfigEntry]] = {}
     for resource, future in answers.items():
         try:
-            configs[resource.name] = admin.wait(
+            found[resource.name] = admin.wait(
                 future, timeout_seconds, "DESCRIBE_CONFIGS", f"topic {resource.name}"
             )
         except KafkaException as error:
             if error.args[0].code() != KafkaError.UNKNOWN_TOPIC_OR_PART:
                 raise _failed(error, f"topic {resource.name} cannot be described", admin.servers) from error
-    return configs
+    return found
 
 
 def _await(
@@ -300,7 +301,7 @@ def _await(
     """
     deadline = admin.clock() + timeout_seconds
     while True:
-        pending = [n for n, state in _describe(admin, names, timeout_seconds).items() if not ready(state)]
+        pending = [n for n, state in describe(admin, names, timeout_seconds).items() if not ready(state)]
         if not pending:
             return
         if admin.clock() > deadline:

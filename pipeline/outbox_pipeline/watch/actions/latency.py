@@ -11,9 +11,9 @@ from itertools import product
 
 from outbox_connectors.definition import Kafka
 from outbox_pipeline.errors import AccessDenied, OutboxError
+from outbox_pipeline.servers.client_pool import PerCluster
 from outbox_pipeline.servers.heartbeats import Heartbeat
 from outbox_pipeline.servers.topic_reader import Reader
-from outbox_pipeline.watch.sources.client_pool import PerCluster
 
 MAX_IN_FLIGHT = 32  # remember at most this many ticks in flight; older ones count as lost
 READ_SECONDS = 0.2

@@ -14,9 +14,9 @@ from outbox_connectors.definition import Kafka
 from outbox_connectors.record import partition_of
 from outbox_pipeline.errors import AccessDenied
 from outbox_pipeline.ids.record_id import HeaderNames, packed_id
+from outbox_pipeline.servers.client_pool import ClientPool, PerCluster
 from outbox_pipeline.servers.kafka import REFUSED_SETTINGS, client_settings, log, refused_settings
 from outbox_pipeline.watch.proof.proof import Offsets, Partition, Probe, Searched
-from outbox_pipeline.watch.sources.client_pool import ClientPool, PerCluster
 
 GROUP = "outboxctl-watch"  # the group is never joined, but a consumer requires a group.id
 SECONDS = 1.0

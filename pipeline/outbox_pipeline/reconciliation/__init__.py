@@ -1,0 +1,10 @@
+"""Decide for every outbox row whether its record is on Kafka (docs/explanation/reconciliation.md).
+
+`Reconciler` does so incrementally, with a stored checkpoint. `compare` does so once, for a range of rows.
+"""
+
+from outbox_pipeline.reconciliation.comparison import Comparison, compare
+from outbox_pipeline.reconciliation.reconciler import Reconciler
+from outbox_pipeline.reconciliation.standing import OutboxRow, Outcome, Standing, Unconfirmed
+
+__all__ = ["Comparison", "OutboxRow", "Outcome", "Reconciler", "Standing", "Unconfirmed", "compare"]

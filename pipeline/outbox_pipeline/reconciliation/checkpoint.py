@@ -1,0 +1,407 @@
+"""The state of the reconciliation, and every decision about it. No I/O.
+
+Rows enter as in flight, in the order of their positions, and leave when their record is read or when they are
+judged. A `Mark` ties the three logs together: the outbox's sequence, the WAL and the topics.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import asdict, dataclass, field, fields, replace
+from typing import Any, Final
+
+from outbox_pipeline.reconciliation.position_set import PositionSet
+from outbox_pipeline.reconciliation.standing import (
+    CATCHING_UP,
+    OPEN_TRANSACTION,
+    PUBLISHER,
+    UNRESOLVED,
+    Outcome,
+    Standing,
+    Unconfirmed,
+)
+
+FORMAT: Final = 1  # of the stored document
+EVERYTHING: Final = 2**63 - 1  # beyond every position and every LSN
+MARKS: Final = 16
+TALLY_SECONDS: Final = 60.0
+UNKEPT_SECONDS: Final = 600.0
+_RECOVERED: Final = "-1/"  # how pg_locks names a prepared transaction after a restart
+
+
+@dataclass(slots=True)
+class Mark:
+    """Readings of the servers, taken in the order of the fields.
+
+    The mark is *settled* once its `writers` have ended (see `relay.scan_start`). From then on every row up to
+    `position` is visible or never will be, and so is the row of every record before `ends`.
+    """
+
+    at: float
+    confirmed: list[int]  # the LSN that each shard's slot has confirmed; empty if no slot vouches for rows
+    ends: dict[str, list[int]]  # the end offset of each partition of each topic
+    position: int  # the last value of the sequence
+    writers: list[str]  # the transactions that were writing to the outbox
+    lsn: int | None = None  # once settled: a WAL position after the commits of all rows up to `position`
+
+
+@dataclass(slots=True)
+class TopicProgress:
+    """How far one topic has been read. Lists have an entry for each partition."""
+
+    id: str = ""  # empty: the topic does not exist
+    offsets: list[int] = field(default_factory=list)  # the next to read
+    trimmed: list[int] = field(default_factory=list)  # rows up to this position may have expired unread
+
+
+@dataclass(slots=True)
+class Group:
+    """The rows behind an `Unconfirmed`. `unlisted` counts lost records whose rows no longer exist."""
+
+    outcome: Outcome
+    topic: str
+    reason: str
+    since: float
+    positions: PositionSet = field(default_factory=PositionSet)
+    unlisted: int = 0
+
+
+@dataclass(slots=True)
+class Tally:
+    """What happened recently, to tell rows that were deleted at once (`keep=False`) from rollbacks."""
+
+    since: float = 0.0
+    deleted_before: int = 0  # PostgreSQL's counter of deleted rows at that time
+    positions: int = 0
+    rows: int = 0
+    offsets: int = 0
+
+    def shows_unkept_rows(self, deleted: int) -> bool:
+        """Return whether about as many rows were deleted as positions have no row. Pruning deletes more."""
+        plausible = 0 < deleted - self.deleted_before <= 2 * (self.positions - self.rows)
+        return plausible and (self.offsets > self.rows or not self.rows)
+
+
+@dataclass(slots=True)
+class Checkpoint:
+    """Every row up to `position` was found on Kafka, except those in `in_flight` and in `groups`."""
+
+    position: int = 0
+    delivered: int = 0
+    in_flight: PositionSet = field(default_factory=PositionSet)
+    groups: list[Group] = field(default_factory=list)
+    topics: dict[str, TopicProgress] = field(default_factory=dict)
+    marks: list[Mark] = field(default_factory=list)  # oldest first
+    proven_at: float | None = None
+    server: str = ""  # changes with every restart, failover and restore
+    numbering: list[int] = field(default_factory=list)  # see `follow`
+    relayed: bool = False
+    tally: Tally = field(default_factory=Tally)
+    unkept_at: float | None = None  # when rows were last seen to be deleted before they could be compared
+
+    # -- the servers' identity
+
+    def follow(self, server: str, numbering: Sequence[int], last: int, *, ids_repeat: bool) -> None:
+        """Give up whatever no longer holds on this server.
+
+        `numbering` is the table's oid, its file and its sequence's file; `last` is the sequence's value. If
+        the rows were numbered anew, all are compared again. If `ids_repeat` then, the records of the earlier
+        rows are not read again, because they would pass for those of the new rows.
+        """
+        if server != self.server:
+            self.server, self.marks = server, []  # LSNs and transactions may be those of another history
+        before, self.numbering = self.numbering, list(numbering)
+        refiled = bool(before) and before[1] != numbering[1] and before[2] != numbering[2]
+        if last >= self.position and not refiled:
+            return
+        for group in self.groups:
+            lost = (
+                len(group.positions) if group.outcome is Outcome.MISSING and before[0] == numbering[0] else 0
+            )
+            group.positions, group.unlisted = PositionSet(), group.unlisted + lost
+        self.groups = [group for group in self.groups if group.unlisted]
+        self.position, self.delivered, self.in_flight = 0, 0, PositionSet()
+        self.marks, self.proven_at, self.tally = [], None, Tally()
+        for topic in self.topics.values():
+            topic.trimmed = [0] * len(topic.trimmed)
+            if not (ids_repeat and before[0] == numbering[0]):
+                topic.offsets = [0] * len(topic.offsets)
+
+    def follow_publisher(self, *, relayed: bool) -> None:
+        """Note who publishes. A relay that takes over publishes every row that is left in the outbox."""
+        if relayed and not self.relayed:
+            missing = self.positions(Outcome.MISSING)
+            self.forget(missing)
+            self.in_flight |= missing
+        self.relayed = relayed
+
+    def has_lost_records(self, name: str, topic_id: str, ends: Sequence[int]) -> bool:
+        """Return whether records that were read are gone: the topic was deleted, or its log was truncated."""
+        topic = self.topics[name]
+        shorter = any(end < offset for end, offset in zip(ends, topic.offsets, strict=False))
+        return bool(topic.id) and (topic.id != topic_id or shorter)
+
+    def void(self, name: str, topic_id: str, rows: PositionSet, at: float) -> None:
+        """Withdraw the proof for a topic that has lost records. `rows` are its rows that still exist."""
+        before = self.topics[name]
+        proven = rows.up_to(self.position) - self.in_flight - self.positions(*Outcome)
+        self.delivered = max(0, self.delivered - len(proven))
+        self.topics[name] = TopicProgress()
+        for mark in self.marks:
+            mark.ends.pop(name, None)
+        if topic_id == before.id:
+            self.in_flight |= proven  # most of their records are still there
+        elif proven:
+            self.record(Outcome.MISSING, name, f"topic {name} was deleted", proven, at)
+        elif not rows and any(before.offsets):
+            reason = f"topic {name} was deleted, and the outbox no longer has its rows"
+            self.groups.append(Group(Outcome.MISSING, name, reason, at, unlisted=sum(before.offsets)))
+
+    def track(self, name: str, topic_id: str, partitions: int) -> None:
+        """Note a topic's id. New partitions are read from their beginning."""
+        topic = self.topics[name]
+        new = [0] * (partitions - len(topic.offsets))
+        topic.id, topic.offsets, topic.trimmed = topic_id, topic.offsets + new, topic.trimmed + new
+
+    # -- marks
+
+    def add_mark(self, mark: Mark) -> None:
+        """Add the newest mark. Old ones are kept, since they are the first to be settled and confirmed."""
+        if sum(one.lsn is None for one in self.marks) >= MARKS // 2:
+            self.marks.pop()
+        self.marks.append(mark)
+
+    def settle(self, writers: Collection[str], lsn: int) -> None:
+        """Settle the marks whose writers have ended. `lsn` must have been read after `writers`."""
+        if any(writer.startswith(_RECOVERED) for writer in writers):
+            return
+        for mark in self.marks:
+            if mark.lsn is None and not any(writer in writers for writer in mark.writers):
+                mark.lsn = lsn
+        settled = [mark for mark in self.marks if mark.lsn is not None]
+        for mark in settled[:-1]:
+            mark.ends = {}
+        surplus = {id(mark) for mark in settled[MARKS - 1 : -1]}
+        self.marks = [mark for mark in self.marks if id(mark) not in surplus]
+
+    @property
+    def target(self) -> Mark | None:
+        """The newest settled mark. Neither rows nor records are read beyond it."""
+        return next((mark for mark in reversed(self.marks) if mark.lsn is not None), None)
+
+    def passed(self, confirmed: int) -> int:
+        """Return the position up to which a slot that has confirmed this LSN will send no more rows."""
+        settled = (mark for mark in self.marks if mark.lsn is not None and mark.lsn <= confirmed)
+        return max((mark.position for mark in settled), default=-EVERYTHING)
+
+    def prove(self) -> None:
+        """Move `proven_at` to the newest mark whose rows are all decided, and drop the marks before it."""
+        decided = self.decided
+        done = [mark for mark in self.marks if mark.lsn is not None and mark.position <= decided]
+        if done:
+            self.proven_at = done[-1].at
+            self.marks = self.marks[self.marks.index(done[-1]) :]
+
+    @property
+    def decided(self) -> int:
+        """The position up to which no row is in flight."""
+        return self.in_flight.first - 1 if self.in_flight else self.position
+
+    # -- rows
+
+    def admit(self, rows: Mapping[str, PositionSet], position: int) -> None:
+        """Add all rows, by topic, between the checkpoint's position and `position`."""
+        for name in rows:
+            self.topics.setdefault(name, TopicProgress())
+        new = PositionSet.union(rows.values())
+        self.tally.positions += position - self.position
+        self.tally.rows += len(new)
+        self.in_flight, self.position = self.in_flight | new, position
+
+    @property
+    def sought(self) -> PositionSet:
+        """The rows whose records are looked for."""
+        return self.in_flight | self.positions(*UNRESOLVED)
+
+    def find(self, rows: PositionSet) -> PositionSet:
+        """Note that the records of `rows` were read, and return the rows for which that is news."""
+        new = rows & self.sought
+        self.delivered += len(new)
+        self.forget(new)
+        return new
+
+    def advance(self, name: str, partition: int, offset: int) -> None:
+        """Note that no record before `offset` needs to be read."""
+        offsets = self.topics[name].offsets
+        self.tally.offsets += max(0, offset - offsets[partition])
+        offsets[partition] = max(offset, offsets[partition])
+
+    def has_read(self, name: str, mark: Mark) -> bool:
+        """Return whether a topic has been read up to the ends that the mark holds."""
+        if name not in mark.ends or name not in self.topics:
+            return False
+        return all(
+            end <= offset for end, offset in zip(mark.ends[name], self.topics[name].offsets, strict=False)
+        )
+
+    def due(self, rows: PositionSet, name: str, shard: int, *, archived: bool) -> PositionSet:
+        """Return those of `rows` whose records would have been read by now if they had been published.
+
+        `archived` means that the relay had archived the rows before the target was taken.
+        """
+        target = self.target
+        if target is None or not self.has_read(name, target):
+            return PositionSet()
+        if archived:
+            return rows
+        return rows.up_to(self.passed(target.confirmed[shard])) if target.confirmed else PositionSet()
+
+    def judge(self, name: str, due: PositionSet, at: float, doubt: str = "") -> None:
+        """Decide rows that are due and were not found. `doubt` is why their records may be elsewhere."""
+        expired = due.up_to(max(self.topics[name].trimmed, default=0))
+        reason = f"retention removed records of topic {name} before they were compared"
+        self.record(Outcome.EXPIRED, name, reason, expired, at)
+        self.record(Outcome.UNKNOWN if doubt else Outcome.MISSING, name, doubt, due - expired, at)
+
+    def record(self, outcome: Outcome, topic: str, reason: str, rows: PositionSet, at: float) -> None:
+        """Give rows an outcome, in place of the one that they had."""
+        if not rows:
+            return
+        self.forget(rows)
+        for group in self.groups:
+            if (group.outcome, group.topic, group.reason) == (outcome, topic, reason):
+                group.positions |= rows
+                return
+        self.groups.append(Group(outcome, topic, reason, at, rows))
+
+    def forget(self, rows: PositionSet) -> None:
+        """Remove rows from those in flight and from every group."""
+        self.in_flight -= rows
+        for group in self.groups:
+            group.positions -= rows
+        self.groups = [group for group in self.groups if group.positions or group.unlisted]
+
+    def write_off(
+        self, outcomes: Collection[Outcome], only: PositionSet | None, reason: str, at: float
+    ) -> int:
+        """Write off the rows with these outcomes, or `only` some of them, and return their number."""
+        count = 0
+        for group in [one for one in self.groups if one.outcome in outcomes and one.outcome in UNRESOLVED]:
+            rows = group.positions if only is None else group.positions & only
+            count += len(rows)
+            if only is None and group.unlisted:
+                count += group.unlisted
+                group.outcome, group.reason, group.since = Outcome.WRITTEN_OFF, reason, at
+            self.record(Outcome.WRITTEN_OFF, group.topic, reason, rows, at)
+        return count
+
+    def learn_from(self, stored: Checkpoint) -> None:
+        """Correct a fresh comparison by what an older checkpoint saw before Kafka removed records."""
+        same = {name for name, one in self.topics.items() if stored.topics.get(name, one).id == one.id}
+        vague = (Outcome.EXPIRED, Outcome.SUPERSEDED)
+        removed = PositionSet.union(
+            one.positions for one in self.groups if one.outcome in vague and one.topic in same
+        )
+        proven = removed.up_to(stored.position) - stored.in_flight - stored.positions(*Outcome)
+        self.forget(proven)
+        self.delivered += len(proven)
+        for group in stored.groups:
+            given_up = group.outcome in (Outcome.WRITTEN_OFF, Outcome.SUPERSEDED)
+            rows = group.positions & (self.sought if given_up else self.positions(Outcome.EXPIRED))
+            self.record(group.outcome, group.topic, group.reason, rows, group.since)
+
+    def note_deletions(self, deleted: int, at: float) -> None:
+        """Look for rows that were deleted before they could be compared. `deleted` is PostgreSQL's count."""
+        first_pass = not self.tally.since and self.tally.rows  # its empty positions are those of pruned rows
+        if not first_pass and not self.relayed and self.tally.shows_unkept_rows(deleted):
+            self.unkept_at = at
+        elif self.unkept_at and (self.relayed or (self.tally.rows and at > self.unkept_at + UNKEPT_SECONDS)):
+            self.unkept_at = None
+        if at > self.tally.since + TALLY_SECONDS and (
+            self.tally.positions or deleted != self.tally.deleted_before
+        ):
+            self.tally = Tally(at, deleted)
+        elif not self.tally.since:
+            self.tally.since = at
+
+    # -- results
+
+    def positions(self, *outcomes: Outcome) -> PositionSet:
+        """Return the rows of the groups with these outcomes."""
+        return PositionSet.union(group.positions for group in self.groups if group.outcome in outcomes)
+
+    def outcome_of(self, position: int) -> Outcome:
+        """Return the outcome of an existing row."""
+        if position > self.position or position in self.in_flight:
+            return Outcome.IN_FLIGHT
+        return next((one.outcome for one in self.groups if position in one.positions), Outcome.DELIVERED)
+
+    def standing(self, at: float) -> Standing:
+        """Sum up the checkpoint."""
+        groups = tuple(
+            Unconfirmed(one.outcome, one.topic, one.reason, one.since, len(one.positions) + one.unlisted)
+            for one in self.groups
+        )
+        counts = {outcome: sum(one.count for one in groups if one.outcome is outcome) for outcome in Outcome}
+        return Standing(
+            delivered=self.delivered,
+            in_flight=len(self.in_flight),
+            missing=counts[Outcome.MISSING],
+            unknown=counts[Outcome.UNKNOWN],
+            superseded=counts[Outcome.SUPERSEDED],
+            expired=counts[Outcome.EXPIRED],
+            written_off=counts[Outcome.WRITTEN_OFF],
+            groups=groups,
+            position=self.decided,
+            proven_at=self.proven_at,
+            at=at,
+            waiting_for=self.waiting_for,
+        )
+
+    @property
+    def waiting_for(self) -> str:
+        """What the oldest undecided row waits for, or ""."""
+        target = self.target
+        if target is None:
+            return OPEN_TRANSACTION if self.marks else CATCHING_UP
+        if self.position < target.position:
+            return CATCHING_UP
+        if self.in_flight and not all(self.has_read(name, target) for name in self.topics):
+            return CATCHING_UP
+        if self.marks[-1].lsn is None and (not self.in_flight or self.marks[-2].lsn is None):
+            return OPEN_TRANSACTION
+        return PUBLISHER if self.in_flight else ""
+
+    # -- storage
+
+    def document(self) -> dict[str, Any]:
+        """Return a JSON document for `of_document`."""
+        groups = [{**_fields(one), "positions": one.positions.encoded()} for one in self.groups]
+        plain = asdict(replace(self, in_flight=PositionSet(), groups=[]))
+        return {**plain, "in_flight": self.in_flight.encoded(), "groups": groups, "format": FORMAT}
+
+    @classmethod
+    def of_document(cls, document: Mapping[str, Any]) -> Checkpoint:
+        """Read what `document` has written. Raises LookupError, TypeError or ValueError for anything else."""
+        if document["format"] != FORMAT:
+            raise ValueError(f"its format is {document['format']!r}, not {FORMAT}")
+        found = cls(**{one.name: document[one.name] for one in fields(cls)})
+        found.in_flight = PositionSet.decoded(document["in_flight"])
+        found.groups = [
+            Group(
+                **{
+                    **one,
+                    "outcome": Outcome(one["outcome"]),
+                    "positions": PositionSet.decoded(one["positions"]),
+                }
+            )
+            for one in document["groups"]
+        ]
+        found.topics = {name: TopicProgress(**one) for name, one in document["topics"].items()}
+        found.marks = [Mark(**one) for one in document["marks"]]
+        found.tally = Tally(**document["tally"])
+        return found
+
+
+def _fields(group: Group) -> dict[str, Any]:
+    return {one.name: getattr(group, one.name) for one in fields(group)}

@@ -1,0 +1,242 @@
+"""The reconciliation's requests to Kafka: topic ids, offsets, and the id and key of every record."""
+
+from __future__ import annotations
+
+import re
+import time
+from collections import defaultdict
+from collections.abc import Collection, Generator, Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import Any, Final
+
+from confluent_kafka import (
+    OFFSET_BEGINNING,
+    OFFSET_END,
+    Consumer,
+    KafkaError,
+    KafkaException,
+    Message,
+    TopicPartition,
+)
+
+from outbox_connectors import record
+from outbox_connectors.clients.kafka_refusals import missing_acl
+from outbox_connectors.clients.record_headers import HEADER_ERRORS, ask_headers, give_up_headers, read_headers
+from outbox_connectors.definition import Encoding, Kafka
+from outbox_pipeline.ids.record_id import HeaderNames, id_text, unwrapped
+from outbox_pipeline.servers import time_limits, topics
+from outbox_pipeline.servers.kafka import administrator, client_settings, log, new_client, unreachable
+from outbox_pipeline.servers.offset_reader import GONE, OffsetReader, Partition
+from outbox_pipeline.servers.outbox_shape import IdKind
+
+BATCH_RECORDS: Final = 20_000
+# How long to wait at the last stable offset for another producer's transaction to end.
+STABLE_SECONDS: Final = 1.0
+_UUID: Final = re.compile(rb"[0-9a-f]{8}-[0-9a-f]{4}-[0-9a-f]{4}-[0-9a-f]{4}-[0-9a-f]{12}")
+_LEGAL: Final = re.compile(rf"(?!\.\.?$)[A-Za-z0-9._-]{{1,{record.MAX_TOPIC}}}")
+# The client reconnects by itself, and it needs no ACL on its group, which it never joins.
+_HARMLESS: Final = (
+    KafkaError._ALL_BROKERS_DOWN,
+    KafkaError._TRANSPORT,
+    KafkaError.GROUP_AUTHORIZATION_FAILED,
+)
+
+
+@dataclass(frozen=True, slots=True)
+class RecordForm:
+    """Where a record has its id, and how it spells its key."""
+
+    names: HeaderNames
+    key: Encoding
+
+    def key_text(self, key: bytes) -> bytes:
+        """Return a record's key as the text of the row's column."""
+        return key if self.key is Encoding.PLAIN else unwrapped(key)
+
+
+@dataclass(slots=True)
+class RecordBatch:
+    """Consecutive records of one partition. Records without a valid id are left out."""
+
+    ids: list[bytes] = field(default_factory=list)
+    keys: list[bytes] = field(default_factory=list)
+    messages: list[Message] = field(default_factory=list)  # only if they were asked for
+    next_offset: int = 0
+
+
+class KafkaClients:
+    """The clients for one cluster, for one thread at a time. They close when they are garbage-collected.
+
+    Methods raise Unreachable and KafkaException.
+    """
+
+    def __init__(self, kafka: Kafka) -> None:
+        self._kafka, self._admin = kafka, administrator(kafka)
+        self._offsets = OffsetReader(kafka, "outboxctl-reconciliation")
+        self._reasons: list[KafkaError] = []
+        self._consumer: Consumer | None = None
+        self._ids: dict[str, str] = {}
+        self.servers = self._admin.servers
+
+    def describe(self, names: Collection[str]) -> dict[str, tuple[str, list[int]]]:
+        """Return each topic's id and the end offsets of its partitions; ("", []) if it does not exist."""
+        self._admin.client.poll(0)
+        self._admin.reasons.clear()
+        self._offsets.forget_reasons()
+        legal = [name for name in names if _LEGAL.fullmatch(name)]
+        described = topics.describe(self._admin, legal, time_limits.KAFKA_OFFSETS)
+        live = {name: (str(one.topic_id), len(one.partitions)) for name, one in described.items() if one}
+        if any(self._ids.get(name, topic_id) != topic_id for name, (topic_id, _) in live.items()):
+            # A client that knew the earlier topic goes on using its id and its leader epochs.
+            self._offsets, self._consumer = OffsetReader(self._kafka, "outboxctl-reconciliation"), None
+        self._ids |= {name: topic_id for name, (topic_id, _) in live.items()}
+        wanted = [(name, number) for name, (_, count) in live.items() for number in range(count)]
+        ends = self._offsets.offsets(wanted, OFFSET_END)
+        if len(ends) < len(wanted):
+            raise KafkaException(KafkaError(KafkaError.UNKNOWN_TOPIC_OR_PART))
+        found = {name: (one, [ends[name, at] for at in range(count)]) for name, (one, count) in live.items()}
+        return {name: found.get(name, ("", [])) for name in names}
+
+    def starts(self, partitions: Collection[Partition]) -> dict[Partition, int]:
+        """Return the offset of the oldest record that retention has left in each partition."""
+        return self._offsets.offsets(partitions, OFFSET_BEGINNING)
+
+    def tombstone_retention(self, name: str) -> int | None:
+        """Return a compacted topic's delete.retention.ms, or None if the topic is not compacted."""
+        config = topics.configs(self._admin, [name], time_limits.KAFKA_OFFSETS).get(name)
+        if not config or "compact" not in (config["cleanup.policy"].value or ""):
+            return None
+        return int(config["delete.retention.ms"].value)
+
+    def read(
+        self, ranges: Mapping[Partition, range], form: RecordForm, deadline: float, *, messages: bool
+    ) -> Generator[dict[Partition, RecordBatch], None, None]:
+        """Yield the committed records in these ranges of offsets, until `deadline` (time.monotonic).
+
+        It ends early at records that retention has just removed, and at a transaction that stays open.
+        """
+        consumer = self._consumer = self._consumer or self._new_consumer()
+        consumer.assign([TopicPartition(*at, offsets.start) for at, offsets in ranges.items()])
+        reading = _Reading(consumer, {at: offsets.stop for at, offsets in ranges.items()}, form, messages)
+        try:
+            heard = time.monotonic()
+            while reading.ends:
+                first = consumer.poll(0.05)
+                if first is not None:
+                    # consume() would wait for the full number; with time-out 0 it returns what is there.
+                    self._check(reading.take([first, *consumer.consume(2000, 0)]), reading)
+                    heard = time.monotonic()
+                reading.finish_partitions()
+                now = time.monotonic()
+                if now > heard + time_limits.ID_READER_SILENCE:
+                    raise unreachable(self.servers, self._reasons)
+                stable = reading.at_end >= reading.ends.keys() and now > heard + STABLE_SECONDS
+                if stable or (
+                    now > deadline and (reading.started or now > deadline + time_limits.KAFKA_OFFSETS)
+                ):
+                    break
+                if reading.count >= BATCH_RECORDS or (messages and reading.count):
+                    yield reading.batches()
+            yield reading.batches()
+        finally:
+            consumer.unassign()
+            del self._reasons[:-20]
+
+    def _check(self, failures: Sequence[tuple[KafkaError, str]], reading: _Reading) -> None:
+        for error, topic in failures:
+            if error.code() == KafkaError.TOPIC_AUTHORIZATION_FAILED:
+                raise missing_acl("READ", f"topic {topic}", self.servers)
+            if error.code() == KafkaError._AUTO_OFFSET_RESET or error.code() in GONE:
+                reading.ends.clear()  # the next round sees what has happened to the topic
+            elif not error.retriable() and error.code() not in _HARMLESS:
+                raise unreachable(self.servers, [error])
+
+    def _new_consumer(self) -> Consumer:
+        settings: dict[str, Any] = {
+            "log_level": 2,
+            "enable.metrics.push": False,
+            **client_settings(self._kafka),
+            "group.id": "outboxctl-reconciliation",
+            "allow.auto.create.topics": False,
+            "enable.auto.commit": False,
+            "enable.auto.offset.store": False,
+            "enable.partition.eof": True,
+            "isolation.level": "read_committed",
+            "auto.offset.reset": "error",
+            "fetch.wait.max.ms": 20,
+            "fetch.queue.backoff.ms": 10,
+            "queued.max.messages.kbytes": 16_384,
+            "queued.min.messages": 20_000,
+            "error_cb": self._reasons.append,
+        }
+        return new_client(lambda options: Consumer(options, logger=log), settings)
+
+
+class _Reading:
+    """One pass over some partitions. `ends` holds those that are not finished."""
+
+    def __init__(self, consumer: Consumer, ends: dict[Partition, int], form: RecordForm, keep: bool) -> None:
+        self._consumer, self.ends, self._form, self._keep = consumer, ends, form, keep
+        self._batches: defaultdict[Partition, RecordBatch] = defaultdict(RecordBatch)
+        self._reached: dict[Partition, int] = {}
+        self.at_end: set[Partition] = set()
+        self.count, self.started = 0, False
+
+    def take(self, messages: Sequence[Message]) -> list[tuple[KafkaError, str]]:
+        """Add the records to the batches, and return the errors among them."""
+        failures = []
+        records: defaultdict[Any, list[Message]] = defaultdict(list)
+        for message in messages:
+            error = message.error()
+            if error is None:
+                records[message.topic(), message.partition()].append(message)
+            elif error.code() == KafkaError._PARTITION_EOF:
+                at = (message.topic() or "", message.partition() or 0)
+                self.at_end.add(at)
+                self._reached[at] = message.offset() or 0
+            else:
+                failures.append((error, message.topic() or ""))
+        for at, some in records.items():
+            end, following = self.ends.get(at, 0), (some[-1].offset() or 0) + 1
+            self._reached[at] = max(following, self._reached.get(at, 0))
+            self._add(at, some if following <= end else [one for one in some if (one.offset() or 0) < end])
+        self.count, self.started = self.count + len(messages), True
+        return failures
+
+    def _add(self, at: Partition, messages: Sequence[Message]) -> None:
+        if not messages:
+            return
+        batch, form = self._batches[at], self._form
+        is_uuid = _UUID.fullmatch if form.names.id_kind is IdKind.UUID else lambda _: None
+        ids, kept = batch.ids, []
+        for message in messages:
+            try:
+                name, value = ask_headers(message)[0]
+                standard = name == "id" and is_uuid(value)
+            except HEADER_ERRORS:
+                give_up_headers(message)
+                continue
+            except (TypeError, LookupError):
+                standard = False
+            if standard or (value := id_text(read_headers(message) or [], form.names)):
+                ids.append(value)
+                kept.append(message)
+        keys: list[Any] = [message.key() or b"" for message in kept]
+        batch.keys += keys if form.key is Encoding.PLAIN else map(form.key_text, keys)
+        if self._keep:
+            batch.messages += kept
+
+    def finish_partitions(self) -> None:
+        """Note how far each partition has been read, and stop fetching those that are done."""
+        for at, offset in self._reached.items():
+            if at in self.ends:
+                self._batches[at].next_offset = min(offset, self.ends[at])
+                if offset >= self.ends[at]:
+                    del self.ends[at]
+                    self._consumer.incremental_unassign([TopicPartition(*at)])
+        self._reached.clear()
+
+    def batches(self) -> dict[Partition, RecordBatch]:
+        """Hand over what has been read since the last call."""
+        found, self._batches, self.count = self._batches, defaultdict(RecordBatch), 0
+        return found

@@ -1,0 +1,286 @@
+"""One round of the reconciliation: take a mark, admit rows, read records, judge what is due."""
+
+from __future__ import annotations
+
+import time
+from collections import defaultdict
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import closing, contextmanager
+from dataclasses import dataclass, field
+from functools import partial
+from typing import Final
+
+from confluent_kafka import KafkaException, Message
+
+from outbox_connectors.connector.wire_form import why_topics_unknown
+from outbox_connectors.definition import Definition, Encoding
+from outbox_connectors.profile import render_for_oldest
+from outbox_pipeline.errors import Unreachable
+from outbox_pipeline.ids.record_id import HeaderNames
+from outbox_pipeline.reconciliation.checkpoint import EVERYTHING, Checkpoint, Mark, TopicProgress
+from outbox_pipeline.reconciliation.position_set import PositionSet
+from outbox_pipeline.reconciliation.records import KafkaClients, RecordBatch, RecordForm
+from outbox_pipeline.reconciliation.rows import Rows, confirmed, own_slots
+from outbox_pipeline.reconciliation.standing import UNRESOLVED, Outcome
+from outbox_pipeline.servers import time_limits
+from outbox_pipeline.servers.client_pool import ClientPool, PerCluster
+from outbox_pipeline.servers.offset_reader import GONE, Partition
+from outbox_pipeline.servers.outbox_shape import OutboxShape
+
+WINDOW: Final = 250_000  # positions for each query
+POLL_SECONDS: Final = 0.1
+TICK_SECONDS: Final = 1.0
+# Transactions overlap, so a row may be committed this long before a row with a lower position.
+OVERLAP_MILLISECONDS: Final = 1000
+POOLS: Final[PerCluster[ClientPool[KafkaClients]]] = PerCluster(ClientPool)
+
+
+@dataclass(frozen=True, slots=True)
+class Routing:
+    """What the definition says about records. `doubt` is why a row's record may be in another topic."""
+
+    form: RecordForm
+    doubt: str
+
+    @classmethod
+    def of(cls, definition: Definition, shape: OutboxShape) -> Routing:
+        """Derive it from the connector's configuration. Pure."""
+        config = {} if definition.rabbitmq else render_for_oldest(definition)
+        rerouting = (key for key in definition.connect.config if key == "transforms" or ".route." in key)
+        key = why_topics_unknown(config, definition) if definition.connect.adopted else next(rerouting, "")
+        doubt = key and f"the connector's property {key} may send records to other topics"
+        if "{aggregate_type}" in definition.kafka.topic and "aggregate_type" not in shape.columns:
+            doubt = "outbox.columns.aggregate_type is not set, so the topic of a row is not known"
+        return cls(RecordForm(HeaderNames.of(config, shape), definition.record.key), doubt)
+
+
+@contextmanager
+def borrowed(pool: ClientPool[KafkaClients], definition: Definition) -> Iterator[KafkaClients | None]:
+    """Lend Kafka clients, or None for a pipeline without Kafka. A failed request raises Unreachable."""
+    if definition.rabbitmq:
+        yield None
+        return
+    with pool.borrowed(partial(KafkaClients, definition.kafka)) as kafka:
+        try:
+            yield kafka
+        except KafkaException as error:
+            raise Unreachable(error.args[0].str(), where=kafka.servers, remedy="run it again") from error
+
+
+def pauses(deadline: float, tick: Callable[[], object]) -> Iterator[None]:
+    """Yield at once, and then after each short pause until `deadline`. Calls `tick` once a second."""
+    ticked = -TICK_SECONDS
+    yield
+    while (now := time.monotonic()) < deadline:
+        if now >= ticked + TICK_SECONDS and tick():
+            ticked = now
+        time.sleep(POLL_SECONDS)
+        yield
+
+
+@dataclass(slots=True)
+class Round:
+    """The steps of one round. Each leaves `checkpoint` true if it fails or runs out of time."""
+
+    definition: Definition
+    routing: Routing
+    checkpoint: Checkpoint
+    rows: Rows
+    kafka: KafkaClients | None
+    deadline: float
+    # If set, every record is read, and this gets each batch's number of records, of those with a row, and
+    # the first record of each row.
+    observe: Callable[[int, int, list[Message]], None] | None = None
+    keeps_messages: bool = False
+    _found: PositionSet = field(default_factory=PositionSet)
+
+    @property
+    def by_batch_numbers(self) -> bool:
+        """Whether a row's removal by the relay is all the evidence that there is."""
+        return self.kafka is None or (self.checkpoint.relayed and "history" not in self.rows.state.present)
+
+    def vouched(self, lock_holder: int | None) -> list[int]:
+        """Return `Mark.confirmed`. A command that changes the pipeline moves slots before it publishes."""
+        state = self.rows.state
+        if self.checkpoint.relayed or state.changed_by not in (None, lock_holder):
+            return []
+        return confirmed(own_slots(state, self.definition), self.definition.postgres.shards)
+
+    def ends(self) -> dict[str, list[int]]:
+        """Read the topics' end offsets, and withdraw the proof for a topic that has lost records."""
+        checkpoint = self.checkpoint
+        for spec in self.definition.kafka.aggregates.values() if self.kafka else ():
+            checkpoint.topics.setdefault(spec.name, TopicProgress())
+        described = self._describe()
+        for name, (topic_id, ends) in described.items():
+            if checkpoint.has_lost_records(name, topic_id, ends):
+                groups = self.rows.groups(-EVERYTHING, checkpoint.position)
+                rows = PositionSet.union(group.numbers for group in groups if group.topic == name)
+                checkpoint.void(name, topic_id, rows - checkpoint.in_flight, self.rows.state.at)
+            checkpoint.track(name, topic_id, len(ends))
+        return {name: ends for name, (_, ends) in described.items()}
+
+    def _describe(self) -> dict[str, tuple[str, list[int]]]:
+        deadline = time.monotonic() + time_limits.KAFKA_OFFSETS
+        while self.kafka:
+            try:
+                return self.kafka.describe(self.checkpoint.topics)
+            except KafkaException as error:  # a topic is being created or deleted
+                if error.args[0].code() not in GONE or time.monotonic() > deadline:
+                    raise
+            time.sleep(POLL_SECONDS)
+        return {name: ("", []) for name in self.checkpoint.topics}
+
+    def admit(self, target: Mark) -> bool:
+        """Add the rows up to the target as in flight. Returns False if time ran out before."""
+        checkpoint = self.checkpoint
+        while checkpoint.position < target.position:
+            last = min(checkpoint.position + WINDOW, target.position)
+            found = self.rows.by_topic(checkpoint.position + 1, last)
+            if not found and last < target.position:
+                last = min((self.rows.first_after(last) or EVERYTHING) - 1, target.position)
+            checkpoint.admit(found, last)
+            if time.monotonic() > self.deadline:
+                break
+        return checkpoint.position >= target.position
+
+    def read(self, target: Mark) -> None:
+        """Read the records up to the target's ends. All rows up to its position must have been admitted."""
+        checkpoint = self.checkpoint
+        ranges = {
+            (name, number): range(checkpoint.topics[name].offsets[number], end)
+            for name, ends in target.ends.items()
+            for number, end in enumerate(ends)
+            if checkpoint.topics[name].offsets[number] < end
+        }
+        if self.kafka and ranges and self._needs_records():
+            trimmed = self._skip_trimmed(self.kafka, ranges, target)
+            unread = {at: offsets for at, offsets in ranges.items() if offsets}
+            keep = self.keeps_messages or bool(trimmed)
+            with closing(self.kafka.read(unread, self.routing.form, self.deadline, messages=keep)) as reading:
+                for batches in reading:
+                    self._match(batches, trimmed)
+                    if not self._needs_records():
+                        break
+        if not self._needs_records():  # the remaining records belong to no row that is looked for
+            for at, offsets in ranges.items():
+                checkpoint.advance(*at, offsets.stop)
+
+    def _needs_records(self) -> bool:
+        return bool(self.observe) or (bool(self.checkpoint.sought) and not self.by_batch_numbers)
+
+    def _skip_trimmed(
+        self, kafka: KafkaClients, ranges: dict[Partition, range], target: Mark
+    ) -> set[Partition]:
+        """Move past the records that retention has removed, and return the partitions that had some."""
+        trimmed = set()
+        for (name, number), start in kafka.starts(ranges).items():
+            if start > ranges[name, number].start:
+                stop = ranges[name, number].stop
+                self.checkpoint.topics[name].trimmed[number] = target.position
+                self.checkpoint.advance(name, number, min(start, stop))
+                ranges[name, number] = range(start, stop)
+                trimmed.add((name, number))
+        return trimmed if self.rows.state.sequence else set()
+
+    def _match(self, batches: Mapping[Partition, RecordBatch], trimmed: set[Partition]) -> None:
+        by_topic: defaultdict[str, RecordBatch] = defaultdict(RecordBatch)
+        for at, batch in batches.items():
+            if at in trimmed and batch.ids:
+                self._narrow_trimmed(at, batch)
+                trimmed.discard(at)
+            whole = by_topic[at[0]]
+            whole.ids += batch.ids
+            whole.keys += batch.keys
+            whole.messages += batch.messages if self.keeps_messages else ()
+        for name, batch in by_topic.items():
+            sought = self.checkpoint.sought
+            if not batch.ids or not (sought or self.observe):
+                continue
+            span = (-EVERYTHING, EVERYTHING) if self.observe else (sought.first, sought.last)
+            numbers, places = self._rows_of(name, batch, len(batch.ids), span)
+            new = self.checkpoint.find(PositionSet.of(numbers))
+            self._found |= new
+            if self.observe:
+                first = (
+                    dict(sorted(zip(numbers, places, strict=True), reverse=True)) if batch.messages else {}
+                )
+                places = sorted(place for number, place in first.items() if number in new)
+                self.observe(len(batch.ids), len(numbers), [batch.messages[place] for place in places])
+        for at, batch in batches.items():
+            self.checkpoint.advance(*at, batch.next_offset)
+
+    def _rows_of(
+        self, name: str, batch: RecordBatch, count: int, span: tuple[int, int]
+    ) -> tuple[list[int], list[int]]:
+        keyed = self.rows.compares_keys and self.routing.form.key is not Encoding.OTHER
+        return self.rows.match(name, batch.ids[:count], batch.keys[:count] if keyed else None, *span)
+
+    def _narrow_trimmed(self, at: Partition, batch: RecordBatch) -> None:
+        """Rows that were written after those of the oldest remaining records cannot have expired."""
+        until = batch.messages[0].timestamp()[1] + OVERLAP_MILLISECONDS
+        count = sum(message.timestamp()[1] <= until for message in batch.messages)
+        numbers, _ = self._rows_of(at[0], batch, count, (-EVERYTHING, self.checkpoint.position))
+        if numbers:
+            self.checkpoint.topics[at[0]].trimmed[at[1]] = max(numbers)
+
+    def judge(self, target: Mark) -> None:
+        """Decide the rows that the publisher has passed and that were not found."""
+        checkpoint, at = self.checkpoint, self.rows.state.at
+        if checkpoint.sought:
+            checkpoint.forget(self.rows.dead_letters() & checkpoint.sought)  # they are reported as such
+        if self._found:
+            for group in [one for one in checkpoint.groups if one.outcome in UNRESOLVED and one.positions]:
+                self._without_compacted(group.topic, group.positions, self._found.first, first_time=False)
+        passed = max(map(checkpoint.passed, target.confirmed), default=-EVERYTHING)
+        candidates = checkpoint.in_flight if checkpoint.relayed else checkpoint.in_flight.up_to(passed)
+        for part in candidates.parts(WINDOW if self.rows.state.sequence else EVERYTHING):
+            before = len(checkpoint.in_flight)
+            due, gone = self._due(part, target)
+            for name, rows in due.items():
+                left = self._without_compacted(name, rows, rows.first, first_time=True)
+                checkpoint.judge(name, left, at, self.routing.doubt)
+            if checkpoint.relayed:
+                checkpoint.find(gone)  # the relay deletes a row once the broker has confirmed it
+            else:
+                checkpoint.record(Outcome.UNKNOWN, "", "deleted before their records were found", gone, at)
+            if self.deadline < float("inf") and (
+                before == len(checkpoint.in_flight) or time.monotonic() > self.deadline
+            ):
+                break
+
+    def _due(self, rows: PositionSet, target: Mark) -> tuple[dict[str, PositionSet], PositionSet]:
+        """Return those of `rows` that are due, by topic, and those that no longer exist."""
+        due: defaultdict[str, PositionSet] = defaultdict(PositionSet)
+        gone = rows
+        for group in self.rows.groups(rows.first, rows.last, only=rows, archived_before=target.at):
+            if group.archived and self.kafka is None:
+                continue
+            gone -= group.numbers
+            if some := self.checkpoint.due(group.numbers, group.topic, group.shard, archived=group.archived):
+                due[group.topic] |= some
+        return due, gone
+
+    def _without_compacted(
+        self, name: str, rows: PositionSet, after: int, *, first_time: bool
+    ) -> PositionSet:
+        """Decide those of `rows` whose records compaction may have removed, and return the others."""
+        checkpoint, at = self.checkpoint, self.rows.state.at
+        exists = self.kafka and name in checkpoint.topics and checkpoint.topics[name].id
+        retention = self.kafka.tombstone_retention(name) if self.kafka and exists else None
+        if retention is None:
+            return rows
+        if not {"position", "occurred_at"} & self.rows.shape.columns.keys():
+            checkpoint.record(
+                Outcome.UNKNOWN, name, f"topic {name} is compacted, and rows have no order", rows, at
+            )
+            return PositionSet()
+        unfound = checkpoint.in_flight | checkpoint.positions(*UNRESOLVED, Outcome.WRITTEN_OFF)
+        later = (after if self.rows.state.sequence else -EVERYTHING, checkpoint.position)
+        superseded, deleted = self.rows.compacted(
+            name, rows, unfound, later, retention if first_time else None
+        )
+        checkpoint.record(Outcome.SUPERSEDED, name, f"topic {name} is compacted", superseded, at)
+        reason = f"their keys were deleted from the compacted topic {name} before they were compared"
+        checkpoint.record(Outcome.EXPIRED, name, reason, deleted, at)
+        return rows - superseded - deleted

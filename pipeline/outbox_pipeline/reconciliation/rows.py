@@ -1,0 +1,312 @@
+"""The reconciliation's queries: the rows of the outbox and of the relay's history, and the server's state.
+
+Each row has a *number*: its position if a sequence gives it one, else its physical place, which holds only
+within one snapshot.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from itertools import islice
+from typing import Any, Final, LiteralString
+
+from psycopg import sql
+from psycopg.rows import class_row
+
+from outbox_connectors.definition import CaptureShard, Definition
+from outbox_pipeline import sql as statements
+from outbox_pipeline.ids.relay_names import relay_names
+from outbox_pipeline.reconciliation.checkpoint import EVERYTHING
+from outbox_pipeline.reconciliation.position_set import PositionSet
+from outbox_pipeline.reconciliation.standing import OutboxRow
+from outbox_pipeline.servers import auxiliary_tables, outbox_shape
+from outbox_pipeline.servers.outbox_shape import Connection, IdKind, OutboxShape
+
+BATCH_ROWS: Final = 5000
+# Key columns whose text in PostgreSQL is also the text in the record.
+_KEY_TYPES: Final = ("text", "character varying", "uuid", "smallint", "integer", "bigint")
+
+
+@dataclass(frozen=True, slots=True)
+class ServerState:
+    """The facts that a round starts from. The statement `reconcile_read_state` describes them."""
+
+    at: float
+    server: str
+    role: str
+    standby: bool
+    slots: Mapping[str, int | None]  # the confirmed LSN; None if the slot is lost
+    changed_by: int | None  # the process that holds the pipeline's lock
+    present: Sequence[str]  # the suffixes of the tables that exist; "" is the outbox
+    readable: Sequence[str]
+    writable: Sequence[str]
+    leaves: Sequence[int]
+    ids_indexed: bool
+    deleted: int
+    sequence: str | None  # None unless a sequence numbers the rows in the order of their INSERTs
+    always: bool  # writers cannot choose the position
+    last: int | None  # the sequence's value; None without the privilege
+    numbering: Sequence[int]
+
+
+@dataclass(frozen=True, slots=True)
+class RowGroup:
+    """Rows that one publisher sends to one topic."""
+
+    topic: str
+    shard: int  # from 0
+    archived: bool
+    numbers: PositionSet
+
+
+def read_state(conn: Connection, definition: Definition, shape: OutboxShape) -> ServerState:
+    """Read the server's state. One query, on catalogs."""
+    outbox = definition.outbox.table
+    suffixes = ("history", "road", "relay", "dead_letter", "checkpoint")
+    names = [outbox, *(auxiliary_tables.name(outbox, suffix) for suffix in suffixes)]
+    values = {
+        "schema": outbox.schema,
+        "suffixes": ["", *suffixes],
+        "names": [name.name for name in names],
+        "id": shape.columns.get("id", ""),
+        "position": shape.columns.get("position", ""),
+        "key": f"outbox-pipeline {definition.pipeline}",
+    }
+    with conn.cursor(row_factory=class_row(ServerState)) as cursor:
+        found = cursor.execute(statements.get("reconcile_read_state"), values).fetchone()
+    assert found is not None  # a SELECT of aggregates
+    return found
+
+
+def own_slots(state: ServerState, definition: Definition) -> dict[CaptureShard, int]:
+    """Return the LSN up to which each of the pipeline's slots will send nothing more. Pure."""
+    named = ((CaptureShard.named(name, definition.postgres.slot), lsn) for name, lsn in state.slots.items())
+    return {shard: EVERYTHING if lsn is None else lsn for shard, lsn in named if shard}
+
+
+def confirmed(slots: Mapping[CaptureShard, int], count: int) -> list[int]:
+    """Return that LSN for each of `count` shards. A slot that does not exist sends nothing. Pure."""
+    if any(shard.count != count for shard in slots):
+        return [min(slots.values())] * count  # any of them may be the one that sends a row
+    return [slots.get(CaptureShard(number + 1, count), EVERYTHING) for number in range(count)]
+
+
+class Rows:
+    """The rows that are compared: those of the outbox and the history that meet `condition`."""
+
+    def __init__(
+        self,
+        conn: Connection,
+        definition: Definition,
+        shape: OutboxShape,
+        state: ServerState,
+        condition: sql.Composable | None = None,
+    ) -> None:
+        self.conn, self.shape, self.state, self._definition = conn, shape, state, definition
+        self.names = names = relay_names(definition)
+        self._outbox = names.qualified(names.outbox)
+        number = shape.places()["position"]
+        if state.sequence is None:
+            leaves = sql.Literal("{" + ",".join(map(str, state.leaves)) + "}")
+            number = sql.SQL(statements.get("reconcile_physical_number")).format(leaves=leaves)
+        tables = [(self._outbox, sql.SQL("NULL::timestamptz"))]
+        if "history" in state.present:
+            tables.append((names.qualified(names.history), sql.SQL("relayed_at")))
+        places = {"number": number, "condition": condition or sql.SQL("true")}
+        self._rows = sql.SQL(" UNION ALL ").join(
+            shape.statement("reconcile_rows", table=table, relayed_at=at, **places) for table, at in tables
+        )
+
+    @property
+    def compares_keys(self) -> bool:
+        """Whether a row's key has the same text as its record's."""
+        column = self.shape.live.get(self.shape.columns.get("aggregate_id", ""))
+        plain = self.shape.is_ours or (column is not None and column.base_type in _KEY_TYPES)
+        return plain and self.conn.info.parameter_status("server_encoding") != "SQL_ASCII"
+
+    def is_relayed(self) -> bool:
+        """Return whether the relay publishes the outbox."""
+        if own_slots(self.state, self._definition):
+            return False
+        if "road" in self.state.readable:
+            table = self.names.qualified(self.names.publisher)
+            if row := self.conn.execute(self._statement("publisher_read", publisher=table)).fetchone():
+                return bool(row[0] == "relay")
+        return "relay" in self.state.present
+
+    def last_position(self) -> int:
+        """Read the last value of the sequence."""
+        return int(self._one("reconcile_read_sequence", {"sequence": self.state.sequence})[0])
+
+    def writers(self) -> list[str]:
+        """Read the transactions that may have rows which are not visible yet."""
+        table = {"table": self._outbox.as_string(self.conn)}
+        return [row[0] for row in self.conn.execute(statements.get("relay_read_writers"), table)]
+
+    def log_end(self) -> int:
+        """Read a WAL position after the commit of every visible row."""
+        return int(self._one("reconcile_read_log_end", {})[0])
+
+    def first_after(self, number: int) -> int | None:
+        """Read the lowest number above `number`."""
+        found: int | None = self._one("reconcile_read_next", {"after": number})[0]
+        return found
+
+    def is_ahead_of_sequence(self) -> bool:
+        """Return whether a row has a position that the sequence has not given out."""
+        beyond = self.first_after(self.last_position())
+        return beyond is not None and beyond > self.last_position()
+
+    def dead_letters(self) -> PositionSet:
+        """Read the positions of the rows that were moved to the dead letters."""
+        if "dead_letter" not in self.state.readable or self.state.sequence is None:
+            return PositionSet()
+        table = self.names.qualified(self.names.dead_letter)
+        return PositionSet.of(self._one("reconcile_read_dead_letters", {}, dead_letter=table)[0] or ())
+
+    def groups(
+        self, first: int, last: int, *, only: PositionSet | None = None, archived_before: float = 0.0
+    ) -> Iterator[RowGroup]:
+        """Yield the rows with numbers from `first` to `last`, in groups of bounded size."""
+        values = {
+            "first": first,
+            "last": last,
+            "only": None if only is None else only.multirange(),
+            "shards": self._definition.postgres.shards,
+            "archived_before": archived_before,
+        }
+        with self.conn.cursor(binary=True) as cursor:
+            for kind, shard, archived, numbers in cursor.stream(
+                self._statement("reconcile_read_groups"), values
+            ):
+                yield RowGroup(self._topic(kind), shard, archived, PositionSet.of(numbers))
+
+    def by_topic(self, first: int, last: int) -> dict[str, PositionSet]:
+        """Read the rows with numbers from `first` to `last`."""
+        found: defaultdict[str, PositionSet] = defaultdict(PositionSet)
+        for group in self.groups(first, last):
+            found[group.topic] |= group.numbers
+        return found
+
+    def match(
+        self, topic: str, ids: Sequence[bytes], keys: Sequence[bytes] | None, first: int, last: int
+    ) -> tuple[list[int], list[int]]:
+        """Find the rows of a topic's records, among the numbers from `first` to `last`.
+
+        `ids` are valid values of the id column, as UTF-8. Returns the rows' numbers, and for each the index
+        of its record.
+        """
+        values = {
+            "ids": self._id_array(ids),
+            "keys": keys and ",".join(map(bytes.hex, keys)) + ",",
+            "template": self._definition.kafka.topic,
+            "topic": topic,
+            "first": first,
+            "last": last,
+        }
+        if self.state.ids_indexed:
+            numbers, places = self._one("reconcile_match_by_index", values)
+        else:
+            with self.conn.transaction():
+                self.conn.execute(statements.get("reconcile_set_hash_join"))
+                numbers, places = self._one("reconcile_match_by_scan", values)
+        return numbers or [], places or []
+
+    def _id_array(self, ids: Sequence[bytes]) -> str | list[str]:
+        if self.shape.id_kind is not IdKind.TEXT:
+            return "{" + b",".join(ids).decode() + "}"
+        encoding = self.conn.info.encoding  # what the database cannot hold is the id of no row
+        texts = (one.decode(errors="replace").replace("\0", "?") for one in ids)
+        return [text.encode(encoding, "replace").decode(encoding) for text in texts]
+
+    def compacted(
+        self,
+        topic: str,
+        rows: PositionSet,
+        unfound: PositionSet,
+        later: tuple[int, int],
+        tombstones_ms: int | None,
+    ) -> tuple[PositionSet, PositionSet]:
+        """Return those of `rows` whose records compaction may have removed.
+
+        The first set has a later row with the same key, among the numbers in `later` and not `unfound`. The
+        second is followed by a tombstone older than `tombstones_ms`, which Kafka may have removed as well.
+        """
+        values = {
+            "template": self._definition.kafka.topic,
+            "topic": topic,
+            "only": rows.multirange(),
+            "first": rows.first,
+            "last": rows.last,
+            "unfound": unfound.multirange(),
+            "later_first": later[0],
+            "later_last": later[1],
+            "tombstones_ms": tombstones_ms if "payload" in self.shape.columns else None,
+        }
+        superseded, deleted = self._one("reconcile_read_compacted", values)
+        return PositionSet.of(superseded or ()), PositionSet.of(deleted or ())
+
+    def numbers_of(self, ids: Sequence[object]) -> PositionSet:
+        """Read the numbers of the rows with these ids."""
+        return PositionSet.of(self._one("reconcile_read_numbers", {"ids": list(map(str, ids))})[0] or ())
+
+    def listed(self, numbers: PositionSet) -> Iterator[list[OutboxRow]]:
+        """Yield the rows that still exist, in batches and in the order in which they were written."""
+        query = self._statement("reconcile_read_rows")
+        if self.state.sequence is not None:
+            for part in numbers.parts(BATCH_ROWS):
+                if found := self.conn.execute(query, _among(part), prepare=False).fetchall():
+                    yield self._converted(found)
+        elif numbers:  # physical order is not the order of writing, so all rows are sorted at once
+            with self.conn.cursor(f"rows_{id(numbers)}") as cursor:
+                cursor.execute(query, _among(numbers))
+                while found := cursor.fetchmany(BATCH_ROWS):
+                    yield self._converted(found)
+
+    def first_ids(self, numbers: PositionSet) -> tuple[str, ...]:
+        """Read the ids of the first ten rows."""
+        return tuple(
+            str(row.id) for batch in self.listed(PositionSet.of(islice(numbers, 10))) for row in batch
+        )
+
+    def _converted(self, found: Sequence[tuple[Any, ...]]) -> list[OutboxRow]:
+        return [OutboxRow(one, position, self._topic(kind), key) for one, position, kind, key in found]
+
+    def _topic(self, aggregate_type: str | None) -> str:
+        return self._definition.kafka.topic_of(aggregate_type or "")
+
+    def _statement(self, name: LiteralString, **places: sql.Composable) -> sql.Composed:
+        id_type = sql.SQL(self.shape.id_kind.value)
+        return sql.SQL(statements.get(name)).format(rows=self._rows, id_type=id_type, **places)
+
+    def _one(
+        self, name: LiteralString, values: Mapping[str, Any], **places: sql.Composable
+    ) -> tuple[Any, ...]:
+        # A generic plan would not know how few rows the range holds.
+        row = self.conn.execute(
+            self._statement(name, **places), values, prepare=False, binary=True
+        ).fetchone()
+        assert row is not None  # each of these statements returns one row
+        return row
+
+
+def _among(numbers: PositionSet) -> dict[str, Any]:
+    return {"first": numbers.first, "last": numbers.last, "only": numbers.multirange()}
+
+
+def open_session(conn: Connection, definition: Definition, statement_seconds: float) -> OutboxShape:
+    """Prepare a new session for these queries, and read the outbox's columns. Raises psycopg.Error."""
+    conn.execute(statements.get("reconcile_set_session"), {"milliseconds": f"{statement_seconds * 1000:.0f}"})
+    return outbox_shape.read(conn, definition.outbox)
+
+
+def unreadable(state: ServerState, definition: Definition) -> str:
+    """Return the name of a table with rows that this role may not read, or "". Pure."""
+    outbox = definition.outbox.table
+    tables = {"": outbox, "history": auxiliary_tables.name(outbox, "history")}
+    hidden = (
+        name for suffix, name in tables.items() if suffix in state.present and suffix not in state.readable
+    )
+    return str(next(hidden, ""))

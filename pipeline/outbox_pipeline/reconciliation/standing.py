@@ -1,0 +1,82 @@
+"""What the reconciliation knows about the rows of an outbox. Plain data."""
+
+from __future__ import annotations
+
+from dataclasses import asdict, dataclass
+from enum import StrEnum
+from typing import Any, Final
+from uuid import UUID
+
+# The values of `Standing.waiting_for`.
+OPEN_TRANSACTION: Final = "an open transaction that writes to the outbox"
+PUBLISHER: Final = "the publisher"
+CATCHING_UP: Final = "the comparison, which is catching up"
+
+
+class Outcome(StrEnum):
+    """What became of a row. Only a missing row may be published again."""
+
+    DELIVERED = "delivered"  # its record was read from Kafka
+    IN_FLIGHT = "in_flight"  # not found yet, and the publisher may still send it
+    MISSING = "missing"  # the publisher has confirmed a later point, and the record is not there
+    UNKNOWN = "unknown"  # not found, for a reason that may be harmless
+    SUPERSEDED = "superseded"  # not found, but its compacted topic has a later record of its key
+    EXPIRED = "expired"  # not found, but Kafka removed records before they were read
+    WRITTEN_OFF = "written_off"  # an operator has given it up
+
+
+# The rows that are not deleted, and whose records are still looked for.
+UNRESOLVED: Final = (Outcome.MISSING, Outcome.UNKNOWN, Outcome.EXPIRED)
+
+
+@dataclass(frozen=True, slots=True)
+class OutboxRow:
+    """A row, with the topic and the key to which it is routed."""
+
+    id: UUID | int | str
+    position: int | None
+    topic: str
+    key: str | None
+
+
+@dataclass(frozen=True, slots=True)
+class Unconfirmed:
+    """Rows that are neither delivered nor in flight, and share an outcome, a topic and a reason."""
+
+    outcome: Outcome
+    topic: str
+    reason: str  # empty for a row that the publisher has simply passed
+    since: float
+    count: int
+
+
+@dataclass(frozen=True, slots=True)
+class Standing:
+    """The result for a whole pipeline. Times are epoch seconds on the database server's clock.
+
+    Every row up to `position`, and every row committed before `proven_at`, has an outcome other than in
+    flight. `proven_at` is None until the first pass has ended.
+    """
+
+    unavailable: str = ""  # why rows cannot be compared; the counts of earlier steps still hold
+    remedy: str = ""
+    delivered: int = 0
+    in_flight: int = 0
+    missing: int = 0
+    unknown: int = 0
+    superseded: int = 0
+    expired: int = 0
+    written_off: int = 0
+    groups: tuple[Unconfirmed, ...] = ()
+    missing_ids: tuple[str, ...] = ()  # the first few
+    position: int = 0
+    proven_at: float | None = None
+    at: float = 0.0
+    waiting_for: str = ""  # what keeps `proven_at` from moving
+    by_batch_numbers: bool = False  # the relay deletes what the broker confirmed; `delivered` is incomplete
+    stored: bool = False
+
+    def document(self) -> dict[str, Any]:
+        """Return the result as a JSON document."""
+        groups = [{**asdict(group), "outcome": group.outcome.value} for group in self.groups]
+        return {**asdict(self), "groups": groups, "missing_ids": list(self.missing_ids)}

@@ -1,0 +1,2 @@
+-- Read the positions of the dead letters.
+SELECT array_agg(position) FROM {dead_letter}
