@@ -45,6 +45,7 @@ _AUXILIARY = {
     "relay": "until_position",
     "replay": "selection",
     "gap": "began_after",
+    "checkpoint": "state",
     "road": "road",
 }
 

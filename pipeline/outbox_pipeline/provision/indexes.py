@@ -55,8 +55,10 @@ def read(conn: psycopg.Connection[TupleRow], table: TableName, name: str) -> lis
     return found or [IndexPart(0, None, table.schema, table.name, False, True, name, None, False)]
 
 
-def plan(parts: Sequence[IndexPart], key: sql.Composable) -> ObjectPlan:
-    """Plan the statements that make the index valid. `key` is its list of columns and expressions. Pure."""
+def plan(parts: Sequence[IndexPart], columns: sql.Composable, *, brin: bool = False) -> ObjectPlan:
+    """Plan the statements that make the index valid. `columns` may hold expressions too. Pure."""
+    # Every query reads the pages that a BRIN index has not summarized, so they must not wait for a VACUUM.
+    key = sql.SQL("USING brin ({}) WITH (autosummarize = on)" if brin else "({})").format(columns)
     root = parts[0]
     name = f"{root.schema}.{root.index}"
     if root.valid:

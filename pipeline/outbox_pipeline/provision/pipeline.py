@@ -22,6 +22,7 @@ from outbox_pipeline.connect.client import ConnectClient
 from outbox_pipeline.errors import AccessDenied, Failed, OutboxError, Refused, Unreachable
 from outbox_pipeline.ids import publisher
 from outbox_pipeline.provision import (
+    checkpoint_table,
     debezium_connector,
     dotted_types,
     event_topics,
@@ -104,10 +105,10 @@ def postgres_steps(
             shard_layout.KIND, definition.pipeline, partial(sharding.plan, conn, definition), execute
         )
     yield ProvisioningStep(roles.KIND, user, partial(_plan_role, conn, definition), execute)
-    table, *writers = table_steps(conn, definition, say)
+    table, *others = table_steps(conn, definition, say)
     yield table
     yield ProvisioningStep(roles.GRANTS, user, partial(_plan_connector_grants, conn, definition), execute)
-    yield from writers
+    yield from others
     if definition.postgres.restrict_messages:
         yield ProvisioningStep(
             message_rights.KIND, message_rights.NAME, partial(_plan_message_rights, conn, definition), execute
@@ -128,13 +129,50 @@ def postgres_steps(
 def table_steps(
     conn: psycopg.Connection[TupleRow], definition: Definition, say: Say
 ) -> Iterator[ProvisioningStep]:
-    """Yield the steps that connector and relay both need: the outbox table, then each writer's grants."""
+    """Yield the steps that connector and relay both need: the outbox, writers' grants, the checkpoint."""
     execute, table = partial(execute_sql, conn, definition, say), str(definition.outbox.table)
     yield ProvisioningStep(tables.KIND, table, partial(_plan_table, conn, definition), execute)
     for writer in definition.outbox.writers:
         yield ProvisioningStep(
             roles.GRANTS, writer, partial(_plan_writer_grants, conn, definition, writer), execute
         )
+    if not definition.connect.adopted:  # its plan lists only what loses events; see `add_checkpoint`
+        for index in checkpoint_table.outbox_indexes(definition.outbox):
+            yield index_step(conn, definition, say, index)
+        yield _checkpoint_step(conn, definition, say)
+
+
+def index_step(
+    conn: psycopg.Connection[TupleRow], definition: Definition, say: Say, index: checkpoint_table.WantedIndex
+) -> ProvisioningStep:
+    """Return the step for an index of the reconciliation."""
+    return ProvisioningStep(
+        indexes.KIND,
+        f"{index.table.schema}.{index.name}",
+        lambda: index.plan(indexes.read(conn, index.table, index.name)),
+        partial(build_index, conn, definition, say),
+    )
+
+
+def _checkpoint_step(
+    conn: psycopg.Connection[TupleRow], definition: Definition, say: Say
+) -> ProvisioningStep:
+    return ProvisioningStep(
+        checkpoint_table.KIND,
+        str(checkpoint_table.name(definition)),
+        partial(checkpoint_table.plan, conn, definition),
+        partial(execute_sql, conn, definition, say),
+    )
+
+
+def add_checkpoint(conn: psycopg.Connection[TupleRow], definition: Definition, say: Say) -> None:
+    """Create the checkpoint's table beside an adopted outbox, or warn if that is not possible."""
+    step = _checkpoint_step(conn, definition, say)
+    planned = step.plan()
+    if planned.state is State.BLOCKED:
+        say(f"warning: the comparison of rows with Kafka cannot be stored: table {step.name}: {planned.why}")
+    elif planned.state is State.MISSING:
+        _apply_step(step, say)
 
 
 def _topic_steps(definition: Definition, add_partitions: bool) -> Iterator[ProvisioningStep]:
@@ -271,6 +309,8 @@ def apply(
         for shard, gaps in foreseen:
             if gaps or not awaits_operator(definition, done):
                 known_gaps.remember(conn, shard, gaps, say)
+        if not awaits_operator(definition, done):
+            add_checkpoint(conn, definition, say)
         return done
 
 

@@ -259,7 +259,7 @@ class Checkpoint:
     def judge(self, name: str, due: PositionSet, at: float, doubt: str = "") -> None:
         """Decide rows that are due and were not found. `doubt` is why their records may be elsewhere."""
         expired = due.up_to(max(self.topics[name].trimmed, default=0))
-        reason = f"retention removed records of topic {name} before they were compared"
+        reason = f"the older records of topic {name} have no ids, or were removed before they were compared"
         self.record(Outcome.EXPIRED, name, reason, expired, at)
         self.record(Outcome.UNKNOWN if doubt else Outcome.MISSING, name, doubt, due - expired, at)
 

@@ -5,8 +5,9 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, replace
 from datetime import datetime
+from hashlib import blake2b
 from math import inf
 
 import psycopg
@@ -14,10 +15,13 @@ from confluent_kafka import Message
 from psycopg import sql
 
 from outbox_connectors.definition import CaptureShard, Definition
+from outbox_connectors.record import time_text
 from outbox_pipeline import sql as statements
+from outbox_pipeline.ids.spool import ID_BYTES, Spool, temporary_spool
 from outbox_pipeline.reconciliation.checkpoint import EVERYTHING, Checkpoint, Mark
 from outbox_pipeline.reconciliation.position_set import PositionSet
-from outbox_pipeline.reconciliation.reconciler import APPLICATION, Reconciler
+from outbox_pipeline.reconciliation.reconciler import APPLICATION, UNKEPT, Reconciler
+from outbox_pipeline.reconciliation.records import RecordBatch
 from outbox_pipeline.reconciliation.rounds import POOLS, Round, Routing, borrowed, pauses
 from outbox_pipeline.reconciliation.rows import Rows, open_session, read_state
 from outbox_pipeline.reconciliation.standing import OutboxRow, Outcome, Standing
@@ -25,16 +29,16 @@ from outbox_pipeline.servers import postgres, shard_filter
 from outbox_pipeline.servers.outbox_shape import OutboxShape, beside_parameters
 
 
-@dataclass(slots=True)
+@dataclass(frozen=True, slots=True)
 class Comparison:
     """The result of `compare`. Its rows can be read until the `with` block ends."""
 
     _rows: Rows
     _all: PositionSet
     _checkpoint: Checkpoint
-    standing: Standing = field(default_factory=Standing)
-    duplicated: int = 0  # records beyond the first of their row
-    unexpected: int = 0  # records with an id and without a row in the range
+    standing: Standing
+    duplicated: int  # records beyond the first of their row
+    unexpected: int  # distinct ids of records without a row in the range
 
     @property
     def written(self) -> int:
@@ -72,13 +76,13 @@ def compare(
     `shard`. They are read from one snapshot, which is held until the block ends.
 
     It waits up to `wait` seconds for rows in flight. `final` says that the publisher is stopped, so that no
-    row is in flight. `on_records` gets the first record of each row. For `tick` and `lock_holder` see
+    row is in flight. `on_records` gets every record that has an id. For `tick` and `lock_holder` see
     `Reconciler`, whose checkpoint decides what the topics no longer show. Raises OutboxError.
     """
     whole = definition.whole
     with Reconciler(whole, store=False) as reconciler:
         stored = reconciler.stored_checkpoint()
-    with postgres.as_admin(whole, APPLICATION) as conn:
+    with postgres.as_admin(whole, APPLICATION) as conn, temporary_spool() as strangers:
         try:
             shape = open_session(conn, whole, 0)
             shape.require("comparing rows with Kafka", "id")
@@ -86,11 +90,12 @@ def compare(
             conn.execute(statements.get("audit_set_snapshot"))
             condition = _condition(shape, since, before, after, shard)
             rows = Rows(conn, whole, shape, read_state(conn, whole, shape), condition)
-            found = _run(whole, rows, wait, final, tick, on_records, lock_holder)
-            if stored:
-                found._checkpoint.learn_from(stored)
-            missing = rows.first_ids(found._checkpoint.positions(Outcome.MISSING))
-            found.standing = replace(found._checkpoint.standing(rows.state.at), missing_ids=missing)
+            routing = Routing.of(whole, shape)
+            if since:
+                routing = replace(routing, form=replace(routing.form, since=time_text(since).encode()))
+            run = _Run(whole, rows, routing, strangers, on_records)
+            run.compare(wait, final, tick, lock_holder)
+            found = run.result(stored)
         except psycopg.Error as error:
             raise postgres.failure(error) from error
         yield found
@@ -108,46 +113,61 @@ def _condition(
     return shape.statement("reconcile_range", of_shard=of_shard, **limits)
 
 
-def _run(
-    definition: Definition,
-    rows: Rows,
-    wait: float,
-    final: bool,
-    tick: Callable[[], object] | None,
-    on_records: Callable[[list[Message]], None] | None,
-    lock_holder: int | None,
-) -> Comparison:
-    checkpoint = Checkpoint(relayed=not final and rows.is_relayed())
-    lsn, routing = rows.log_end(), Routing.of(definition, rows.shape)
-    by_topic = rows.by_topic(-EVERYTHING, EVERYTHING)
-    found = Comparison(rows, PositionSet.union(by_topic.values()), checkpoint)
-    checkpoint.admit(by_topic, found._all.last if found._all else 0)
-    del by_topic
+class _Run:
+    def __init__(
+        self,
+        definition: Definition,
+        rows: Rows,
+        routing: Routing,
+        strangers: Spool,
+        on_records: Callable[[list[Message]], None] | None,
+    ) -> None:
+        self._definition, self._rows, self._routing = definition, rows, routing
+        self._strangers, self._on_records, self._matched = strangers, on_records, 0
+        self._lsn = rows.log_end()
+        by_topic = rows.by_topic(-EVERYTHING, EVERYTHING)
+        self._all = PositionSet.union(by_topic.values())
+        self._checkpoint = Checkpoint()
+        self._checkpoint.admit(by_topic, self._all.last if self._all else 0)
 
-    def observe(records: int, matched: int, first: list[Message]) -> None:
-        found.duplicated += matched
-        found.unexpected += records - matched
-        if on_records:
-            on_records(first)
-
-    def ticked() -> bool:
-        if tick and not checkpoint.relayed:
-            tick()
-        return True
-
-    with borrowed(POOLS.of(definition.kafka), definition) as kafka:
+    def compare(
+        self, wait: float, final: bool, tick: Callable[[], object] | None, lock_holder: int | None
+    ) -> None:
+        definition, rows, checkpoint = self._definition, self._rows, self._checkpoint
+        checkpoint.relayed = not final and rows.is_relayed()
         deadline = inf
-        for _ in pauses(inf, ticked):
-            rows.state = read_state(rows.conn, definition, rows.shape)
-            this = Round(definition, routing, checkpoint, rows, kafka, inf, observe, bool(on_records))
-            vouched = [EVERYTHING] * definition.postgres.shards if final else this.vouched(lock_holder)
-            mark = Mark(rows.state.at, vouched, this.ends(), checkpoint.position, [], lsn)
-            checkpoint.marks = [mark]
-            this.read(mark)
-            this.judge(mark)
-            deadline = min(deadline, time.monotonic() + wait)
-            if not checkpoint.in_flight or time.monotonic() >= deadline:
-                break
-    checkpoint.prove()
-    found.duplicated = max(0, found.duplicated - checkpoint.delivered)
-    return found
+        with borrowed(POOLS.of(definition.kafka), definition) as kafka:
+            for _ in pauses(inf, tick, lambda: not checkpoint.relayed):
+                rows.state = read_state(rows.conn, definition, rows.shape)
+                keep = self._on_records is not None
+                this = Round(definition, self._routing, checkpoint, rows, kafka, inf, self._observe, keep)
+                vouched = [EVERYTHING] * definition.postgres.shards if final else this.vouched(lock_holder)
+                mark = Mark(rows.state.at, vouched, this.ends(), checkpoint.position, [], self._lsn)
+                checkpoint.marks = [mark]
+                this.read(mark)
+                this.judge(mark)
+                deadline = min(deadline, time.monotonic() + wait)
+                if not checkpoint.in_flight or time.monotonic() >= deadline:
+                    break
+        checkpoint.prove()
+
+    def _observe(self, batch: RecordBatch, with_row: list[int]) -> None:
+        self._matched += len(with_row)
+        if len(with_row) < len(batch.ids):
+            others = set(range(len(batch.ids))).difference(with_row)
+            self._strangers.add(blake2b(batch.ids[at], digest_size=ID_BYTES).digest() for at in others)
+        if self._on_records:
+            self._on_records(batch.messages)
+
+    def result(self, stored: Checkpoint | None) -> Comparison:
+        checkpoint, rows = self._checkpoint, self._rows
+        duplicated = max(0, self._matched - checkpoint.delivered)
+        if stored:
+            checkpoint.learn_from(stored)
+        standing = checkpoint.standing(rows.state.at)
+        standing = replace(standing, missing_ids=rows.first_ids(checkpoint.positions(Outcome.MISSING)))
+        emptied = rows.state.deleted and not self._all and not rows.is_relayed()
+        if stored.unkept_at if stored and stored.position else emptied:
+            standing = replace(standing, unavailable=UNKEPT[0], remedy=UNKEPT[1])
+        unexpected = sum(len(set(bucket)) for bucket in self._strangers.buckets())
+        return Comparison(rows, self._all, checkpoint, standing, duplicated, unexpected)

@@ -32,7 +32,7 @@ from outbox_pipeline.servers.outbox_shape import Connection, IdKind, OutboxShape
 APPLICATION: Final = "outboxctl reconciliation"
 STATEMENT_SECONDS: Final = 120.0
 _AUDIT: Final = "outboxctl audit compares the rows all at once"
-_UNKEPT: Final = (
+UNKEPT: Final = (
     "rows are deleted before they can be compared with Kafka (keep=False)",
     "keep the rows, and let outboxctl prune delete them",
 )
@@ -103,15 +103,12 @@ class Reconciler:
         """
         deadline = time.monotonic() + seconds
 
-        def ticked() -> bool:
-            wanted = self._checkpoint.waiting_for == PUBLISHER and not self._checkpoint.relayed
-            if tick and wanted:
-                tick()
-            return wanted
+        def awaits_slot() -> bool:
+            return self._checkpoint.waiting_for == PUBLISHER and not self._checkpoint.relayed
 
         with self._loaded() as rows:
             began = rows.state.at
-            for _ in () if self._obstacle else pauses(deadline, ticked):
+            for _ in () if self._obstacle else pauses(deadline, tick, awaits_slot):
                 self._round(rows, deadline)
                 checkpoint, target = self._checkpoint, self._checkpoint.target
                 new_topics = (
@@ -302,7 +299,7 @@ class Reconciler:
         missing = checkpoint.positions(Outcome.MISSING)
         if missing != self._missing[0] and not self._obstacle:
             self._missing = missing, rows.first_ids(missing)
-        unavailable, remedy = self._obstacle or (_UNKEPT if checkpoint.unkept_at else ("", ""))
+        unavailable, remedy = self._obstacle or (UNKEPT if checkpoint.unkept_at else ("", ""))
         unarchived = checkpoint.relayed and "history" not in state.present
         return replace(
             checkpoint.standing(state.at),

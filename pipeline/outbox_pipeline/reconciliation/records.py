@@ -23,7 +23,7 @@ from outbox_connectors import record
 from outbox_connectors.clients.kafka_refusals import missing_acl
 from outbox_connectors.clients.record_headers import HEADER_ERRORS, ask_headers, give_up_headers, read_headers
 from outbox_connectors.definition import Encoding, Kafka
-from outbox_pipeline.ids.record_id import HeaderNames, id_text, unwrapped
+from outbox_pipeline.ids.record_id import HeaderNames, id_text, occurred_before, unwrapped
 from outbox_pipeline.servers import time_limits, topics
 from outbox_pipeline.servers.kafka import administrator, client_settings, log, new_client, unreachable
 from outbox_pipeline.servers.offset_reader import GONE, OffsetReader, Partition
@@ -48,6 +48,7 @@ class RecordForm:
 
     names: HeaderNames
     key: Encoding
+    since: bytes = b""  # if set, records of events that occurred earlier are left out
 
     def key_text(self, key: bytes) -> bytes:
         """Return a record's key as the text of the row's column."""
@@ -62,6 +63,7 @@ class RecordBatch:
     keys: list[bytes] = field(default_factory=list)
     messages: list[Message] = field(default_factory=list)  # only if they were asked for
     next_offset: int = 0
+    begins_without_id: bool = False  # the record at offset 0 has none
 
 
 class KafkaClients:
@@ -208,6 +210,14 @@ class _Reading:
             return
         batch, form = self._batches[at], self._form
         is_uuid = _UUID.fullmatch if form.names.id_kind is IdKind.UUID else lambda _: None
+        if messages[0].offset() == 0:
+            batch.begins_without_id = not id_text(read_headers(messages[0]) or [], form.names)
+        if form.since:
+            messages = [
+                one
+                for one in messages
+                if not occurred_before(read_headers(one) or [], form.names, form.since)
+            ]
         ids, kept = batch.ids, []
         for message in messages:
             try:

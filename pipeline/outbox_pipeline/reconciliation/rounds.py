@@ -10,7 +10,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import Final
 
-from confluent_kafka import KafkaException, Message
+from confluent_kafka import KafkaException
 
 from outbox_connectors.connector.wire_form import why_topics_unknown
 from outbox_connectors.definition import Definition, Encoding
@@ -67,12 +67,13 @@ def borrowed(pool: ClientPool[KafkaClients], definition: Definition) -> Iterator
             raise Unreachable(error.args[0].str(), where=kafka.servers, remedy="run it again") from error
 
 
-def pauses(deadline: float, tick: Callable[[], object]) -> Iterator[None]:
-    """Yield at once, and then after each short pause until `deadline`. Calls `tick` once a second."""
+def pauses(deadline: float, tick: Callable[[], object] | None, wanted: Callable[[], bool]) -> Iterator[None]:
+    """Yield at once, and then after each short pause until `deadline`. Ticks once a second if `wanted`."""
     ticked = -TICK_SECONDS
     yield
     while (now := time.monotonic()) < deadline:
-        if now >= ticked + TICK_SECONDS and tick():
+        if tick and now >= ticked + TICK_SECONDS and wanted():
+            tick()
             ticked = now
         time.sleep(POLL_SECONDS)
         yield
@@ -88,9 +89,8 @@ class Round:
     rows: Rows
     kafka: KafkaClients | None
     deadline: float
-    # If set, every record is read, and this gets each batch's number of records, of those with a row, and
-    # the first record of each row.
-    observe: Callable[[int, int, list[Message]], None] | None = None
+    # If set, every record is read, and this gets each batch with the indexes of the records that have a row.
+    observe: Callable[[RecordBatch, list[int]], None] | None = None
     keeps_messages: bool = False
     _found: PositionSet = field(default_factory=PositionSet)
 
@@ -156,7 +156,8 @@ class Round:
         if self.kafka and ranges and self._needs_records():
             trimmed = self._skip_trimmed(self.kafka, ranges, target)
             unread = {at: offsets for at, offsets in ranges.items() if offsets}
-            keep = self.keeps_messages or bool(trimmed)
+            first = not self.rows.shape.is_ours and any(offsets.start == 0 for offsets in unread.values())
+            keep = self.keeps_messages or bool(trimmed) or first
             with closing(self.kafka.read(unread, self.routing.form, self.deadline, messages=keep)) as reading:
                 for batches in reading:
                     self._match(batches, trimmed)
@@ -181,11 +182,16 @@ class Round:
                 self.checkpoint.advance(name, number, min(start, stop))
                 ranges[name, number] = range(start, stop)
                 trimmed.add((name, number))
-        return trimmed if self.rows.state.sequence else set()
+        return trimmed
 
     def _match(self, batches: Mapping[Partition, RecordBatch], trimmed: set[Partition]) -> None:
         by_topic: defaultdict[str, RecordBatch] = defaultdict(RecordBatch)
         for at, batch in batches.items():
+            if (
+                batch.begins_without_id and not self.rows.shape.is_ours
+            ):  # a poller's, which cannot be compared
+                self.checkpoint.topics[at[0]].trimmed[at[1]] = self.checkpoint.position
+                trimmed.add(at)
             if at in trimmed and batch.ids:
                 self._narrow_trimmed(at, batch)
                 trimmed.discard(at)
@@ -199,14 +205,9 @@ class Round:
                 continue
             span = (-EVERYTHING, EVERYTHING) if self.observe else (sought.first, sought.last)
             numbers, places = self._rows_of(name, batch, len(batch.ids), span)
-            new = self.checkpoint.find(PositionSet.of(numbers))
-            self._found |= new
+            self._found |= self.checkpoint.find(PositionSet.of(numbers))
             if self.observe:
-                first = (
-                    dict(sorted(zip(numbers, places, strict=True), reverse=True)) if batch.messages else {}
-                )
-                places = sorted(place for number, place in first.items() if number in new)
-                self.observe(len(batch.ids), len(numbers), [batch.messages[place] for place in places])
+                self.observe(batch, places)
         for at, batch in batches.items():
             self.checkpoint.advance(*at, batch.next_offset)
 
@@ -221,7 +222,7 @@ class Round:
         until = batch.messages[0].timestamp()[1] + OVERLAP_MILLISECONDS
         count = sum(message.timestamp()[1] <= until for message in batch.messages)
         numbers, _ = self._rows_of(at[0], batch, count, (-EVERYTHING, self.checkpoint.position))
-        if numbers:
+        if numbers and self.rows.state.sequence:
             self.checkpoint.topics[at[0]].trimmed[at[1]] = max(numbers)
 
     def judge(self, target: Mark) -> None:

@@ -20,12 +20,14 @@ from outbox_pipeline import sql as statements
 from outbox_pipeline.connect import wire_guard
 from outbox_pipeline.errors import Refused
 from outbox_pipeline.ids import publisher
-from outbox_pipeline.provision import event_topics, indexes, tables
+from outbox_pipeline.provision import checkpoint_table, event_topics, indexes, tables
 from outbox_pipeline.provision.pipeline import (
     ProvisioningStep,
+    add_checkpoint,
     apply_steps,
     build_index,
     execute_sql,
+    index_step,
     table_steps,
 )
 from outbox_pipeline.relay.names import DEFAULT_SHARDS, RelayNames, identifiers, index_key, relay_names
@@ -120,6 +122,7 @@ def _steps(
     def create_objects(planned: ObjectPlan) -> None:
         publisher.create_table(conn, definition)  # the relay's own role may have no right to create it
         execute_sql(conn, definition, say, planned)
+        add_checkpoint(conn, definition, say)
 
     def index() -> ObjectPlan:
         rows = RowFormat(definition, outbox_shape.read_planned(conn, outbox))
@@ -129,6 +132,8 @@ def _steps(
     yield ProvisioningStep(KIND, f"{names.schema}.{names.settings}", objects, create_objects)
     build = partial(build_index, conn, definition, say)
     yield ProvisioningStep(indexes.KIND, f"{names.schema}.{names.index}", index, build)
+    for wanted in checkpoint_table.history_indexes(outbox) if options.archive else ():
+        yield index_step(conn, definition, say, wanted)
     if broker := definition.rabbitmq:
         from outbox_pipeline.servers.rabbitmq import exchange
 

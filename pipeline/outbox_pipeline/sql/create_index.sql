@@ -1,2 +1,2 @@
 -- Create an index on an empty table and its partitions. Blocks writes while it is built.
-CREATE INDEX {index} ON {table} ({key})
+CREATE INDEX {index} ON {table} {key}

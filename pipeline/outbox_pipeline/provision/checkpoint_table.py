@@ -1,0 +1,78 @@
+"""Plan what the reconciliation needs in PostgreSQL: the table of its checkpoint, and its indexes."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import dataclass
+from typing import Final
+
+import psycopg
+from psycopg import sql
+from psycopg.rows import TupleRow
+
+from outbox_connectors.definition import Definition, Outbox, TableName
+from outbox_pipeline.provision import indexes, tables
+from outbox_pipeline.servers import admin_rights, auxiliary_tables, wide_publications
+from outbox_pipeline.servers.plan import ObjectPlan, State, blocked, on_one_line, text_of
+
+KIND: Final = "checkpoint"
+_COLUMNS: Final = ["only_row", "version", "state"]
+
+
+@dataclass(frozen=True, slots=True)
+class WantedIndex:
+    """An index on one column, named like its table with a suffix."""
+
+    table: TableName
+    suffix: str
+    column: str
+    brin: bool
+
+    @property
+    def name(self) -> str:
+        """The index's name, without the schema."""
+        return f"{self.table.name}_{self.suffix}"
+
+    def plan(self, parts: list[indexes.IndexPart]) -> ObjectPlan:
+        """Plan the index from what `indexes.read` has found. Pure."""
+        return indexes.plan(parts, sql.Identifier(self.column), brin=self.brin)
+
+
+def name(definition: Definition) -> TableName:
+    """Return the name of the checkpoint's table."""
+    return auxiliary_tables.name(definition.outbox.table, KIND)
+
+
+def plan(conn: psycopg.Connection[TupleRow], definition: Definition) -> ObjectPlan:
+    """Plan the table. Reads only catalogs."""
+    outbox, table = definition.outbox.table, name(definition)
+    live = tables.read(conn, table)
+    if live and [column["name"] for column in live.columns] != _COLUMNS:
+        return blocked(
+            KIND, str(table), "is a table that apply did not create", "give that table another name"
+        )
+    if live:
+        return ObjectPlan(KIND, str(table), State.PRESENT)
+    create, rights = auxiliary_tables.ddl(outbox, KIND), admin_rights.read(conn, outbox.schema)
+    if harm := wide_publications.read(conn, outbox, KIND).harm:
+        return ObjectPlan(
+            KIND, str(table), State.BLOCKED, why=harm, remedy=wide_publications.REMEDY, guarded=True
+        )
+    if rights.schema_exists and not rights.create_in_schema:
+        why = f"{rights.role} may not create tables in schema {outbox.schema}"
+        return blocked(KIND, str(table), why, on_one_line(create))
+    return ObjectPlan(KIND, str(table), State.MISSING, statement=text_of(create), sql=create)
+
+
+def outbox_indexes(outbox: Outbox) -> Iterator[WantedIndex]:
+    """Yield the index by which new rows are found, unless the column `position` is somebody else's."""
+    if outbox.columns is None or outbox.add_position:
+        yield WantedIndex(outbox.table, "position", "position", brin=True)
+
+
+def history_indexes(outbox: Outbox) -> Iterator[WantedIndex]:
+    """Yield the indexes by which the relay's archived rows are found: by position, and by id."""
+    history = auxiliary_tables.name(outbox.table, "history")
+    for index in outbox_indexes(outbox):
+        yield WantedIndex(history, index.suffix, index.column, index.brin)
+    yield WantedIndex(history, "id", outbox.column("id"), brin=False)

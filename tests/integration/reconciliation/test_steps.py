@@ -1,0 +1,282 @@
+"""The incremental reconciliation, against rows and records of which the test knows the truth."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import Any
+
+import psycopg
+import pytest
+from confluent_kafka import Producer
+from psycopg import sql
+
+from fixtures.relay import NewRelayed, Relayed
+from outbox_connectors.definition import Secret
+from outbox_pipeline import outbox
+from outbox_pipeline.errors import Refused
+from outbox_pipeline.provision import pipeline_lock
+from outbox_pipeline.reconciliation import Outcome, Reconciler, compare, rounds
+from outbox_pipeline.reconciliation.standing import OPEN_TRANSACTION, PUBLISHER
+from outbox_pipeline.relay import Mode
+from support.hand_published import HandPublished
+from support.kafka_admin import administrator
+from support.waiting import PATIENCE_SECONDS, until
+
+
+@pytest.fixture
+def by_hand(relayed: Relayed) -> HandPublished:
+    return HandPublished(relayed)
+
+
+def deletable(by_hand: HandPublished) -> set[str]:
+    with Reconciler(by_hand.definition) as reconciler, by_hand.relayed.connect() as conn:
+        condition = reconciler.deletable()
+        assert condition is not None
+        return {
+            row[0] for row in conn.execute(sql.SQL("SELECT id::text FROM outbox WHERE {}").format(condition))
+        }
+
+
+def test_a_row_is_in_flight_then_missing_then_found_or_written_off(by_hand: HandPublished) -> None:
+    ids = by_hand.write(200)
+    lost = [ids[17], ids[150]]
+    by_hand.publish(without=lost)
+    # Neither another key nor another topic proves anything.
+    by_hand.create_topic("payment")
+    by_hand.write(1, aggregate_type="payment")
+    by_hand.publish()
+    by_hand.produce([("order", "other", lost[0]), ("payment", "k3", lost[0]), ("order", "k3", "no id")])
+    with Reconciler(by_hand.definition) as reconciler:
+        until(lambda: reconciler.step().delivered == 199, "the published rows")
+        early = reconciler.step(PATIENCE_SECONDS)
+    assert (early.in_flight, early.missing, early.proven_at, early.waiting_for) == (2, 0, None, PUBLISHER)
+
+    standing = by_hand.decided()
+    assert (standing.delivered, standing.missing_ids, standing.stored) == (199, tuple(lost), True)
+    assert deletable(by_hand) == by_hand.sent - set(lost)
+
+    by_hand.produce([("order", "k3", lost[0])])
+    assert by_hand.decided().missing_ids == (lost[1],)
+    with Reconciler(by_hand.definition) as reconciler:
+        assert reconciler.write_off("not needed", ids=[ids[0]]) == 0
+        assert reconciler.write_off("not needed", dry_run=True) == reconciler.write_off("not needed") == 1
+    standing = by_hand.decided()
+    assert (standing.delivered, standing.missing, standing.written_off) == (200, 0, 1)
+    assert deletable(by_hand) == by_hand.sent
+    with compare(by_hand.definition, final=True) as found:
+        counts = (found.written, found.standing.delivered, found.standing.written_off, found.unexpected)
+    assert counts == (201, 200, 1, 1)
+
+
+def test_open_and_rolled_back_transactions(by_hand: HandPublished) -> None:
+    relayed = by_hand.relayed
+    with relayed.connect() as slow, Reconciler(by_hand.definition) as reconciler:
+        by_hand.decided(reconciler)
+        with slow.transaction(force_rollback=True):
+            outbox.add_many(slow, relayed.events(["gone"]))
+        with slow.transaction():
+            early, lost = relayed.events(["early", "lost"])
+            outbox.add_many(slow, [early, lost])
+            # A synchronous standby delays the moment at which a row is visible, but not its record.
+            by_hand.produce([("order", "early", str(early.id))])
+            by_hand.write(10)
+            by_hand.publish()
+            for _ in range(3):
+                standing = reconciler.step()
+                by_hand.confirm()
+            assert (standing.missing, standing.position, standing.waiting_for) == (0, 0, OPEN_TRANSACTION)
+        standing = by_hand.decided(reconciler)
+    assert (standing.delivered, standing.missing_ids, standing.unavailable) == (11, (str(lost.id),), "")
+
+
+@pytest.mark.slow
+def test_two_reconcilers_and_small_steps_count_each_row_once(
+    by_hand: HandPublished, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(rounds, "WINDOW", 64)
+    lost = []
+    with Reconciler(by_hand.definition) as one, Reconciler(by_hand.definition) as other:
+        for _ in range(4):
+            lost.append(by_hand.write(200)[5])
+            by_hand.run("SELECT setval('outbox_position_seq', nextval('outbox_position_seq') + 10000000000)")
+            by_hand.publish(without=lost)
+            one.step(0)
+            other.step(0)
+        assert by_hand.decided(one).delivered == by_hand.decided(other).delivered == 796
+    assert by_hand.ids(Outcome.MISSING) == lost
+
+
+@pytest.mark.slow
+def test_each_shard_is_judged_by_its_own_slot(by_hand: HandPublished) -> None:
+    sharded = by_hand.definition.with_shards(2)
+    by_hand.run("SELECT pg_drop_replication_slot(%s)", sharded.postgres.slot)
+    for shard in sharded.shards:
+        by_hand.run("SELECT pg_create_logical_replication_slot(%s, 'pgoutput')", shard.postgres.slot)
+    by_hand.write(50)
+    [(first,)] = by_hand.run(
+        "SELECT count(*) FROM outbox WHERE (hashtext(aggregate_id) & 2147483647) % 2 = 0"
+    )
+    with Reconciler(sharded) as reconciler:
+        reconciler.step(PATIENCE_SECONDS)
+        by_hand.confirm(sharded.shards[:1])
+        standing = reconciler.step(PATIENCE_SECONDS)
+        assert (standing.missing, standing.in_flight) == (first, 50 - first)
+        by_hand.run("SELECT pg_drop_replication_slot(%s)", sharded.shards[1].postgres.slot)
+        with by_hand.relayed.connect() as conn, pipeline_lock.hold(conn, sharded.pipeline, say=print):
+            assert reconciler.step(PATIENCE_SECONDS).missing == first
+        until(lambda: reconciler.step().missing == 50, "the rows of the shard without a slot")
+
+
+@pytest.mark.slow
+def test_expired_is_not_missing_and_topics_are_judged_one_by_one(by_hand: HandPublished) -> None:
+    by_hand.create_topic("log")
+    expired = by_hand.write(10, aggregate_type="log")
+    lost = by_hand.write(3)
+    by_hand.write(5, aggregate_type="log")
+    by_hand.publish(without=lost)
+    lost += by_hand.write(2, aggregate_type="log")
+    by_hand.publish(without=lost)
+    by_hand.trim("log", 10)
+    assert by_hand.decided().delivered == 5
+    assert (by_hand.ids(Outcome.EXPIRED), by_hand.ids(Outcome.MISSING)) == (expired, lost)
+    assert len(deletable(by_hand)) == 5
+    by_hand.trim("log", 15)
+    with compare(by_hand.definition, final=True) as found:
+        assert (found.standing.delivered, found.standing.expired, found.standing.missing) == (5, 10, 5)
+
+
+@pytest.mark.slow
+def test_a_later_record_in_a_compacted_topic_supersedes_a_row(by_hand: HandPublished) -> None:
+    by_hand.create_topic("state", {"cleanup.policy": "compact"})
+    ids = by_hand.write(4, keys=2, aggregate_type="state")
+    by_hand.publish(without=[ids[0], ids[3]])
+    by_hand.decided()
+    assert (by_hand.ids(Outcome.SUPERSEDED), by_hand.ids(Outcome.MISSING)) == ([ids[0]], [ids[3]])
+    by_hand.write(2, keys=2, aggregate_type="state")
+    by_hand.publish()
+    assert (by_hand.decided().missing, by_hand.ids(Outcome.SUPERSEDED)) == (0, [ids[0], ids[3]])
+
+    deleted = by_hand.write(2, keys=1, aggregate_type="state")
+    by_hand.run(
+        "UPDATE outbox SET payload = NULL, occurred_at = now() - '2 days'::interval WHERE id = %s", deleted[1]
+    )
+    assert (by_hand.decided().missing, by_hand.ids(Outcome.EXPIRED)) == (0, deleted)
+
+
+@pytest.mark.slow
+def test_deleting_a_topic_withdraws_the_proof_for_its_rows_only(by_hand: HandPublished) -> None:
+    by_hand.create_topic("small")
+    by_hand.write(20)
+    small = by_hand.write(3, aggregate_type="small")
+    by_hand.publish()
+    with Reconciler(by_hand.definition) as reconciler:
+        assert by_hand.decided(reconciler).delivered == 23
+        by_hand.delete_topic("small")
+        by_hand.create_topic("small")
+        by_hand.write(5, aggregate_type="small")
+        by_hand.publish()
+        standing = by_hand.decided(reconciler)
+        assert (standing.delivered, standing.missing_ids) == (25, tuple(small))
+        assert "was deleted" in standing.groups[0].reason
+        by_hand.sent -= set(small)
+        by_hand.publish()
+        assert by_hand.decided(reconciler).delivered == 28
+
+
+@pytest.mark.slow
+def test_records_of_aborted_and_open_kafka_transactions_do_not_count(by_hand: HandPublished) -> None:
+    by_hand.create_topic("once")
+    aborted, committed = by_hand.write(2, keys=1, aggregate_type="once")
+    producer = Producer({**by_hand.definition.kafka.client, "transactional.id": by_hand.topic("once")})
+    producer.init_transactions(PATIENCE_SECONDS)
+
+    def begin_with(event_id: str) -> None:
+        headers: Any = [("id", event_id.encode())]
+        producer.begin_transaction()
+        producer.produce(by_hand.topic("once"), b"{}", "k0", headers=headers)
+        producer.flush(PATIENCE_SECONDS)
+
+    begin_with(aborted)
+    producer.abort_transaction(PATIENCE_SECONDS)
+    begin_with(committed)
+    with compare(by_hand.definition, final=True) as found:
+        assert (found.standing.in_flight, found.standing.missing) == (2, 0)
+    producer.commit_transaction(PATIENCE_SECONDS)
+    standing = by_hand.decided()
+    assert (standing.delivered, standing.missing_ids) == (1, (aborted,))
+
+
+@pytest.mark.slow
+def test_a_restored_or_renumbered_outbox_claims_no_more_than_it_has(by_hand: HandPublished) -> None:
+    by_hand.write(10)
+    by_hand.publish()
+    with Reconciler(by_hand.definition) as reconciler:
+        by_hand.decided(reconciler)
+        by_hand.run("CREATE TABLE backup AS SELECT * FROM outbox_checkpoint")
+        by_hand.write(10)
+        by_hand.publish()
+        by_hand.decided(reconciler)
+        by_hand.run(
+            "DELETE FROM outbox WHERE position > 10; SELECT setval('outbox_position_seq', 10);"
+            "DELETE FROM outbox_checkpoint; INSERT INTO outbox_checkpoint SELECT * FROM backup"
+        )
+        assert by_hand.write(15) == [str(row.id) for row in _missing(by_hand, reconciler)]
+        by_hand.run("TRUNCATE outbox RESTART IDENTITY")
+        assert by_hand.write(30) == [str(row.id) for row in _missing(by_hand, reconciler)]
+        assert reconciler.standing().missing == 45
+        by_hand.run("SELECT setval('outbox_position_seq', 1)")
+        assert "has not reached" in reconciler.step().unavailable
+        assert reconciler.deletable() is None
+
+
+def _missing(by_hand: HandPublished, reconciler: Reconciler) -> list[Any]:
+    by_hand.decided(reconciler)
+    return [row for batch in reconciler.rows(Outcome.MISSING) for row in batch]
+
+
+@pytest.mark.slow
+def test_a_role_that_may_only_read_stores_nothing(by_hand: HandPublished) -> None:
+    lost = by_hand.write(3)
+    admin = by_hand.definition.postgres.admin.value
+
+    def as_role(role: str) -> Reconciler:
+        conninfo = Secret(psycopg.conninfo.make_conninfo(admin, options=f"-c role={role}"))
+        postgres = replace(by_hand.definition.postgres, admin=conninfo)
+        return Reconciler(replace(by_hand.definition, postgres=postgres))
+
+    with as_role("pg_monitor") as blind:
+        assert "may not read table public.outbox" in blind.step().unavailable
+    with as_role("pg_read_all_data") as reader:
+        standing = by_hand.decided(reader)
+        assert (standing.missing_ids, standing.stored) == (tuple(lost), False)
+        with pytest.raises(Refused, match="cannot store"):
+            reader.write_off("no")
+    assert by_hand.run("SELECT * FROM outbox_checkpoint") == []
+
+
+@pytest.mark.slow
+def test_rows_that_are_not_kept_cannot_be_compared(by_hand: HandPublished) -> None:
+    with Reconciler(by_hand.definition) as reconciler:
+        by_hand.decided(reconciler)
+        with by_hand.relayed.connect() as conn, conn.transaction():
+            outbox.add_many(conn, by_hand.relayed.events(["a", "b"]), keep=False)
+        until(lambda: "keep=False" in reconciler.step().unavailable, "the statistics of the deleted rows")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("mode", [Mode.ARCHIVE, Mode.DELETE])
+def test_the_relay(new_relayed: NewRelayed, mode: Mode) -> None:
+    relayed = new_relayed(archive=mode is Mode.ARCHIVE)
+    relayed.write(50)
+    with Reconciler(relayed.definition) as reconciler:
+        until(lambda: reconciler.step().in_flight == 50, "the rows")
+        relayed.carry(mode)
+        standing = reconciler.step(PATIENCE_SECONDS, wait=True)
+        assert (standing.delivered, standing.in_flight, standing.missing) == (50, 0, 0)
+        assert standing.by_batch_numbers == (mode is Mode.DELETE)
+        admin = administrator(relayed.definition.kafka.client)
+        topic = relayed.definition.kafka.topic_of("order")
+        admin.delete_topics([topic])[topic].result(PATIENCE_SECONDS)
+        until(lambda: reconciler.step().missing >= 50, "the loss of the topic")
+        assert reconciler.write_off("the consumers had read it") >= 50
+        assert reconciler.step().missing == 0

@@ -1,0 +1,99 @@
+"""An outbox whose connector is played by the test: it decides which rows reach Kafka, and moves the slot."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Sequence
+from dataclasses import dataclass, field
+from typing import Any, LiteralString
+
+from confluent_kafka import Producer, TopicPartition
+from confluent_kafka.admin import NewTopic
+
+from fixtures.relay import Relayed
+from outbox_connectors.definition import Definition
+from outbox_pipeline.reconciliation import Outcome, Reconciler, Standing
+from support.kafka_admin import administrator
+from support.waiting import PATIENCE_SECONDS, until
+
+
+@dataclass(slots=True)
+class HandPublished:
+    """The outbox of `relayed`, with a slot for each shard."""
+
+    relayed: Relayed
+    sent: set[str] = field(default_factory=set)
+
+    def __post_init__(self) -> None:
+        for shard in self.definition.shards:
+            self.run("SELECT pg_create_logical_replication_slot(%s, 'pgoutput')", shard.postgres.slot)
+
+    @property
+    def definition(self) -> Definition:
+        return self.relayed.definition
+
+    def topic(self, aggregate_type: str = "order") -> str:
+        return self.definition.kafka.topic_of(aggregate_type)
+
+    def run(self, statement: LiteralString, *values: object) -> list[Any]:
+        with self.relayed.connect() as conn:
+            cursor = conn.execute(statement, values or None)
+            return cursor.fetchall() if cursor.description else []
+
+    def write(self, count: int, *, keys: int = 7, aggregate_type: str = "order") -> list[str]:
+        """Write rows and return their ids."""
+        self.relayed.write(count, keys=keys, aggregate_type=aggregate_type)
+        return list(self.relayed.written)[-count:]
+
+    def produce(self, records: Sequence[tuple[str, str, str]]) -> None:
+        """Write records, each given as (aggregate type, key, id)."""
+        producer = Producer({**self.definition.kafka.client, "partitioner": "murmur2_random"})
+        failures: list[object] = []
+        for kind, key, event_id in records:
+            headers: Any = [("id", event_id.encode())]
+            producer.produce(
+                self.topic(kind), b"{}", key, headers=headers, on_delivery=lambda e, _: failures.append(e)
+            )
+        assert producer.flush(PATIENCE_SECONDS) == 0
+        assert not any(failures)
+
+    def publish(self, *, without: Collection[str] = ()) -> None:
+        """Publish the rows that are new, and drop those in `without`."""
+        rows = self.run("SELECT aggregate_type, aggregate_id, id::text FROM outbox ORDER BY position")
+        self.produce([row for row in rows if row[2] not in self.sent and row[2] not in without])
+        self.sent |= {row[2] for row in rows}
+
+    def confirm(self, shards: Sequence[Definition] = ()) -> None:
+        """Move slots to the end of the log."""
+        self.run("SELECT set_config('synchronous_commit', 'local', true), lo_unlink(lo_create(0))")
+        for shard in shards or self.definition.shards:
+            self.run(
+                "SELECT pg_replication_slot_advance(%s, pg_current_wal_flush_lsn())", shard.postgres.slot
+            )
+
+    def decided(self, reconciler: Reconciler | None = None) -> Standing:
+        """Step, as a new process unless one is given, until no row is in flight."""
+        with Reconciler(self.definition) as new:
+            standing = (reconciler or new).step(PATIENCE_SECONDS, wait=True, tick=self.confirm)
+        assert (standing.in_flight, standing.proven_at is not None) == (0, True), standing
+        return standing
+
+    def ids(self, outcome: Outcome) -> list[str]:
+        """List the rows that have this outcome in the stored checkpoint."""
+        with Reconciler(self.definition) as reconciler:
+            return [str(row.id) for batch in reconciler.rows(outcome) for row in batch]
+
+    def create_topic(self, aggregate_type: str, config: dict[str, str] | None = None) -> None:
+        admin, name = administrator(self.definition.kafka.client), self.topic(aggregate_type)
+        admin.create_topics([NewTopic(name, 1, 1, config=config or {})])[name].result(PATIENCE_SECONDS)
+        until(lambda: name in admin.list_topics(timeout=PATIENCE_SECONDS).topics, "the new topic")
+
+    def delete_topic(self, aggregate_type: str) -> None:
+        admin, name = administrator(self.definition.kafka.client), self.topic(aggregate_type)
+        admin.delete_topics([name])[name].result(PATIENCE_SECONDS)
+        until(lambda: name not in admin.list_topics(timeout=PATIENCE_SECONDS).topics, "the topic to be gone")
+
+    def trim(self, aggregate_type: str, offset: int) -> None:
+        """Remove the records before `offset` from the first partition, as retention does."""
+        admin = administrator(self.definition.kafka.client)
+        for future in admin.delete_records([TopicPartition(self.topic(aggregate_type), 0, offset)]).values():
+            future.result(PATIENCE_SECONDS)
