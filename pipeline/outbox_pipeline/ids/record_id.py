@@ -81,7 +81,7 @@ def occurred_before(headers: Headers, names: HeaderNames, since: bytes) -> bool:
 
 
 def unwrapped(value: str | bytes | None) -> bytes:
-    """Return a header's value or a key without JSON quotes, and without the schema that JsonConverter may add."""
+    """Return a header's value or a key without JSON quotes and the schema that JsonConverter may add."""
     raw = value.encode() if isinstance(value, str) else value or b""
     raw = raw.strip()
     if raw[:1] not in (b'"', b"{"):

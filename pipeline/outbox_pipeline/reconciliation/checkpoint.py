@@ -295,6 +295,13 @@ class Checkpoint:
             self.record(Outcome.WRITTEN_OFF, group.topic, reason, rows, at)
         return count
 
+    def last_row_before(self, name: str, topic_id: str, partition: int, offset: int) -> int | None:
+        """Return a position above which no row has its record before `offset`, unless it was found there."""
+        topic = self.topics.get(name, TopicProgress())
+        if topic.id != topic_id or partition >= len(topic.offsets) or topic.offsets[partition] < offset:
+            return None
+        return max(self.decided, topic.trimmed[partition])
+
     def learn_from(self, stored: Checkpoint) -> None:
         """Correct a fresh comparison by what an older checkpoint saw before Kafka removed records."""
         same = {name for name, one in self.topics.items() if stored.topics.get(name, one).id == one.id}

@@ -94,7 +94,7 @@ def compare(
             if since:
                 routing = replace(routing, form=replace(routing.form, since=time_text(since).encode()))
             run = _Run(whole, rows, routing, strangers, on_records)
-            run.compare(wait, final, tick, lock_holder)
+            run.compare(stored, wait, final, tick, lock_holder)
             found = run.result(stored)
         except psycopg.Error as error:
             raise postgres.failure(error) from error
@@ -131,7 +131,12 @@ class _Run:
         self._checkpoint.admit(by_topic, self._all.last if self._all else 0)
 
     def compare(
-        self, wait: float, final: bool, tick: Callable[[], object] | None, lock_holder: int | None
+        self,
+        stored: Checkpoint | None,
+        wait: float,
+        final: bool,
+        tick: Callable[[], object] | None,
+        lock_holder: int | None,
     ) -> None:
         definition, rows, checkpoint = self._definition, self._rows, self._checkpoint
         checkpoint.relayed = not final and rows.is_relayed()
@@ -140,7 +145,9 @@ class _Run:
             for _ in pauses(inf, tick, lambda: not checkpoint.relayed):
                 rows.state = read_state(rows.conn, definition, rows.shape)
                 keep = self._on_records is not None
-                this = Round(definition, self._routing, checkpoint, rows, kafka, inf, self._observe, keep)
+                this = Round(
+                    definition, self._routing, checkpoint, rows, kafka, inf, self._observe, keep, stored
+                )
                 vouched = [EVERYTHING] * definition.postgres.shards if final else this.vouched(lock_holder)
                 mark = Mark(rows.state.at, vouched, this.ends(), checkpoint.position, [], self._lsn)
                 checkpoint.marks = [mark]

@@ -108,7 +108,7 @@ class KafkaClients:
         config = topics.configs(self._admin, [name], time_limits.KAFKA_OFFSETS).get(name)
         if not config or "compact" not in (config["cleanup.policy"].value or ""):
             return None
-        return int(config["delete.retention.ms"].value)
+        return int(config["delete.retention.ms"].value or 0)
 
     def read(
         self, ranges: Mapping[Partition, range], form: RecordForm, deadline: float, *, messages: bool

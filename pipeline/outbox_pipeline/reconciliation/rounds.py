@@ -92,6 +92,7 @@ class Round:
     # If set, every record is read, and this gets each batch with the indexes of the records that have a row.
     observe: Callable[[RecordBatch, list[int]], None] | None = None
     keeps_messages: bool = False
+    earlier: Checkpoint | None = None  # of the same rows; it may have read what retention has removed since
     _found: PositionSet = field(default_factory=PositionSet)
 
     @property
@@ -178,7 +179,9 @@ class Round:
         for (name, number), start in kafka.starts(ranges).items():
             if start > ranges[name, number].start:
                 stop = ranges[name, number].stop
-                self.checkpoint.topics[name].trimmed[number] = target.position
+                topic = self.checkpoint.topics[name]
+                known = self.earlier and self.earlier.last_row_before(name, topic.id, number, start)
+                topic.trimmed[number] = target.position if known is None else known
                 self.checkpoint.advance(name, number, min(start, stop))
                 ranges[name, number] = range(start, stop)
                 trimmed.add((name, number))
@@ -223,7 +226,8 @@ class Round:
         count = sum(message.timestamp()[1] <= until for message in batch.messages)
         numbers, _ = self._rows_of(at[0], batch, count, (-EVERYTHING, self.checkpoint.position))
         if numbers and self.rows.state.sequence:
-            self.checkpoint.topics[at[0]].trimmed[at[1]] = max(numbers)
+            trimmed = self.checkpoint.topics[at[0]].trimmed
+            trimmed[at[1]] = min(trimmed[at[1]], max(numbers))
 
     def judge(self, target: Mark) -> None:
         """Decide the rows that the publisher has passed and that were not found."""

@@ -141,8 +141,9 @@ def test_expired_is_not_missing_and_topics_are_judged_one_by_one(by_hand: HandPu
     assert (by_hand.ids(Outcome.EXPIRED), by_hand.ids(Outcome.MISSING)) == (expired, lost)
     assert len(deletable(by_hand)) == 5
     by_hand.trim("log", 15)
+    by_hand.write(1, aggregate_type="log")  # the checkpoint knows that its record was not among those
     with compare(by_hand.definition, final=True) as found:
-        assert (found.standing.delivered, found.standing.expired, found.standing.missing) == (5, 10, 5)
+        assert (found.standing.delivered, found.standing.expired, found.standing.missing) == (5, 10, 6)
 
 
 @pytest.mark.slow
@@ -258,6 +259,7 @@ def test_a_role_that_may_only_read_stores_nothing(by_hand: HandPublished) -> Non
 def test_rows_that_are_not_kept_cannot_be_compared(by_hand: HandPublished) -> None:
     with Reconciler(by_hand.definition) as reconciler:
         by_hand.decided(reconciler)
+        by_hand.run("DROP TABLE outbox_relay")  # rows are always kept for a relay
         with by_hand.relayed.connect() as conn, conn.transaction():
             outbox.add_many(conn, by_hand.relayed.events(["a", "b"]), keep=False)
         until(lambda: "keep=False" in reconciler.step().unavailable, "the statistics of the deleted rows")
