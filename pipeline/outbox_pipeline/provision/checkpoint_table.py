@@ -37,6 +37,10 @@ class WantedIndex:
         """Plan the index from what `indexes.read` has found. Pure."""
         return indexes.plan(parts, sql.Identifier(self.column), brin=self.brin)
 
+    def on_new_table(self) -> tuple[sql.Composed, ...]:
+        """Return the statements that create the index on an empty table."""
+        return self.plan([indexes.of_new_table(self.table, self.name)]).sql
+
 
 def name(definition: Definition) -> TableName:
     """Return the name of the checkpoint's table."""

@@ -52,7 +52,12 @@ def read(conn: psycopg.Connection[TupleRow], table: TableName, name: str) -> lis
     }
     with conn.cursor(row_factory=class_row(IndexPart)) as cursor:
         found = cursor.execute(statements.get("read_index_parts"), values).fetchall()
-    return found or [IndexPart(0, None, table.schema, table.name, False, True, name, None, False)]
+    return found or [of_new_table(table, name)]
+
+
+def of_new_table(table: TableName, name: str) -> IndexPart:
+    """Describe an empty table without the index."""
+    return IndexPart(0, None, table.schema, table.name, False, True, name, None, False)
 
 
 def plan(parts: Sequence[IndexPart], columns: sql.Composable, *, brin: bool = False) -> ObjectPlan:
