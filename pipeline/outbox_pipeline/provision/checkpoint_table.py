@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from typing import Final
 
@@ -66,6 +66,20 @@ def plan(conn: psycopg.Connection[TupleRow], definition: Definition) -> ObjectPl
         why = f"{rights.role} may not create tables in schema {outbox.schema}"
         return blocked(KIND, str(table), why, on_one_line(create))
     return ObjectPlan(KIND, str(table), State.MISSING, statement=text_of(create), sql=create)
+
+
+def add(conn: psycopg.Connection[TupleRow], definition: Definition, say: Callable[[str], None]) -> None:
+    """Create the table for an adopted connector, whose plan does not list it, or warn if it cannot be."""
+    if not definition.connect.adopted:
+        return
+    planned = plan(conn, definition)
+    if planned.state is State.BLOCKED:
+        say(
+            f"warning: the comparison of rows with Kafka cannot be stored: table {planned.name}: {planned.why}"
+        )
+    for statement in planned.sql:
+        conn.execute(statement)
+        say(f"{KIND} {planned.name}: created")
 
 
 def outbox_indexes(outbox: Outbox) -> Iterator[WantedIndex]:

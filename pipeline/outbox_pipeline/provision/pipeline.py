@@ -136,10 +136,14 @@ def table_steps(
         yield ProvisioningStep(
             roles.GRANTS, writer, partial(_plan_writer_grants, conn, definition, writer), execute
         )
-    if not definition.connect.adopted:  # its plan lists only what loses events; see `add_checkpoint`
+    if not definition.connect.adopted:  # its plan lists only what loses events
         for index in checkpoint_table.outbox_indexes(definition.outbox):
             yield index_step(conn, definition, say, index)
-        yield _checkpoint_step(conn, definition, say)
+        name, planned = (
+            str(checkpoint_table.name(definition)),
+            partial(checkpoint_table.plan, conn, definition),
+        )
+        yield ProvisioningStep(checkpoint_table.KIND, name, planned, execute)
 
 
 def index_step(
@@ -152,27 +156,6 @@ def index_step(
         lambda: index.plan(indexes.read(conn, index.table, index.name)),
         partial(build_index, conn, definition, say),
     )
-
-
-def _checkpoint_step(
-    conn: psycopg.Connection[TupleRow], definition: Definition, say: Say
-) -> ProvisioningStep:
-    return ProvisioningStep(
-        checkpoint_table.KIND,
-        str(checkpoint_table.name(definition)),
-        partial(checkpoint_table.plan, conn, definition),
-        partial(execute_sql, conn, definition, say),
-    )
-
-
-def add_checkpoint(conn: psycopg.Connection[TupleRow], definition: Definition, say: Say) -> None:
-    """Create the checkpoint's table beside an adopted outbox, or warn if that is not possible."""
-    step = _checkpoint_step(conn, definition, say)
-    planned = step.plan()
-    if planned.state is State.BLOCKED:
-        say(f"warning: the comparison of rows with Kafka cannot be stored: table {step.name}: {planned.why}")
-    elif planned.state is State.MISSING:
-        _apply_step(step, say)
 
 
 def _topic_steps(definition: Definition, add_partitions: bool) -> Iterator[ProvisioningStep]:
@@ -310,7 +293,7 @@ def apply(
             if gaps or not awaits_operator(definition, done):
                 known_gaps.remember(conn, shard, gaps, say)
         if not awaits_operator(definition, done):
-            add_checkpoint(conn, definition, say)
+            checkpoint_table.add(conn, definition, say)
         return done
 
 

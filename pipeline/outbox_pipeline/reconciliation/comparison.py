@@ -21,7 +21,7 @@ from outbox_pipeline.ids.spool import ID_BYTES, Spool, temporary_spool
 from outbox_pipeline.reconciliation.checkpoint import EVERYTHING, Checkpoint, Mark
 from outbox_pipeline.reconciliation.position_set import PositionSet
 from outbox_pipeline.reconciliation.reconciler import APPLICATION, UNKEPT, Reconciler
-from outbox_pipeline.reconciliation.records import RecordBatch
+from outbox_pipeline.reconciliation.records import RecordIds
 from outbox_pipeline.reconciliation.rounds import POOLS, Round, Routing, borrowed, pauses
 from outbox_pipeline.reconciliation.rows import Rows, open_session, read_state
 from outbox_pipeline.reconciliation.standing import OutboxRow, Outcome, Standing
@@ -158,7 +158,7 @@ class _Run:
                     break
         checkpoint.prove()
 
-    def _observe(self, batch: RecordBatch, with_row: list[int]) -> None:
+    def _observe(self, batch: RecordIds, with_row: list[int]) -> None:
         self._matched += len(with_row)
         if len(with_row) < len(batch.ids):
             others = set(range(len(batch.ids))).difference(with_row)

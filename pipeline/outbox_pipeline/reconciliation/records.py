@@ -56,7 +56,7 @@ class RecordForm:
 
 
 @dataclass(slots=True)
-class RecordBatch:
+class RecordIds:
     """Consecutive records of one partition. Records without a valid id are left out."""
 
     ids: list[bytes] = field(default_factory=list)
@@ -112,7 +112,7 @@ class KafkaClients:
 
     def read(
         self, ranges: Mapping[Partition, range], form: RecordForm, deadline: float, *, messages: bool
-    ) -> Generator[dict[Partition, RecordBatch], None, None]:
+    ) -> Generator[dict[Partition, RecordIds], None, None]:
         """Yield the committed records in these ranges of offsets, until `deadline` (time.monotonic).
 
         It ends early at records that retention has just removed, and at a transaction that stays open.
@@ -179,7 +179,7 @@ class _Reading:
 
     def __init__(self, consumer: Consumer, ends: dict[Partition, int], form: RecordForm, keep: bool) -> None:
         self._consumer, self.ends, self._form, self._keep = consumer, ends, form, keep
-        self._batches: defaultdict[Partition, RecordBatch] = defaultdict(RecordBatch)
+        self._batches: defaultdict[Partition, RecordIds] = defaultdict(RecordIds)
         self._reached: dict[Partition, int] = {}
         self.at_end: set[Partition] = set()
         self.count, self.started = 0, False
@@ -246,7 +246,7 @@ class _Reading:
                     self._consumer.incremental_unassign([TopicPartition(*at)])
         self._reached.clear()
 
-    def batches(self) -> dict[Partition, RecordBatch]:
+    def batches(self) -> dict[Partition, RecordIds]:
         """Hand over what has been read since the last call."""
-        found, self._batches, self.count = self._batches, defaultdict(RecordBatch), 0
+        found, self._batches, self.count = self._batches, defaultdict(RecordIds), 0
         return found

@@ -19,7 +19,7 @@ from outbox_pipeline.errors import Unreachable
 from outbox_pipeline.ids.record_id import HeaderNames
 from outbox_pipeline.reconciliation.checkpoint import EVERYTHING, Checkpoint, Mark, TopicProgress
 from outbox_pipeline.reconciliation.position_set import PositionSet
-from outbox_pipeline.reconciliation.records import KafkaClients, RecordBatch, RecordForm
+from outbox_pipeline.reconciliation.records import KafkaClients, RecordForm, RecordIds
 from outbox_pipeline.reconciliation.rows import Rows, confirmed, own_slots
 from outbox_pipeline.reconciliation.standing import UNRESOLVED, Outcome
 from outbox_pipeline.servers import time_limits
@@ -90,7 +90,7 @@ class Round:
     kafka: KafkaClients | None
     deadline: float
     # If set, every record is read, and this gets each batch with the indexes of the records that have a row.
-    observe: Callable[[RecordBatch, list[int]], None] | None = None
+    observe: Callable[[RecordIds, list[int]], None] | None = None
     keeps_messages: bool = False
     earlier: Checkpoint | None = None  # of the same rows; it may have read what retention has removed since
     _found: PositionSet = field(default_factory=PositionSet)
@@ -187,8 +187,8 @@ class Round:
                 trimmed.add((name, number))
         return trimmed
 
-    def _match(self, batches: Mapping[Partition, RecordBatch], trimmed: set[Partition]) -> None:
-        by_topic: defaultdict[str, RecordBatch] = defaultdict(RecordBatch)
+    def _match(self, batches: Mapping[Partition, RecordIds], trimmed: set[Partition]) -> None:
+        by_topic: defaultdict[str, RecordIds] = defaultdict(RecordIds)
         for at, batch in batches.items():
             if (
                 batch.begins_without_id and not self.rows.shape.is_ours
@@ -215,12 +215,12 @@ class Round:
             self.checkpoint.advance(*at, batch.next_offset)
 
     def _rows_of(
-        self, name: str, batch: RecordBatch, count: int, span: tuple[int, int]
+        self, name: str, batch: RecordIds, count: int, span: tuple[int, int]
     ) -> tuple[list[int], list[int]]:
         keyed = self.rows.compares_keys and self.routing.form.key is not Encoding.OTHER
         return self.rows.match(name, batch.ids[:count], batch.keys[:count] if keyed else None, *span)
 
-    def _narrow_trimmed(self, at: Partition, batch: RecordBatch) -> None:
+    def _narrow_trimmed(self, at: Partition, batch: RecordIds) -> None:
         """Rows that were written after those of the oldest remaining records cannot have expired."""
         until = batch.messages[0].timestamp()[1] + OVERLAP_MILLISECONDS
         count = sum(message.timestamp()[1] <= until for message in batch.messages)

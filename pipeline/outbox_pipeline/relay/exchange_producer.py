@@ -30,7 +30,7 @@ _SLOWEST_WITH_PROGRESS: Final = 5  # attempts; the pause is then 1.6 s
 _DELIVERED_PER_REJECTED: Final = 4
 
 
-class Unconfirmed(Unreachable):
+class UnconfirmedBatch(Unreachable):
     """RabbitMQ did not confirm all rows of a batch. This attempt `delivered` some and had some `rejected`."""
 
     def __init__(self, problem: str, *, delivered: int = 0, rejected: int = 0) -> None:
@@ -144,7 +144,7 @@ class ExchangeProducer:
 
         `n` is the batch number. A retry with the same number skips the rows that were already delivered.
 
-        Raises BrokenRows if some rows cannot be routed or sent. Raises Unconfirmed if confirmations are
+        Raises BrokenRows if some rows cannot be routed or sent. Raises UnconfirmedBatch if confirmations are
         missing. Raises Abandoned if the relay worker is no longer waiting for this call to finish.
         """
         if n != self._batch:
@@ -175,10 +175,10 @@ class ExchangeProducer:
                     raise self._unconfirmed(confirms.error, len(self._delivered) - before, rejected)
         self._exchange.report_success(self._shard)
 
-    def _unconfirmed(self, error: Unreachable, delivered: int = 0, rejected: int = 0) -> Unconfirmed:
+    def _unconfirmed(self, error: Unreachable, delivered: int = 0, rejected: int = 0) -> UnconfirmedBatch:
         if not self.abandoned.is_set():
             self._exchange.report_failure(self._shard, error)
-        return Unconfirmed(error.problem, delivered=delivered, rejected=rejected)
+        return UnconfirmedBatch(error.problem, delivered=delivered, rejected=rejected)
 
 
 def _refuse(rows: Sequence[Row], causes: Mapping[str, str]) -> None:

@@ -23,7 +23,6 @@ from outbox_pipeline.ids import publisher
 from outbox_pipeline.provision import checkpoint_table, event_topics, indexes, tables
 from outbox_pipeline.provision.pipeline import (
     ProvisioningStep,
-    add_checkpoint,
     apply_steps,
     build_index,
     execute_sql,
@@ -122,7 +121,7 @@ def _steps(
     def create_objects(planned: ObjectPlan) -> None:
         publisher.create_table(conn, definition)  # the relay's own role may have no right to create it
         execute_sql(conn, definition, say, planned)
-        add_checkpoint(conn, definition, say)
+        checkpoint_table.add(conn, definition, say)
 
     def index() -> ObjectPlan:
         rows = RowFormat(definition, outbox_shape.read_planned(conn, outbox))

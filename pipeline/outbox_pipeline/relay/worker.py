@@ -27,7 +27,7 @@ from outbox_pipeline.relay import admission, refusals
 from outbox_pipeline.relay.batch_numbers import Progress, resume
 from outbox_pipeline.relay.counters import RelayCounters
 from outbox_pipeline.relay.destinations import Destinations, TopicUnavailable
-from outbox_pipeline.relay.exchange_producer import ExchangeProducer, SharedExchange, Unconfirmed
+from outbox_pipeline.relay.exchange_producer import ExchangeProducer, SharedExchange, UnconfirmedBatch
 from outbox_pipeline.relay.health import WorkerReport
 from outbox_pipeline.relay.names import RelayNames
 from outbox_pipeline.relay.producer import Fenced, PlainProducer, RefusedBatch, ShardProducer
@@ -299,7 +299,7 @@ class RelayWorker:
     def _wait_for_broker(self, owned: ShardPublisher, error: Unreachable) -> None:
         if owned.phase is Phase.TAKING or isinstance(error, AccessDenied):
             raise error
-        if isinstance(error, Unconfirmed):
+        if isinstance(error, UnconfirmedBatch):
             self.counters.refused += 1
             owned.attempts = error.attempts_to_count(owned.attempts)
         owned.pause(self._clock())

@@ -24,6 +24,9 @@ from outbox_pipeline import inserts, provision
 from outbox_pipeline import sql as statements
 from outbox_pipeline.outbox_table import OutboxTable, insertion
 from outbox_pipeline.provision import tables
+from outbox_pipeline.reconciliation import Reconciler
+from outbox_pipeline.reconciliation.position_set import PositionSet
+from outbox_pipeline.reconciliation.rows import Rows, open_session, read_state
 from outbox_pipeline.relay import relay_objects
 from outbox_pipeline.relay.names import identifiers, relay_names
 from outbox_pipeline.servers import admin_rights, auxiliary_tables, outbox_shape, row_format
@@ -35,6 +38,8 @@ pytestmark = pytest.mark.matrix
 
 FOLDER = Path(statements.__file__).parent
 NAMES = sorted({re.sub(r"_pg\d+$", "", path.stem) for path in FOLDER.glob("*.sql")})
+# These are put together at run time, and test_the_reconciliation_reads_every_shape runs them.
+NAMES = [name for name in NAMES if not name.startswith(("reconcile_", "checkpoint_"))]
 OF_THE_RELAY = (
     "relay_",
     "switch_",
@@ -181,6 +186,39 @@ def test_statements_on_the_outbox_are_understood_with_other_columns(site: Site, 
     assert not refused, "\n".join(f"{name}: {reason}" for name, reason in refused.items())
 
 
+@pytest.mark.parametrize("shape", [None, *ADOPTED])
+def test_the_reconciliation_reads_every_shape(site: Site, shape: str | None) -> None:
+    definition, one = site.definition, PositionSet.of([1])
+    with site.admin() as conn:
+        provision.apply_postgres(conn, definition)
+        if shape:
+            create, table, columns, _ = ADOPTED[shape]
+            conn.execute('CREATE SCHEMA "App"')
+            conn.execute(create)
+            outbox = replace(definition.outbox, table=table, columns=OutboxColumns(**columns))
+            definition = replace(definition, outbox=outbox)
+        else:
+            for statement in relay_ddl(row_format.read(conn, definition)):
+                conn.execute(statement)
+        found = open_session(conn, definition, 100)
+        state = read_state(conn, definition, found)
+        assert (state.ids_indexed, state.sequence is not None) == (bool(shape), "position" in found.columns)
+        event_id = b"0" * 32 if found.id_kind is IdKind.UUID else b"1"
+        for indexed in (True, False):
+            rows = Rows(conn, definition, found, replace(state, ids_indexed=indexed))
+            assert rows.match("topic", [event_id], [b""], 1, 9) == ([], [])
+        with conn.transaction():
+            assert not any(
+                (rows.by_topic(1, 9), list(rows.listed(one)), rows.first_after(0), rows.dead_letters())
+            )
+            assert not any(
+                (*rows.compacted("topic", one, one, (1, 9), 1), rows.numbers_of([event_id.decode()]))
+            )
+            assert rows.log_end() > 0
+    with Reconciler(definition) as reconciler:
+        assert bool(reconciler.standing().unavailable) == (state.sequence is None)
+
+
 def test_statements_on_our_outbox_read_as_their_files_do() -> None:
     """An outbox of ours is asked in the contract's words: nothing is quoted, cast or computed besides."""
     places = OutboxShape(TableName("public", "outbox")).places()
@@ -236,6 +274,7 @@ def _filled(text: LiteralString, shape: OutboxShape) -> sql.Composable:
     parts = [field for _, field, _, _ in string.Formatter().parse(text) if field]
     if not parts:
         return sql.SQL(text)
+    text = text.replace("{table} {key}", "{table} ({key})")
     return sql.SQL(text).format(**{field: _value(field, shape) for field in parts})
 
 
