@@ -74,9 +74,7 @@ def add(conn: psycopg.Connection[TupleRow], definition: Definition, say: Callabl
         return
     planned = plan(conn, definition)
     if planned.state is State.BLOCKED:
-        say(
-            f"warning: the comparison of rows with Kafka cannot be stored: table {planned.name}: {planned.why}"
-        )
+        say(f"warning: no checkpoint can be stored in table {planned.name}: {planned.why}")
     for statement in planned.sql:
         conn.execute(statement)
         say(f"{KIND} {planned.name}: created")

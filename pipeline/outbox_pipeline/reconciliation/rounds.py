@@ -180,7 +180,7 @@ class Round:
             if start > ranges[name, number].start:
                 stop = ranges[name, number].stop
                 topic = self.checkpoint.topics[name]
-                known = self.earlier and self.earlier.last_row_before(name, topic.id, number, start)
+                known = (self.earlier or Checkpoint()).last_row_before(name, topic.id, number, start)
                 topic.trimmed[number] = target.position if known is None else known
                 self.checkpoint.advance(name, number, min(start, stop))
                 ranges[name, number] = range(start, stop)
