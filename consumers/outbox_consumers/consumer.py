@@ -13,6 +13,7 @@ from typing import Any, Final, TypeVar
 import psycopg
 
 from outbox_connectors.definition import Secret
+from outbox_connectors.record import OutboxEvent
 from outbox_connectors.service.signals import Stopping
 from outbox_consumers.errors import UsageError
 from outbox_consumers.event import Event
@@ -21,6 +22,7 @@ from outbox_consumers.failures.dead_letter_topic import DeadLetterTopic
 from outbox_consumers.failures.parked import Parked
 from outbox_consumers.failures.process_crashes import ProcessCrashes
 from outbox_consumers.handlers.optional_tracing import trace_handlers
+from outbox_consumers.handlers.orm import check_handler, dsn_of, handler_session, orm_of
 from outbox_consumers.handlers.pool import Pool, PooledSession
 from outbox_consumers.handlers.retry import RetryStrategy
 from outbox_consumers.handlers.routes import (
@@ -39,6 +41,7 @@ from outbox_consumers.handlers.routes import (
 )
 from outbox_consumers.handlers.session import ConsumerSession, Database, located
 from outbox_consumers.handlers.shared_loop import SharedLoop, loop_in_thread
+from outbox_consumers.handlers.transaction import Session
 from outbox_consumers.identity import IdentityRules
 from outbox_consumers.inbox import retention
 from outbox_consumers.inbox.claims import DEFAULT_TABLE, Inbox
@@ -101,6 +104,9 @@ class Consumer:
       and recreated topics, are read from their beginning.
     - `expired` applies when Kafka has deleted records that the group has not read: "stop" or "continue".
     - `dsn` is a libpq connection string. If it is empty, the PG* environment variables apply.
+    - `sessions` puts handlers into the transaction of your ORM: `sessionmaker(engine)`,
+      `async_sessionmaker(engine)` or `django.db.connection`. A handler then receives a new session, or that
+      connection, and `dsn` can be left out. The consumer opens one psycopg connection beside the ORM's.
     - Set `pooler` if `dsn` points to a transaction pooler, such as PgBouncer with pool_mode=transaction. The
       consumer then keeps no state in the session. As a result, it cannot identify an event that crashes its
       process, because that needs a session-level lock.
@@ -146,7 +152,8 @@ class Consumer:
         *,
         kafka: Mapping[str, Any],
         topics: Sequence[str],
-        dsn: str = "",
+        dsn: str | Secret = "",
+        sessions: object = None,
         retry: RetryStrategy | None = None,
         batch_size: int = 1000,
         concurrency: int = 1,
@@ -181,7 +188,10 @@ class Consumer:
         patterns = any(topic.startswith("^") for topic in topics)
         self._settings = checked(kafka, name=name, batch_size=batch_size, patterns=patterns)
         self._offset_rules = OffsetRules(start, expired)
-        self._database = Database(Secret(dsn), name, table, lock_timeout, idle_timeout, pooler=pooler)
+        self._orm = orm_of(sessions)
+        self._database = Database(
+            dsn_of(dsn, self._orm), name, table, lock_timeout, idle_timeout, pooler=pooler
+        )
         budget = min(poll_budget(self._settings), (idle_timeout or math.inf) / 4)
         self._loop_settings = LoopSettings(batch_size, budget, retry or RetryStrategy())
         self._routes = Routes(unknown, stale, untyped)
@@ -233,6 +243,7 @@ class Consumer:
         """
 
         def register(function: H) -> H:
+            check_handler(self._orm, function, pipeline=pipeline)
             route = Route(type_name(event_type), function, 0, pipeline, on_failure, version)
             self._routes.add(route, event_type)
             return function
@@ -257,6 +268,7 @@ class Consumer:
         def register(function: B) -> B:
             if max_size < 1:
                 raise UsageError(f"max_size={max_size}: a batch holds at least one event")
+            check_handler(self._orm, function)
             route = Route(type_name(event_type), function, max_size, False, on_failure, version=version)
             self._routes.add(route, event_type)
             return function
@@ -292,6 +304,8 @@ class Consumer:
             if workers == 1:
                 fill(self.role(), self.name, listen)
                 return
+            if self._orm is not None:
+                self._orm.before_fork()
             roles = {f"{self.name}-{number}": self.role() for number in range(1, workers + 1)}
             Fleet(roles, lambda name: None, STOP_SECONDS, listen).run(self._stop)
 
@@ -341,23 +355,20 @@ class Consumer:
             if runner is None and self._concurrency > 1:
                 runner = stack.enter_context(loop_in_thread())
             session = ConsumerSession(database, crashes.join, runner=runner)
-            session.open()
+            stack.enter_context(closing(session)).open()
             source = self._source(database, session)
-            loop = self._loop(
-                source,
-                session,
-                crashes,
-                stack.enter_context(closing(Pool(database, self._pool_size))),
-                runner,
-            )
+            pool = stack.enter_context(closing(Pool(database, self._pool_size)))
             try:
+                handlers = stack.enter_context(
+                    handler_session(self._orm, session, own_loop=host.runner is None)
+                )
+                loop = self._loop(source, session, handlers, crashes, pool, runner)
                 if topic := self._dead_letter_topic:
                     TopicListing(self._settings, OPEN_SECONDS).require_dead_letter_topic(topic)
                 source.open()
             except BaseException:
                 with suppress(psycopg.Error):
                     crashes.leave(session.connection())
-                session.close()
                 raise
             log.info("%s: consuming %s", self.name, ", ".join(self.topics))
             host.started()
@@ -380,6 +391,8 @@ class Consumer:
         `batch.transaction` raises Stopped for a stale event. To continue instead, create the consumer
         with stale="process" or stale="skip".
         """
+        if self._orm is not None:
+            raise UsageError("batches() yields no session of an ORM", remedy="use @app.batch_handler")
         with self._stop.run(), ExitStack() as stack:
             database = located(self._database)
             session = stack.enter_context(closing(ConsumerSession(database)))
@@ -390,7 +403,7 @@ class Consumer:
             yield Batches(
                 source,
                 session,
-                Inbox(self.name, database.table, database.begin, reader.keep_stale),
+                Inbox(self.name, database.table, reader.keep_stale),
                 reader,
                 self.counters,
                 max_size=max_size,
@@ -409,6 +422,7 @@ class Consumer:
         self,
         source: GroupMember,
         session: ConsumerSession,
+        handlers: Session,
         crashes: ProcessCrashes,
         pool: Pool,
         runner: SharedLoop | None,
@@ -426,32 +440,42 @@ class Consumer:
         reader = self._reader()
         settings, concurrent = self._loop_settings, self._concurrency > 1
 
-        def lane_on(session: ConsumerSession) -> Lane:
+        def lane_on(session: ConsumerSession, handlers: Session) -> Lane:
             parked = Parked(name, table, self._naming, self._layout, pooled=concurrent)
-            claims = Inbox(name, table, database.begin, reader.keep_stale)
-            transaction = EventTransaction(session, claims, letters, parked, counters)
-            unparker = Unparker(session, letters, parked, self._routes, counters, settings.retry)
+            claims = Inbox(name, table, reader.keep_stale)
+            transaction = EventTransaction(session, handlers, claims, letters, parked, counters)
+            unparker = Unparker(session, handlers, letters, parked, self._routes, counters, settings.retry)
             return Lane(transaction, unparker, session.usable)
 
         @contextmanager
         def open_lane(cancelled: Callable[[], bool]) -> Iterator[Lane]:
             assert runner is not None
             with closing(PooledSession(pool, runner.also_cancelled_by(cancelled))) as pooled:
-                yield lane_on(pooled)
+                handlers = pooled if self._orm is None else self._orm.session(database, pooled.runner)
+                with closing(handlers):
+                    yield lane_on(pooled, handlers)
 
-        own = lane_on(session)
+        own = lane_on(session, handlers)
         parts = LoopParts(
             source, session, reader, own.transaction, own.unparker, crashes, settings, counters, self._state
         )
         return ConcurrentLoop(parts, Lanes(self._concurrency, open_lane)) if concurrent else Loop(parts)
 
-    def test(self, events: Iterable[Event], conn: psycopg.Connection[Any]) -> Result:
-        """Run events through the handlers on a test connection, without Kafka, commits or retries.
+    def test(self, events: Iterable[Event | OutboxEvent], conn: object = None) -> Result:
+        """Run events through the handlers in a test's transaction, without Kafka, commits or retries.
 
+        `conn` is a psycopg connection or, with `sessions`, the test's SQLAlchemy session; Django needs none.
         Needs an open transaction and the inbox table. Each event gets one attempt, in a savepoint. The test
         can then query the handlers' writes and roll them back.
         """
-        return trial.run(self._routes, self.name, self._database.table, conn, events)
+        return trial.run(self._routes, self.name, self._database.table, self._orm, conn, events)
+
+    async def test_async(self, events: Iterable[Event | OutboxEvent], session: Any) -> Result:
+        """Do what `test` does, with the test's AsyncSession and in its event loop."""
+        if not hasattr(session, "run_sync"):
+            raise UsageError("test_async() needs the test's AsyncSession", remedy="otherwise call test()")
+        result: Result = await session.run_sync(lambda held: self.test(events, held))
+        return result
 
     def health(self) -> Health:
         """Report whether `run` is polling Kafka and can reach the database. Safe to call from any thread."""

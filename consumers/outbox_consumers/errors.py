@@ -14,6 +14,7 @@ OutboxError                            exit code
     ├── HandlerInterrupted             1  a handler ended with CancelledError or SystemExit; a failed attempt
     ├── InboxUnusable                  1  no inbox table, or one with the wrong definition
     │   └── InboxDenied                6  the database role lacks rights on the inbox
+    ├── NoConnection                   1  the ORM of `sessions` has no connection; the event is retried
     ├── NotDelivered                   1  a dead letter was not copied to its topic; the event is retried
     ├── Stopped                        1  an event failed and its handler has on_failure="stop"
     │   ├── TooManyDeadLetters         1  too many events became dead letters
@@ -40,6 +41,7 @@ __all__ = [
     "HandlerInterrupted",
     "InboxDenied",
     "InboxUnusable",
+    "NoConnection",
     "NotDelivered",
     "ReadOnlyDatabase",
     "RefusedSetting",
@@ -119,6 +121,10 @@ class UntypedRecords(Stopped):
     The consumer is probably looking for the type in the wrong header. It stops instead of skipping the
     records, because with a wrong header name it would skip every event.
     """
+
+
+class NoConnection(Failed):
+    """The application's ORM has lost its database connection, or cannot get one. The event is retried."""
 
 
 class NotDelivered(Failed):

@@ -32,7 +32,6 @@ from outbox_consumers.durable.queue import JobQueue
 from outbox_consumers.durable.worker import JobWorker
 from outbox_consumers.failures.dead_letter import DeadLetters
 from outbox_consumers.failures.parked import Parked
-from outbox_consumers.handlers.session import ConsumerSession
 from outbox_consumers.handlers.transaction import HandlerTransaction
 from outbox_consumers.inbox.claims import Inbox
 from outbox_consumers.loop import loop, unpark
@@ -41,15 +40,15 @@ from outbox_consumers.loop.group_member import GroupMember
 # step -> (class, method, kill before or after it). In the order of the loop.
 STEPS: Final[Mapping[str, tuple[type, str, str]]] = {
     "fetched": (GroupMember, "fetch", "after"),
-    "begun": (ConsumerSession, "begin", "after"),
+    "begun": (HandlerTransaction, "__enter__", "after"),
     "claimed": (Inbox, "claim", "after"),
     "handled": (HandlerTransaction, "call", "after"),
     "parked": (Parked, "park", "after"),
     "dead letter written": (DeadLetters, "add", "after"),
     "unparked": (Parked, "remove", "after"),
     "postponed": (Parked, "postpone", "after"),
-    "about to commit": (ConsumerSession, "commit", "before"),
-    "committed": (ConsumerSession, "commit", "after"),
+    "about to commit": (HandlerTransaction, "commit", "before"),
+    "committed": (HandlerTransaction, "commit", "after"),
     "about to store": (GroupMember, "store", "before"),
     "stored": (GroupMember, "store", "after"),
 }

@@ -25,6 +25,7 @@ from outbox_consumers import Event
 from outbox_consumers.durable import DurableInbox, Job, steps
 from outbox_consumers.durable.queue import JobQueue
 from outbox_consumers.inbox import schema
+from outbox_consumers.inbox.claims import OwnStatements
 
 DATABASE = "billing"
 EMPTY_WORK, INSERT_WORK = "jobs with empty handlers", "jobs with one INSERT each"
@@ -129,7 +130,7 @@ def _batches(conn: psycopg.Connection[Any], batches: int = 200, size: int = 50) 
             queue.activate_due(conn)
             jobs = queue.take(conn, worker, size)
         with conn.transaction():
-            queue.finish(conn, worker, jobs)
+            queue.finish(OwnStatements(conn), worker, jobs)
         samples.append((time.perf_counter() - begun) * 1000)
     return tuple(samples)
 

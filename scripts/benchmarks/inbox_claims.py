@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Sequence
+from contextlib import closing
 from datetime import UTC, datetime, timedelta
 
 import psycopg
@@ -12,9 +13,11 @@ from uuid_utils.compat import uuid7
 from benchmarks.figures import Figure, Goal
 from benchmarks.rounds import Log, rotated
 from benchmarks.servers import Servers
+from outbox_connectors.definition import Secret
 from outbox_consumers import Event
+from outbox_consumers.handlers.session import ConsumerSession, Database
 from outbox_consumers.inbox import retention, schema
-from outbox_consumers.inbox.claims import Inbox, cursor_of
+from outbox_consumers.inbox.claims import Inbox
 
 DATABASE = "billing"
 BATCHES, BATCH = 20, 1000
@@ -40,7 +43,8 @@ SAMPLE = (
 def measure(servers: Servers, rounds: int, rows: int, log: Log) -> list[Figure]:
     """Claim ids in both inboxes in turn, a thousand per transaction, with a checkpoint before each turn."""
     rates: dict[tuple[str, str], list[float]] = {}
-    with psycopg.connect(servers.dsn(DATABASE), autocommit=True) as conn:
+    session = ConsumerSession(Database(Secret(servers.dsn(DATABASE)), "bench", TABLES[FULL]))
+    with psycopg.connect(servers.dsn(DATABASE), autocommit=True) as conn, closing(session):
         _prepare(conn)
         log(f"inbox: inserting {rows:,} events")
         _fill(conn, rows)
@@ -53,9 +57,9 @@ def measure(servers: Servers, rounds: int, rows: int, log: Log) -> list[Figure]:
                 conn.execute("CHECKPOINT")
                 inbox = Inbox("bench", TABLES[variant])
                 fresh = [Event("Bench", id=uuid7()) for _ in range(BATCHES * BATCH)]
-                rates.setdefault((FRESH_WORK, variant), []).append(_claim(conn, inbox, fresh))
+                rates.setdefault((FRESH_WORK, variant), []).append(_claim(session, inbox, fresh))
                 repeated = known.get(variant, fresh)
-                rates.setdefault((KNOWN_WORK, variant), []).append(_claim(conn, inbox, repeated))
+                rates.setdefault((KNOWN_WORK, variant), []).append(_claim(session, inbox, repeated))
     return [
         Figure(work, variant, tuple(found), "ids/s", more_is_better=True, reference=variant == EMPTY)
         for (work, variant), found in sorted(
@@ -64,15 +68,13 @@ def measure(servers: Servers, rounds: int, rows: int, log: Log) -> list[Figure]:
     ]
 
 
-def _claim(conn: psycopg.Connection, inbox: Inbox, events: Sequence[Event]) -> float:
+def _claim(session: ConsumerSession, inbox: Inbox, events: Sequence[Event]) -> float:
     """Claim the events as the consumer's loop does. Returns ids per second."""
-    cursor = cursor_of(conn)
     inbox.careful = False
     started = time.perf_counter()
     for start in range(0, len(events), BATCH):
-        cursor.execute("BEGIN")
-        inbox.claim(cursor, events[start : start + BATCH])
-        cursor.execute("COMMIT")
+        with session.transaction() as transaction:
+            inbox.claim(transaction, events[start : start + BATCH])
     return len(events) / (time.perf_counter() - started)
 
 

@@ -19,7 +19,6 @@ from outbox_connectors.clients.drivers import (
     run_async,
     transaction_of,
 )
-from outbox_connectors.definition import Secret
 from outbox_consumers.consumer import Consumer
 from outbox_consumers.durable import status
 from outbox_consumers.durable.job_application import JobApplication
@@ -34,6 +33,7 @@ from outbox_consumers.failures import dead_jobs
 from outbox_consumers.failures.dead_jobs import DeadJob
 from outbox_consumers.failures.dead_letter import JOB, DeadLetterFilter, find
 from outbox_consumers.handlers.optional_tracing import trace_handlers
+from outbox_consumers.handlers.orm import check_handler, dsn_of, orm_of
 from outbox_consumers.handlers.retry import RetryStrategy
 from outbox_consumers.handlers.routes import (
     DEFAULT_JOB_ATTEMPTS,
@@ -82,6 +82,8 @@ class DurableInbox(JobApplication):
     `put` notifies the workers with NOTIFY. PostgreSQL serializes commits that contain a NOTIFY, so on a busy
     database `notify=False` may be better. A job then waits up to a second before a worker finds it.
 
+    With `sessions`, handlers run in the transaction of your ORM, as for `Consumer`.
+
     `start`, `expired`, `record`, `untyped` and `id_scope` apply to events from Kafka, as for `Consumer`.
     Without `kafka` and `topics` the inbox is a job queue: see `put`.
     """
@@ -91,6 +93,7 @@ class DurableInbox(JobApplication):
         name: str,
         *,
         dsn: str = "",
+        sessions: object = None,
         kafka: Mapping[str, Any] | None = None,
         topics: Sequence[str] = (),
         retry: RetryStrategy | None = None,
@@ -116,7 +119,9 @@ class DurableInbox(JobApplication):
                 f"lease={lease:g}, grace={grace:g}, keep={keep:g}: "
                 "lease must be at least 1 second, and grace and keep must not be negative"
             )
-        super().__init__(name, Database(Secret(dsn), name, table, lock_timeout, idle_timeout=0), grace)
+        orm = orm_of(sessions)
+        super().__init__(name, Database(dsn_of(dsn, orm), name, table, lock_timeout, idle_timeout=0), grace)
+        self._orm = orm
         self._retry = retry or RetryStrategy()
         self._lease = lease
         self._keep = keep
@@ -128,7 +133,7 @@ class DurableInbox(JobApplication):
         self._store = Route(name, self._writer.enqueue, batch_size)
         if kafka is not None or topics:
             self._receiver = Consumer(
-                name, kafka=kafka or {}, topics=topics, dsn=dsn, table=table, batch_size=batch_size,
+                name, kafka=kafka or {}, topics=topics, dsn=self.dsn, table=table, batch_size=batch_size,
                 start=start, expired=expired, unknown=unknown, stale=stale, untyped=untyped,
                 id_scope=id_scope, lock_timeout=lock_timeout,
                 record=record,
@@ -170,6 +175,7 @@ class DurableInbox(JobApplication):
         """
 
         def register(function: H) -> H:
+            check_handler(self._orm, function)
             given = self._retry.max_attempts if max_attempts is None else max_attempts
             attempts = DEFAULT_JOB_ATTEMPTS if given is None else given
             self._routes.add(
@@ -291,7 +297,9 @@ class DurableInbox(JobApplication):
 
     def _new_worker(self, name: str, kill: bool) -> JobWorker:
         lease = Lease(self._lease, self._grace, kill)
-        settings = WorkerSettings(located(self._database), lease, self._retry, self._keep, self._layout)
+        settings = WorkerSettings(
+            located(self._database), lease, self._retry, self._keep, self._layout, self._orm
+        )
         trace_handlers(self._routes, self.name)
         return JobWorker(name, settings, self._routes, self.counters, self._now)
 

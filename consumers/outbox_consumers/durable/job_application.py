@@ -7,7 +7,7 @@ import socket
 import time
 from abc import ABC, abstractmethod
 from collections.abc import AsyncIterator, Callable
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, closing
 from datetime import timedelta
 from functools import partial
 from typing import Any
@@ -23,6 +23,7 @@ from outbox_consumers.durable.job_session import WorkerSession
 from outbox_consumers.durable.lease import LeaseRenewal
 from outbox_consumers.durable.registered_worker import RegisteredWorker
 from outbox_consumers.errors import UsageError
+from outbox_consumers.handlers.orm import Orm, handler_session
 from outbox_consumers.handlers.session import Database
 from outbox_consumers.inbox import job_tables
 from outbox_consumers.inbox.claims import cursor_of
@@ -45,6 +46,7 @@ class JobApplication(ABC):
         self._stop = StopRequest()
         self._renewal: LeaseRenewal | None = None  # of the worker that runs in this process
         self._receiver: Consumer | None = None
+        self._orm: Orm | None = None
 
     def run(self, workers: int = 4, listen: Address | None = None) -> None:
         """Run `workers` worker processes until SIGTERM, SIGINT or `stop`.
@@ -67,6 +69,13 @@ class JobApplication(ABC):
         if self._receiver is not None:
             receive = partial(self._receiver._consume_alone, self._stop)
             roles["receiver"] = Role(lambda name: receive(), self.stop, self._receiver.watched)
+        if self._orm is not None:  # a mistake is reported once, and not by each worker again and again
+            with (
+                closing(WorkerSession(self._database)) as own,
+                handler_session(self._orm, own, own_loop=True),
+            ):
+                pass
+            self._orm.before_fork()
         with self._stop.run():
             Fleet(roles, self._expire, self._grace, listen).run(self._stop)
 

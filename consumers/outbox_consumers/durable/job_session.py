@@ -36,6 +36,6 @@ class WorkerSession(ConsumerSession):
         return cursor_of(self.connection())
 
     def _connect(self) -> psycopg.Connection[Any]:
-        conn = connect(self._database, "outbox worker")
+        conn = connect(self.database, "outbox worker")
         conn.autocommit = False
         return conn

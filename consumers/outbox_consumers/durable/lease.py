@@ -22,6 +22,7 @@ from outbox_consumers.durable.in_progress import JobsInProgress, RunningJob
 from outbox_consumers.durable.queue import PURGE_AT_ONCE, JobQueue
 from outbox_consumers.handlers.session import Database
 from outbox_consumers.inbox import job_tables
+from outbox_consumers.inbox.claims import OwnStatements
 
 log = logging.getLogger("outbox_consumers")
 
@@ -75,6 +76,7 @@ class LeaseRenewal:
         self._thread = threading.Thread(target=self._run, name="outbox lease", daemon=True)
         self._stopped = threading.Event()
         self._woken = threading.Event()
+        self.label = ""  # of the worker's transactions on an ORM's connections
         self._worker: int | None = None
         self._worker_conn: psycopg.Connection[Any] | None = None  # the worker's, for cancelling
         self._expires_at = 0.0
@@ -210,7 +212,7 @@ class LeaseRenewal:
             if waiting:
                 self._counters.given_back += self._queue.give_back(conn, worker, waiting)
             if handled:
-                self._counters.done += self._queue.finish(conn, worker, handled)
+                self._counters.done += self._queue.finish(OwnStatements(conn), worker, handled)
 
     def _end_overdue(self, conn: psycopg.Connection[Any], worker: int, running: RunningJob) -> None:
         """Fail a job whose handler has exceeded its time limit.
@@ -234,6 +236,7 @@ class LeaseRenewal:
         if taken:
             log.error("%r %s, attempt %d", job.event, text, attempts)
             self._counters.timeouts += 1
+            conn.execute(sql.get("durable_cancel_handler"), {"label": self.label})
             session = self._worker_conn
             if session is not None and not session.closed:
                 psycopg.Connection.cancel_safe(session, timeout=5)  # it may be an AsyncConnection now

@@ -26,7 +26,7 @@ from psycopg.rows import dict_row
 from outbox_consumers.durable.jobs import LeasedJob, leased_job
 from outbox_consumers.failures.dead_letter import storable
 from outbox_consumers.inbox import job_tables
-from outbox_consumers.inbox.claims import cursor_of
+from outbox_consumers.inbox.claims import OwnStatements, Statements, cursor_of
 from outbox_consumers.inbox.key_order import KeyQueues
 from outbox_consumers.records.record_layout import RecordLayout
 
@@ -59,10 +59,10 @@ class JobQueue(KeyQueues):
         jobs = (leased_job(found, self._layout) for found in cursor)
         return sorted(jobs, key=lambda job: (-job.priority, job.position))
 
-    def finish(self, conn: psycopg.Connection[Any], worker: int, jobs: Sequence[LeasedJob]) -> int:
+    def finish(self, transaction: Statements, worker: int, jobs: Sequence[LeasedJob]) -> int:
         """Mark jobs as done and return the number marked. Jobs this worker no longer holds are skipped."""
-        ended = cursor_of(conn).execute(self._finish, _fences(worker, jobs), prepare=False).fetchall()
-        self.advance(conn, [queue for (queue,) in ended])
+        ended = transaction.execute(self._finish, _fences(worker, jobs))
+        self.advance(transaction, [queue for (queue,) in ended])
         return len(ended)
 
     def fail(
@@ -87,7 +87,7 @@ class JobQueue(KeyQueues):
         """
         values = _fence(worker, job) | {"attempts": attempts, "error": storable(error, conn)}
         ended = cursor_of(conn).execute(self._mark_dead, values).fetchall()
-        self.advance(conn, [queue for (queue,) in ended])
+        self.advance(OwnStatements(conn), [queue for (queue,) in ended])
         return len(ended) == 1
 
     def give_back(

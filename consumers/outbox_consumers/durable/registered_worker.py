@@ -6,6 +6,7 @@ import logging
 import random
 from abc import ABC, abstractmethod
 from collections.abc import Callable
+from contextlib import ExitStack, closing
 from dataclasses import dataclass
 from typing import Any, Final
 
@@ -19,7 +20,9 @@ from outbox_consumers.durable.jobs import missing
 from outbox_consumers.durable.lease import Lease, LeaseRenewal
 from outbox_consumers.durable.queue import JobQueue
 from outbox_consumers.errors import ReadOnlyDatabase
+from outbox_consumers.handlers.orm import Orm, handler_session
 from outbox_consumers.handlers.retry import TRANSIENT, RetryStrategy, is_transient
+from outbox_consumers.handlers.runner import PrivateLoop
 from outbox_consumers.handlers.session import Database
 from outbox_consumers.inbox import job_tables
 from outbox_consumers.inbox.claims import cursor_of
@@ -41,6 +44,7 @@ class WorkerSettings:
     retry: RetryStrategy
     keep: float  # seconds for which done jobs are kept
     layout: RecordLayout | None
+    orm: Orm | None = None
 
 
 class RegisteredWorker(ABC):
@@ -76,19 +80,17 @@ class RegisteredWorker(ABC):
         Raises Unreachable, ReadOnlyDatabase or InboxUnusable if startup fails. If the database becomes
         unreachable later, the worker waits for it.
         """
-        self._session.open()
-        self._ensure_registered()
-        self.renewal.start()
-        try:
+        with closing(self._session), ExitStack() as running:
+            self._session.open()
+            own_loop = isinstance(self._session.runner, PrivateLoop)
+            running.enter_context(handler_session(self._settings.orm, self._session, own_loop=own_loop))
+            self._ensure_registered()
+            self.renewal.start()
+            running.callback(self.renewal.stop)
+            running.callback(self._unregister)
             self._started()
             while not stopping():
                 self._work_once(stopping)
-        finally:
-            try:
-                self._unregister()
-            finally:
-                self.renewal.stop()
-                self._session.close()
 
     @abstractmethod
     def _work_once(self, stopping: Callable[[], bool]) -> None:
@@ -123,6 +125,7 @@ class RegisteredWorker(ABC):
         self._session.commit()
         assert found is not None
         self._worker_id, self._former_id, self._registered_conn = found[0], 0, conn
+        self.renewal.label = found[1]
         self.renewal.set_worker(self._worker_id, conn)
 
     def _unregister(self) -> None:

@@ -18,6 +18,7 @@ from __future__ import annotations
 import logging
 import random
 from collections.abc import Callable, Sequence
+from dataclasses import replace
 from typing import Any, Final
 
 import psycopg
@@ -37,6 +38,7 @@ from outbox_consumers.failures.dead_letter import describe
 from outbox_consumers.handlers.retry import TRANSIENT, is_transient
 from outbox_consumers.handlers.routes import Route, Routes
 from outbox_consumers.handlers.transaction import HandlerTransaction
+from outbox_consumers.inbox.claims import OwnStatements
 
 log = logging.getLogger("outbox_consumers")
 
@@ -122,6 +124,14 @@ class JobWorker(RegisteredWorker):
         else:
             self._handle_alone(job, route)
 
+    def _transaction(self, *, shared: bool = False) -> HandlerTransaction:
+        """Return a transaction for handlers. On an ORM's connection, its label lets others end it."""
+        own, orm = self._session, self._settings.orm
+        if orm is None:
+            return own.transaction(shared=shared)
+        labelled = replace(own.database, label=self.renewal.label)
+        return orm.session(labelled, own.runner).transaction(shared=shared)
+
     def _call_handler(self, transaction: HandlerTransaction, job: LeasedJob, route: Route) -> None:
         """Call a job's handler and note its duration. A background thread enforces its time limit."""
         begun = self._now()
@@ -143,7 +153,7 @@ class JobWorker(RegisteredWorker):
         try:
             if self._shared is None:
                 self._group_began = self._now()
-                self._shared = HandlerTransaction(self._session, shared=True)
+                self._shared = self._transaction(shared=True)
             self._call_handler(self._shared, job, route)
         except Exception as error:
             log.info("%r failed in a shared transaction: %s", job.event, describe(error))
@@ -169,7 +179,7 @@ class JobWorker(RegisteredWorker):
             return
         written = self._shared.begun
         try:
-            done = self._queue.finish(self._shared.connection, self._worker_id, self._group)
+            done = self._queue.finish(self._shared, self._worker_id, self._group)
             if done == len(self._group) or not written:
                 self._shared.commit()
                 self._shared, self._group, jobs = None, [], self._group
@@ -192,7 +202,7 @@ class JobWorker(RegisteredWorker):
         if not jobs:
             return
         try:
-            done = self._queue.finish(self._session.connection(), self._worker_id, jobs)
+            done = self._queue.finish(OwnStatements(self._session.connection()), self._worker_id, jobs)
             self._session.commit()
         except DATABASE_ERRORS as error:
             self._session.rollback()
@@ -235,16 +245,17 @@ class JobWorker(RegisteredWorker):
     def _handle_alone(self, job: LeasedJob, route: Route) -> None:
         """Call a handler in a transaction of its own, so that an error affects no other job."""
         try:
-            transaction = HandlerTransaction(self._session)
-            self._call_handler(transaction, job, route)
-            if not transaction.begun and route.seconds <= QUICK_CALL_SECONDS:
-                self._add_handled(job)
-            elif self._queue.finish(transaction.connection, self._worker_id, [job]):
-                transaction.commit()
-                self._counters.done += 1
-            else:
+            transaction = self._transaction()
+            try:
+                self._call_handler(transaction, job, route)
+                later = not transaction.begun and route.seconds <= QUICK_CALL_SECONDS
+                if not later and self._queue.finish(transaction, self._worker_id, [job]):
+                    transaction.commit()
+                    self._counters.done += 1
+                    return
+            finally:
                 transaction.rollback()
-                self._count_fenced(1)
+            self._add_handled(job) if later else self._count_fenced(1)
         except Exception as error:
             self._session.rollback()
             self._record_failure(job, route, error)

@@ -7,7 +7,7 @@ from enum import Enum, auto
 
 from psycopg.errors import IdleInTransactionSessionTimeout
 
-from outbox_consumers.errors import InboxUnusable, Reject, Stopped
+from outbox_consumers.errors import InboxUnusable, NoConnection, Reject, Stopped
 from outbox_consumers.handlers.retry import is_transient
 
 
@@ -41,6 +41,8 @@ def classify(error: Exception, *, connected: bool, of_attempt: bool = False) -> 
         return Failure(FailureKind.EVENT, error)
     if isinstance(error, InboxUnusable | Stopped):
         raise error
+    if isinstance(error, NoConnection):
+        return Failure(FailureKind.OUTAGE, error)
     if is_transient(error, connected=connected):
         return Failure(FailureKind.TRANSIENT if connected else FailureKind.OUTAGE, error)
     return Failure(FailureKind.REJECTED if isinstance(error, Reject) else FailureKind.EVENT, error)

@@ -26,6 +26,7 @@ from outbox_connectors.clients.record_headers import Headers
 from outbox_consumers import sql
 from outbox_consumers.errors import TooManyDeadLetters
 from outbox_consumers.event import Event, about
+from outbox_consumers.inbox.claims import Statements
 from outbox_consumers.processes.counters import ConsumerCounters
 from outbox_consumers.records.mapped_event import MappedEvent
 from outbox_consumers.records.record_layout import RecordLayout
@@ -189,7 +190,7 @@ def row(
     event: Event,
     history: FailureHistory,
     error: str,
-    conn: psycopg.Connection[Any] | Joined | None = None,
+    conn: psycopg.Connection[Any] | Joined | Statements | None = None,
 ) -> dict[str, object]:
     """Return the column values for storing an event as a dead letter or a parked event.
 
@@ -223,7 +224,7 @@ def row(
     }
 
 
-def storable(text: str, conn: psycopg.Connection[Any] | None = None) -> str:
+def storable(text: str, conn: psycopg.Connection[Any] | Statements | None = None) -> str:
     """Shorten and escape foreign text so that the database of `conn` accepts it, or any database.
 
     NUL and lone surrogates are always escaped, and all that is not ASCII unless the database is in UTF8.
@@ -231,7 +232,7 @@ def storable(text: str, conn: psycopg.Connection[Any] | None = None) -> str:
     return _escaped(text[:MAX_ERROR_CHARACTERS], _stores_unicode(conn))
 
 
-def _stores_unicode(conn: psycopg.Connection[Any] | Joined | None) -> bool:
+def _stores_unicode(conn: psycopg.Connection[Any] | Joined | Statements | None) -> bool:
     if isinstance(conn, psycopg.BaseConnection):
         return conn.pgconn.parameter_status(b"server_encoding") == b"UTF8"
     return conn is not None and conn.server_encoding == "UTF8"

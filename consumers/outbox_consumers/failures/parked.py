@@ -10,13 +10,16 @@ again, the consumer skips it as a duplicate. A parked event is retried only from
 
 from __future__ import annotations
 
+import json
 from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import Any, Final
+from typing import Any, Final, cast
 
 import psycopg
 from psycopg.rows import dict_row
+from psycopg.types.json import Jsonb
 
+from outbox_connectors.clients.drivers import Rows
 from outbox_consumers.event import Event
 from outbox_consumers.failures.dead_letter import (
     NO_FAILURES,
@@ -30,7 +33,7 @@ from outbox_consumers.failures.dead_letter import (
 from outbox_consumers.handlers.routes import REJECT_STALE
 from outbox_consumers.identity import IdentityRules
 from outbox_consumers.inbox import job_tables
-from outbox_consumers.inbox.claims import claim, cursor_of
+from outbox_consumers.inbox.claims import Inbox, Statements, cursor_of
 from outbox_consumers.inbox.key_order import KeyQueues, queue_of
 from outbox_consumers.records.mapped_event import MappedEvent, read_event
 from outbox_consumers.records.record_layout import RecordLayout
@@ -80,16 +83,15 @@ class Parked:
         pooled: bool = False,
     ) -> None:
         self._taken_seconds = POOLED_TAKEN_SECONDS if pooled else TAKEN_SECONDS
-        self._consumer = consumer
+        self._claims = Inbox(consumer, table)
         self._name = consumer + PARKED_SUFFIX
-        self._table = table
         self._naming = naming
         self._layout = layout
         self._queues = KeyQueues(self._name, table)
         self._statements = {name: job_tables.compose(name, table) for name in _STATEMENTS}
 
     def split(
-        self, cursor: psycopg.Cursor[Any], events: Sequence[Event]
+        self, transaction: Statements, events: Sequence[Event]
     ) -> tuple[Sequence[Event], Sequence[Event]]:
         """Split events into those to handle now, and those to park because their key has parked events.
 
@@ -100,10 +102,10 @@ class Parked:
         An event that is too old for the inbox's duplicate check always goes into the first list, where it
         is rejected as a dead letter. If it were parked, it would later reach its handler.
         """
-        if not events or self._run(cursor, "parked_any").fetchone() == (False,):
+        if not events or self._run(transaction, "parked_any") == [(False,)]:
             return events, ()
         queues = [None if event._route is REJECT_STALE else queue_of(event) for event in events]
-        held = {queue for (queue,) in self._run(cursor, "parked_find_queues", queues=list(set(queues)))}
+        held = {queue for (queue,) in self._run(transaction, "parked_find_queues", queues=list(set(queues)))}
         free: list[Event] = []
         waiting: list[Event] = []
         for event, queue in zip(events, queues, strict=True):
@@ -112,7 +114,7 @@ class Parked:
 
     def park(
         self,
-        cursor: psycopg.Cursor[Any],
+        transaction: Statements,
         event: Event,
         history: FailureHistory = NO_FAILURES,
         error: BaseException | None = None,
@@ -120,11 +122,12 @@ class Parked:
     ) -> None:
         """Park an event behind any others of its key, to be tried in `delay` seconds at the earliest."""
         text = describe(error) if error else "waits behind a failed event of the same key"
-        values = row(self._name, event, history, text, cursor.connection) | {
+        values = row(self._name, event, history, text, transaction) | {
             "queue": queue_of(event),
             "delay": delay,
         }
-        cursor.execute(self._statements["parked_add"], values)
+        values["headers"] = json.dumps(cast(Jsonb, values["headers"]).obj)  # as text, for every driver
+        transaction.execute(self._statements["parked_add"], values, prepare=True)
 
     def take(self, conn: psycopg.Connection[Any]) -> ParkedEvent | None:
         """Return the oldest event that is due and first in its queue, or None if there is none.
@@ -135,7 +138,8 @@ class Parked:
         self._queues.sort_new(conn)
         self._queues.activate_due(conn)
         cursor = psycopg.Cursor(conn, row_factory=dict_row)
-        found = self._run(cursor, "parked_take", delay=self._taken_seconds).fetchone()
+        values = {"consumer": self._name, "delay": self._taken_seconds}
+        found = cursor.execute(self._statements["parked_take"], values, prepare=False).fetchone()
         if found is None:
             return None
         event = event_of(found, self._layout)
@@ -143,7 +147,7 @@ class Parked:
         history = FailureHistory(found["attempts"], 0, found["created_at"])
         return ParkedEvent(found["position"], found["taken"] - 1, event, history)
 
-    def identified(self, conn: psycopg.Connection[Any], stored: Event) -> Event | None:
+    def identified(self, transaction: Statements, stored: Event) -> Event | None:
         """Return a parked event ready for handling, or None if it turns out to be a duplicate.
 
         If `stored` has an event type, it is returned unchanged. Otherwise its Kafka record is decoded
@@ -159,35 +163,35 @@ class Parked:
         if isinstance(event, MappedEvent) and event.error is not None:
             raise event.error
         event._attempt = stored.attempt
-        is_new = event.id == stored.id or claim(
-            conn, self._consumer, event.id, stale="process", table=self._table
-        )
+        is_new = event.id == stored.id or self._claims.insert_missing(transaction, [event])
         return event if is_new else None
 
-    def remove(self, cursor: psycopg.Cursor[Any], parked: ParkedEvent) -> bool:
+    def remove(self, transaction: Statements, parked: ParkedEvent) -> bool:
         """Delete a taken event and let the next one of its key follow.
 
         Returns False if the event must not be handled now: it was discarded, taken by another process, or
         overtaken by an older event that was redriven.
         """
-        removed = self._run(cursor, "parked_remove", **_fence(parked)).fetchall()
-        self._queues.advance(cursor.connection, [queue for (queue,) in removed])
+        removed = self._run(transaction, "parked_remove", **_fence(parked))
+        self._queues.advance(transaction, [queue for (queue,) in removed])
         return bool(removed)
 
     def postpone(
-        self, cursor: psycopg.Cursor[Any], parked: ParkedEvent, attempts: int, error: str, delay: float
+        self, transaction: Statements, parked: ParkedEvent, attempts: int, error: str, delay: float
     ) -> None:
         """Schedule a taken event for a retry in `delay` seconds. Later events of its key keep waiting."""
-        text = storable(error, cursor.connection)
-        self._run(cursor, "parked_postpone", attempts=attempts, error=text, delay=delay, **_fence(parked))
+        text = storable(error, transaction)
+        self._run(
+            transaction, "parked_postpone", attempts=attempts, error=text, delay=delay, **_fence(parked)
+        )
 
-    def give_back(self, cursor: psycopg.Cursor[Any], parked: ParkedEvent) -> None:
+    def give_back(self, transaction: Statements, parked: ParkedEvent) -> None:
         """End an attempt that has no result, so that it does not count as a crash."""
-        self._run(cursor, "parked_give_back", **_fence(parked))
+        self._run(transaction, "parked_give_back", **_fence(parked))
 
-    def _run(self, cursor: psycopg.Cursor[Any], name: str, **values: object) -> psycopg.Cursor[Any]:
+    def _run(self, transaction: Statements, name: str, **values: object) -> Rows:
         # Not prepared: a plan made for an empty table would be kept when the table has grown.
-        return cursor.execute(self._statements[name], {"consumer": self._name, **values}, prepare=False)
+        return transaction.execute(self._statements[name], {"consumer": self._name, **values})
 
 
 def _fence(parked: ParkedEvent) -> dict[str, int]:

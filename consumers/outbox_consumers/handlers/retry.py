@@ -7,8 +7,9 @@ from dataclasses import dataclass
 import psycopg
 from psycopg.errors import PipelineAborted
 
+from outbox_connectors.clients.drivers import sqlstate_of
 from outbox_connectors.service import backoff
-from outbox_consumers.errors import NotDelivered, ReadOnlyDatabase, UsageError
+from outbox_consumers.errors import NoConnection, NotDelivered, ReadOnlyDatabase, UsageError
 
 # SQLSTATEs of errors that do not depend on the event. psycopg's classes do not separate them: 25P03 and 25P04
 # are InternalErrors, the others OperationalErrors (PostgreSQL docs, appendix A; psycopg 3.3).
@@ -79,9 +80,11 @@ def is_transient(error: BaseException, *, connected: bool = False) -> bool:
     `connected` says that our own connection still works. An error of the client is then the handler's own,
     such as too many parameters or a failure of another connection.
     """
-    if not isinstance(error, psycopg.Error):
-        return isinstance(error, ReadOnlyDatabase | NotDelivered)
-    state = error.sqlstate
+    if isinstance(error, ReadOnlyDatabase | NotDelivered | NoConnection):
+        return True
+    if not is_database_error(error):
+        return False
+    state = sqlstate_of(error)
     if state is None and connected:
         return False
     if state is None:
@@ -90,11 +93,25 @@ def is_transient(error: BaseException, *, connected: bool = False) -> bool:
     return state in TRANSIENT_SQLSTATES or state[:2] in TRANSIENT_CLASSES or _is_stale_plan(error)
 
 
-def _is_stale_plan(error: psycopg.Error) -> bool:
+def is_database_error(error: BaseException) -> bool:
+    """Return whether a driver raised the error, or an ORM in its place."""
+    packages = {base.__module__.partition(".")[0] for base in type(error).__mro__}
+    wrapped = type(error).__module__ == "django.db.utils" or (
+        "sqlalchemy" in packages and hasattr(error, "orig")
+    )
+    return wrapped or not packages.isdisjoint(("psycopg", "psycopg2", "asyncpg"))
+
+
+def _is_stale_plan(error: BaseException) -> bool:
     """Return whether the error is "cached plan must not change result type".
 
     This error occurs when a table is altered after a statement was prepared. A retry succeeds, because
     psycopg then prepares the statement again. The message text may be translated, so the error is recognised
     by the name of the PostgreSQL function that raised it.
     """
-    return error.sqlstate == "0A000" and error.diag.source_function == "RevalidateCachedQuery"
+    if sqlstate_of(error) != "0A000":
+        return False
+    while error.__cause__ is not None and is_database_error(error.__cause__):
+        error = error.__cause__
+    source = getattr(getattr(error, "diag", None), "source_function", None)
+    return (source or getattr(error, "server_source_function", None)) == "RevalidateCachedQuery"

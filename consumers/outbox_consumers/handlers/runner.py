@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextvars
+import inspect
 import logging
 from collections.abc import Awaitable
 from typing import Protocol, TypeVar
@@ -55,6 +56,13 @@ class PrivateLoop:
         """Close the event loop."""
         self._runner.close()
         self._runner = asyncio.Runner(loop_factory=asyncio.new_event_loop)
+
+
+async def resolved(result: object) -> object:
+    """Await what a handler returned, and what that returns, until it is no longer awaitable."""
+    while inspect.isawaitable(result):
+        result = await result
+    return result
 
 
 async def _awaited(awaitable: Awaitable[Result]) -> Result:

@@ -25,6 +25,7 @@ from outbox_consumers.errors import (
     Unreachable,
     UsageError,
 )
+from outbox_consumers.handlers.plain import PlainTransaction
 from outbox_consumers.handlers.runner import PrivateLoop, Runner
 from outbox_consumers.inbox import row_security
 from outbox_consumers.inbox.claims import cursor_of, inbox_missing
@@ -49,6 +50,7 @@ class Database:
     idle_timeout: float = 60.0
     connect_timeout: float = 5.0
     pooler: bool = False
+    label: str = ""  # the application_name of transactions on an ORM's connections
 
     def connection_settings(self, purpose: str) -> dict[str, Any]:
         """Return the parameters of a new connection. Its application_name starts with `purpose`."""
@@ -83,7 +85,7 @@ class ConsumerSession:
         runner: Runner | None = None,
     ) -> None:
         self.runner = runner or PrivateLoop()
-        self._database = database
+        self.database = database
         self._on_connect = on_connect
         self._conn: psycopg.Connection[Any] | None = None
 
@@ -108,10 +110,14 @@ class ConsumerSession:
                 self._on_connect(self._conn)
         return self._conn
 
+    def transaction(self, *, shared: bool = False) -> PlainTransaction:
+        """Begin a transaction. See `Session.transaction`."""
+        return PlainTransaction(self, shared=shared)
+
     def begin(self) -> psycopg.Cursor[Any]:
         """Begin a transaction and return a cursor for the consumer's own statements."""
         cursor = cursor_of(self.connection())
-        self._database.begin(cursor)
+        self.database.begin(cursor)
         return cursor
 
     def usable(self) -> bool:
@@ -168,7 +174,7 @@ class ConsumerSession:
             self._conn = None
 
     def _connect(self) -> psycopg.Connection[Any]:
-        return connect(self._database, "outbox consumer")
+        return connect(self.database, "outbox consumer")
 
 
 def located(database: Database) -> Database:

@@ -20,6 +20,9 @@ _SETTING: Final = re.compile(r"\s*(?:set|lock)\b[^;]*;?\s*")
 _STATEFUL: Final = re.compile(
     r"(?:^|;)\s*(?!(?:select|insert|update|delete|merge|with|values|table|copy|call|show)\b)[a-z]"
 )
+_WRITING: Final = re.compile(
+    r"(?:^|[;()])\s*(?:insert|update|delete|merge|truncate|call|create|alter|drop)\s", re.IGNORECASE
+)
 
 
 class StatementKind(Enum):
@@ -34,6 +37,11 @@ class StatementKind(Enum):
 def kind_of(text: str) -> StatementKind:
     """Classify a statement, or several that are separated by semicolons."""
     return _cached_kind(text) if len(text) <= _LONGEST_CACHED else _kind(text)
+
+
+def writes(text: str) -> bool:
+    """Return whether a statement is one that changes data. What a function does cannot be seen."""
+    return _WRITING.match(text) is not None or _WRITING.search(_NOT_CODE.sub(" ", text)) is not None
 
 
 def _kind(text: str) -> StatementKind:

@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from datetime import UTC, datetime
-from typing import Any, Final, Literal, TypeAlias, TypeVar, get_args, overload
+from typing import Any, Final, Literal, Protocol, TypeAlias, TypeVar, get_args, overload
 from uuid import UUID
 
 import psycopg
@@ -19,6 +19,7 @@ from psycopg.rows import tuple_row
 
 from outbox_connectors.clients.drivers import (
     PackedIds,
+    Rows,
     Steps,
     async_transaction_of,
     must_be_awaited,
@@ -27,12 +28,13 @@ from outbox_connectors.clients.drivers import (
     sqlstate_of,
     transaction_of,
 )
+from outbox_connectors.clients.drivers.protocol import Values
 from outbox_connectors.clients.drivers.psycopg3 import PackedIdsDumper
 from outbox_consumers import sql
 from outbox_consumers.errors import InboxUnusable, Stopped, UsageError
 from outbox_consumers.event import Event
 from outbox_consumers.identity import IdentityRules, packed_uuid, says_nothing, scoped_id, unscoped_id
-from outbox_consumers.inbox.retention import MARGIN, first_id, is_stale, window_start
+from outbox_consumers.inbox.retention import MARGIN, first_id, is_stale
 from outbox_consumers.records.mapped_event import as_message, read_event
 from outbox_consumers.records.record_layout import RecordLayout, foreign_layout
 
@@ -271,8 +273,41 @@ def _packed(value: object, scope: str) -> bytes:
     return (packed_uuid(text) or scoped_id(scope, text)) if scope else unscoped_id(text)
 
 
-def _begin(cursor: psycopg.Cursor[Any]) -> None:
-    cursor.execute("BEGIN")
+class Statements(Protocol):
+    """A transaction in which our statements run, on any driver."""
+
+    @property
+    def server_encoding(self) -> str:
+        """The database's encoding, such as "UTF8"."""
+
+    def execute(self, statement: bytes, values: Values, *, prepare: bool = False) -> Rows:
+        """Execute a statement and return its rows. `prepare` says that its plan may be kept."""
+
+
+class ClaimingTransaction(Statements, Protocol):
+    """A transaction that may be begun again while nothing but a claim was tried in it."""
+
+    def restart(self) -> None:
+        """Roll back and begin again."""
+
+    @property
+    def restartable(self) -> bool:
+        """Whether no handler has been called."""
+
+
+class OwnStatements:
+    """The `Statements` of a psycopg connection."""
+
+    def __init__(self, conn: psycopg.Connection[Any]) -> None:
+        self._cursor = cursor_of(conn)
+
+    @property
+    def server_encoding(self) -> str:
+        return self._cursor.connection.info.parameter_status("server_encoding") or ""
+
+    def execute(self, statement: bytes, values: Values, *, prepare: bool = False) -> Rows:
+        cursor = self._cursor.execute(statement, values, prepare=None if prepare else False, binary=True)
+        return cursor.fetchall() if cursor.pgresult is not None and cursor.pgresult.nfields else []
 
 
 class Inbox:
@@ -292,59 +327,60 @@ class Inbox:
         self,
         consumer: str,
         table: str,
-        begin: Callable[[psycopg.Cursor[Any]], None] = _begin,
         keep_stale: Callable[[Event], bool] = lambda event: True,
     ) -> None:
         inbox = sql.table(table)
         self.careful = True
-        self._begin = begin
         self._keep_stale = keep_stale
-        self._table = table
+        self._read_window = sql.compose("read_window", journal=sql.journal(table))
         self._consumer = consumer
         self._claim_new = sql.compose("claim_new", inbox=inbox)
         self._claim = sql.compose("claim", inbox=inbox)
         self._give_back = sql.compose("give_back", inbox=inbox)
 
-    def claim(self, cursor: psycopg.Cursor[Any], events: Sequence[Event]) -> Sequence[Event]:
+    def claim(self, transaction: ClaimingTransaction, events: Sequence[Event]) -> Sequence[Event]:
         """Claim a batch of events and return the ones that are not duplicates.
 
-        This must be the first operation in the transaction, because it may roll the transaction back. When no
-        duplicates are expected, it tries a plain INSERT, which is faster. If that hits a duplicate, it rolls
-        back, begins a new transaction and uses INSERT ... ON CONFLICT.
+        Nothing but handlers may have used the transaction, because it may be restarted. When no duplicates
+        are expected and no handler has been called, a plain INSERT is tried first.
         """
-        fresh = self._insert(cursor, events)
-        dropped = [event for event in self.stale(cursor.connection, fresh) if not self._keep_stale(event)]
+        fresh = self._insert(transaction, events)
+        dropped = [event for event in self.stale(transaction, fresh) if not self._keep_stale(event)]
         if not dropped:
             return fresh
-        self.give_back(cursor, dropped)
+        self.give_back(transaction, dropped)
         return first_occurrences(fresh, {e.packed_id for e in fresh} - {e.packed_id for e in dropped})
 
-    def stale(self, conn: psycopg.Connection[Any], events: Sequence[Event]) -> list[Event]:
+    def stale(self, transaction: Statements, events: Sequence[Event]) -> list[Event]:
         """Return those of the new events that are so old that the inbox may have forgotten them."""
         if not _old([event.packed_id for event in events]):
             return []
-        window = window_start(conn, self._table, self._consumer)
+        found = transaction.execute(self._read_window, {"consumer": self._consumer}, prepare=True)
+        window = (found[0][0] if found else None) or b""
         return [event for event in events if _forgotten(event.packed_id, event, window)]
 
-    def _insert(self, cursor: psycopg.Cursor[Any], events: Sequence[Event]) -> Sequence[Event]:
-        values = self._values(events)
-        if not self.careful:
+    def _insert(self, transaction: ClaimingTransaction, events: Sequence[Event]) -> Sequence[Event]:
+        if not self.careful and transaction.restartable:
             try:
-                cursor.execute(self._claim_new, values)
+                transaction.execute(self._claim_new, self._values(events), prepare=True)
                 return events
-            except errors.UniqueViolation:
-                cursor.execute("ROLLBACK")
-                self._begin(cursor)
-                self.careful = True
-        cursor.execute(self._claim, values, binary=True)
-        if cursor.rowcount == len(events):
-            self.careful = False
-            return events
-        return first_occurrences(events, {row[0] for row in cursor})
+            except Exception as error:
+                if sqlstate_of(error) != errors.UniqueViolation.sqlstate:
+                    raise
+            self.careful = True
+            transaction.restart()
+        fresh = self.insert_missing(transaction, events)
+        self.careful = len(fresh) < len(events)
+        return fresh
 
-    def give_back(self, cursor: psycopg.Cursor[Any], events: Sequence[Event]) -> None:
+    def insert_missing(self, transaction: Statements, events: Sequence[Event]) -> Sequence[Event]:
+        """Claim those of the events that are not in the inbox, however old they are, and return them."""
+        rows = transaction.execute(self._claim, self._values(events), prepare=True)
+        return events if len(rows) == len(events) else first_occurrences(events, {row[0] for row in rows})
+
+    def give_back(self, transaction: Statements, events: Sequence[Event]) -> None:
         """Delete the ids of claimed but unhandled events from the inbox, so they can be claimed again."""
-        cursor.execute(self._give_back, self._values(events))
+        transaction.execute(self._give_back, self._values(events), prepare=True)
 
     def _values(self, events: Sequence[Event]) -> dict[str, object]:
         ids = PackedIds.of([event.packed_id for event in events])

@@ -29,7 +29,7 @@ import psycopg
 
 from outbox_consumers.event import Event
 from outbox_consumers.inbox import job_tables
-from outbox_consumers.inbox.claims import cursor_of
+from outbox_consumers.inbox.claims import Statements, cursor_of
 
 SORT_AT_ONCE: Final = 2000
 ACTIVATE_AT_ONCE: Final = 1000
@@ -143,7 +143,7 @@ class KeyQueues:
         values = {"consumer": self._consumer, "limit": ACTIVATE_AT_ONCE}
         return cursor_of(conn).execute(self._activate, values, prepare=False).rowcount
 
-    def advance(self, conn: psycopg.Connection[Any], queues: Sequence[bytes | None]) -> None:
+    def advance(self, transaction: Statements, queues: Sequence[bytes | None]) -> None:
         """Let the next job in each of these queues run.
 
         Call this after finishing a queue's first job, in the same transaction. None entries are ignored.
@@ -151,7 +151,7 @@ class KeyQueues:
         named = [queue for queue in queues if queue is not None]
         if named:
             values = {"consumer": self._consumer, "queues": named}
-            cursor_of(conn).execute(self._advance, values, prepare=False)
+            transaction.execute(self._advance, values)
 
     def _execute(self, conn: psycopg.Connection[Any], statement: bytes, positions: Sequence[int]) -> None:
         if positions:

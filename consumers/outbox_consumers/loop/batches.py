@@ -16,7 +16,6 @@ from confluent_kafka import Message
 from outbox_consumers.errors import BatchNotCommitted, Failed
 from outbox_consumers.event import Event
 from outbox_consumers.handlers.session import ConsumerSession
-from outbox_consumers.handlers.transaction import HandlerTransaction
 from outbox_consumers.inbox.claims import Inbox
 from outbox_consumers.loop.event_reader import EventReader
 from outbox_consumers.loop.group_member import POLL_SECONDS, GroupMember, partition_of
@@ -62,8 +61,8 @@ class Batch:
         To avoid this error, create the consumer with stale="process" or stale="skip".
         """
         try:
-            with HandlerTransaction(self._session) as transaction:
-                fresh = self._claims.claim(transaction.cursor, self.events)
+            with self._session.transaction() as transaction:
+                fresh = self._claims.claim(transaction, self.events)
                 with transaction.calling(fresh) as conn:
                     yield conn, list(fresh)
         except BaseException:

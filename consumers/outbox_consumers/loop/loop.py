@@ -126,7 +126,6 @@ class Loop:
             self._session.rollback()
             self._leave()
             self._source.close()
-            self._session.close()
 
     def _prepare(self, stopping: Callable[[], bool]) -> None:
         """Check whether any process of this consumer crashed.

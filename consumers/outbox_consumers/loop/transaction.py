@@ -17,8 +17,8 @@ from outbox_consumers.failures.dead_letter import DeadLetters, FailureHistory
 from outbox_consumers.failures.parked import Parked
 from outbox_consumers.handlers.routes import REJECT_STALE, Route
 from outbox_consumers.handlers.session import ConsumerSession
-from outbox_consumers.handlers.transaction import HandlerTransaction
-from outbox_consumers.inbox.claims import Inbox, cursor_of
+from outbox_consumers.handlers.transaction import HandlerTransaction, Session
+from outbox_consumers.inbox.claims import Inbox, OwnStatements
 from outbox_consumers.processes.counters import ConsumerCounters
 
 log = logging.getLogger("outbox_consumers")
@@ -48,12 +48,14 @@ class EventTransaction:
     def __init__(
         self,
         session: ConsumerSession,
+        handlers: Session,
         claims: Inbox,
         dead_letters: DeadLetters,
         parked: Parked,
         counters: ConsumerCounters,
     ) -> None:
         self._session = session
+        self._handlers = handlers
         self._claims = claims
         self._dead_letters = dead_letters
         self._parked = parked
@@ -75,9 +77,8 @@ class EventTransaction:
         the others are left for later. An error is re-raised after a rollback.
         """
         self.suspects = events
-        with HandlerTransaction(self._session, shared=len(events) > 1) as transaction:
-            cursor = transaction.cursor
-            free, waiting = self._parked.split(cursor, self._claims.claim(cursor, events))
+        with self._handlers.transaction(shared=len(events) > 1) as transaction:
+            free, waiting = self._parked.split(transaction, self._claims.claim(transaction, events))
             begun = time.monotonic()
             handled = self._call_handlers(transaction, free, begun + TRANSACTION_SECONDS, stopping)
             seconds = time.monotonic() - begun
@@ -85,9 +86,9 @@ class EventTransaction:
             done = self.suspects = events if cut is None else [e for e in events if e._place < cut]
             parked = [event for event in waiting if cut is None or event._place < cut]
             for event in parked:
-                self._parked.park(cursor, event)
+                self._parked.park(transaction, event)
             if cut is not None:
-                self._claims.give_back(cursor, [*free[handled:], *waiting[len(parked) :]])
+                self._claims.give_back(transaction, [*free[handled:], *waiting[len(parked) :]])
         self._count(free[:handled])
         self._counters.parked += len(parked)
         self._counters.duplicates += len(done) - handled - len(parked)
@@ -98,16 +99,16 @@ class EventTransaction:
 
         The answer holds for an event once the earlier events of its key are in the inbox.
         """
-        waiting = self._parked.split(cursor_of(conn), events)[1]
-        return {event.packed_id for event in (*waiting, *self._claims.stale(conn, events))}
+        own = OwnStatements(conn)
+        waiting = self._parked.split(own, events)[1]
+        return {event.packed_id for event in (*waiting, *self._claims.stale(own, events))}
 
     def apply_late(self, event: Event) -> None:
         """Call the handler first and record the event last. If it is a duplicate by then, roll back."""
-        transaction = HandlerTransaction(self._session)
+        transaction = self._handlers.transaction()
         try:
             transaction.call(event._route, [event])
-            self._claims.careful = True
-            fresh = self._claims.claim(transaction.cursor, [event])
+            fresh = self._claims.claim(transaction, [event])
             if event._route is REJECT_STALE:  # found only now
                 transaction.call(REJECT_STALE, [event])
         except BaseException:
@@ -133,8 +134,8 @@ class EventTransaction:
         dead letters is exceeded. Raises NotDelivered if the event cannot be copied to the dead letter
         topic.
         """
-        with HandlerTransaction(self._session) as transaction:
-            if not self._claims.claim(transaction.cursor, [event]):
+        with self._session.transaction() as transaction:
+            if not self._claims.claim(transaction, [event]):
                 return
             self._dead_letters.add(transaction.cursor, event, history, error)
         self._dead_letters.note_added(event, history, error)
@@ -145,12 +146,12 @@ class EventTransaction:
         Later events of the same aggregate wait behind it. The event's id is added to the inbox in the same
         transaction. If the inbox already has the id, nothing is parked.
         """
-        with HandlerTransaction(self._session) as transaction:
-            if not self._claims.claim(transaction.cursor, [event]):
+        with self._session.transaction() as transaction:
+            if not self._claims.claim(transaction, [event]):
                 return
             if event._route is REJECT_STALE:  # found only now; once parked, it would reach its handler
                 raise error
-            self._parked.park(transaction.cursor, event, history, error, delay)
+            self._parked.park(transaction, event, history, error, delay)
         self._counters.parked += 1
         text = "parked %r, trying again in %.1f s; later events with its key wait: %s"
         log.error(text, event, delay, error, extra=about(event, history.attempts))

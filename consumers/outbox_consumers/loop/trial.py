@@ -11,15 +11,21 @@ from dataclasses import dataclass, field
 from typing import Any
 
 import psycopg
+from confluent_kafka import Message
 from psycopg.pq import TransactionStatus
 
+from outbox_connectors.clients.drivers import sqlstate_of
+from outbox_connectors.event import record_of
+from outbox_connectors.record import OutboxEvent
 from outbox_consumers.errors import Reject, UsageError
 from outbox_consumers.event import Event
 from outbox_consumers.handlers.connection import transaction_ended
-from outbox_consumers.handlers.routes import Routes
+from outbox_consumers.handlers.orm import Orm
+from outbox_consumers.handlers.plain import PlainTransaction
+from outbox_consumers.handlers.routes import Route, Routes
 from outbox_consumers.handlers.runner import PrivateLoop, Runner
-from outbox_consumers.handlers.transaction import HandlerTransaction
-from outbox_consumers.inbox.claims import claim, cursor_of
+from outbox_consumers.handlers.transaction import Session
+from outbox_consumers.inbox.claims import Inbox, cursor_of, inbox_missing
 from outbox_consumers.inbox.key_order import queue_of
 
 
@@ -49,14 +55,28 @@ class Result:
 class SavepointSession:
     """A session whose transactions are savepoints in the transaction of a test."""
 
-    def __init__(self, conn: psycopg.Connection[Any]) -> None:
+    def __init__(self, conn: object, runner: Runner) -> None:
+        if not isinstance(conn, psycopg.Connection):
+            raise UsageError(
+                "test() needs a psycopg connection, which is what the consumer's handlers receive",
+                remedy="use testing.connection(dsn), or give the consumer sessions=",
+            )
         if conn.autocommit and conn.info.transaction_status == TransactionStatus.IDLE:
             raise UsageError("test() needs an open transaction", remedy="use testing.connection(dsn)")
-        self.runner: Runner = PrivateLoop()
+        self.runner = runner
         self._cursor = cursor_of(conn)
+        self._open = False
+
+    def transaction(self, *, shared: bool = False) -> PlainTransaction:
+        """Begin a transaction. See `Session.transaction`."""
+        return PlainTransaction(self, shared=shared)
+
+    def close(self) -> None:
+        """Leave the connection to the test."""
 
     def begin(self) -> psycopg.Cursor[Any]:
         """Set the savepoint."""
+        self._open = True
         return self._cursor.execute("SAVEPOINT outbox_event")
 
     def commit(self, first: bytes = b"", /) -> None:
@@ -66,45 +86,72 @@ class SavepointSession:
 
     def rollback(self) -> None:
         """Return to the savepoint. Raises TransactionEndedByHandler if the test's transaction is gone."""
+        was_open, self._open = self._open, False
         try:
-            self._cursor.execute("ROLLBACK TO outbox_event; RELEASE outbox_event", prepare=False)
+            if was_open:
+                self._cursor.execute("ROLLBACK TO outbox_event; RELEASE outbox_event", prepare=False)
         except psycopg.Error as error:
             raise transaction_ended() from error
 
 
 def run(
-    routes: Routes, consumer: str, table: str, conn: psycopg.Connection[Any], events: Iterable[Event]
+    routes: Routes,
+    consumer: str,
+    table: str,
+    orm: Orm | None,
+    held: object,
+    events: Iterable[Event | OutboxEvent],
 ) -> Result:
-    """Make one attempt to handle each event, in a savepoint of the connection's transaction."""
-    result, session = Result(), SavepointSession(conn)
+    """Make one attempt to handle each event, in a savepoint of the transaction that the test holds."""
+    result, inbox, runner = Result(), Inbox(consumer, table), PrivateLoop()
+    session = SavepointSession(held, runner) if orm is None else orm.test_session(held, runner)
     parked: set[bytes | None] = set()
-    with closing(session.runner):
-        for event in events:
+    with closing(runner), closing(session):
+        for event in map(_delivered, events):
             route = routes.untyped if event.raw_type is None else routes.find(event.raw_type)
             if route is None:
                 result.skipped += 1
-                continue
-            if queue_of(event) in parked:
+            elif queue_of(event) in parked:
                 result.parked += 1
-                continue
-            event.forget_data()
-            try:
-                with HandlerTransaction(session) as transaction:
-                    if fresh := bool(claim(conn, consumer, [event.id], table=table)):
-                        transaction.call(route, [event])
-                result.processed += fresh
-                result.duplicates += not fresh
-            except Reject as reason:
-                result.dead += 1
-                result.errors.append(reason)
-                claim(conn, consumer, [event.id], table=table)
-            except Exception as error:
-                if conn.info.transaction_status != TransactionStatus.INTRANS:
-                    raise  # the test's transaction is lost
+            elif (error := _attempt(session, inbox, table, route, event, result)) is not None:
                 result.errors.append(error)
-                if route.on_failure == "park":
+                if isinstance(error, Reject):
+                    result.dead += 1
+                    with session.transaction() as transaction:
+                        inbox.insert_missing(transaction, [event])
+                elif route.on_failure == "park":
                     parked |= {queue_of(event)} - {None}
                     result.parked += 1
                 else:
                     result.failed += 1
     return result
+
+
+def _attempt(
+    session: Session, inbox: Inbox, table: str, route: Route, event: Event, result: Result
+) -> Exception | None:
+    """Count an event that is done, or return its handler's error. Raises if the transaction is lost."""
+    event.forget_data()
+    transaction = session.transaction()
+    try:
+        if fresh := bool(inbox.insert_missing(transaction, [event])):
+            transaction.call(route, [event])
+        transaction.commit()
+    except BaseException as error:
+        transaction.rollback()
+        if not transaction.called and sqlstate_of(error) == psycopg.errors.UndefinedTable.sqlstate:
+            raise inbox_missing(table) from None
+        if not transaction.called or not isinstance(error, Exception):
+            raise
+        return error
+    result.processed += fresh
+    result.duplicates += not fresh
+    return None
+
+
+def _delivered(event: Event | OutboxEvent) -> Event:
+    """Return an event of the outbox as a consumer would receive it from its default topic."""
+    if isinstance(event, Event):
+        return event
+    record = record_of(event, f"outbox.event.{event.aggregate_type}")
+    return Event.of(Message(record.topic, 0, 0, record.key, record.value, list(record.headers)))

@@ -23,7 +23,7 @@ from outbox_consumers.failures.process_crashes import MAX_CRASHES, CrashedTooOft
 from outbox_consumers.handlers.retry import TRANSIENT, RetryStrategy
 from outbox_consumers.handlers.routes import Route, Routes
 from outbox_consumers.handlers.session import ConsumerSession
-from outbox_consumers.handlers.transaction import HandlerTransaction
+from outbox_consumers.handlers.transaction import Session
 from outbox_consumers.processes.counters import ConsumerCounters
 
 log = logging.getLogger("outbox_consumers")
@@ -39,6 +39,7 @@ class Unparker:
     def __init__(
         self,
         session: ConsumerSession,
+        handlers: Session,
         dead_letters: DeadLetters,
         parked: Parked,
         routes: Routes,
@@ -46,6 +47,7 @@ class Unparker:
         retry: RetryStrategy,
     ) -> None:
         self._session = session
+        self._handlers = handlers
         self._dead_letters = dead_letters
         self._parked = parked
         self._routes = routes
@@ -64,7 +66,7 @@ class Unparker:
         - an error that must stop the consumer, such as UnknownEventType.
         """
         self._give_back()
-        with HandlerTransaction(self._session) as transaction:
+        with self._session.transaction() as transaction:
             parked = self._parked.take(transaction.connection)
         if parked is None:
             return False
@@ -82,8 +84,8 @@ class Unparker:
     def _give_back(self) -> None:
         """Keep an attempt that an outage or a stop has interrupted from counting as a crash."""
         if self._unfinished is not None:
-            with HandlerTransaction(self._session) as transaction:
-                self._parked.give_back(transaction.cursor, self._unfinished)
+            with self._session.transaction() as transaction:
+                self._parked.give_back(transaction, self._unfinished)
             self._unfinished = None
 
     def _attempt(self, parked: ParkedEvent) -> None:
@@ -95,11 +97,11 @@ class Unparker:
             return
         event: Event | None = None
         try:
-            with HandlerTransaction(self._session) as transaction:
-                if not self._parked.remove(transaction.cursor, parked):
-                    self._parked.give_back(transaction.cursor, parked)
+            with self._handlers.transaction() as transaction:
+                if not self._parked.remove(transaction, parked):
+                    self._parked.give_back(transaction, parked)
                     return
-                event = self._parked.identified(transaction.connection, parked.event)
+                event = self._parked.identified(transaction, parked.event)
                 if event is not None:
                     transaction.call(self._route(event), [event])
         except Exception as error:
@@ -154,9 +156,9 @@ class Unparker:
 
     def _add_dead_letter(self, parked: ParkedEvent, attempts: int, error: Exception) -> None:
         history = FailureHistory(attempts, 0, parked.history.since)
-        with HandlerTransaction(self._session) as transaction:
-            if not self._parked.remove(transaction.cursor, parked):
-                self._parked.give_back(transaction.cursor, parked)
+        with self._session.transaction() as transaction:
+            if not self._parked.remove(transaction, parked):
+                self._parked.give_back(transaction, parked)
                 return
             self._dead_letters.add(transaction.cursor, parked.event, history, error, parked.letter)
         self._dead_letters.note_added(parked.event, history, error)
@@ -165,8 +167,8 @@ class Unparker:
         transient = failure.kind is FailureKind.TRANSIENT
         strategy = TRANSIENT if transient else self._retry
         delay = strategy.delay(max(attempts, 1), random.random())
-        with HandlerTransaction(self._session) as transaction:
-            self._parked.postpone(transaction.cursor, parked, attempts, describe(failure.error), delay)
+        with self._session.transaction() as transaction:
+            self._parked.postpone(transaction, parked, attempts, describe(failure.error), delay)
         self._counters.failures += not transient
         self._counters.transient += transient
         log.error(

@@ -7,10 +7,12 @@ WITH dead AS (
         WHERE consumer = %(consumer)s AND alive_until < now()
         FOR UPDATE SKIP LOCKED
     ))
-    RETURNING name, backend, backend_start
+    RETURNING id, name, backend, backend_start
 )
-SELECT dead.name, pg_terminate_backend(session.pid) AS ended
+SELECT dead.name, bool_or(pg_terminate_backend(session.pid)) AS ended
 FROM dead
 LEFT JOIN pg_stat_activity AS session
-    ON session.pid = dead.backend AND session.backend_start = dead.backend_start
+    ON (session.pid = dead.backend AND session.backend_start = dead.backend_start
+        OR session.application_name = 'outbox worker ' || dead.id || '/' || dead.backend)
    AND session.usename = current_user
+GROUP BY dead.id, dead.name

@@ -5,5 +5,6 @@ INSERT INTO {job} (
 ) VALUES (
     %(consumer)s, CASE WHEN %(queue)s::bytea IS NULL THEN 'later' ELSE 'new' END, %(queue)s, 0,
     now() + make_interval(secs => %(delay)s), %(first_failed_at)s, now(), %(event_id)s, %(event_type)s,
-    %(topic)s, %(partition)s, %(offset)s, %(key)s, %(payload)s, %(headers)s, %(attempts)s, %(error)s
+    %(topic)s, %(partition)s, %(offset)s, %(key)s, %(payload)s, %(headers)s::text::jsonb,
+    %(attempts)s, %(error)s
 )

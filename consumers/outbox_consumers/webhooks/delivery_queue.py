@@ -13,6 +13,7 @@ import psycopg
 from outbox_consumers.durable.jobs import LeasedJob, leased_job
 from outbox_consumers.durable.queue import JobQueue
 from outbox_consumers.failures.dead_letter import storable
+from outbox_consumers.inbox.claims import OwnStatements
 from outbox_consumers.webhooks.delivery_policy import (
     AttemptOutcome,
     AttemptResult,
@@ -104,7 +105,9 @@ class DeliveryQueue:
         """
         rows = json.dumps([attempt.log_row(conn) for attempt in attempts])
         execute(conn, self._table, "webhook_log_attempts", attempts=rows)
-        held = self._jobs.finish(conn, worker, [one.job for one in attempts if one.result.delivered])
+        held = self._jobs.finish(
+            OwnStatements(conn), worker, [one.job for one in attempts if one.result.delivered]
+        )
         for one in attempts:
             if one.outcome is AttemptOutcome.DEAD:
                 held += self._jobs.mark_dead(conn, worker, one.job, one.number, str(one.result))

@@ -1,6 +1,7 @@
 """On every path a handler has the effects that it has alone, in a transaction of its own, or is refused.
 
 The reference is written here without the library: a plain connection, one transaction for each event.
+For an ORM it is that ORM's usual transaction.
 """
 
 from __future__ import annotations
@@ -18,6 +19,7 @@ import psycopg
 import pytest
 from psycopg.pq import TransactionStatus
 from psycopg.rows import tuple_row
+from sqlalchemy import text
 from uuid_utils.compat import uuid7
 
 from fixtures.consumer import Bench, running
@@ -26,6 +28,7 @@ from outbox_consumers.durable import Job
 from outbox_consumers.errors import TransactionEndedByHandler, UsageError
 from outbox_consumers.inbox import job_tables, schema
 from support.ordinary_handlers import CASES, EVENTS, TABLES, Case, Conn, for_batches
+from support.orms import ONE_OF_EACH, ORMS, Orm, opened
 from support.waiting import PATIENCE_SECONDS, until
 
 Cases: TypeAlias = dict[str, Case]
@@ -48,11 +51,11 @@ def events_of(cases: Iterable[str]) -> list[Event]:
     return [Event(name, {"n": n}, id=uuid7(), key="k") for name in cases for n in range(EVENTS)]
 
 
-def read(conn: Conn, failed: Iterable[Event]) -> Rows:
+def read(execute: Callable[[Any], Iterable[Any]], failed: Iterable[Event]) -> Rows:
     """Return what each handler has written, and which of its events failed."""
     rows: Rows = defaultdict(list)
     for statement in READ:
-        for handler, *values in conn.execute(statement):
+        for handler, *values in execute(statement):
             rows[handler].append(tuple(values))
     for handler, payload in sorted((event.type, event.payload) for event in failed):
         rows[handler].append(("failed", payload))
@@ -83,7 +86,7 @@ def reference(dsn: str, cases: Cases) -> Rows:
                 conn.rollback()
                 failed.append(event)
             conn.row_factory, conn.cursor_factory = tuple_row, psycopg.Cursor
-        rows = read(conn, failed)
+        rows = read(conn.execute, failed)
         conn.execute("TRUNCATE outcome, account, entry")
     return rows
 
@@ -106,11 +109,15 @@ def send(bench: Bench, events: list[Event]) -> None:
 def result(bench: Bench, events: list[Event], failed_ids: str) -> Rows:
     with psycopg.connect(bench.dsn) as conn:
         failed = {event_id for (event_id,) in conn.execute(failed_ids.encode())}
-        return read(conn, [event for event in events if event.id in failed])
+        return read(conn.execute, [event for event in events if event.id in failed])
 
 
-def consumer(bench: Bench, cases: Cases, path: str) -> Rows:
-    app = bench.app(retry=ONCE, **SETTINGS.get(path, {}))
+def database(bench: Bench, orm: Orm | None) -> dict[str, Any]:
+    return {"dsn": bench.dsn} if orm is None else {"dsn": "", "sessions": orm.sessions}
+
+
+def consumer(bench: Bench, cases: Cases, path: str, orm: Orm | None = None) -> Rows:
+    app = bench.app(retry=ONCE, **SETTINGS.get(path, {}), **database(bench, orm))
     events, counters = events_of(cases), app.counters
     for name, one in cases.items():
         if path == "batch handler":
@@ -119,11 +126,11 @@ def consumer(bench: Bench, cases: Cases, path: str) -> Rows:
             options = {"pipeline": True} if path == "pipeline" else {}
             register(app.handler(name, on_failure="dead_letter", **options), one, one.function)
 
-    @app.handler("Gate", on_failure="park")
     def gate(conn: Conn, event: Event) -> None:
         if counters.parked <= len(events):
             raise psycopg.errors.DeadlockDetected if counters.parked else LookupError
 
+    app.handler("Gate", on_failure="park")(orm.handler(gate) if orm else gate)
     gates = [Event("Gate", {}, id=uuid7())] if path.endswith("parked") else []
     send(bench, gates + events)
     with running(app, asynchronous=path == "run_async"):
@@ -146,11 +153,11 @@ def batches(bench: Bench, cases: Cases, path: str) -> Rows:
             if batch.events[-1].id == events[-1].id:
                 app.stop()
     with psycopg.connect(bench.dsn) as conn:
-        return read(conn, failed)
+        return read(conn.execute, failed)
 
 
-def jobs(bench: Bench, cases: Cases, path: str) -> Rows:
-    durable, events = DurableInbox("jobs", dsn=bench.dsn, retry=ONCE), events_of(cases)
+def jobs(bench: Bench, cases: Cases, path: str, orm: Orm | None = None) -> Rows:
+    durable, events = DurableInbox("jobs", retry=ONCE, **database(bench, orm)), events_of(cases)
     for name, one in cases.items():
         register(durable.handler(name, together=path == "jobs together"), one, one.function)
     with psycopg.connect(bench.dsn, autocommit=True) as conn:
@@ -179,7 +186,7 @@ def trial(bench: Bench, cases: Cases, path: str) -> Rows:
             except TransactionEndedByHandler:  # and with it the transaction of the test
                 conn.rollback()
                 failed = events_of([name])
-            rows |= read(conn, failed)
+            rows |= read(conn.execute, failed)
             conn.rollback()
     return rows
 
@@ -221,3 +228,60 @@ def test_handlers_behave_as_they_would_alone(bench: Bench, path: str) -> None:
         assert len(set(done)) == len(done) == EVENTS - sum(values[0] == "failed" for values in rows), name
         del wanted[name]
     assert {name: found.get(name) for name in cases if found.get(name) != wanted.get(name)} == {}, wanted
+
+
+def orm_reference(bench: Bench, orm: Orm, cases: Cases) -> Rows:
+    failed = []
+    for name, one in cases.items():
+        failed += events_of([name]) if one.refused else orm.alone(one.function, events_of([name]))
+    with psycopg.connect(bench.dsn) as conn:
+        rows = read(conn.execute, failed)
+        conn.execute("TRUNCATE outcome, account, entry")
+    return rows
+
+
+def orm_trial(bench: Bench, cases: Cases, path: str, orm: Orm) -> Rows:
+    app, rows = bench.app(**database(bench, orm)), Rows()
+    for name, one in cases.items():
+        app.handler(name)(one.function)
+
+    def work(held: Any) -> None:
+        def execute(statement: str) -> Any:
+            django = orm.name == "django"
+            return held.connection.execute(statement) if django else held.execute(text(statement))
+
+        failed = [event for event in events_of(cases) if not app.test([event], held).processed]
+        rows.update(read(execute, failed))
+
+    orm.in_a_test(work)
+    assert bench.query("SELECT FROM outcome UNION ALL SELECT FROM inbox") == []
+    return rows
+
+
+ORM_PATHS: Final[dict[str, Callable[[Bench, Cases, str, Orm], Rows]]] = {
+    "default": consumer,
+    "parked": consumer,
+    "concurrency": consumer,
+    "run_async": consumer,
+    "jobs": jobs,
+    "jobs together": jobs,
+    "app.test": orm_trial,
+}
+
+
+@pytest.mark.parametrize(
+    ("name", "path"),
+    [
+        pytest.param(name, path, marks=[] if path == "default" and name in ONE_OF_EACH else pytest.mark.slow)
+        for name in ORMS
+        for path in ORM_PATHS
+        if name in ONE_OF_EACH or path in ("default", "jobs")
+    ],
+)
+def test_handlers_behave_as_in_the_usual_transaction_of_their_orm(bench: Bench, name: str, path: str) -> None:
+    bench.run(TABLES)
+    with opened(name, bench.dsn) as orm:
+        cases = {name: one for name, one in orm.cases.items() if path != "app.test" or not one.needs_commit}
+        assert len(cases) >= 20
+        wanted, found = orm_reference(bench, orm, cases), ORM_PATHS[path](bench, cases, path, orm)
+    assert {name: found.get(name) for name in cases} == {name: wanted.get(name) for name in cases}

@@ -21,6 +21,7 @@ from outbox_consumers.failures.parked import Parked
 from outbox_consumers.handlers.routes import OnFailure, Route, Routes
 from outbox_consumers.identity import USUAL
 from outbox_consumers.inbox import schema
+from outbox_consumers.inbox.claims import OwnStatements
 from outbox_pipeline import cli
 from outbox_pipeline.interruption import Interruption
 from support import pages
@@ -110,7 +111,7 @@ def test_attempts_that_never_end_make_a_dead_letter_and_free_the_key(bench: Benc
     """A crash leaves an attempt that was committed by `take` and has no end. The model kills for real."""
     with bench.database.connect() as conn:
         for number in 1, 2:
-            PARKED.park(conn.cursor(), Event("Placed", {"n": number}, key="k", offset=number))
+            PARKED.park(OwnStatements(conn), Event("Placed", {"n": number}, key="k", offset=number))
         for crashes in range(3):
             taken = PARKED.take(conn)
             assert taken is not None
@@ -133,7 +134,7 @@ def test_a_lost_connection_is_no_crash(bench: Bench) -> None:
             conn.execute("SELECT pg_terminate_backend(pg_backend_pid())")
 
     with bench.database.connect() as conn:
-        PARKED.park(conn.cursor(), Event("Placed", key="k"))
+        PARKED.park(OwnStatements(conn), Event("Placed", key="k"))
     with running(app):
         until(lambda: app.counters.unparked == 1)
     assert seen == [[(1,)], [(1,)]]
@@ -211,9 +212,9 @@ def test_only_current_events_of_the_key_wait_and_jobs_are_separate(database: Dat
         DurableInbox("billing").put(conn, "Placed", allow_autocommit=True)
         assert PARKED.take(conn) is None
         for key in "k", "":
-            PARKED.park(conn.cursor(), routed(key))
+            PARKED.park(OwnStatements(conn), routed(key))
         same, *others = routed("k"), routed("k", Routes().stale), routed("other"), routed("")
-        assert PARKED.split(conn.cursor(), [same, *others]) == (others, [same])
+        assert PARKED.split(OwnStatements(conn), [same, *others]) == (others, [same])
         assert DurableInbox("billing").status(conn).keys() == {"ready"}
 
 
@@ -228,23 +229,22 @@ def test_the_work_for_one_event_does_not_grow_with_a_queue(
     )
     with new_database(server).connect() as conn:
         schema.apply(conn, schema.steps())
-        cursor = conn.cursor()
         with conn.transaction():
-            PARKED.park(cursor, routed("long"), delay=3600)
+            PARKED.park(OwnStatements(conn), routed("long"), delay=3600)
             for key in *["long"] * 1900, "short":
-                PARKED.park(cursor, routed(key))
+                PARKED.park(OwnStatements(conn), routed(key))
         taken = PARKED.take(conn)
         assert taken is not None
-        PARKED.postpone(cursor, taken, 1, "", 0)
+        PARKED.postpone(OwnStatements(conn), taken, 1, "", 0)
         if analyzed:
             conn.execute("ANALYZE inbox_job")
         with conn.transaction():
             [(before,)] = conn.execute(rows_read)
             for key in "short", "long":
-                assert len(PARKED.split(cursor, [routed(key), routed("free")])[1]) == 1
+                assert len(PARKED.split(OwnStatements(conn), [routed(key), routed("free")])[1]) == 1
                 taken = PARKED.take(conn)
                 assert taken is not None
-                assert (taken.event.key, PARKED.remove(cursor, taken)) == (key, True)
+                assert (taken.event.key, PARKED.remove(OwnStatements(conn), taken)) == (key, True)
                 conn.execute("UPDATE inbox_job SET due_at = now() WHERE position = 1")
             [(after,)] = conn.execute(rows_read)
     assert after - before < 100
@@ -277,9 +277,9 @@ def test_init_moves_the_rows_and_policies_of_the_old_table(
     login = make_conninfo(database.conninfo, user=pipeline_name, password="test")
     with psycopg.connect(login, autocommit=True) as conn:
         assert conn.execute("TABLE inbox_job").rowcount == 4
-        assert PARKED.split(conn.cursor(), [routed("k"), routed("k" * 300)])[0] == []
+        assert PARKED.split(OwnStatements(conn), [routed("k"), routed("k" * 300)])[0] == []
         order = []
         while taken := PARKED.take(conn):
-            assert PARKED.remove(conn.cursor(), taken)
+            assert PARKED.remove(OwnStatements(conn), taken)
             order.append(taken.history.attempts)
     assert order == [4, 3, 2, 1]

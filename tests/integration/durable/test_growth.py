@@ -9,6 +9,7 @@ import pytest
 
 from outbox_consumers.durable.queue import JobQueue
 from outbox_consumers.inbox import job_tables
+from outbox_consumers.inbox.claims import OwnStatements
 from support.durable_workers import JobDatabase
 from support.run_length import sized
 
@@ -74,7 +75,7 @@ def work(conn: psycopg.Connection[Any], queue: JobQueue, worker: int) -> None:
         queue.activate_due(conn)
         jobs = queue.take(conn, worker, BATCH)
     with conn.transaction():
-        assert queue.finish(conn, worker, jobs) == len(jobs) > 0
+        assert queue.finish(OwnStatements(conn), worker, jobs) == len(jobs) > 0
 
 
 def pages_read(conn: psycopg.Connection[Any], name: str, worker: int) -> int:

@@ -16,6 +16,7 @@ import pytest
 from outbox_consumers import Event, Skip
 from outbox_consumers.durable import lease, worker
 from outbox_consumers.durable.queue import JobQueue
+from outbox_consumers.inbox.claims import OwnStatements
 from support.durable_workers import JobDatabase, finish, new_inbox, running_workers, write_effect
 from support.run_length import sized
 from support.waiting import PATIENCE_SECONDS, until
@@ -42,12 +43,12 @@ def test_a_lost_lease_fences_by_token_alone(jobs_db: JobDatabase) -> None:
         assert queue.give_back(conn, one, [before]) == 1
         [now] = queue.take(conn, two, 10)
         assert now.token == before.token + 1
-        assert queue.finish(conn, one, [before]) == 0
+        assert queue.finish(OwnStatements(conn), one, [before]) == 0
         assert not queue.fail(conn, one, before, 1, "x", 0)
         assert not queue.mark_dead(conn, one, before, 1, "x")
         assert queue.give_back(conn, one, [before]) == 0
-        assert queue.finish(conn, two, [now]) == 1
-        assert queue.finish(conn, two, [now]) == 0
+        assert queue.finish(OwnStatements(conn), two, [now]) == 1
+        assert queue.finish(OwnStatements(conn), two, [now]) == 0
         assert queue.take(conn, 0, 10) == []
 
 

@@ -1,0 +1,66 @@
+"""Notice a handler that writes through a Django connection which does not hold its transaction.
+
+Such a write is committed at once, and repeated with every retry. Django is never imported here.
+"""
+
+from __future__ import annotations
+
+import logging
+import sys
+from collections.abc import Callable
+from contextvars import ContextVar
+from functools import cache
+from typing import Any, Final
+
+from outbox_consumers.errors import UsageError
+from outbox_consumers.handlers.statements import writes
+
+log = logging.getLogger("outbox_consumers")
+
+# While a handler runs: its event type, and the alias of the Django connection that holds its transaction.
+# A context variable follows the handler into the threads of `sync_to_async`.
+RUNNING: Final[ContextVar[tuple[str, str | None] | None]] = ContextVar("outbox_handler", default=None)
+# Marks the connection that holds the transaction: another thread has another one of the same alias.
+HOLDS_TRANSACTION: Final = "outbox_transaction"
+
+
+def watch() -> None:
+    """Inspect the statements of this thread's Django connections, and of all that connect later."""
+    signals = sys.modules.get("django.db.backends.signals")
+    if signals is not None and sys.modules["django.conf"].settings.configured:
+        _watch_new(signals.connection_created)
+        for connection in sys.modules["django.db"].connections.all(initialized_only=True):
+            _watch(connection)
+
+
+@cache
+def _watch_new(connection_created: Any) -> None:
+    connection_created.connect(_watch)
+
+
+def _watch(connection: Any, **_: object) -> None:
+    if _inspect not in connection.execute_wrappers:
+        connection.execute_wrappers.insert(0, _inspect)  # Django removes temporary wrappers from the end
+
+
+def _inspect(execute: Callable[..., Any], statement: object, values: object, many: bool, context: Any) -> Any:
+    running, connection = RUNNING.get(), context["connection"]
+    if running is not None and not hasattr(connection, HOLDS_TRANSACTION) and writes(str(statement)):
+        event_type, alias = running
+        if alias is not None:
+            where = "another thread" if alias == connection.alias else f"the database {connection.alias!r}"
+            raise UsageError(
+                f"the handler of {event_type} writes through {where}, outside the transaction of its event",
+                remedy=f"write to {alias!r} in the handler's thread, or do it in transaction.on_commit()",
+            )
+        _warn(event_type, connection.alias)
+    return execute(statement, values, many, context)
+
+
+@cache
+def _warn(event_type: str, alias: str) -> None:
+    log.warning(
+        "the handler of %s writes on Django's own connection %r, outside the transaction of its event, so "
+        "a retry or a crash repeats the write; pass sessions=django.db.connection instead of dsn=",
+        event_type, alias,
+    )  # fmt: skip
