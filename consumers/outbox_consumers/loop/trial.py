@@ -86,12 +86,12 @@ class SavepointSession:
 
     def rollback(self) -> None:
         """Return to the savepoint. Raises TransactionEndedByHandler if the test's transaction is gone."""
-        was_open, self._open = self._open, False
         try:
-            if was_open:
+            if self._open:
                 self._cursor.execute("ROLLBACK TO outbox_event; RELEASE outbox_event", prepare=False)
         except psycopg.Error as error:
             raise transaction_ended() from error
+        self._open = False
 
 
 def run(

@@ -95,7 +95,7 @@ class DjangoSession:
     def close(self) -> None:
         if self.database is not None:
             with suppress(Error):
-                connections[self.alias].close()
+                connections.close_all()  # of this thread, as Django does after a request
 
 
 class DjangoTransaction(OrmTransaction):

@@ -238,7 +238,7 @@ class OrmTransaction(HandlerTransaction):
                 raise self._ended() from error
             finally:
                 self._end(commit=False)
-                self._raw, self._callbacks = None, []
+            self._raw, self._callbacks = None, []
 
         self._io(work)
 
