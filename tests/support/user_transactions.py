@@ -133,12 +133,13 @@ def _sqlalchemy(app: Application, stack: ExitStack, kind: str, conninfo: str, au
         isolation_level="AUTOCOMMIT" if autocommit else "READ COMMITTED",
     )
     stack.callback(lambda: app.wait(engine.dispose()))
-    app.held = {
+    sessions: dict[str, Callable[[], Any]] = {
         "Session": lambda: Session(engine, autoflush=False),
         "scoped_session": lambda: scoped_session(sessionmaker(engine, autoflush=False)),
         "AsyncSession": lambda: AsyncSession(engine, autoflush=False),
         "async_scoped_session": lambda: async_scoped_session(async_sessionmaker(engine), lambda: 0),
-    }.get(cls, lambda: app.wait(engine.connect()))()
+    }
+    app.held = sessions.get(cls, lambda: app.wait(engine.connect()))()
     app.begin = app.held.begin
     stack.callback(lambda: app.wait(app.held.close()))
 

@@ -29,7 +29,7 @@ from outbox_pipeline.ids import own_topics, publisher
 from outbox_pipeline.ids.comparison import missing_in_topics
 from outbox_pipeline.ids.in_tables import PAGES
 from outbox_pipeline.ids.publisher import Publisher
-from outbox_pipeline.provision import preflight, tables
+from outbox_pipeline.provision import dedup_table, preflight, tables
 from outbox_pipeline.relay import relay_objects
 from outbox_pipeline.relay.names import RelayNames, relay_names
 from outbox_pipeline.servers import heartbeats, lsn, outbox_shape, shard_layout, slots
@@ -113,6 +113,8 @@ def prune(
     - The slot is missing or does not advance.
     - None of the old rows is found in Kafka.
     """
+    if not dry_run:
+        dedup_table.prune(conn, definition.outbox, now, say)
     shape = outbox_shape.read(conn, definition.outbox)
     shape.require("outboxctl prune", "id", "occurred_at")
     before = now - definition.outbox.keep

@@ -19,8 +19,7 @@ from outbox_connectors.definition import Definition, Outbox
 from outbox_pipeline import sql as statements
 from outbox_pipeline.provision import tables
 from outbox_pipeline.provision.tables import LiveTable
-from outbox_pipeline.servers import auxiliary_tables, wide_publications
-from outbox_pipeline.servers.admin_rights import Rights
+from outbox_pipeline.servers import admin_rights, auxiliary_tables, wide_publications
 from outbox_pipeline.servers.plan import FieldChange, ObjectPlan, State, blocked, on_one_line, text_of
 
 KIND: Final = "dedup"
@@ -62,8 +61,10 @@ def read(conn: psycopg.Connection[TupleRow], outbox: Outbox) -> LiveDedup:
     return LiveDedup(tables.read(conn, name), row[0], bool(row[1]), harm)
 
 
-def plan(live: LiveDedup, outbox: Outbox, rights: Rights) -> ObjectPlan:
-    """Plan the table and the writers' grants. Pure."""
+def plan(conn: psycopg.Connection[TupleRow], definition: Definition) -> ObjectPlan:
+    """Plan the table and the writers' grants."""
+    outbox = definition.outbox
+    live, rights = read(conn, outbox), admin_rights.read(conn, outbox.table.schema)
     table = auxiliary_tables.name(outbox.table, KIND)
     name = str(table)
     if len(table.name.encode()) > _NAME_BYTES:

@@ -39,6 +39,7 @@ CONNECT, KAFKA = "connect", "kafka"  # the systems that can be skipped
 HOLDS_EVENTS = "it holds events; --data removes it"
 # The tables beside the outbox, by suffix. A column tells each from an application's table of the same name.
 _AUXILIARY = {
+    "dedup": "key_hash",
     "dead_letter": "blocks",
     "history": "relayed_at",
     "relay_batch": "ids",

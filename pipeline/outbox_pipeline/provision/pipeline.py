@@ -24,6 +24,7 @@ from outbox_pipeline.ids import publisher
 from outbox_pipeline.provision import (
     checkpoint_table,
     debezium_connector,
+    dedup_table,
     dotted_types,
     event_topics,
     heartbeat_table,
@@ -37,7 +38,14 @@ from outbox_pipeline.provision import (
     sharding,
     tables,
 )
-from outbox_pipeline.servers import admin_rights, shard_layout, slots, topics, trust, wide_publications
+from outbox_pipeline.servers import (
+    admin_rights,
+    shard_layout,
+    slots,
+    topics,
+    trust,
+    wide_publications,
+)
 from outbox_pipeline.servers.plan import ObjectPlan, Plan, State, blocked
 from outbox_pipeline.servers.postgres import server_major
 from outbox_pipeline.servers.topics import TopicState
@@ -129,13 +137,16 @@ def postgres_steps(
 def table_steps(
     conn: psycopg.Connection[TupleRow], definition: Definition, say: Say
 ) -> Iterator[ProvisioningStep]:
-    """Yield the steps that connector and relay both need: the outbox, writers' grants, the checkpoint."""
+    """Yield the steps that connector and relay both need: the outbox, writers' grants, further tables."""
     execute, table = partial(execute_sql, conn, definition, say), str(definition.outbox.table)
     yield ProvisioningStep(tables.KIND, table, partial(_plan_table, conn, definition), execute)
     for writer in definition.outbox.writers:
         yield ProvisioningStep(
             roles.GRANTS, writer, partial(_plan_writer_grants, conn, definition, writer), execute
         )
+    if dedup_table.is_wanted(definition):
+        planned = partial(dedup_table.plan, conn, definition)
+        yield ProvisioningStep(dedup_table.KIND, f"{table}_dedup", planned, execute)
     if not definition.connect.adopted:  # its plan lists only what loses events
         for index in checkpoint_table.outbox_indexes(definition.outbox):
             yield index_step(conn, definition, say, index)

@@ -94,8 +94,6 @@ def test_every_statement_is_understood(site: Site) -> None:
         conn.execute(
             "CREATE UNIQUE INDEX ON x (slot, code) WHERE ended_at IS NULL AND closed_at IS NULL"
         )  # for the ON CONFLICT of gap_begin
-        for statement in auxiliary_tables.ddl(site.definition.outbox.table, "dedup"):
-            conn.execute(statement)
         schema.apply(conn, [*schema.steps(), *job_tables.steps(), *webhook_tables.steps()])
         for statement in relay_ddl(row_format.read(conn, site.definition)):
             conn.execute(statement)
