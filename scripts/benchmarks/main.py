@@ -21,6 +21,7 @@ from benchmarks import (
     durable_inbox,
     inbox_claims,
     latency,
+    orm_writes,
     plain_loops,
     rabbitmq_relay,
     relay_throughput,
@@ -51,6 +52,7 @@ NEEDS = {
     "durable": _NO_CONNECT,
     "webhooks": ("postgres",),
     "inbox": ("postgres",),
+    "writes": ("postgres",),
     "relay": _NO_CONNECT,
     "audit": _NO_CONNECT,
     "rabbitmq": (),  # starts a stack of its own
@@ -152,6 +154,7 @@ def _on_servers(
         "durable": lambda: durable_inbox.measure(servers, size.durable_rounds, size.durable_jobs, log),
         "webhooks": lambda: webhook_throughput.measure(servers, size.webhook_rounds, log),
         "inbox": lambda: inbox_claims.measure(servers, size.inbox_rounds, size.inbox_rows, log),
+        "writes": lambda: orm_writes.measure(servers, size.inbox_rounds, log),
         "relay": lambda: relay_throughput.measure(
             servers, size.relay_rounds, size.relay_events, size.relay_latency_seconds, log
         ),
@@ -236,6 +239,7 @@ GOALS = (
     *durable_inbox.GOALS,
     *webhook_throughput.GOALS,
     *inbox_claims.GOALS,
+    *orm_writes.GOALS,
     *scale_out.GOALS,
     *tuned_latency.GOALS,
     *watch_cost.GOALS,

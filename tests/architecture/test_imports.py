@@ -29,6 +29,7 @@ def test_writing_an_event_loads_psycopg_and_nothing_heavier() -> None:
         "urllib3",
         "prometheus_client",
         "asyncio.runners",
+        *("opentelemetry", "sqlalchemy", "django", "asyncpg", "psycopg2", "pydantic", "msgspec"),
     }
     loaded = loaded_by("from outbox_pipeline import outbox")
     assert loaded & heavy == set()

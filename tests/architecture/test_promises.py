@@ -321,7 +321,7 @@ INBOX_TABLES = {
     "inbox_worker",
 }
 RELAY_TABLES = ["outbox_relay", "outbox_relay_batch", "outbox_dead_letter", "outbox_history"]
-OTHER_OUTBOX_SUFFIXES = {"_default", "_replay", "_road"}
+OTHER_OUTBOX_SUFFIXES = {"_dedup", "_default", "_replay", "_road"}
 
 
 def series(name_and_labels: str) -> str:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import subprocess
 import sys
 from collections.abc import Sequence
+from datetime import date
 from pathlib import Path
 from typing import Any
 from uuid import UUID, uuid4
@@ -17,15 +18,20 @@ from opentelemetry.sdk.trace import ReadableSpan, TracerProvider
 from opentelemetry.sdk.trace.export import SimpleSpanProcessor
 from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
 from opentelemetry.trace import SpanKind, StatusCode
+from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapPropagator
 
 from fixtures.consumer import Bench, running, write_effect
 from fixtures.stack import Database
+from outbox_connectors import loading
 from outbox_consumers import Event, Reject, Skip
 from outbox_consumers.handlers.optional_tracing import trace_handlers
 from outbox_consumers.handlers.routes import Route, Routes
+from outbox_pipeline import outbox
+from outbox_pipeline.provision import tables
 from support.durable_workers import JobDatabase, finish, new_inbox
 from support.waiting import until
 
+OUTBOX = loading.load(Path(__file__).parents[3] / "connectors" / "outbox.yaml", {}).outbox
 TRACE, PARENT = 0x4BF92F3577B34DA6A3CE929D0E0E4736, 0x00F067AA0BA902B7
 
 
@@ -209,3 +215,28 @@ def test_nothing_of_opentelemetry_is_imported_by_a_consumer_that_does_not_use_it
     )
     done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=True)
     assert done.stdout.strip() == "[]"
+
+
+def test_request_event_and_handler_are_one_trace(jobs_db: JobDatabase, spans: InMemorySpanExporter) -> None:
+    durable = jobs_db.inbox()
+    fields: dict[str, Any] = {"aggregate_type": "order", "aggregate_id": 1, "event_type": "Work"}
+    theirs = outbox.OutboxTable("theirs", {name: name for name in fields})
+    with psycopg.connect(jobs_db.dsn) as conn:
+        for statement in tables.ddl(OUTBOX, date(2026, 11, 29)):
+            conn.execute(statement)
+        conn.execute("CREATE TABLE theirs (aggregate_type text, aggregate_id text, event_type text)")
+        outbox.add(conn, {}, **fields)
+        with trace.get_tracer("shop").start_as_current_span("request") as request:
+            current: dict[str, str] = {}
+            TraceContextTextMapPropagator().inject(current)
+            outbox.add(conn, {}, **fields)
+            outbox.add_many(conn, [outbox.event({}, **fields), outbox.event({}, **fields, traceparent="own")])
+            outbox.add(conn, None, **fields, table=theirs)  # has no column for it
+            durable.put(conn, "Work", {"n": 1})
+    written = [row[0] for row in jobs_db.query("SELECT traceparent FROM outbox ORDER BY position")]
+    assert written == [None, current["traceparent"], current["traceparent"], "own"]
+    finish(jobs_db, durable)
+    (handled,) = (span for span in spans.get_finished_spans() if span.name == "process Work")
+    assert handled.parent is not None
+    assert handled.parent.span_id == request.get_span_context().span_id
+    assert handled.context.trace_id == request.get_span_context().trace_id

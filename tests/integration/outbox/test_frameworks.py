@@ -8,14 +8,11 @@ from datetime import date
 from pathlib import Path
 from typing import Any
 
-import django as django_package
 import psycopg
 import pytest
 import sqlalchemy as sa
-from django.conf import settings as django_settings
 from django.db import connections, models, transaction
 from django.db.backends.base.base import BaseDatabaseWrapper
-from psycopg.conninfo import conninfo_to_dict
 from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column
 
 from fixtures.stack import Database
@@ -25,6 +22,7 @@ from outbox_pipeline import outbox
 from outbox_pipeline.errors import UsageError
 from outbox_pipeline.provision import tables
 from support import pages
+from support.user_transactions import application
 
 DEFINITION = loading.load(Path(__file__).parents[3] / "connectors" / "outbox.yaml", {})
 
@@ -119,22 +117,8 @@ def test_sqlalchemy_with_a_statement(engine: sa.Engine, shop: Database) -> None:
 @pytest.fixture
 def django(shop: Database) -> Iterator[BaseDatabaseWrapper]:
     """Django's connection to the test's database, under the alias `default`."""
-    if not django_settings.configured:
-        django_settings.configure(USE_TZ=True, DATABASES={})
-        django_package.setup()
-    at = conninfo_to_dict(shop.conninfo)
-    default = {
-        "ENGINE": "django.db.backends.postgresql",
-        "NAME": at["dbname"],
-        "USER": at["user"],
-        "PASSWORD": at["password"],
-        "HOST": at["host"],
-        "PORT": at["port"],
-    }
-    connections.settings.update(connections.configure_settings({"default": default}))
-    yield connections["default"]
-    connections["default"].close()
-    del connections["default"]
+    with application("Django", shop.conninfo):
+        yield connections["default"]
 
 
 def test_django_with_a_statement(django: BaseDatabaseWrapper, shop: Database) -> None:

@@ -120,7 +120,14 @@ def test_destroy_lists_the_tables_beside_the_outbox_and_keeps_the_applications(u
         found = pipeline.run("--json", "destroy", "--data", "--dry-run").document()["objects"]
         return {one["name"].removeprefix("public."): one["action"] for one in found if one["kind"] == "table"}
 
-    own = ["outbox", "outbox_dead_letter", "outbox_relay_batch", "outbox_relay", "outbox_road"]
+    own = [
+        "outbox",
+        "outbox_dedup",
+        "outbox_dead_letter",
+        "outbox_relay_batch",
+        "outbox_relay",
+        "outbox_road",
+    ]
     assert tables(untouched.changed(outbox={"columns": {"id": "id"}})) == dict.fromkeys(own, "keep")
     assert tables(untouched) == dict.fromkeys(own, "remove")
     assert untouched.run("destroy", "--data", "--yes").code == 0
