@@ -55,4 +55,5 @@ watch:
   warn: {seconds_left: 4h}    # time left until the slot is invalidated or the disk is full
   critical: {seconds_left: 1h}
   groups: [billing]           # consumer groups to watch
+  reconcile: true  # compare every row with Kafka; this reads the topics once more
   disk: {free_from: unknown}  # or a path on the disk of the WAL, or a size such as 200GB

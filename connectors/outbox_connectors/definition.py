@@ -310,6 +310,7 @@ class WatchSection:
     groups: tuple[str, ...]
     webhooks: WatchedWebhooks
     disk_free_from: str  # "unknown", a path, or a size in bytes as text
+    reconcile: bool  # `watch` and `status` compare every row with Kafka
 
 
 @dataclass(frozen=True, slots=True)

@@ -65,36 +65,36 @@ tests:
       - eval_time: 80m
         alertname: OutboxEndIsNear
         exp_alerts: []
-  - name: OutboxEventsNotArriving fires
+  - name: OutboxProofStale fires
     interval: 1m
     input_series:
-      - series: 'outbox_finding{pipeline="shop", key="events_not_arriving"}'
-        values: '2x30'
-    alert_rule_test:
-      - eval_time: 1m
-        alertname: OutboxEventsNotArriving
-        exp_alerts:
-          - exp_labels: {severity: critical, pipeline: shop, key: events_not_arriving}
-            exp_annotations:
-              summary: "events_not_arriving: events of pipeline shop do not arrive in their topics"
-              runbook: outboxctl runbook OutboxEventsNotArriving
-  - name: OutboxEventsNotArriving keeps quiet
-    interval: 1m
-    input_series:
-      - series: 'outbox_finding{pipeline="shop", key="configuration_drift"}'
+      - series: 'outbox_finding{pipeline="shop", key="proof_stale"}'
         values: '1x30'
     alert_rule_test:
-      - eval_time: 1m
-        alertname: OutboxEventsNotArriving
-        exp_alerts: []
-  - name: OutboxEventsNotArriving resolves when its metric vanishes
+      - eval_time: 6m
+        alertname: OutboxProofStale
+        exp_alerts:
+          - exp_labels: {severity: warning, pipeline: shop}
+            exp_annotations:
+              summary: "recent events of pipeline shop have not been compared with Kafka, so a loss would go unnoticed"
+              runbook: outboxctl runbook OutboxProofStale
+  - name: OutboxProofStale keeps quiet
     interval: 1m
     input_series:
-      - series: 'outbox_finding{pipeline="shop", key="events_not_arriving"}'
-        values: '2x0 _x90'
+      - series: 'outbox_finding{pipeline="shop", key="proof_stale"}'
+        values: '1x3 0x30'
+    alert_rule_test:
+      - eval_time: 6m
+        alertname: OutboxProofStale
+        exp_alerts: []
+  - name: OutboxProofStale resolves when its metric vanishes
+    interval: 1m
+    input_series:
+      - series: 'outbox_finding{pipeline="shop", key="proof_stale"}'
+        values: '1x10 _x90'
     alert_rule_test:
       - eval_time: 80m
-        alertname: OutboxEventsNotArriving
+        alertname: OutboxProofStale
         exp_alerts: []
   - name: OutboxRescueWindow fires
     interval: 1m

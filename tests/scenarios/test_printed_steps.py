@@ -30,11 +30,6 @@ FOLLOWED_ELSEWHERE = {
     Key.WEBHOOK_FAILING: "test_status_names_the_endpoint_and_its_next_steps_work",
     Key.WEBHOOK_LAGGING: "test_status_names_the_endpoint_and_its_next_steps_work",
 }
-# Without a case so far.
-OPEN = {
-    # Only a running watch finds it. test_verdicts_arrival.py follows its step with one connector.
-    Key.EVENTS_NOT_ARRIVING: CAPTURED,
-}
 
 
 def modes_of(verdict: Key) -> set[Mode]:
@@ -53,7 +48,7 @@ def test_a_verdict_has_a_case_in_every_mode(verdict: Key) -> None:
         assert verdict.value in source.partition(f"def {test}(")[2].partition("\ndef ")[0]
         return
     played = {mode for case in CASES if case.verdict is verdict for mode in case.modes}
-    assert modes_of(verdict) - played == set(OPEN.get(verdict, ()))
+    assert modes_of(verdict) - played == set()
 
 
 class SharedPipeline:

@@ -1,7 +1,9 @@
 """Random faults and repairs at random times, with a ledger beside the watch, which is never wrong.
 
-`healthy` is wrong while an event is missing from Kafka for more than 30 s. `critical` is wrong while no event
-is missing and no fault lasts that loses events or endangers the slot. OUTBOX_SEED repeats a sequence.
+`healthy` is wrong if an event that it covers is not on Kafka, and while one is missing for more than 30 s.
+`critical` is wrong while no event is missing and no fault lasts that loses events or endangers the slot.
+`prune` runs during every fault that loses events: a row that it deletes wrongly never arrives.
+OUTBOX_SEED repeats a sequence.
 """
 
 from __future__ import annotations
@@ -26,7 +28,7 @@ from fixtures.pipeline_under_watch import Scene
 from outbox_pipeline import outbox
 from support.event_ledger import OVERDUE_SECONDS, READING_SECONDS, WAITING_SECONDS, EventLedger
 from support.free_port import free_port
-from support.pipeline_faults import KINDS
+from support.pipeline_faults import KINDS, pruned
 from support.run_length import SEED, sized
 from support.waiting import PATIENCE_SECONDS, until
 
@@ -48,6 +50,11 @@ class Answers:
     @property
     def last(self) -> dict[str, Any]:
         return self.said[-1] if self.said else {"verdict": "", "at": 0.0}
+
+    @property
+    def known(self) -> dict[str, Any]:
+        """The reconciliation of the last answer."""
+        return self.last.get("reconciliation") or {}
 
 
 @dataclass(slots=True)
@@ -125,7 +132,14 @@ def writing(scene: Scene, ledger: EventLedger) -> Iterator[None]:
         thread.join(PATIENCE_SECONDS)
 
 
-def drive(scene: Scene, lasting: Lasting) -> list[str]:
+def await_readers(answers: Answers, ledger: EventLedger) -> None:
+    """Wait until the watch and the ledger have seen every event that is committed now."""
+    now = time.time()
+    until(lambda: (answers.known.get("proven_at") or 0) > now, "a proof", pause_seconds=0.5)
+    until(lambda: not ledger.missing_at(now, 0.0, time.time() - now), "the ledger", pause_seconds=0.5)
+
+
+def drive(scene: Scene, lasting: Lasting, answers: Answers, ledger: EventLedger) -> list[str]:
     """Make faults one after another, each of a random kind for a random time; return their names."""
     chance = random.Random(SEED)
     done: list[str] = []
@@ -139,10 +153,19 @@ def drive(scene: Scene, lasting: Lasting) -> list[str]:
         span = [time.time(), float("inf")]
         if kind.loses:
             lasting.spans.append(span)
+        if kind.silent or kind.removes:
+            await_readers(answers, ledger)
+            until(lambda: not answers.known["missing"], "the end of the fault before")
         repair = kind.start(scene)
         seconds = chance.uniform(0.5, LONGEST_SECONDS)
         print(f"{time.strftime('%H:%M:%S')} {name} for {seconds:.1f} s", flush=True)
         time.sleep(seconds)
+        if kind.silent:
+            until(lambda: answers.known["missing"], f"the events that {name} lost")
+        if kind.removes:
+            await_readers(answers, ledger)
+        if kind.loses:
+            pruned(scene)
         repair()
         span[1] = time.time()
         done.append(name)
@@ -156,7 +179,7 @@ def test_the_watch_is_never_wrong_under_random_faults(scene: Scene) -> None:
     with ledger.reading(scene.definition.kafka.client, topic), watched(scene) as answers:
         with writing(scene, ledger):
             until(lambda: answers.last["verdict"] == "healthy", "healthy at first")
-            done = drive(scene, lasting)
+            done = drive(scene, lasting, answers, ledger)
         until(lambda: not ledger.missing(), "every event arrives after the last repair")
         with suppress(AssertionError):  # asserted below, after seed and counts have been printed
             until(lambda: answers.last["verdict"] in AT_LAST, "healthy at last")
@@ -173,10 +196,11 @@ def test_the_watch_is_never_wrong_under_random_faults(scene: Scene) -> None:
 
 
 def wrongly_healthy(answer: dict[str, Any], ledger: EventLedger) -> bool:
-    """Tell whether an answer says that events flow, or that none waits, while one was missing for long."""
+    """Tell whether an answer says that all is well, although an event that it covers was missing."""
     if answer["verdict"] not in ("healthy", "idle"):
         return False
-    return bool(ledger.missing_at(answer["at"], OVERDUE_SECONDS, READING_SECONDS))
+    uncovered = min(answer["at"] - answer["reconciliation"]["proven_at"], OVERDUE_SECONDS)
+    return bool(ledger.missing_at(answer["at"], uncovered, READING_SECONDS))
 
 
 def wrongly_critical(answer: dict[str, Any], ledger: EventLedger, lasting: Lasting) -> bool:

@@ -15,11 +15,11 @@ from pathlib import Path
 
 import psycopg
 import pytest
+from outbox_pipeline.reconciliation import Standing
 
 from fixtures.pipeline_under_watch import Scene
 from outbox_connectors.findings import Severity
 from outbox_pipeline import outbox
-from outbox_pipeline.watch.sources.sample import ArrivalProof
 from outbox_pipeline.watch.verdict import Verdict, VerdictKey
 from support.run_length import sized
 from support.waiting import until
@@ -67,6 +67,12 @@ def commits_wait(scene: Scene, pool: ThreadPoolExecutor) -> bool:
         return bool(conn.execute("SELECT 1 FROM pg_stat_activity WHERE wait_event = 'SyncRep'").fetchall())
 
 
+def standing(scene: Scene) -> Standing:
+    scene.look()
+    assert scene.sample is not None
+    return scene.sample.standing or Standing()
+
+
 def nothing_missing(scene: Scene) -> bool:
     return scene.outboxctl("audit").returncode == 0
 
@@ -83,16 +89,12 @@ def test_a_connector_changed_by_hand(scene: Scene, key: str, value: str) -> None
     with scene.load():
         scene.expect(VerdictKey.HEALTHY, steady=3)
         change(scene, **{key: value.format(heartbeat_topic=scene.definition.heartbeat_topic)})
-        verdict = scene.expect(
-            VerdictKey.CONFIGURATION_DRIFT, VerdictKey.EVENTS_NOT_ARRIVING, seconds=ALARM_SECONDS
-        )
+        verdict = scene.expect(VerdictKey.CONFIGURATION_DRIFT)
         assert verdict.severity is Severity.CRITICAL
         assert key in verdict.cause
         assert scene.await_status(VerdictKey.CONFIGURATION_DRIFT)["exit"] == 5
         if key != "table.include.list":  # which leaves out the heartbeats too, so that nothing is confirmed
-            verdict = scene.expect(VerdictKey.EVENTS_NOT_ARRIVING, seconds=ALARM_SECONDS)
-            assert key in verdict.cause
-            assert "order" in verdict.cause
+            until(lambda: standing(scene).missing, "missing events", pause_seconds=0.5)
         follow(scene, verdict)
         scene.expect(VerdictKey.HEALTHY, steady=5)
     until(lambda: nothing_missing(scene), "an audit without missing events", pause_seconds=2)
@@ -129,7 +131,7 @@ def test_a_slot_that_was_moved_forward_by_hand(scene: Scene) -> None:
                 conn.execute("SELECT pg_log_standby_snapshot()")
                 conn.execute("SELECT pg_replication_slot_advance(%s, pg_current_wal_lsn())", (slot,))
             scene.client.resume(name)
-            verdict = scene.expect(VerdictKey.EVENTS_NOT_ARRIVING, seconds=ALARM_SECONDS)
+            verdict = scene.expect(VerdictKey.EVENTS_MISSING, seconds=ALARM_SECONDS)
         assert "order" in verdict.cause
         follow(scene, verdict)
         scene.expect(VerdictKey.HEALTHY, steady=5)
@@ -139,26 +141,22 @@ def test_a_slot_that_was_moved_forward_by_hand(scene: Scene) -> None:
 def test_rows_that_reach_kafka_before_they_are_visible(scene: Scene) -> None:
     """A commit that waits for a synchronous standby is decoded at once, but no snapshot sees its rows yet."""
 
-    def proof() -> ArrivalProof:
-        scene.look()
-        assert scene.sample is not None
-        return scene.sample.proof or ArrivalProof(readable=False)
-
     def records() -> int:
         scene.look()
         return scene.history.points[-1].produced or 0
 
     with scene.load(events=False), ThreadPoolExecutor(32) as pool:
-        scene.write()
-        until(lambda: (now := proof()).proven and not now.pending, "a first proof", pause_seconds=0.5)
+        scene.expect(VerdictKey.HEALTHY)
         before = records()
         with scene.setting(synchronous_standby_names="absent"):
             until(lambda: commits_wait(scene, pool), "a commit that waits for the standby", pause_seconds=1)
             pool.submit(scene.write)
             until(lambda: records() > before, "the records", pause_seconds=0.5)
-            proven = max(proof().proven for _ in range(3))
-        until(lambda: (now := proof()).proven > proven or now.missed, "a conclusion", pause_seconds=0.5)
-        assert not proof().missed
+            for _ in range(3):
+                scene.look()
+        visible = time.time()
+        until(lambda: (standing(scene).proven_at or 0) > visible + 1, "a conclusion", pause_seconds=0.5)
+        assert scene.look().key is VerdictKey.HEALTHY
         assert not scene.critical
 
 

@@ -2,19 +2,23 @@
 
 from __future__ import annotations
 
+import secrets
 from collections.abc import Callable
-from contextlib import ExitStack
-from dataclasses import dataclass
+from contextlib import ExitStack, suppress
+from dataclasses import dataclass, replace
 from functools import partial
 from typing import LiteralString
 
+from confluent_kafka import Producer, TopicPartition
+from confluent_kafka.admin import AlterConfigOpType, ConfigEntry, ConfigResource, OffsetSpec, ResourceType
 from psycopg import sql
 
 from fixtures.pipeline_under_watch import Scene
-from outbox_connectors.errors import ExitCode
+from outbox_connectors.errors import ExitCode, OutboxError
 from outbox_pipeline import outbox
+from outbox_pipeline.servers import topics
 from support.kafka_admin import administrator
-from support.waiting import until
+from support.waiting import PATIENCE_SECONDS, until
 
 Repair = Callable[[], None]
 
@@ -25,10 +29,14 @@ class FaultKind:
 
     `loses`: events that are written meanwhile reach their topic only by `recover`, or the slot is in danger.
     The watch may then be critical before an event is missing.
+    `silent`: the cause is gone at once, and the watch must name the missing events before the repair.
+    `removes`: the repair removes records, and so waits until the watch and the ledger have read them.
     """
 
     start: Callable[[Scene], Repair]
     loses: bool = False
+    silent: bool = False
+    removes: bool = False
 
 
 def nothing() -> None:
@@ -206,12 +214,138 @@ def slot_dropped(scene: Scene) -> Repair:
     return partial(succeed, scene, "recover")
 
 
-def topic_deleted(scene: Scene) -> Repair:
-    topic = scene.definition.kafka.topic_of("order")
+def delete_topic(scene: Scene, topic: str) -> None:
     admin = administrator(scene.definition.kafka.client)  # the answer is lost with the last reference to it
     for future in admin.delete_topics([topic]).values():
         future.result()
-    return partial(applied, scene)
+
+
+def create_topic(scene: Scene, topic: str) -> None:
+    """Create a topic, also right after its deletion."""
+    kafka = scene.definition.kafka
+
+    def created() -> bool:
+        with suppress(OutboxError):
+            topics.create(kafka, [replace(kafka.defaults, name=topic)])
+        return topic in administrator(kafka.client).list_topics(timeout=PATIENCE_SECONDS).topics
+
+    until(created, f"topic {topic}", pause_seconds=0.5)
+
+
+def topic_deleted(scene: Scene) -> Repair:
+    delete_topic(scene, scene.definition.kafka.topic_of("order"))
+
+    def repair() -> None:
+        succeed(scene, "apply")
+        recovered_or_written_off(scene)
+
+    return repair
+
+
+def recovered_or_written_off(scene: Scene) -> None:
+    """Publish a deleted topic's rows again. The records of rows that were pruned are lost with it."""
+    succeed(scene, "recover")
+
+
+def small_topic_recreated(scene: Scene) -> Repair:
+    """Lose three events of a topic of their own, beside the busy one."""
+    aggregate_type = f"refund{secrets.token_hex(3)}"
+    topic = scene.definition.kafka.topic_of(aggregate_type)
+    create_topic(scene, topic)
+    with scene.connect() as conn, conn.transaction():
+        for number in "123":
+            outbox.add(
+                conn, aggregate_type=aggregate_type, aggregate_id=number, event_type="Paid", payload={}
+            )
+    until(lambda: end_of(scene, topic) >= 3, "the three records")
+    delete_topic(scene, topic)
+    create_topic(scene, topic)
+    return partial(succeed, scene, "recover")
+
+
+def foreign_topic_deleted(scene: Scene) -> Repair:
+    """Another service fills a topic that fits the template, writes to ours too, and deletes its own."""
+    kafka = scene.definition.kafka
+    create_topic(scene, topic := kafka.topic_of("foreign"))
+    producer = Producer(dict(kafka.client))
+    for name in (topic, kafka.topic_of("order")) * 50:
+        producer.produce(name, b"{}", b"1", headers={"id": str(outbox.new_id())})
+    assert producer.flush(PATIENCE_SECONDS) == 0
+    return partial(delete_topic, scene, topic)
+
+
+def end_of(scene: Scene, topic: str) -> int:
+    admin = administrator(scene.definition.kafka.client)
+    (future,) = admin.list_offsets({TopicPartition(topic, 0): OffsetSpec.latest()}).values()
+    return int(future.result().offset)
+
+
+def expired(scene: Scene) -> Repair:
+    """Remove the records that exist now, as retention does."""
+    topic = scene.definition.kafka.topic_of("order")
+    end = end_of(scene, topic)
+
+    def remove() -> None:
+        admin = administrator(scene.definition.kafka.client)
+        for future in admin.delete_records([TopicPartition(topic, 0, end)]).values():
+            future.result()
+
+    return remove
+
+
+def compacted(scene: Scene) -> Repair:
+    """Compact the topic as often as the broker will, but no record that a reader may not have seen."""
+    settings = {
+        "cleanup.policy": "compact",
+        "segment.ms": "1000",
+        "min.cleanable.dirty.ratio": "0.01",
+        "min.compaction.lag.ms": "20000",
+    }
+
+    def alter(operation: AlterConfigOpType) -> None:
+        entries = [
+            ConfigEntry(key, value, incremental_operation=operation) for key, value in settings.items()
+        ]
+        topic = scene.definition.kafka.topic_of("order")
+        admin = administrator(scene.definition.kafka.client)
+        resource = ConfigResource(ResourceType.TOPIC, topic, incremental_configs=entries)
+        for future in admin.incremental_alter_configs([resource]).values():
+            future.result()
+
+    alter(AlterConfigOpType.SET)
+    return partial(alter, AlterConfigOpType.DELETE)
+
+
+def unpublished_briefly(scene: Scene) -> Repair:
+    """Skip one event, within one transaction, so that no look sees the cause."""
+    alter = sql.SQL("ALTER PUBLICATION {} {} TABLE outbox")
+    publication = sql.Identifier(scene.definition.postgres.publication)
+    with scene.connect() as conn, conn.transaction():
+        conn.execute(alter.format(publication, sql.SQL("DROP")))
+        outbox.add(conn, aggregate_type="order", aggregate_id="skipped", event_type="Placed", payload={})
+        conn.execute(alter.format(publication, sql.SQL("ADD")))
+    return partial(succeed, scene, "recover")
+
+
+def high_ids(scene: Scene) -> Repair:
+    """Write rows whose ids sort after those of all later rows."""
+    execute(
+        scene,
+        "INSERT INTO outbox (id, aggregate_type, aggregate_id, event_type, event_version, occurred_at)"
+        " SELECT ('ffff' || substr(gen_random_uuid()::text, 5))::uuid, 'order', 'high', 'Placed', 1, now()"
+        " FROM generate_series(1, 40)",
+    )
+    return nothing
+
+
+def pruned(scene: Scene) -> Repair:
+    """Prune everything that may be pruned. It may fail, as during a fault."""
+    hasty = scene.file.with_name("hasty.yaml")
+    hasty.write_text(scene.file.read_text().replace("writers: []", "writers: []\n  keep: 1s"))
+    done = replace(scene, file=hasty).outboxctl("prune")
+    assert done.returncode != ExitCode.USAGE, done.stderr
+    print(f"  prune -> {done.returncode}: {done.stdout[:200].strip()}", flush=True)
+    return nothing
 
 
 def transaction_open(scene: Scene) -> Repair:
@@ -347,6 +481,13 @@ KINDS: dict[str, FaultKind] = {
     ),
     "slot dropped": FaultKind(slot_dropped, loses=True),
     "topic deleted": FaultKind(topic_deleted, loses=True),
+    "small topic recreated": FaultKind(small_topic_recreated, loses=True, silent=True),
+    "table unpublished briefly": FaultKind(unpublished_briefly, loses=True, silent=True),
+    "foreign topic deleted": FaultKind(foreign_topic_deleted),
+    "records expired": FaultKind(expired, removes=True),
+    "topic compacted": FaultKind(compacted, removes=True),
+    "high ids": FaultKind(high_ids),
+    "pruned": FaultKind(pruned),
     "transaction open": FaultKind(transaction_open),
     "table locked": FaultKind(table_locked),
     "rolled back": FaultKind(rolled_back),

@@ -253,23 +253,38 @@ def errors_tolerated(p: OperatedPipeline, follow: Follow) -> None:
     follow()
 
 
-@case(Key.EVENTS_MISSING, CAPTURED)
-def table_left_out_for_a_while(p: OperatedPipeline, follow: Follow) -> None:
-    p.sql("ALTER PUBLICATION {publication} DROP TABLE {table}")
-    repair, _ = p.await_verdict(Key.TABLE_NOT_PUBLISHED)["next_step"]["commands"]
+@case(Key.EVENTS_MISSING, CAPTURED, Mode.SHARDS)
+def inserts_left_out_between_two_looks(p: OperatedPipeline, follow: Follow) -> None:
+    p.sql("ALTER PUBLICATION {publication} SET (publish = 'truncate')")
     p.write()
-    p.paste([repair])
+    p.sql("ALTER PUBLICATION {publication} SET (publish = 'insert')")
+    follow()
+
+
+@case(Key.EVENTS_MISSING, RELAYED, Mode.RELAY)
+def topic_recreated(p: OperatedPipeline, follow: Follow) -> None:
+    admin = administrator(p.definition.kafka.client)
+    admin.delete_topics([p.topic], operation_timeout=10)[p.topic].result()
+    until(lambda: not p.run("relay", "--init", "--archive", exits=None).code, "a new topic")
     follow()
 
 
 @case(Key.EVENTS_MISSING, (Mode.CONNECTOR,), Mode.CONNECTOR)
-def route_changed_under_a_watch(p: OperatedPipeline, follow: Follow) -> None:
-    p.kill("watch")
-    p.start("watch --interval 1")
+def route_changed_and_changed_back(p: OperatedPipeline, follow: Follow) -> None:
     elsewhere = f"{p.name}.elsewhere"
     topics.create(p.definition.kafka, [replace(p.definition.kafka.defaults, name=elsewhere)])
     reconfigure(p, {"transforms.outbox.route.topic.replacement": elsewhere})
+    until(lambda: p.status()["reconciliation"]["missing"], "missing events")
+    repair, _ = p.await_verdict(Key.CONFIGURATION_DRIFT)["next_step"]["commands"]
+    p.paste([repair])
     follow()
+
+
+@case(Key.PROOF_STALE, ALL)
+def proof_older_than_the_limit(p: OperatedPipeline, follow: Follow) -> None:
+    p.lower(proof_stale=0.0)  # any proof is too old
+    follow()
+    p.lower(proof_stale=300.0)
 
 
 @case(Key.SINK_NOT_ACKING, CAPTURED, Mode.CONNECTOR)

@@ -6,11 +6,12 @@ from collections.abc import Iterable
 from dataclasses import replace
 from typing import Any
 
+from outbox_pipeline.reconciliation import Standing
+
 from outbox_pipeline.watch.assess import assess
 from outbox_pipeline.watch.past.history import History, remember
 from outbox_pipeline.watch.sources.relay_sample import RelaySample, StoredPublisher
 from outbox_pipeline.watch.sources.sample import (
-    ArrivalProof,
     ConnectSample,
     GroupSample,
     Holder,
@@ -140,8 +141,8 @@ CONNECT = ConnectSample(
 PARTITION = ("outbox.event.order", 0)
 GROUP = GroupSample(name="billing", state="STABLE", members=1, committed={PARTITION: 5000})
 KAFKA = KafkaSample(ends={PARTITION: 5000}, starts={PARTITION: 0}, groups=(GROUP,))
-PROOF = ArrivalProof(readable=True, ordered=True, proven=8, proven_at=NOW)
-HEALTHY = Sample(at=NOW, names=NAMES, postgres=POSTGRES, connect=CONNECT, kafka=KAFKA, proof=PROOF)
+STANDING = Standing(delivered=5000, position=5000, proven_at=NOW, at=NOW, stored=True)
+HEALTHY = Sample(at=NOW, names=NAMES, postgres=POSTGRES, connect=CONNECT, kafka=KAFKA, standing=STANDING)
 WRITER = Holder(
     kind="backend",
     pid=555,
@@ -202,6 +203,12 @@ def with_connect(sample: Sample, **changes: Any) -> Sample:
     return replace(sample, connect=replace(sample.connect, **changes))
 
 
+def with_standing(sample: Sample, **changes: Any) -> Sample:
+    """Change what the reconciliation says."""
+    assert sample.standing is not None
+    return replace(sample, standing=replace(sample.standing, **changes))
+
+
 def relayed(sample: Sample, **changes: Any) -> Sample:
     """Let the relay publish: no slot, the connector stopped, every shard owned and nothing waiting."""
     sample = with_connect(sample, state="STOPPED", tasks=(), offset_lsn=None, offset_type=None)
@@ -219,8 +226,8 @@ def with_group(sample: Sample, end: int = 5000, **changes: Any) -> Sample:
 def later(sample: Sample, seconds: float, *, wal: int = 0, reply: bool = True) -> Sample:
     """The same some seconds later: clocks move on, WAL grows, the consumer answers."""
     sample = replace(sample, at=sample.at + seconds)
-    if sample.proof is not None and sample.proof.proven_at is not None:
-        sample = replace(sample, proof=replace(sample.proof, proven_at=sample.proof.proven_at + seconds))
+    if (standing := sample.standing) is not None and standing.proven_at is not None:
+        sample = with_standing(sample, at=standing.at + seconds, proven_at=standing.proven_at + seconds)
     if not isinstance(sample.postgres, PostgresSample):
         return sample
     server = sample.postgres.server

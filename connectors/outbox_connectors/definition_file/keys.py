@@ -231,6 +231,9 @@ KEYS: Final = (
     Key("watch.critical", types.SECTION, "", "Critical threshold."),
     Key("watch.critical.seconds_left", types.DURATION, "1h", _LEFT),
     Key("watch.groups", types.TEXTS, "", "Consumer groups to watch."),
+    Key("watch.reconcile", types.FLAG, "true",
+        "Whether `outboxctl watch` and `status` compare every row with Kafka, which reads the topics once "
+        "more. With false, the best verdict is `unproven`."),
     Key("watch.webhooks", types.SECTION, "", "Webhook endpoints to watch."),
     Key("watch.webhooks.inbox", types.TEXT, "",
         "Inbox table of the endpoints, usually inbox. If it is empty, no endpoints are watched."),

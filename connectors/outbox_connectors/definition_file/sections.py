@@ -323,6 +323,7 @@ def _watch(section: Section) -> WatchSection:
         critical_left=critical_left,
         groups=section.texts("groups"),
         webhooks=_webhooks(section.section("webhooks")),
+        reconcile=section.flag("reconcile"),
         disk_free_from=disk.parsed("free_from", _free_from),
     )
 

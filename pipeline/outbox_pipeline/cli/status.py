@@ -5,7 +5,8 @@ from __future__ import annotations
 import os
 import time
 from collections.abc import Callable
-from dataclasses import asdict
+from contextlib import closing
+from dataclasses import asdict, dataclass
 from functools import partial
 from typing import Any
 
@@ -21,17 +22,25 @@ from outbox_pipeline.cli.finite_range import FiniteRange
 from outbox_pipeline.watch import served_status
 from outbox_pipeline.watch.across_shards import assess_all
 from outbox_pipeline.watch.assess import Assessment
-from outbox_pipeline.watch.gap_memory import GapMemory, StoredGaps
+from outbox_pipeline.watch.gap_memory import GapMemory
 from outbox_pipeline.watch.one_shot import look
 from outbox_pipeline.watch.output import document, headlines, overview, runbook, stages
 from outbox_pipeline.watch.output.text_width import wrapped
 from outbox_pipeline.watch.past import history
 from outbox_pipeline.watch.sampling import Sampler
+from outbox_pipeline.watch.sources.reconciliation import ReconciliationSource
 from outbox_pipeline.watch.thresholds import thresholds_of
 from outbox_pipeline.watch.turns import Turns
 
 COLOURS = {Severity.OK: "green", Severity.WARNING: "yellow", Severity.CRITICAL: "red"}
 NAGIOS = {Severity.OK: (0, "OK"), Severity.WARNING: (1, "WARNING"), Severity.CRITICAL: (2, "CRITICAL")}
+
+
+@dataclass(frozen=True, slots=True)
+class _Options:
+    interval: float
+    wait: float
+    no_history: bool
 
 
 @click.command()
@@ -41,6 +50,13 @@ NAGIOS = {Severity.OK: (0, "OK"), Severity.WARNING: (1, "WARNING"), Severity.CRI
     default=2.0,
     show_default=True,
     help="Seconds between the two samples used to compute rates.",
+)
+@click.option(
+    "--wait",
+    type=FiniteRange(0, 3600),
+    default=10.0,
+    show_default=True,
+    help="Seconds to go on comparing the outbox with Kafka while events are neither found nor missing.",
 )
 @click.option("--evidence", is_flag=True, help="Show the server state that the verdict is based on.")
 @click.option(
@@ -57,6 +73,7 @@ NAGIOS = {Severity.OK: (0, "OK"), Severity.WARNING: (1, "WARNING"), Severity.CRI
 def status(
     invocation: Invocation,
     interval: float,
+    wait: float,
     evidence: bool,
     nagios: bool,
     no_history: bool,
@@ -67,19 +84,20 @@ def status(
     Prints the overall verdict first, followed by the state of each stage that an event passes through. Given
     a folder or several -f options, prints one line per pipeline, most severe first.
 
-    Changes nothing on the servers, with one exception: if events may have been skipped, the affected period
-    is recorded in a table named after the outbox table, for example outbox_gap.
+    Compares every event written since the last look with Kafka, and stores how far it got beside the outbox.
+    While it waits for an idle slot, it sends heartbeats. A role that may only read writes nothing.
 
     Exits 0 when nothing is wrong, 4 for a warning, 5 when critical, 6 when no server answers.
     """
     if nagios and invocation.json:
         raise UsageError("--nagios and --json cannot be used together")
     invocation.refuse_for_several({"--nagios": nagios, "--evidence": evidence})
+    options = _Options(interval, wait, no_history)
     if invocation.several:
-        return _status_of_several(invocation, interval, no_history, from_watch)
+        return _status_of_several(invocation, options, from_watch)
     if from_watch is not None:
         raise UsageError("--from-watch works only with several pipelines", remedy="name a folder with -f")
-    answer = _look(invocation.definition(), interval, no_history)
+    answer = _look(invocation.definition(), options)
     if nagios:
         return _nagios(answer)
     if invocation.json:
@@ -89,42 +107,36 @@ def status(
     return _exit_code(answer.verdict.severity, answer.nothing_seen)
 
 
-def _look(
-    definition: Definition, interval: float, no_history: bool, turns: Turns | None = None
-) -> Assessment:
-    sleep, slowdown = (turns.sleep, turns.slowdown) if turns else (time.sleep, 1.0)
-    first, *others = (
-        partial(_look_at_shard, shard, interval, no_history, slowdown) for shard in definition.shards
-    )
+def _look(definition: Definition, options: _Options, turns: Turns | None = None) -> Assessment:
+    file = None if options.no_history else history.file_of(os.environ, definition.pipeline, definition.source)
+
+    def look_at(shard: Definition, sleep: Callable[[float], None]) -> Assessment:
+        with Sampler.of(shard, reconciliation) as sampler:
+            return look(
+                sampler,
+                thresholds_of(shard.watch),
+                interval_seconds=options.interval,
+                history_file=history.of_shard(file, shard.shard),
+                sleep=sleep,
+                slowdown=turns.slowdown if turns else 1.0,
+                wait_seconds=options.wait,
+                note_gaps=GapMemory(shard).noted,
+            )
+
     # Only the calling thread counts towards the concurrency limit, so only the first shard uses turns.sleep.
-    return assess_all([partial(first, sleep), *(partial(other, time.sleep) for other in others)])
+    first, *others = definition.shards
+    looks = [partial(look_at, first, turns.sleep if turns else time.sleep)]
+    with closing(ReconciliationSource(definition)) as reconciliation:
+        return assess_all([*looks, *(partial(look_at, other, time.sleep) for other in others)])
 
 
-def _look_at_shard(
-    definition: Definition, interval: float, no_history: bool, slowdown: float, sleep: Callable[[float], None]
-) -> Assessment:
-    file = None if no_history else history.file_of(os.environ, definition.pipeline, definition.source)
-    with Sampler.of(definition) as sampler:
-        return look(
-            sampler,
-            thresholds_of(definition.watch),
-            interval_seconds=interval,
-            history_file=history.of_shard(file, definition.shard),
-            sleep=sleep,
-            slowdown=slowdown,
-            note_gaps=GapMemory(StoredGaps(definition)).noted,
-        )
-
-
-def _status_of_several(
-    invocation: Invocation, interval: float, no_history: bool, watch_url: str | None
-) -> int:
+def _status_of_several(invocation: Invocation, options: _Options, watch_url: str | None) -> int:
     served = background_thread.start(partial(_served, watch_url))  # while the definitions are loaded
 
     def status_of(definition: Definition, turns: Turns) -> overview.PipelineStatus:
         with turns.released():
             known = served.result().get(served_status.fingerprint(definition))
-        return known or overview.PipelineStatus.of(_look(definition, interval, no_history, turns))
+        return known or overview.PipelineStatus.of(_look(definition, options, turns))
 
     results, errors = several_pipelines.run_each(invocation, status_of)
     answers = overview.worst_first(answer for _, answer in results)

@@ -22,7 +22,6 @@ tree AS (
     JOIN pg_class AS c ON c.oid = i.inhrelid
 )
 SELECT jsonb_build_object(
-    'oid', CAST(CAST(p.oid AS text) AS bigint),
     'publishes_insert', p.pubinsert,
     'covers_table', p.puballtables OR coalesce(
         (SELECT bool_and(covered) FROM tree WHERE relkind = 'r'), (SELECT bool_and(covered) FROM tree), FALSE

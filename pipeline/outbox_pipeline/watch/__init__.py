@@ -1,6 +1,6 @@
 """Report what is wrong with a pipeline, its cause, how long until events are lost, and what to do next.
 
-    sources/  -> Sample      the state that the servers report at one moment
+    sources/  -> Sample      the state of the servers and of the reconciliation at one moment
     history   -> Point       measurements from earlier samples, used to compute rates and durations
     facts     -> Facts       differences, rates and ages, computed once
     forecast  -> SecondsLeft when the slot will be invalidated or the disk will be full

@@ -13,9 +13,8 @@ from outbox_pipeline.watch.past.history import History, remember
 from outbox_pipeline.watch.past.trend import TrendPoint
 from outbox_pipeline.watch.rules import (
     Rule,
-    arrival,
     consumer,
-    gaps,
+    delivery,
     groups,
     live_shards,
     pins,
@@ -63,9 +62,8 @@ RULES: tuple[Rule, ...] = (
     server.kafka_unreachable,  # before Connect, which keeps its state in Kafka and does not answer without it
     consumer.connect_unreachable,
     consumer.consumer_down,
-    arrival.events_not_arriving,
-    gaps.events_missing,  # after the faults that exist now
-    arrival.configuration_drift,
+    delivery.configuration_drift,
+    delivery.events_missing,  # after the faults that exist now
     server.failover_not_ready,
     pins.pinned_by_transaction,
     consumer.heartbeat_missing,
@@ -81,6 +79,7 @@ RULES: tuple[Rule, ...] = (
     relay.relay_dead_letters,  # set aside by `recover`, or left over from a relay
     webhooks.webhook_failing,
     webhooks.webhook_lagging,
+    delivery.proof_stale,
     consumer.catching_up,
 )
 
@@ -99,6 +98,7 @@ RELAY_RULES: tuple[Rule, ...] = (
     relay.kafka_unreachable,
     relay.relay_behind,
     relay.relay_shard_unowned,
+    delivery.events_missing,
     relay.relay_dead_letters,
     groups.group_stopped,
     groups.group_lagging,
@@ -107,7 +107,23 @@ RELAY_RULES: tuple[Rule, ...] = (
     server.slots_nearly_full,
     webhooks.webhook_failing,
     webhooks.webhook_lagging,
+    delivery.proof_stale,
 )
+
+# These findings explain why the reconciliation is behind.
+_NOT_COMPARING = pins.NOT_DELIVERING | {
+    VerdictKey.TABLE_MISSING,
+    VerdictKey.POSTGRES_UNREACHABLE,
+    VerdictKey.KAFKA_UNREACHABLE,
+    VerdictKey.RABBITMQ_UNREACHABLE,
+    VerdictKey.RABBITMQ_BLOCKED,
+    VerdictKey.EXCHANGE_UNWRITABLE,
+    VerdictKey.RELAY_NOT_RUNNING,
+    VerdictKey.RELAY_BEHIND,
+    VerdictKey.SWITCH_UNFINISHED,
+    VerdictKey.SHARDS_DIFFER,
+    VerdictKey.RESHARD_UNFINISHED,
+}
 
 
 def assess(history: History, sample: Sample, thresholds: Thresholds) -> Verdict:
@@ -139,18 +155,30 @@ class Assessment:
         return bool(asked) and len(sample.unseen) == len(asked)
 
 
-def verdict_of(facts: Facts) -> Verdict:
-    """Run the monitoring rules and return the most severe finding as the pipeline's verdict.
-
-    If findings are equally severe, the earlier rule wins. The verdict also lists the other problems.
-    """
+def findings_of(facts: Facts) -> list[Finding]:
+    """Run the rules, and return their findings without the redundant ones, most severe first."""
     by_relay = relay.relayed(facts)
     rules = RELAY_RULES if by_relay else SHARD_RULES if live_shards.others_are_live(facts) else RULES
     findings = [finding for rule in rules if (finding := rule(facts)) is not None]
     findings = pins.without_explained(findings)
     if any(finding.code in relay.SETTLED_BY_A_SWITCH for finding in findings):
         findings = [finding for finding in findings if finding.code not in relay.STEPS_OF_A_SWITCH]
-    findings.sort(key=lambda finding: -rank(finding.severity))  # stable: precedence within a severity
+    if not comparing(findings):
+        findings = [finding for finding in findings if finding.code != VerdictKey.PROOF_STALE]
+    return sorted(findings, key=lambda finding: -rank(finding.severity))  # stable: keeps the precedence
+
+
+def comparing(findings: list[Finding]) -> bool:
+    """Return whether none of the findings keeps events from being delivered and compared."""
+    return not any(finding.code in _NOT_COMPARING for finding in findings)
+
+
+def verdict_of(facts: Facts) -> Verdict:
+    """Return the most severe finding as the pipeline's verdict.
+
+    If findings are equally severe, the earlier rule wins. The verdict also lists the other problems.
+    """
+    by_relay, findings = relay.relayed(facts), findings_of(facts)
     findings.append(relay.in_order(facts) if by_relay else _in_order(facts))
     findings = _said_once(_said_once(findings, waiting(facts)), time_left(facts))
     first, *others = (replace(one, next_step=facts.names.target.address(one.next_step)) for one in findings)
@@ -171,8 +199,7 @@ def verdict_of(facts: Facts) -> Verdict:
         + _unseen_holder(facts)
         + _no_tick(facts)
         + _unseen_queues(facts)
-        + _missing_rights(facts.postgres)
-        + _unstored_gaps(facts),
+        + _missing_rights(facts.postgres),
         seconds_left=facts.left,
         catch_up_seconds=facts.eta if first.code == VerdictKey.CATCHING_UP else None,
     )
@@ -185,10 +212,7 @@ def _said_once(findings: list[Finding], clause: str) -> list[Finding]:
 
 
 def _in_order(facts: Facts) -> Finding:
-    """Return the fallback finding for a pipeline without faults: healthy, idle or unproven.
-
-    `unproven` means that nothing looks wrong, but recent events have not been verified to be in Kafka.
-    """
+    """Return the finding for a connector without faults: healthy, idle or unproven."""
     postgres = facts.postgres
     if postgres is not None and postgres.server.in_recovery:
         return Finding(
@@ -197,32 +221,13 @@ def _in_order(facts: Facts) -> Finding:
     waiting = (
         f"{size(facts.unconfirmed)} of WAL unconfirmed" if facts.unconfirmed is not None else "slot not seen"
     )
-    evidence: dict[str, object] = {"unconfirmed": facts.unconfirmed, "insert_rate": facts.insert_rate}
-    if facts.confirmed_still >= facts.thresholds.idle and not facts.inserted_since:
-        words = f"nothing was written to the outbox for {duration(facts.confirmed_still)}; {waiting}"
-        return Finding(VerdictKey.IDLE, Severity.OK, words, evidence=evidence)
     flow = [f"{number(facts.insert_rate)} rows/s in"] if facts.insert_rate is not None else []
     flow.append(waiting)
     if facts.sample.canary_seconds is not None:
         flow.append(f"heartbeat arrives in {facts.sample.canary_seconds * 1000:.0f} ms")
-    return _proven(facts, ", ".join(flow), evidence)
-
-
-def _proven(facts: Facts, flow: str, evidence: dict[str, object]) -> Finding:
-    """Return the finding for a pipeline without faults: `healthy` or `unproven`.
-
-    The finding is `unproven` if Kafka is monitored but recent events have not been verified to arrive
-    there. `flow` describes the current traffic, for example "12 rows/s in". It is appended to the
-    finding's message.
-    """
-    proof = facts.sample.proof
-    if facts.sample.kafka is None:  # Kafka is not watched
-        return Finding(VerdictKey.HEALTHY, Severity.OK, f"events flow: {flow}", evidence=evidence)
-    if proof is None or not arrival.closed(facts, proof):
-        words = f"{arrival.lacking(facts, proof)}; otherwise nothing is wrong: {flow}"
-        return Finding(VerdictKey.UNPROVEN, Severity.OK, words, evidence=evidence)
-    words = f"{arrival.arrived(facts, proof)}; {flow}"
-    return Finding(VerdictKey.HEALTHY, Severity.OK, words, evidence=evidence)
+    quiet = facts.confirmed_still >= facts.thresholds.idle and not facts.inserted_since
+    idle = f"nothing was written to the outbox for {duration(facts.confirmed_still)}; {waiting}"
+    return delivery.in_order(facts, ", ".join(flow), idle if quiet else "")
 
 
 def _unseen_webhooks(facts: Facts) -> tuple[Unseen, ...]:
@@ -246,11 +251,6 @@ def _no_tick(facts: Facts) -> tuple[str, ...]:
 
 def _unseen_queues(facts: Facts) -> tuple[str, ...]:
     return (facts.rabbitmq.queues_note,) if facts.rabbitmq and facts.rabbitmq.queues_note else ()
-
-
-def _unstored_gaps(facts: Facts) -> tuple[str, ...]:
-    # Only a slot can skip rows, and the command that creates the table of gaps would create one.
-    return (facts.sample.gap_note,) if facts.sample.gap_note and not relay.relayed(facts) else ()
 
 
 def _missing_rights(postgres: PostgresSample | None) -> tuple[str, ...]:

@@ -35,13 +35,14 @@ from outbox_pipeline.watch.actions.latency import LatencyProbe
 from outbox_pipeline.watch.actions.restarts import FailedTaskRestarts
 from outbox_pipeline.watch.actions.scheduled import ScheduledRuns
 from outbox_pipeline.watch.assess import Assessment
-from outbox_pipeline.watch.gap_memory import GapMemory, StoredGaps
+from outbox_pipeline.watch.gap_memory import GapMemory
 from outbox_pipeline.watch.long_running import AssessmentLog, WatchCounts, WatchState
 from outbox_pipeline.watch.output import document, notify
 from outbox_pipeline.watch.output.notify import Notice, NotificationState
 from outbox_pipeline.watch.output.serve import StatusPages, StatusServer
 from outbox_pipeline.watch.past import history
 from outbox_pipeline.watch.sampling import APPLICATION_NAME, LONGEST_SECONDS, TICKER_NAME, Sampler
+from outbox_pipeline.watch.sources.reconciliation import STEP_SECONDS, ReconciliationSource
 from outbox_pipeline.watch.sources.sample import PostgresSample, Sample
 from outbox_pipeline.watch.thresholds import thresholds_of
 
@@ -80,6 +81,7 @@ class _WatchedShard:
         self,
         definition: Definition,
         options: WatchOptions,
+        reconciliation: ReconciliationSource,
         stopped: threading.Event,
         report: Callable[[str], None],
         announce: Callable[[str], None],
@@ -90,12 +92,11 @@ class _WatchedShard:
         self._relayed = False  # written by the thread that samples
         self.ticks = heartbeat.Ticks()
         self.latency = LatencyProbe(definition.heartbeat_topic)
-        self.sampler = Sampler.of(definition)
+        self.sampler = Sampler.of(definition, reconciliation)
         past = history.load(self._history_file) if self._history_file else None
-        memory = GapMemory(None if options.observe else StoredGaps(definition))
-        self.state = WatchState(
-            self._take, thresholds_of(definition.watch), history=past, note_gaps=memory.noted
-        )
+        memory = GapMemory(definition, store=not options.observe)
+        limits = thresholds_of(definition.watch, options.interval_seconds)
+        self.state = WatchState(self._take, limits, history=past, note_gaps=memory.noted)
         self.restarts = FailedTaskRestarts(
             definition.connect.connector,
             self._restart,
@@ -193,8 +194,11 @@ class RunningWatch:
         self._definition, self._options, self._report = definition, options, report
         self._stopped = threading.Event()
         self._maintenance_runs = ScheduledRuns()
+        self._reconciliation = ReconciliationSource(
+            definition, store=not options.observe, seconds=max(STEP_SECONDS, options.interval_seconds)
+        )
         self._shards = [
-            _WatchedShard(shard, options, self._stopped, report, self._announce)
+            _WatchedShard(shard, options, self._reconciliation, self._stopped, report, self._announce)
             for shard in definition.shards
         ]
         self.state = AssessmentLog(partial(assess_all, [shard.state.step for shard in self._shards]))
@@ -238,6 +242,7 @@ class RunningWatch:
         `postgres.admin` points to a connection pooler.
         """
         with ExitStack() as stack:
+            stack.callback(self._reconciliation.close)
             for shard in self._shards:
                 stack.callback(shard.sampler.close)
             self._refuse_pooler()

@@ -7,11 +7,12 @@ from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 
-from outbox_pipeline.watch.assess import Assessment, verdict_of
+from outbox_pipeline.watch.assess import Assessment, comparing, findings_of, verdict_of
 from outbox_pipeline.watch.facts import Facts, facts_of
 from outbox_pipeline.watch.past import history
 from outbox_pipeline.watch.past.history import History
 from outbox_pipeline.watch.past.points import Point
+from outbox_pipeline.watch.rules import delivery
 from outbox_pipeline.watch.sampling import Sampler
 from outbox_pipeline.watch.sources.sample import PostgresSample
 from outbox_pipeline.watch.thresholds import Thresholds
@@ -31,6 +32,7 @@ def look(
     sleep: Callable[[float], None],
     note_gaps: Callable[[Facts], Facts] = lambda facts: facts,
     slowdown: float = 1.0,
+    wait_seconds: float = 0.0,
     clock: Callable[[], float] = time.monotonic,
 ) -> Assessment:
     """Assess a pipeline's health once, from two samples taken `interval_seconds` apart.
@@ -42,8 +44,10 @@ def look(
     of the two, unless a server has stopped responding in the meantime. New samples are saved to the
     file if possible.
 
-    `note_gaps` is called before the verdict is chosen. It adds the known gaps (periods in which events
-    may have been lost) to the facts.
+    If rows are then still undecided and no fault explains that, the reconciliation gets another
+    `wait_seconds`, and a last sample is taken.
+
+    `note_gaps` adds the open gaps to the facts before the verdict is chosen.
     """
     past = history.load(history_file) if history_file else History()
     began = clock()
@@ -57,11 +61,25 @@ def look(
         sleep(interval_seconds)
         sample = sampler.take(longest_seconds=left)
     past = history.remember(past, sample)
-    facts = note_gaps(facts_of(past, sample, thresholds))
+    facts = facts_of(past, sample, thresholds)
+    if wait_seconds and sampler.reconciliation is not None and _undecided(facts):
+        may_tick = sample.no_tick == "" and not sample.foreign and facts.slot is not None
+        sampler.reconciliation.settle(wait_seconds, tick=may_tick)
+        sample = sampler.take(longest_seconds=FIRST_SECONDS * slowdown)
+        past = history.remember(past, sample)
+        facts = facts_of(past, sample, thresholds)
+    facts = note_gaps(facts)
     if history_file is not None:
         with suppress(OSError):
             history.save(history_file, past)
     return Assessment(facts, verdict_of(facts))
+
+
+def _undecided(facts: Facts) -> bool:
+    standing = facts.sample.standing
+    if standing is None or standing.unavailable or not comparing(findings_of(facts)):
+        return False
+    return bool(standing.in_flight or standing.waiting_for) or not delivery.is_current(facts)
 
 
 def seconds_left(waited: float) -> float:

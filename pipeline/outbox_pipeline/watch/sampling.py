@@ -7,9 +7,7 @@ import time
 from collections.abc import Callable
 from concurrent.futures import Future
 from concurrent.futures import TimeoutError as TookTooLong
-from contextlib import suppress
 from dataclasses import dataclass, replace
-from functools import partial
 from types import TracebackType
 from typing import Protocol, Self, TypedDict, TypeVar
 
@@ -19,21 +17,19 @@ from psycopg.rows import TupleRow
 
 from outbox_connectors import profile
 from outbox_connectors.connector import drift, ownership
-from outbox_connectors.definition import Definition, Encoding
+from outbox_connectors.definition import Definition
 from outbox_connectors.errors import AccessDenied, LoginFailed, OutboxError, Refused
 from outbox_connectors.service import background_thread
 from outbox_pipeline.connect import registration
 from outbox_pipeline.connect.transport import NotKafkaConnect
 from outbox_pipeline.servers import postgres, shard_filter, slots
 from outbox_pipeline.servers.shell_commands import CommandTarget
-from outbox_pipeline.watch.proof.arrivals import ArrivalReader
-from outbox_pipeline.watch.proof.prover import Prover
 from outbox_pipeline.watch.sources.connect import ConnectSource
 from outbox_pipeline.watch.sources.kafka import KafkaSource
 from outbox_pipeline.watch.sources.postgres import PostgresSource
 from outbox_pipeline.watch.sources.rabbitmq_sample import RabbitMQSample
+from outbox_pipeline.watch.sources.reconciliation import ReconciliationSource
 from outbox_pipeline.watch.sources.sample import (
-    ArrivalProof,
     ConnectSample,
     KafkaSample,
     PostgresSample,
@@ -44,7 +40,7 @@ from outbox_pipeline.watch.sources.sample import (
 from outbox_pipeline.watch.sources.webhooks import WebhooksSource
 from outbox_pipeline.watch.verdict import Unseen
 
-PROOF_SECONDS = 3.0
+RECONCILIATION_SECONDS = 3.0  # a step that takes longer goes on, and the sample gets the previous result
 LONGEST_SECONDS = 10.0  # for a whole sample; a source that takes longer counts as unseen
 APPLICATION_NAME = "outboxctl watch sample"
 ANY_MAJOR = 18  # any PostgreSQL version will do: the safety-related properties are the same for all
@@ -144,7 +140,7 @@ class Sampler:
         rabbitmq_source: SampleSource[RabbitMQSample] | None = None,
         disk_free_from: str = "unknown",
         definition: Definition | None = None,
-        arrivals: ArrivalReader | None = None,
+        reconciliation: ReconciliationSource | None = None,
         webhooks: SampleSource[WebhooksSample] | None = None,
         clock: Callable[[], float] = time.time,
     ) -> None:
@@ -155,16 +151,24 @@ class Sampler:
         self._disk = disk_free_from
         self._definition = definition  # what the live connector is compared with
         self._clock = clock
-        self._prover = Prover(definition, arrivals) if definition is not None and arrivals else None
+        self.reconciliation = reconciliation
         self._running: dict[str, Future[object]] = {}
         self._postgres_seen = False
 
     @classmethod
-    def of(cls, definition: Definition, *, only_postgres: bool = False) -> Self:
-        """Create a sampler for the servers of a definition. It connects when the first sample is taken."""
+    def of(
+        cls,
+        definition: Definition,
+        reconciliation: ReconciliationSource | None = None,
+        *,
+        only_postgres: bool = False,
+    ) -> Self:
+        """Create a sampler for the servers of a definition. It connects when the first sample is taken.
+
+        `reconciliation` belongs to the whole pipeline, and the caller closes it.
+        """
         names, outbox = names_of(definition), definition.outbox
         no_kafka = only_postgres or definition.rabbitmq is not None
-        plain_keys = definition.record.key is Encoding.PLAIN
 
         def connect() -> psycopg.Connection[TupleRow]:
             return postgres.connect(
@@ -179,7 +183,7 @@ class Sampler:
             rabbitmq_source=None if only_postgres else _rabbitmq_source(definition),
             disk_free_from=definition.watch.disk_free_from,
             definition=definition,
-            arrivals=None if no_kafka else ArrivalReader(definition.kafka, plain_keys=plain_keys),
+            reconciliation=reconciliation,
             webhooks=WebhooksSource(definition) if definition.watch.webhooks.inbox else None,
         )
 
@@ -196,6 +200,8 @@ class Sampler:
         """
         at = self._clock()
         deadline = Deadline(time.monotonic() + longest_seconds, longest_seconds)
+        if self.reconciliation is not None:
+            self.reconciliation.begin()
         asked = {
             "postgres": self._ask("postgres", self._postgres),
             "connect": self._ask("connect", self._connect),
@@ -216,7 +222,7 @@ class Sampler:
             names=self._names,
             postgres=seen,
             connect=connect,
-            kafka=kafka,
+            kafka=self._own_topics(kafka),
             rabbitmq=_seen("rabbitmq", asked["rabbitmq"], deadline, RabbitMQSample),
             disk_free_bytes=free_bytes(self._disk),
             canary_seconds=canary_seconds,
@@ -225,7 +231,9 @@ class Sampler:
             foreign=self._why_foreign(connect),
             **self._drift(connect, seen),
         )
-        sample = replace(sample, proof=self._prove(sample, deadline), kafka=self._own_topics(kafka))
+        if self.reconciliation is not None:
+            left = min(RECONCILIATION_SECONDS, deadline.at - time.monotonic())
+            sample = replace(sample, standing=self.reconciliation.result(left))
         return replace(sample, webhooks=_seen("webhooks", asked["webhooks"], deadline, WebhooksSample))
 
     def _offset_seems_behind(
@@ -242,11 +250,7 @@ class Sampler:
         return any(one.name == self._names.slot and (one.restart_lsn or 0) > offset for one in seen.slots)
 
     def _own_topics(self, kafka: KafkaSample | Unseen | None) -> KafkaSample | Unseen | None:
-        """Drop the end offsets of topics that the definition does not list, if kafka.only_aggregates is set.
-
-        Do not use the result to look up outbox rows in Kafka. The outbox may hold rows of unlisted aggregate
-        types, whose records are in the dropped topics.
-        """
+        """With kafka.only_aggregates, drop the end offsets of topics that the definition does not list."""
         if not (
             self._definition and self._definition.kafka.only_aggregates and isinstance(kafka, KafkaSample)
         ):
@@ -265,21 +269,6 @@ class Sampler:
         if definition is None or "oauth_cb" not in definition.kafka.client:
             return 0.0
         return len(definition.watch.groups) + 2.0
-
-    def _prove(self, sample: Sample, deadline: Deadline) -> ArrivalProof | None:
-        """Search Kafka for recent outbox rows, and return the result of this delivery check.
-
-        If the search takes too long, it continues in the background, and the previous result is returned.
-        """
-        prover = self._prover
-        if prover is None:
-            return None
-        running = self._running.get("proof")
-        if running is None or running.done():
-            running = self._running["proof"] = background_thread.start(partial(prover.step, sample))
-        with suppress(TookTooLong):
-            running.result(timeout=max(0.0, min(PROOF_SECONDS, deadline.at - time.monotonic())))
-        return prover.proof
 
     def _why_no_tick(
         self, connect: ConnectSample | Unseen | None, kafka: KafkaSample | Unseen | None
@@ -342,7 +331,6 @@ class Sampler:
             "kafka": self._kafka,
             "rabbitmq": self._rabbitmq,
             "webhooks": self._webhooks,
-            "proof": self._prover,
         }
         for name, source in sources.items():
             running = self._running.get(name)

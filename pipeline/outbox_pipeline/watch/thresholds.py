@@ -29,6 +29,9 @@ class Thresholds:
     pinned_bytes: int = 64 * MIB
     catching_up_bytes: int = 64 * MIB
     idle: float = 300.0
+    # With an older proof of delivery the verdict is `unproven`.
+    proof_current: float = 10.0
+    proof_stale: float = 300.0
     catalog_xmin_warn: int = 50_000_000
     catalog_xmin_critical: int = 200_000_000
     dead_rows: int = 10_000
@@ -47,9 +50,12 @@ class Thresholds:
     flapping: int = 3  # this many reconnections to the slot within ten minutes count as a restart loop
 
 
-def thresholds_of(watch: WatchSection) -> Thresholds:
-    """Return the default thresholds, overridden by the `watch` section of the definition."""
+def thresholds_of(watch: WatchSection, interval_seconds: float = 0.0) -> Thresholds:
+    """Return the thresholds for the definition's `watch` section and the interval between two looks."""
+    default = Thresholds()
     return Thresholds(
+        proof_current=default.proof_current + 2 * interval_seconds,
+        proof_stale=default.proof_stale + 2 * interval_seconds,
         warn_left=watch.warn_left.total_seconds(),
         critical_left=watch.critical_left.total_seconds(),
         webhook_wait=watch.webhooks.max_wait.total_seconds(),

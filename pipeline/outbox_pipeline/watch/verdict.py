@@ -49,7 +49,7 @@ class VerdictKey(StrEnum):
     HEARTBEAT_MISSING = "heartbeat_missing"
     TIME_RUNNING_OUT = "time_running_out"
     # what arrives
-    EVENTS_NOT_ARRIVING = "events_not_arriving"
+    PROOF_STALE = "proof_stale"
     CONFIGURATION_DRIFT = "configuration_drift"
     # the relay, and who publishes
     TWO_PUBLISHERS = "two_publishers"

@@ -132,7 +132,8 @@ def test_looking_at_it(own_pipeline: Pipeline, adopted: Adopted) -> None:
         assert done.code not in (ExitCode.FAILED, ExitCode.USAGE, ExitCode.UNREACHABLE), done.err
         assert "column" not in done.err
     found = pipeline.run("--json", "status").document()
-    assert adopted is TEXTS or found["arrival"]["proven"] > 0, found["arrival"]
+    known = found["reconciliation"]
+    assert known["unavailable"] or known["delivered"] > 0, known
     tailed = pipeline.run("--json", "tail", "--from-beginning", "--max", "20", "--timeout", "120")
     assert tailed.code == ExitCode.OK
     assert all(f'"{one}"' in tailed.out for one in adopted.ids)

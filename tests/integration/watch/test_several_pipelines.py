@@ -76,7 +76,7 @@ def test_each_pipeline_has_its_own_result(own_pipeline: Pipeline, tmp_path: Path
         address = f"host=127.0.0.1 port={silent.getsockname()[1]}"
         define(folder, own_pipeline, "hanging", postgres={"admin": address})
         with served_watch(folder, "--interval", "1") as watch:
-            wanted = {good: "unproven", "unapplied": "slot_missing", "hanging": "postgres_unreachable"}
+            wanted = {good: "healthy", "unapplied": "slot_missing", "hanging": "postgres_unreachable"}
             until(lambda: watch.verdicts() == wanted, "every verdict", pause_seconds=0.5)
             until(lambda: watch.metric("outbox_watch_ticks_total")[good], "a tick", pause_seconds=0.5)
             samples = watch.metric("outbox_watch_samples_total")

@@ -19,15 +19,25 @@ from outbox_pipeline.cli.connect_target import ConnectTarget, each_shard
 from outbox_pipeline.interruption import Interruption
 from outbox_pipeline.servers import shard_layout
 from outbox_pipeline.servers.shard_layout import ShardPhase
-from outbox_pipeline.watch import gap_detection
 from outbox_pipeline.watch.across_shards import combine
 from outbox_pipeline.watch.assess import Assessment
+from outbox_pipeline.watch.gap_memory import present_gaps
 from outbox_pipeline.watch.long_running import WatchCounts, WatchState
 from outbox_pipeline.watch.output import alerting, metrics
-from outbox_pipeline.watch.sources.recent import RecentEvents, Visibility
 from outbox_pipeline.watch.sources.sample import Sample
 from outbox_pipeline.watch.thresholds import Thresholds
-from support.watch_samples import HEALTHY, NAMES, PROOF, down, growing, verdict, with_connect, with_postgres
+from support.watch_samples import (
+    HEALTHY,
+    NAMES,
+    NOW,
+    STANDING,
+    down,
+    growing,
+    verdict,
+    with_connect,
+    with_postgres,
+    with_standing,
+)
 
 
 def text(postgres: dict[str, Any], **sections: Any) -> str:
@@ -92,14 +102,16 @@ def test_the_worst_shard_gives_the_verdict_and_is_named() -> None:
 
 def test_healthy_needs_a_proof_for_every_shard() -> None:
     assert assessed(HEALTHY, HEALTHY).verdict.key == "healthy"
-    assert assessed(HEALTHY, replace(HEALTHY, proof=None)).verdict.key == "unproven"
+    assert assessed(HEALTHY, with_standing(HEALTHY, proven_at=None)).verdict.key == "unproven"
 
 
 @pytest.mark.parametrize("pending", [0, 3])
 def test_a_shard_is_stuck_only_if_its_own_rows_wait(pending: int) -> None:
-    names, proof = replace(NAMES, shard=CaptureShard(1, 2)), replace(PROOF, pending=pending)
-    recent = RecentEvents(0.0, 0, Visibility(1, 1), ())
-    samples = [replace(with_postgres(one, recent=recent), names=names, proof=proof) for one in growing(300)]
+    standing = replace(STANDING, in_flight=pending, proven_at=NOW if pending else NOW + 300)
+    samples = [
+        replace(one, names=replace(NAMES, shard=CaptureShard(1, 2)), standing=standing)
+        for one in growing(300)
+    ]
     assert (verdict(*samples).key == "sink_not_acking") is bool(pending)
 
 
@@ -110,7 +122,7 @@ def test_a_slot_that_a_reshard_replaces_is_not_reported_missing(old: dict[str, s
     layout = shard_layout.parse({"slots": ["a_1of2", "a_2of2"], "publications": old}, "a", "a")
     answer = assessed(with_postgres(HEALTHY, slots=(), publication=None, layout=layout))
     assert (answer.verdict.key, answer.verdict.findings) == (key, ())
-    assert not gap_detection.changes(answer.facts, ())
+    assert not present_gaps(answer.facts, compared=False)
 
 
 def test_an_unfinished_reshard_shows_the_time_left() -> None:

@@ -4,18 +4,19 @@ groups:
   - name: outbox-$pipeline
     rules:
       - alert: OutboxEventsAtRisk
-        expr: max by (pipeline, shard, key) (outbox_finding{pipeline="$pipeline", key=~"slot_lost|slot_missing|publication_missing|table_missing|table_not_published|offset_ahead_of_slot|offset_behind_slot|offset_unreadable|slot_foreign|history_diverged|events_missing|two_publishers"}) == 2
+        expr: max by (pipeline, shard, key) (outbox_finding{pipeline="$pipeline", key=~"slot_lost|slot_missing|publication_missing|table_missing|table_not_published|offset_ahead_of_slot|offset_behind_slot|offset_unreadable|slot_foreign|history_diverged|events_missing|configuration_drift|two_publishers"}) == 2
         labels: {severity: critical}
         annotations:
           summary: "{{ $$labels.key }}: events of pipeline {{ $$labels.pipeline }} are being lost or were lost"
           runbook: outboxctl runbook OutboxEventsAtRisk
 
-      - alert: OutboxEventsNotArriving
-        expr: max by (pipeline, shard, key) (outbox_finding{pipeline="$pipeline", key=~"events_not_arriving|configuration_drift"}) == 2
-        labels: {severity: critical}
+      - alert: OutboxProofStale
+        expr: max by (pipeline) (outbox_finding{pipeline="$pipeline", key="proof_stale"}) >= 1
+        for: 5m
+        labels: {severity: warning}
         annotations:
-          summary: "{{ $$labels.key }}: events of pipeline {{ $$labels.pipeline }} do not arrive in their topics"
-          runbook: outboxctl runbook OutboxEventsNotArriving
+          summary: "recent events of pipeline {{ $$labels.pipeline }} have not been compared with Kafka, so a loss would go unnoticed"
+          runbook: outboxctl runbook OutboxProofStale
 
       - alert: OutboxRescueWindow
         expr: max by (pipeline, shard) (outbox_finding{pipeline="$pipeline", key="rescue_window"}) == 2

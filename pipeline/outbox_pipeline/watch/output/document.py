@@ -13,7 +13,6 @@ from outbox_connectors.findings import Finding
 from outbox_pipeline.servers import lsn
 from outbox_pipeline.watch.facts import Facts, retained_bytes, unconfirmed_bytes
 from outbox_pipeline.watch.output import runbook
-from outbox_pipeline.watch.rules.arrival import balance
 from outbox_pipeline.watch.rules.relay import oldest_event_seconds, relayed
 from outbox_pipeline.watch.sources.sample import PostgresSample, Slot, WebhooksSample
 from outbox_pipeline.watch.verdict import SecondsLeft, Verdict
@@ -45,7 +44,7 @@ def status(facts: Facts, verdict: Verdict) -> dict[str, Any]:
         "webhooks": _webhooks(facts),
         "server": _server(facts),
         "tick": _tick(facts),
-        "arrival": _arrival(facts),
+        "reconciliation": facts.sample.standing.document() if facts.sample.standing else None,
         "evidence": dict(verdict.evidence),
         **({"shards": [_shard(*one) for one in enumerate(verdict.shards, 1)]} if verdict.shards else {}),
     }
@@ -58,30 +57,6 @@ def _shard(number: int, verdict: Verdict) -> dict[str, Any]:
         "severity": verdict.severity.value,
         "cause": verdict.cause,
         "next_step": verdict.next_step.document(),
-    }
-
-
-def _arrival(facts: Facts) -> dict[str, Any] | None:
-    """Build the document's `arrival` section, which shows whether events are reaching Kafka.
-
-    The section shows the results of searching Kafka for event ids. It also shows how many outbox rows
-    were inserted and how many Kafka records arrived. Timestamps are in epoch seconds. Returns None if
-    `facts` holds no search results.
-    """
-    proof, counted = facts.sample.proof, balance(facts)
-    if proof is None:
-        return None
-    return {
-        "proven": proof.proven,
-        "last_proven_at": proof.proven_at,
-        "pending": proof.pending,
-        "missing": proof.missing,
-        "missing_since": proof.missing_since,
-        "missing_aggregate_types": list(proof.missing_types),
-        "rows_inserted": counted.rows if counted else None,
-        "records_arrived": counted.records if counted else None,
-        "counted_seconds": counted.seconds if counted else None,
-        "drift": [asdict(one) for one in facts.sample.drift],
     }
 
 
@@ -189,6 +164,7 @@ def _connector(facts: Facts) -> dict[str, Any] | None:
         "offset_type": connect.offset_type,
         "made_by_apply": None if facts.sample.foreign is None else not facts.sample.foreign,
         "why_foreign": facts.sample.foreign or "",
+        "drift": [asdict(one) for one in facts.sample.drift],
     }
 
 

@@ -12,7 +12,8 @@ _BY_STAGE: dict[str, dict[str, str]] = {
         VerdictKey.TABLE_MISSING: "The outbox table does not exist",
         VerdictKey.TABLE_NOT_PUBLISHED: "The publication leaves out events",
         VerdictKey.PUBLICATION_MISSING: "The publication does not exist",
-        VerdictKey.EVENTS_MISSING: "Earlier events may be missing from Kafka",
+        VerdictKey.EVENTS_MISSING: "Events are missing from Kafka",
+        VerdictKey.PROOF_STALE: "Delivery has not been proven for a while",
         VerdictKey.OUTBOX_NOT_VACUUMABLE: "Vacuum cannot clean the outbox",
         VerdictKey.POSTGRES_UNREACHABLE: "PostgreSQL cannot be reached",
     },
@@ -52,7 +53,6 @@ _BY_STAGE: dict[str, dict[str, str]] = {
     },
     "connector": {
         VerdictKey.CONFIGURATION_DRIFT: "The connector differs from the definition",
-        VerdictKey.EVENTS_NOT_ARRIVING: "Events are not arriving in Kafka",
         VerdictKey.MESSAGE_TOO_LARGE: "A message is too large for Kafka",
         VerdictKey.TASK_FAILED: "The connector has failed",
         VerdictKey.CONNECTOR_PAUSED: "The connector is paused",
@@ -81,7 +81,7 @@ _BY_STAGE: dict[str, dict[str, str]] = {
     "": {
         VerdictKey.HEALTHY: "The pipeline is healthy",
         VerdictKey.IDLE: "The pipeline is idle",
-        VerdictKey.UNPROVEN: "Delivery is not proven yet",
+        VerdictKey.UNPROVEN: "Delivery is not proven",
     },
 }
 

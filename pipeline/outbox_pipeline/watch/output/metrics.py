@@ -28,9 +28,7 @@ from outbox_pipeline.watch.verdict import End, VerdictKey, rank
 SOURCES = ("postgres", "connect", "kafka")
 BOUNDS = ("earliest", "expected")
 # With several shards, metrics with these name prefixes get a `shard` label.
-PER_SHARD = re.compile(
-    r"outbox_(verdict|finding|time_left|reserve|slot|events|oldest_event|connector|commit)"
-)
+PER_SHARD = re.compile(r"outbox_(verdict|finding|time_left|reserve|slot|connector|commit)")
 
 
 def exposition(answer: Assessment | None, counts: WatchCounts) -> bytes:
@@ -259,25 +257,24 @@ def _outbox(facts: Facts) -> Iterator[Metric]:
 
 
 def _events(facts: Facts) -> Iterator[Metric]:
-    """Yield metrics for the events looked up in Kafka by id: found, missing and pending."""
-    proof, pipeline = facts.sample.proof, facts.names.pipeline
-    if proof is None:
+    """Yield what the reconciliation knows."""
+    standing = facts.sample.standing
+    if standing is None:
         return
-    for name, text, count in (
-        ("proven", "Events that were looked for in Kafka and found.", proof.proven),
-        ("missed", "Events that the slot had confirmed but that were not found in Kafka.", proof.missed),
-    ):
-        family = CounterMetricFamily(f"outbox_events_{name}", text, labels=PIPELINE)
-        family.add_metric([pipeline], count)
-        yield family
     yield from _gauges(
-        pipeline,
-        ("outbox_events_missing", "Checked events currently missing from Kafka.", float(proof.missing)),
-        ("outbox_events_pending", "Events that are still being looked for.", float(proof.pending)),
+        facts.names.pipeline,
+        ("outbox_events_delivered", "Events that were found on Kafka.", standing.delivered),
+        ("outbox_events_in_flight", "Events that the publisher has yet to deliver.", standing.in_flight),
+        ("outbox_events_missing", "Events that the publisher has passed and Kafka lacks.", standing.missing),
         (
-            "outbox_events_last_proven_timestamp_seconds",
-            "When an event was last found in Kafka by its id; 0: not yet.",
-            proof.proven_at or 0.0,
+            "outbox_events_unknown",
+            "Events of which it is not known whether they reached Kafka.",
+            standing.unknown + standing.expired,
+        ),
+        (
+            "outbox_events_compared_until_timestamp_seconds",
+            "Every event committed before this time was compared with Kafka; 0: none is.",
+            0.0 if standing.unavailable else standing.proven_at or 0.0,
         ),
     )
 

@@ -15,8 +15,7 @@ from outbox_pipeline.watch.estimates.pins import nearest
 from outbox_pipeline.watch.facts import Facts, GroupFacts
 from outbox_pipeline.watch.output.headlines import STAGE_KINDS
 from outbox_pipeline.watch.output.text_width import padded, shortened, wrapped
-from outbox_pipeline.watch.past import undelivered
-from outbox_pipeline.watch.rules import severity_by_time
+from outbox_pipeline.watch.rules import delivery, severity_by_time
 from outbox_pipeline.watch.rules.formatting import count, duration, number, size, span
 from outbox_pipeline.watch.rules.groups import group_lagging, group_stopped
 from outbox_pipeline.watch.rules.relay import relayed
@@ -160,9 +159,13 @@ def _table(facts: Facts) -> Stage:
     parts = [f"about {count(max(outbox.estimated_rows, outbox.live), 'row')}"]
     if outbox.bytes:
         parts.append(size(outbox.bytes))
-    waits = None if relayed(facts) else undelivered.oldest_seconds(facts.points)
-    if waits is not None:
-        parts.append(f"oldest undelivered {duration(waits)}" if waits else "all delivered")
+    standing = facts.sample.standing
+    if standing and standing.missing:
+        parts.append(f"{standing.missing:,} missing")
+    elif waits := None if relayed(facts) else delivery.oldest_in_flight(facts):
+        parts.append(f"oldest undelivered {duration(waits)}")
+    elif standing and waits == 0 and not (standing.unknown or standing.expired or standing.written_off):
+        parts.append("all delivered")
     return Stage(0, "table", facts.names.table, rate, ", ".join(parts))
 
 

@@ -20,7 +20,6 @@ from pathlib import Path
 from typing import Any
 
 from outbox_connectors.definition import CaptureShard
-from outbox_pipeline.watch.past import undelivered
 from outbox_pipeline.watch.past.points import GroupPoint, Point, point_of
 from outbox_pipeline.watch.past.trend import TrendPoint, restored
 from outbox_pipeline.watch.sources.sample import Sample
@@ -65,8 +64,6 @@ class History:
 def remember(history: History, sample: Sample) -> History:
     """Return the history with the sample added and expired entries removed."""
     point = point_of(sample)
-    comparables, _ = comparable([p for p in history.points if p.at < point.at], point)
-    point = undelivered.carried(comparables)
     points = _thinned([*(p for p in history.points if p.at < point.at), point])
     return replace(history, points=points, buckets=_buckets_with(history, point))
 
@@ -208,7 +205,7 @@ def _point(raw: Mapping[str, Any]) -> Point:
     groups = {name: GroupPoint(**group) for name, group in raw.get("groups", {}).items()}
     return Point(
         **{
-            **raw,
+            **{name: value for name, value in raw.items() if name in Point.__slots__},
             "groups": groups,
             "topics": tuple(raw.get("topics", ())),
             "unseen": tuple(raw.get("unseen", ())),

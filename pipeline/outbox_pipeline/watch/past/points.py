@@ -43,17 +43,13 @@ class Point:
     reply_at: float | None = None
     reply_age: float | None = None  # the server's clock minus `reply_at`, so it includes clock skew
     inserted: int | None = None
-    publication: int | None = None  # its oid
     offset: int | None = None
     tickers: int | None = None  # sessions of the ticker
     produced: int | None = None  # sum of the topics' end offsets
     relayed: bool | None = None  # whether the relay publishes the outbox
     relay_workers: int | None = None
     unowned_shards: int | None = None
-    delivered_at: float | None = None  # everything written before this time is on Kafka; None: not known
-    delivered_inserted: int | None = None  # `inserted` and `produced` at that time
-    delivered_produced: int | None = None
-    waiting_from: float | None = None  # the first row that may not be on Kafka was inserted after this time
+    never_proven: bool | None = None  # True while the reconciliation is in its first pass
     groups: Mapping[str, GroupPoint] = field(default_factory=dict)
     topics: tuple[str, ...] = ()  # the definition's topics that existed
     unseen: tuple[str, ...] = ()
@@ -82,6 +78,8 @@ def lags(kafka: KafkaSample) -> dict[str, GroupPoint]:
 def point_of(sample: Sample) -> Point:
     """Reduce a sample to a Point, which holds only the measurements that are kept as history."""
     point = Point(at=sample.at, unseen=tuple(unseen.source for unseen in sample.unseen))
+    if sample.standing is not None and not sample.standing.unavailable:
+        point = replace(point, never_proven=sample.standing.proven_at is None)
     if isinstance(sample.postgres, PostgresSample):
         point = _with_postgres(point, sample.postgres, sample.names.slot)
     if isinstance(sample.connect, ConnectSample):
@@ -103,7 +101,6 @@ def _with_postgres(point: Point, postgres: PostgresSample, slot_name: str) -> Po
         redo=server.redo_position,
         tickers=postgres.tickers,
         inserted=outbox.inserted if outbox else None,
-        publication=postgres.publication.oid if postgres.publication else None,
         stats_reset_at=outbox.stats_reset_at if outbox else None,
         other_restart=_other_restart(postgres, slot_name),
     )

@@ -13,7 +13,7 @@ from outbox_pipeline.servers.positions import SET_UP, PositionCode, SlotHolder
 from outbox_pipeline.servers.slot_holder import HolderKind
 from outbox_pipeline.watch.facts import Facts, standing_since
 from outbox_pipeline.watch.past.sessions import restarts_of
-from outbox_pipeline.watch.rules import task_failures, time_left, urgency, waiting
+from outbox_pipeline.watch.rules import delivery, task_failures, time_left, urgency, waiting
 from outbox_pipeline.watch.rules.formatting import count, duration, size
 from outbox_pipeline.watch.rules.next_steps import RECREATE_TOPIC, change_setting, look_at_connector
 from outbox_pipeline.watch.rules.server import still_delivers
@@ -380,13 +380,9 @@ def _rows_waiting(facts: Facts) -> int | None:
 
     The estimate is the number of rows inserted since the slot last advanced. In a sharded pipeline, that
     number is too high, because it includes the rows of other shards. To avoid a false alarm, 0 is returned
-    if a check of the newest rows shows that this shard has nothing to deliver.
+    while the reconciliation finds the rows of all shards on Kafka.
     """
-    proof, recent = facts.sample.proof, facts.postgres.recent if facts.postgres else None
-    if facts.names.shard is None or proof is None or recent is None or facts.kafka is None:
-        return facts.inserted_since
-    sees_new_rows = not proof.refused and (recent.ordered or not recent.events)
-    return 0 if sees_new_rows and not proof.pending else facts.inserted_since
+    return 0 if facts.names.shard and delivery.is_current(facts) else facts.inserted_since
 
 
 def _topic_missing(facts: Facts) -> Finding | None:

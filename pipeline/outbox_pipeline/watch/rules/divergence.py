@@ -13,7 +13,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from itertools import pairwise
 
-from outbox_pipeline.ids.gaps import Gap, GapCode
+from outbox_pipeline.ids.gaps import Gap
 from outbox_pipeline.servers.positions import LogMark, contradicts
 from outbox_pipeline.watch.facts import Facts
 from outbox_pipeline.watch.past.points import Point
@@ -30,7 +30,7 @@ def diverged(facts: Facts) -> bool:
     offset = facts.present.offset
     if offset is None:
         return False
-    if offset in (gap.position for gap in remembered(facts) if gap.code == GapCode.HISTORY_DIVERGED):
+    if offset in (gap.position for gap in remembered(facts)):
         return True
     seen = [point for point in facts.sample_past if point.offset == offset]
     if not seen:

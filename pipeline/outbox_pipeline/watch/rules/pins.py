@@ -23,8 +23,8 @@ from outbox_pipeline.watch.rules.next_steps import look_at, look_at_connector, l
 from outbox_pipeline.watch.sources.sample import Slot
 from outbox_pipeline.watch.verdict import End, SecondsLeft, VerdictKey, rank
 
-# These findings already say why WAL piles up, so the time left is not reported as another finding.
-EXPLAINED = frozenset(
+# These findings say why the connector does not deliver.
+NOT_DELIVERING = frozenset(
     {
         VerdictKey.SLOT_LOST,
         VerdictKey.SLOT_MISSING,
@@ -40,11 +40,14 @@ EXPLAINED = frozenset(
         VerdictKey.CONNECT_UNREACHABLE,
         VerdictKey.CONSUMER_DOWN,
         VerdictKey.SINK_NOT_ACKING,
-        VerdictKey.PINNED_BY_TRANSACTION,
-        VerdictKey.HEARTBEAT_MISSING,
-        VerdictKey.WAL_KEPT_BY_OTHER_SLOT,
     }
 )
+# These findings already say why WAL piles up, so the time left is not reported as another finding.
+EXPLAINED = NOT_DELIVERING | {
+    VerdictKey.PINNED_BY_TRANSACTION,
+    VerdictKey.HEARTBEAT_MISSING,
+    VerdictKey.WAL_KEPT_BY_OTHER_SLOT,
+}
 
 
 def pinned_by_transaction(facts: Facts) -> Finding | None:

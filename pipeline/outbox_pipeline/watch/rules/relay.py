@@ -5,8 +5,7 @@ from __future__ import annotations
 from outbox_connectors.findings import Finding, NextStep, Severity
 from outbox_pipeline.watch import publishing
 from outbox_pipeline.watch.facts import SECOND_LOOK_SECONDS, Facts, rate
-from outbox_pipeline.watch.past import undelivered
-from outbox_pipeline.watch.rules import since
+from outbox_pipeline.watch.rules import delivery, since
 from outbox_pipeline.watch.rules.formatting import count, duration, number
 from outbox_pipeline.watch.sources.relay_sample import DEAD_LETTERS_COUNTED, RelaySample
 from outbox_pipeline.watch.verdict import VerdictKey
@@ -45,7 +44,7 @@ def oldest_event_seconds(facts: Facts) -> float | None:
     Works for both the connector and the relay.
     """
     if not relayed(facts):
-        return undelivered.oldest_seconds(facts.points)
+        return delivery.oldest_in_flight(facts)
     relay = facts.postgres.relay if facts.postgres else None
     if relay is None or relay.shards is None:
         return None
@@ -285,32 +284,25 @@ def longest_wait(relay: RelaySample) -> str:
 
 
 def in_order(facts: Facts) -> Finding:
-    """Return the finding to report when no rule has found a problem with the relay.
-
-    The finding is IDLE if all events are published and no new ones are being written. Otherwise it is
-    HEALTHY.
-    """
+    """Return the finding for a relay without faults: healthy, idle or unproven."""
     relay = seen(facts)
     if relay is None:
         return Finding(
             VerdictKey.HEALTHY, Severity.OK, "this server is a standby; the relay of its primary publishes"
         )
-    evidence: dict[str, object] = {"workers": relay.workers, "insert_rate": facts.insert_rate}
     workers = f"{count(relay.workers, 'worker')}, {count(relay.shards or 0, 'shard')}"
     if relay.oldest_seconds is None and relay.shards and _quiet(facts):
         words = f"the relay ({workers}) has published every event, and no new ones are being written"
-        return Finding(VerdictKey.IDLE, Severity.OK, words, evidence=evidence)
+        return delivery.in_order(facts, words, idle=words)
     flow = f"{number(facts.insert_rate)} rows/s in, " if facts.insert_rate is not None else ""
     waits = (
-        "every event is published"
+        "no row waits"
         if relay.oldest_seconds is None
         else f"the oldest event has waited {duration(relay.oldest_seconds)}"
     )
     if relay.shards is None:
         waits = "this role cannot see the backlog"
-    return Finding(
-        VerdictKey.HEALTHY, Severity.OK, f"the relay publishes: {flow}{waits} ({workers})", evidence=evidence
-    )
+    return delivery.in_order(facts, f"the relay publishes: {flow}{waits} ({workers})")
 
 
 def _quiet(facts: Facts) -> bool:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Callable, Mapping
 from dataclasses import replace
 from datetime import datetime
@@ -18,9 +17,8 @@ from outbox_pipeline.errors import AccessDenied, Refused, Unreachable
 from outbox_pipeline.ids import gap_table
 from outbox_pipeline.ids.gaps import read_gap
 from outbox_pipeline.ids.relay_names import RelayNames
-from outbox_pipeline.servers import outbox_shape, shard_filter, shard_layout, slots, trust
+from outbox_pipeline.servers import outbox_shape, shard_filter, shard_layout, trust
 from outbox_pipeline.servers.outbox_shape import OutboxShape
-from outbox_pipeline.watch.sources import recent as recent_events
 from outbox_pipeline.watch.sources.relay import RelaySource, first
 from outbox_pipeline.watch.sources.sample import (
     GapTable,
@@ -37,7 +35,6 @@ from outbox_pipeline.watch.sources.sample import (
 
 STATEMENT_TIMEOUT = "3s"
 LOCK_TIMEOUT = "300ms"
-NEWEST_ROWS = 32  # for each shard, as in watch_recent_events
 PAGE_BYTES = 8192
 SETTINGS = (
     "wal_level",
@@ -97,8 +94,7 @@ class PostgresSource:
             "base_slot": names.slot.removesuffix(suffix),
             "base_publication": names.publication.removesuffix(suffix),
         }
-        self._names = names
-        self._wrong_filter = self._late_publication = False
+        self._wrong_filter = False
         self._relay = RelaySource(RelayNames(table.schema, table.name, names.pipeline))
         self._look_again = False
         self._conn: psycopg.Connection[Any] | None = None
@@ -119,7 +115,7 @@ class PostgresSource:
                 self._has_events = self._read_shape(self._conn)  # `relay --init` may have added a column
                 self._trusted = not trust.find_untrusted_of_outbox(self._conn, self._table, self._owner)
                 sample = self._look(self._conn)
-            return replace(sample, late_publication=self._late_publication)
+            return sample
         except psycopg.Error as error:
             self.close()
             problem = " ".join(str(error).split()) or type(error).__name__
@@ -138,9 +134,6 @@ class PostgresSource:
         try:
             psycopg.Cursor(conn).execute(sql.get("watch_session"), timeouts)
             self._has_events = self._read_shape(conn)
-            self._late_publication = slots.publication_newer_than_slot(
-                conn, self._names.publication, self._names.slot
-            )
             conn.prepare_threshold = 0  # the trust check runs again for the gap table, and is slow to plan
             # Reading a view, or a table with a policy, runs code of its owner.
             self._trusted = not trust.find_untrusted_of_outbox(conn, self._table, self._owner)
@@ -166,9 +159,8 @@ class PostgresSource:
         wrongly believes that the statement has been prepared.
         """
         major = conn.info.server_version // 10000
-        main, publication, found, wal, gaps, oldest, recent = (psycopg.Cursor(conn) for _ in range(7))
+        main, publication, found, wal, gaps, oldest = (psycopg.Cursor(conn) for _ in range(6))
         layout, row_filter = psycopg.Cursor(conn), psycopg.Cursor(conn)
-        asked_at = time.monotonic()
         try:
             with conn.pipeline() as pipeline:
                 main.execute(sql.get("watch_sample", major), self._parameters, prepare=True)
@@ -192,9 +184,6 @@ class PostgresSource:
                     oldest.execute(
                         self._of_table("watch_oldest_event", "watch_oldest_event_adopted"), prepare=True
                     )
-                    pipeline.sync()
-                if self._readable and self._has_events:
-                    recent.execute(self._recent_events(), prepare=True)
         except HARMLESS as error:
             self._may_list_wal = self._readable = False
             self._relay.forget()
@@ -209,11 +198,7 @@ class PostgresSource:
         self._readable = self._trusted and sample.outbox is not None and sample.outbox.readable
         sample = replace(sample, gap_table=self._gaps(conn, first(found), first(gaps)))
         relay, self._look_again = self._relay.read(trusted=self._trusted, readable=self._readable)
-        sample = _completed(replace(sample, relay=relay), first(wal), first(oldest))
-        events = first(recent)
-        if events is None:
-            return sample
-        return replace(sample, recent=recent_events.read(events, asked_at, self._shape.id_kind))
+        return _completed(replace(sample, relay=relay), first(wal), first(oldest))
 
     def _with_shards(self, sample: PostgresSample, layout: Any, row_filter: str | None) -> PostgresSample:
         """Return a copy of `sample` with information about shards added.
@@ -233,18 +218,7 @@ class PostgresSource:
         wrong = self._wrong_filter or not sample.publication.row_filter
         return replace(sample, publication=replace(sample.publication, row_filter=wrong))
 
-    def _recent_events(self) -> composed.SQL | composed.Composed:
-        if self._shard is None:
-            return self._of_table("watch_recent_events", "watch_recent_events_adopted")
-        of_shard = outbox_shape.beside_parameters(shard_filter.condition(self._shard, self._key))
-        newest = composed.Literal(NEWEST_ROWS * self._shard.count)
-        rows = self._shape.statement("watch_shard_rows", newest=newest, of_shard=of_shard)
-        table = composed.SQL("({}) AS shard").format(rows)
-        return outbox_shape.without_parameters(
-            self._shape.statement("watch_recent_events_adopted", table=table)
-        )
-
-    def _gaps(self, conn: psycopg.Connection[Any], found: Any, gaps: Any) -> GapTable:
+    def _gaps(self, conn: psycopg.Connection[Any], found: Any, gaps: Any) -> GapTable | None:
         """Return the state of the gap table, which lists periods in which events may have been lost.
 
         `found` is the table's catalog entry, or None if the table does not exist. `gaps` holds the
@@ -257,13 +231,13 @@ class PostgresSource:
         name = gap_table.name_of(self._table).as_string(None)
         if found is None:
             self._gap_oid = None
-            return GapTable(name, there=False)
+            return None
         if found["oid"] != self._gap_oid:
             trusted = found["readable"] and not trust.find_untrusted(conn, [name])
             self._gap_oid, gaps = (found["oid"] if trusted else None), None
         known = tuple(read_gap(raw) for raw in gaps or ())
         writable = found["writable"] and self._gap_oid is not None
-        return GapTable(name, there=True, writable=writable, role=found["role"], open=known)
+        return GapTable(writable, known)
 
     def _open_gaps(self) -> composed.Composed:
         return composed.SQL(sql.get("gap_read_open")).format(gap=gap_table.name_of(self._table))

@@ -12,10 +12,10 @@ from dataclasses import dataclass, field
 from outbox_connectors.connector.drift import Drift
 from outbox_connectors.definition import CaptureShard
 from outbox_pipeline.ids.gaps import Gap
+from outbox_pipeline.reconciliation import Standing
 from outbox_pipeline.servers.shard_layout import ShardLayout
 from outbox_pipeline.servers.shell_commands import CommandTarget
 from outbox_pipeline.watch.sources.rabbitmq_sample import RabbitMQSample
-from outbox_pipeline.watch.sources.recent import RecentEvents
 from outbox_pipeline.watch.sources.relay_sample import RelaySample
 from outbox_pipeline.watch.verdict import Unseen
 
@@ -203,22 +203,15 @@ class Publication:
     publishes_insert: bool
     covers_table: bool
     row_filter: bool  # PostgreSQL 15: the filter is not the definition's, so rows may be left out
-    oid: int | None = None
     column_list: bool = False  # PostgreSQL 15: some columns are left out
     covers_heartbeat: bool = True  # whether it has the heartbeat table too
 
 
 @dataclass(frozen=True, slots=True)
 class GapTable:
-    """The state of the table that records gaps, which are periods in which events may have been lost.
+    """The table of gaps (see `ids.gaps`), and those of the slot that are open."""
 
-    The field `there` says whether the table exists.
-    """
-
-    name: str
-    there: bool
     writable: bool = False
-    role: str = ""  # the role of this session
     open: tuple[Gap, ...] = ()
 
 
@@ -233,11 +226,9 @@ class PostgresSample:
     outbox: OutboxSample | None  # None: no such table
     publication: Publication | None  # None: no such publication
     tickers: int  # sessions of the ticker
-    gap_table: GapTable | None = None  # None: not read
-    recent: RecentEvents | None = None  # None: not readable, or a table with other columns
+    gap_table: GapTable | None = None  # None: no such table
     relay: RelaySample | None = None  # None: not looked for
     layout: ShardLayout = field(default_factory=ShardLayout)
-    late_publication: bool = False  # when the session began, the publication was newer than the slot
 
 
 @dataclass(frozen=True, slots=True)
@@ -319,29 +310,6 @@ class WebhooksSample:
 
 
 @dataclass(frozen=True, slots=True)
-class ArrivalProof:
-    """The cumulative result of the delivery check, which looks up outbox rows in Kafka by id.
-
-    Counts start when the sampler is created. Timestamps come from the sampler's wall clock.
-    """
-
-    readable: bool  # rows can be read; otherwise only counts can be compared
-    ordered: bool = False  # there are rows, and the largest ids belong to the newest rows
-    proven: int = 0  # rows that were found
-    proven_at: float | None = None  # when a row was last found
-    pending: int = 0  # rows that are being searched for
-    pending_since: float | None = None  # when the first of them was seen
-    unfound_types: tuple[str, ...] = ()  # types whose newest rows in the first sample were not found
-    missing: int = 0  # checked rows that were confirmed to the slot but are not in Kafka
-    missed: int = 0  # rows that were ever missing, including those published again since
-    missing_since: float | None = None  # when the first of them was seen
-    missing_until: float | None = None  # when the last of them was seen
-    missing_types: tuple[str, ...] = ()  # their aggregate types
-    missing_topics: tuple[str, ...] = ()  # their topics that do not exist
-    refused: str = ""  # why Kafka does not allow the search; empty: it does
-
-
-@dataclass(frozen=True, slots=True)
 class Sample:
     """The state of all servers at time `at` (epoch seconds).
 
@@ -364,13 +332,12 @@ class Sample:
         None  # evidence that apply did not create the connector; empty: apply created it; None: unknown
     )
     drift: tuple[Drift, ...] = ()  # safety-related properties that differ from the definition
-    proof: ArrivalProof | None = None  # None: rows are not looked for
+    standing: Standing | None = None  # of the whole pipeline's reconciliation; None: it was not asked
     drift_guarded: bool = False  # apply does not change the connector, as it could be somebody else's
 
     webhooks: WebhooksSample | Unseen | None = None  # not in `unseen`: the pipeline does not depend on it
 
     gaps: tuple[Gap, ...] | None = None  # the gaps that are known; None: those in the table
-    gap_note: str = ""  # why the gaps are not stored
 
     @property
     def unseen(self) -> tuple[Unseen, ...]:

@@ -1,1 +1,0 @@
-"""Verify delivery by looking up the ids of recent outbox rows in Kafka."""

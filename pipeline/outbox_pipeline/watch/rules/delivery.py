@@ -1,0 +1,210 @@
+"""Say what the reconciliation knows about delivery, and report drift in the connector's configuration."""
+
+from __future__ import annotations
+
+from outbox_connectors.findings import Finding, NextStep, Severity
+from outbox_pipeline.ids.gaps import described
+from outbox_pipeline.reconciliation import Outcome, Standing, Unconfirmed
+from outbox_pipeline.servers.positions import APPLY, RECOVER, RECOVERY
+from outbox_pipeline.servers.shell_commands import shell_word
+from outbox_pipeline.watch.facts import Facts, standing_since
+from outbox_pipeline.watch.rules import slot
+from outbox_pipeline.watch.rules.divergence import remembered
+from outbox_pipeline.watch.rules.formatting import count, duration
+from outbox_pipeline.watch.rules.next_steps import RECREATE_TOPIC
+from outbox_pipeline.watch.verdict import VerdictKey
+
+SHOWN = 3  # ids, topics or properties in one finding
+CATCH_UP = NextStep(
+    "let the comparison finish. If it waits for a transaction, have that ended; if it cannot keep up, run "
+    "the watch as a service",
+    ("outboxctl status --wait 300",),
+)
+
+
+def events_missing(facts: Facts) -> Finding | None:
+    """Report the rows that the publisher has passed and that are not on Kafka, and the open gaps."""
+    standing, gaps = facts.sample.standing or Standing(), remembered(facts)
+    causes = [*([_missing(standing)] if standing.missing else []), *([described(gaps)] if gaps else [])]
+    if not causes:
+        return None
+    return Finding(
+        VerdictKey.EVENTS_MISSING,
+        Severity.CRITICAL,
+        "; ".join(causes),
+        _bring_back(facts, standing),
+        evidence={
+            "missing": standing.missing,
+            "ids": list(standing.missing_ids),
+            "gaps": [gap.document() for gap in gaps],
+        },
+    )
+
+
+def _groups(standing: Standing, *outcomes: Outcome) -> list[Unconfirmed]:
+    return sorted((one for one in standing.groups if one.outcome in outcomes), key=lambda one: -one.count)
+
+
+def _some(names: list[str], total: int) -> str:
+    return ", ".join(names[:SHOWN]) + (", ..." if total > min(SHOWN, len(names)) else "")
+
+
+def _missing(standing: Standing) -> str:
+    groups = _groups(standing, Outcome.MISSING)
+    topics = list(dict.fromkeys(one.topic for one in groups))
+    noticed = min((one.since for one in groups), default=standing.at)
+    said = (
+        f"{count(standing.missing, 'event is', 'events are')} missing from {_some(topics, len(topics))}, "
+        f"noticed {duration(max(0.0, standing.at - noticed))} ago"
+    )
+    reasons = [one.reason for one in groups if one.reason][:1]
+    ids = [f"id {_some(list(standing.missing_ids), standing.missing)}"] if standing.missing_ids else []
+    return "; ".join([said, *reasons, *ids])
+
+
+def _bring_back(facts: Facts, standing: Standing) -> NextStep:
+    """Return the step that publishes the missing events, after repairing what still loses new ones."""
+    for rule in (slot.table_missing, slot.publication_missing, slot.table_not_published):
+        if facts.slot is not None and (cause := rule(facts)) is not None:
+            return cause.next_step
+    if facts.slot is not None and facts.sample.drift:
+        return restore(facts, lost=True)
+    return RECREATE_TOPIC if facts.slot and facts.kafka and facts.kafka.missing_topics else RECOVERY
+
+
+def proof_age(facts: Facts) -> float | None:
+    """Return how many seconds ago every row had been compared; None if never, or if that cannot be told."""
+    standing = facts.sample.standing
+    if standing is None or standing.unavailable or standing.proven_at is None or facts.postgres is None:
+        return None
+    return max(0.0, facts.postgres.server.clock - standing.proven_at)
+
+
+def is_current(facts: Facts) -> bool:
+    """Return whether every row has been compared, except those of the last seconds."""
+    age = proof_age(facts)
+    return age is not None and age <= facts.thresholds.proof_current
+
+
+def oldest_in_flight(facts: Facts) -> float | None:
+    """Return an upper bound on the age of the oldest event in flight: 0 without one, None if unknown."""
+    standing = facts.sample.standing
+    return 0.0 if standing and not standing.in_flight and is_current(facts) else proof_age(facts)
+
+
+def proof_stale(facts: Facts) -> Finding | None:
+    """Report that rows can be compared, but that a loss of the recent ones would not have been noticed."""
+    standing, age = facts.sample.standing, proof_age(facts)
+    if standing is None or standing.unavailable or facts.postgres is None:
+        return None
+    if age is None:
+        since = standing_since(facts.points, lambda point: point.never_proven)
+        age = facts.sample.at - since.at if since else 0.0
+    if age < facts.thresholds.proof_stale:
+        return None
+    return Finding(
+        VerdictKey.PROOF_STALE,
+        Severity.WARNING,
+        _behind(facts, standing),
+        CATCH_UP,
+        evidence={"seconds": age},
+    )
+
+
+def _behind(facts: Facts, standing: Standing) -> str:
+    age = proof_age(facts)
+    what = "not every event" if age is None else f"not every event of the last {duration(age)}"
+    flight = f", {standing.in_flight:,} in flight" if standing.in_flight else ""
+    waits = f"; waiting for {standing.waiting_for}" if standing.waiting_for else ""
+    return f"{what} has been found on Kafka yet{flight}{waits}"
+
+
+def in_order(facts: Facts, flow: str, idle: str = "") -> Finding:
+    """Return the finding of a pipeline without faults: `healthy`, `idle` or `unproven`.
+
+    `flow` describes the traffic. `idle` does so instead if no events are being written.
+    """
+    standing = facts.sample.standing
+    key, step = VerdictKey.IDLE if idle else VerdictKey.HEALTHY, NextStep()
+    if standing is None:  # only PostgreSQL is watched
+        known = "" if idle else "events flow: "
+    elif doubt := _doubt(facts, standing):
+        key, step = VerdictKey.UNPROVEN, NextStep(doubt[1])
+        known = f"{doubt[0]}; otherwise nothing is wrong: "
+    else:
+        known = f"{_proven(facts, standing)}; "
+    evidence = {"unconfirmed": facts.unconfirmed, "insert_rate": facts.insert_rate}
+    return Finding(key, Severity.OK, known + (idle or flow), step, evidence=evidence)
+
+
+def _doubt(facts: Facts, standing: Standing) -> tuple[str, str] | None:
+    """Return why delivery is not proven and what would prove it; None if it is proven."""
+    if standing.unavailable:
+        return f"events are not compared with Kafka: {standing.unavailable}", standing.remedy
+    if undecided := _groups(standing, Outcome.UNKNOWN, Outcome.EXPIRED):
+        events, first = count(sum(one.count for one in undecided), "event"), undecided[0]
+        why = first.reason or first.outcome
+        return (
+            f"it is not known whether {events} reached {first.topic or 'Kafka'}: {why}",
+            "if the consumers have these events, write them off (see the runbook unproven)",
+        )
+    return None if is_current(facts) else (_behind(facts, standing), "")
+
+
+def _proven(facts: Facts, standing: Standing) -> str:
+    until = f"up to {duration(proof_age(facts) or 0.0)} ago"
+    others = {
+        "superseded by compaction": standing.superseded,
+        "written off": standing.written_off,
+        "in flight": standing.in_flight,
+    }
+    rest = "".join(f", {number:,} {what}" for what, number in others.items() if number)
+    if standing.by_batch_numbers:
+        return f"the broker has confirmed every event {until}{rest}"
+    if not standing.delivered:
+        return f"no event {until} is missing{rest}"
+    every = "" if standing.delivered == 1 or standing.superseded or standing.written_off else "all "
+    are = "is" if standing.delivered == 1 else "are"
+    return f"{every}{count(standing.delivered, 'event')} {until} {are} on Kafka{rest}"
+
+
+def configuration_drift(facts: Facts) -> Finding | None:
+    """Report safety-related connector properties that differ from the values `outboxctl apply` sets.
+
+    The finding is critical if the live value keeps events from reaching their topics, and a warning if it
+    only removes a safeguard.
+    """
+    found = facts.sample.drift
+    if not found:
+        return None
+    routes = [one for one in found if one.routes]
+    first = found[0]
+    others = f" (and {count(len(found) - 1, 'more property', 'more properties')})" if len(found) > 1 else ""
+    effect = "events written now do not arrive in their topics"
+    if not routes:
+        effect = f"why the setting matters: {first.why}"
+    return Finding(
+        VerdictKey.CONFIGURATION_DRIFT,
+        Severity.CRITICAL if routes else Severity.WARNING,
+        f"connector {facts.names.connector} was changed: {first}{others}; {effect}",
+        restore(facts, lost=bool(routes)),
+        evidence={"drift": [str(one) for one in found[:SHOWN]]},
+    )
+
+
+def restore(facts: Facts, *, lost: bool) -> NextStep:
+    """Return the commands that the user should run to restore the connector's configuration.
+
+    The usual command is `outboxctl apply`. However, `apply` refuses to change a connector that seems
+    to belong to someone else, such as one that reads another database. In that case, the command is
+    `outboxctl connectors register --force`.
+
+    If `lost` is true, `outboxctl recover` is added to republish the lost events.
+    """
+    name = facts.names.connector
+    guarded = facts.sample.drift_guarded
+    first = f"outboxctl connectors register {shell_word(name)} --force" if guarded else APPLY
+    advice = "give the connector the configuration of the definition again"
+    if lost:
+        return NextStep(f"{advice}, then publish the events that did not arrive", (first, RECOVER))
+    return NextStep(advice, (first,))

@@ -1,0 +1,95 @@
+"""Run the steps of a pipeline's reconciliation beside the samples, and keep its latest result."""
+
+from __future__ import annotations
+
+import threading
+import time
+from collections.abc import Callable
+from concurrent import futures
+from contextlib import suppress
+from dataclasses import replace
+from functools import partial
+
+import psycopg
+
+from outbox_connectors.definition import Definition
+from outbox_connectors.errors import OutboxError
+from outbox_connectors.service import background_thread
+from outbox_pipeline.reconciliation import Reconciler, Standing
+from outbox_pipeline.servers import heartbeats, postgres
+
+STEP_SECONDS = 2.0
+APPLICATION_NAME = "outboxctl status tick"
+
+
+class ReconciliationSource:
+    """The one reconciliation that the samplers of a pipeline's shards share. Thread-safe.
+
+    A step runs in a background thread, so a server that hangs delays a sample no longer than the caller
+    allows. After a failed step the stored result stands, and `Standing.waiting_for` names the problem.
+    """
+
+    def __init__(self, definition: Definition, *, store: bool = True, seconds: float = STEP_SECONDS) -> None:
+        """`seconds` limits one step. With `store=False` nothing is written."""
+        self._definition, self._seconds = definition, seconds
+        self._reconciler = Reconciler(definition, store=store)
+        self._lock = threading.Lock()
+        self._running: futures.Future[None] | None = None
+        self._latest: Standing | None = None
+
+    def begin(self) -> None:
+        """Start a step, unless one is running."""
+        self._start(partial(self._reconciler.step, self._seconds))
+
+    def result(self, seconds: float) -> Standing:
+        """Wait at most `seconds` for the running step, and return the latest result."""
+        if self._running is not None:
+            with suppress(TimeoutError):
+                self._running.result(max(0.0, seconds))
+        return self._latest or Standing(waiting_for="its first step")
+
+    def settle(self, seconds: float, *, tick: bool) -> None:
+        """Compare until every row committed by now is decided, or `seconds` are over.
+
+        With `tick`, a role that may write sends heartbeats meanwhile, or an idle slot confirms nothing.
+        """
+        deadline = time.monotonic() + seconds
+        stored = self.result(seconds).stored
+        ticks = self._tick if tick and stored else None
+        if (left := deadline - time.monotonic()) > 0:
+            self._start(partial(self._reconciler.step, left, wait=True, tick=ticks))
+            self.result(left)
+
+    def close(self) -> None:
+        """Close the connections, as soon as no step uses them."""
+        if self._running is not None:
+            self._running.add_done_callback(lambda _: self._reconciler.close())
+
+    def _start(self, step: Callable[[], Standing]) -> None:
+        with self._lock:
+            if self._running is None or self._running.done():
+                self.result(0.0)  # raises what a step that nobody waited for did not expect
+                self._running = background_thread.start(partial(self._run, step))
+
+    def _run(self, step: Callable[[], Standing]) -> None:
+        try:
+            if not self._definition.watch.reconcile:
+                self._latest = replace(
+                    self._reconciler.standing(), unavailable="watch.reconcile is false", remedy=""
+                )
+                return
+            # Events that are known to be missing must be reported even if Kafka never answers.
+            self._latest = self._latest or self._reconciler.standing()
+            self._latest = step()
+        except OutboxError as error:
+            with suppress(OutboxError):
+                self._latest = self._reconciler.standing()
+            self._latest = replace(self._latest or Standing(), waiting_for=f"a server ({error})")
+
+    def _tick(self) -> None:
+        with (
+            suppress(OutboxError, psycopg.Error),
+            postgres.as_admin(self._definition, APPLICATION_NAME) as conn,
+        ):
+            for shard in self._definition.shards:
+                heartbeats.write(conn, shard)

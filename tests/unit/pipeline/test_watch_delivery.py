@@ -1,0 +1,154 @@
+"""What the watch says about delivery, from the reconciliation's result."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import Any
+
+import pytest
+from outbox_pipeline.reconciliation import Outcome, Unconfirmed
+
+from outbox_connectors.connector.drift import Drift
+from outbox_connectors.findings import Severity
+from outbox_pipeline.watch.output import document, stages
+from outbox_pipeline.watch.sources.sample import Sample
+from outbox_pipeline.watch.verdict import VerdictKey
+from support.watch_samples import (
+    HEALTHY,
+    KAFKA,
+    KAFKA_GONE,
+    NOW,
+    down,
+    later,
+    outranked,
+    relayed,
+    verdict,
+    with_standing,
+)
+from support.watched_states import answer_after
+
+TOPIC = "outbox.event.order"
+MISSING = with_standing(
+    HEALTHY,
+    missing=300,
+    groups=(Unconfirmed(Outcome.MISSING, TOPIC, "", NOW - 30, 300),),
+    missing_ids=tuple("abcdefghij"),
+)
+EITHER_PUBLISHER = pytest.mark.parametrize("sample", [HEALTHY, relayed(HEALTHY)], ids=["connector", "relay"])
+INCLUDE_LIST = Drift("table.include.list", r"public\.other", r"public\.outbox", True, "a wrong name")
+SNAPSHOT = Drift("snapshot.mode", "initial", "no_data", False, "the whole table once more")
+
+
+def test_a_changed_include_list_is_critical_and_the_way_back_is_named() -> None:
+    answer = verdict(replace(HEALTHY, drift=(INCLUDE_LIST, SNAPSHOT), drift_guarded=True))
+    assert answer.key is VerdictKey.CONFIGURATION_DRIFT
+    assert answer.severity is Severity.CRITICAL
+    assert r"table.include.list is public\.other, but should be public\.outbox" in answer.cause
+    assert answer.next_step.command_line == "outboxctl connectors register shop --force && outboxctl recover"
+
+
+def test_a_protection_that_is_gone_is_a_warning() -> None:
+    answer = verdict(replace(HEALTHY, drift=(SNAPSHOT,)))
+    assert (answer.key, answer.severity) == (VerdictKey.CONFIGURATION_DRIFT, Severity.WARNING)
+    assert answer.next_step.command_line == "outboxctl apply"
+
+
+@pytest.mark.parametrize("sample", [MISSING, relayed(MISSING), replace(MISSING, kafka=KAFKA_GONE)])
+def test_missing_events_are_critical_with_number_topic_and_ids(sample: Sample) -> None:
+    answer = verdict(sample)
+    assert (answer.key, answer.severity) == (VerdictKey.EVENTS_MISSING, Severity.CRITICAL)
+    assert answer.cause == f"300 events are missing from {TOPIC}, noticed 30 s ago; id a, b, c, ..."
+    assert answer.next_step.command_line == "outboxctl recover"
+
+
+def test_missing_events_stay_critical_when_rows_can_no_longer_be_compared() -> None:
+    assert verdict(with_standing(MISSING, unavailable="switched off")).key is VerdictKey.EVENTS_MISSING
+
+
+def test_what_still_loses_events_is_repaired_first() -> None:
+    changed = verdict(replace(MISSING, drift=(INCLUDE_LIST,)))
+    assert (changed.key, outranked(changed)) == (VerdictKey.CONFIGURATION_DRIFT, {"events_missing"})
+    no_topic = verdict(replace(MISSING, kafka=replace(KAFKA, missing_topics=(TOPIC,))))
+    for step in (changed.findings[0].next_step, no_topic.next_step):
+        assert step.command_line == "outboxctl apply && outboxctl recover"
+
+
+@EITHER_PUBLISHER
+@pytest.mark.parametrize(
+    ("changes", "words"),
+    [
+        ({"delivered": 12_403, "in_flight": 3}, "all 12,403 events up to 4 s ago are on Kafka, 3 in flight;"),
+        ({"written_off": 2}, "5,000 events up to 4 s ago are on Kafka, 2 written off;"),
+        ({"delivered": 0}, "no event up to 4 s ago is missing;"),
+        ({"by_batch_numbers": True}, "the broker has confirmed every event up to 4 s ago;"),
+    ],
+)
+def test_healthy_says_what_is_known(sample: Sample, changes: dict[str, Any], words: str) -> None:
+    answer = verdict(with_standing(sample, proven_at=NOW - 4, **changes))
+    assert answer.key is VerdictKey.HEALTHY
+    assert answer.cause.startswith(words)
+
+
+def test_the_time_of_a_heartbeat_is_called_so() -> None:
+    answer = verdict(replace(HEALTHY, canary_seconds=0.032))
+    assert answer.cause.endswith("heartbeat arrives in 32 ms")
+
+
+@EITHER_PUBLISHER
+@pytest.mark.parametrize(
+    ("changes", "words"),
+    [
+        ({"unavailable": "no SELECT"}, "events are not compared with Kafka: no SELECT"),
+        ({"proven_at": None}, "not every event has been found on Kafka yet"),
+        (
+            {"proven_at": NOW - 25, "in_flight": 2, "waiting_for": "the publisher"},
+            "of the last 25 s has been found on Kafka yet, 2 in flight; waiting for the publisher",
+        ),
+        (
+            {"expired": 7, "groups": (Unconfirmed(Outcome.EXPIRED, TOPIC, "retention", NOW, 7),)},
+            f"it is not known whether 7 events reached {TOPIC}: retention",
+        ),
+    ],
+)
+def test_without_a_proof_neither_healthy_nor_idle(
+    sample: Sample, changes: dict[str, Any], words: str
+) -> None:
+    doubted = with_standing(sample, **changes)
+    for answer in (verdict(doubted), verdict(sample, later(doubted, 600))):
+        assert (answer.key, answer.severity) == (VerdictKey.UNPROVEN, Severity.OK)
+        assert words in answer.cause
+
+
+@EITHER_PUBLISHER
+def test_a_stale_proof_is_a_warning(sample: Sample) -> None:
+    first_pass = with_standing(sample, proven_at=None)
+    for answer in (
+        verdict(with_standing(sample, proven_at=NOW - 301)),
+        verdict(first_pass, later(first_pass, 301)),
+    ):
+        assert (answer.key, answer.severity) == (VerdictKey.PROOF_STALE, Severity.WARNING)
+
+
+def test_a_fault_that_stops_delivery_explains_a_stale_proof() -> None:
+    answer = verdict(down(with_standing(HEALTHY, proven_at=NOW - 301)))
+    assert (answer.key, answer.findings) == (VerdictKey.CONSUMER_DOWN, ())
+
+
+@pytest.mark.parametrize(
+    ("sample", "seconds", "words"),
+    [
+        (with_standing(HEALTHY, proven_at=NOW - 4), 0, "all delivered"),
+        (with_standing(HEALTHY, proven_at=NOW - 4, in_flight=1), 4, "oldest undelivered 4 s"),
+        (with_standing(HEALTHY, proven_at=NOW - 40), 40, "oldest undelivered 40 s"),
+        (with_standing(HEALTHY, unavailable="no SELECT"), None, "B"),
+        (MISSING, 0, "300 missing"),
+    ],
+)
+def test_the_oldest_event_in_flight(sample: Sample, seconds: float | None, words: str) -> None:
+    answer = answer_after([sample])
+    assert document.status(answer.facts, answer.verdict)["outbox"]["oldest_event_seconds"] == seconds
+    assert stages.tree(answer.facts)[0].numbers.endswith(words)
+
+
+def test_one_look_without_kafka_keeps_the_proof() -> None:
+    assert verdict(HEALTHY, replace(later(HEALTHY, 5), kafka=KAFKA_GONE)).key is VerdictKey.HEALTHY
