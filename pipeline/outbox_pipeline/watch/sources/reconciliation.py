@@ -46,7 +46,7 @@ class ReconciliationSource:
         if self._running is not None:
             with suppress(TimeoutError):
                 self._running.result(max(0.0, seconds))
-        return self._latest or Standing(waiting_for="its first step")
+        return self._latest or Standing(waiting_for="PostgreSQL")
 
     def settle(self, seconds: float, *, tick: bool) -> None:
         """Compare until every row committed by now is decided, or `seconds` are over.
@@ -78,8 +78,8 @@ class ReconciliationSource:
                     self._reconciler.standing(), unavailable="watch.reconcile is false", remedy=""
                 )
                 return
-            # Events that are known to be missing must be reported even if Kafka never answers.
-            self._latest = self._latest or self._reconciler.standing()
+            if self._latest is None:  # what is known to be missing must be reported even if Kafka hangs
+                self._latest = replace(self._reconciler.standing(), proven_at=None, waiting_for="Kafka")
             self._latest = step()
         except OutboxError as error:
             with suppress(OutboxError):
