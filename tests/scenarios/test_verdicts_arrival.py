@@ -15,11 +15,11 @@ from pathlib import Path
 
 import psycopg
 import pytest
-from outbox_pipeline.reconciliation import Standing
 
 from fixtures.pipeline_under_watch import Scene
 from outbox_connectors.findings import Severity
 from outbox_pipeline import outbox
+from outbox_pipeline.reconciliation import Standing
 from outbox_pipeline.watch.verdict import Verdict, VerdictKey
 from support.run_length import sized
 from support.waiting import until

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import secrets
 from collections.abc import Callable
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack, closing, suppress
 from dataclasses import dataclass, replace
 from functools import partial
 from typing import LiteralString
 
-from confluent_kafka import Producer, TopicPartition
-from confluent_kafka.admin import AlterConfigOpType, ConfigEntry, ConfigResource, OffsetSpec, ResourceType
+from confluent_kafka import Consumer, Producer, TopicPartition
+from confluent_kafka.admin import AlterConfigOpType, ConfigEntry, ConfigResource, ResourceType
 from psycopg import sql
 
 from fixtures.pipeline_under_watch import Scene
@@ -275,9 +275,8 @@ def foreign_topic_deleted(scene: Scene) -> Repair:
 
 
 def end_of(scene: Scene, topic: str) -> int:
-    admin = administrator(scene.definition.kafka.client)
-    (future,) = admin.list_offsets({TopicPartition(topic, 0): OffsetSpec.latest()}).values()
-    return int(future.result().offset)
+    with closing(Consumer({**scene.definition.kafka.client, "group.id": "ends"})) as consumer:
+        return consumer.get_watermark_offsets(TopicPartition(topic, 0), PATIENCE_SECONDS)[1]
 
 
 def expired(scene: Scene) -> Repair:

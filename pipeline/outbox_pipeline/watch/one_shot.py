@@ -7,6 +7,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 
+from outbox_connectors.findings import Severity
 from outbox_pipeline.watch.assess import Assessment, comparing, findings_of, verdict_of
 from outbox_pipeline.watch.facts import Facts, facts_of
 from outbox_pipeline.watch.past import history
@@ -16,6 +17,7 @@ from outbox_pipeline.watch.rules import delivery
 from outbox_pipeline.watch.sampling import Sampler
 from outbox_pipeline.watch.sources.sample import PostgresSample
 from outbox_pipeline.watch.thresholds import Thresholds
+from outbox_pipeline.watch.verdict import VerdictKey
 
 LOOK_SECONDS = 3.0  # total time limit, excluding the pause between the two samples
 FIRST_SECONDS = 2.5  # for the first sample
@@ -76,8 +78,15 @@ def look(
 
 
 def _undecided(facts: Facts) -> bool:
-    standing = facts.sample.standing
-    if standing is None or standing.unavailable or not comparing(findings_of(facts)):
+    """Return whether waiting for the reconciliation can change the verdict."""
+    standing, findings = facts.sample.standing, findings_of(facts)
+    critical = {found.code for found in findings if found.severity is Severity.CRITICAL}
+    if (
+        standing is None
+        or standing.unavailable
+        or critical - {VerdictKey.EVENTS_MISSING}
+        or not comparing(findings)
+    ):
         return False
     return bool(standing.in_flight or standing.waiting_for) or not delivery.is_current(facts)
 

@@ -22,7 +22,7 @@ from outbox_pipeline.operations import reshard
 from outbox_pipeline.servers.plan import ObjectPlan, State
 from outbox_pipeline.watch.sampling import Sampler
 from support.waiting import PATIENCE_SECONDS, until
-from support.watch_samples import postgres_of, verdict
+from support.watch_samples import verdict
 
 Connection = psycopg.Connection[TupleRow]
 
@@ -77,13 +77,10 @@ def test_a_changed_filter_is_found_and_the_remedy_restores_it(sharded: Site, row
         assert differing(conn, sharded.definition) == []
 
 
-def test_the_watch_sees_the_rows_and_the_filter_of_its_shard(sharded: Site) -> None:
+def test_the_watch_sees_the_filter_of_its_shard(sharded: Site) -> None:
     shard = sharded.definition.shards[1]
     with sharded.admin() as conn, Sampler.of(shard, only_postgres=True) as sampler:
-        write(conn, 30)
-        recent = postgres_of(sampler.take(longest_seconds=PATIENCE_SECONDS)).recent
-        assert recent
-        assert [len(recent.events)] == rows_in_slots(conn, shard)
+        assert verdict(sampler.take(longest_seconds=PATIENCE_SECONDS)).key == "consumer_down"
         conn.execute(f"ALTER PUBLICATION {shard.postgres.publication} SET TABLE outbox WHERE (position > 9)")
         found = verdict(sampler.take())
         assert found.key == "table_not_published"

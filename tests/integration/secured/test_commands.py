@@ -31,7 +31,7 @@ def status(shop: SecuredShop) -> dict[str, Any]:
 
 
 def proves_delivery(document: dict[str, Any]) -> bool:
-    return document["unseen"] == [] and document["reconciliation"]["delivered"] > 0
+    return document["unseen"] == [] and bool(document["reconciliation"]["delivered"])
 
 
 def keys_in(shop: SecuredShop, topic: str) -> list[str]:

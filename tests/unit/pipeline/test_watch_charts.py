@@ -208,5 +208,5 @@ def test_a_stopped_connector_stays_the_verdict_and_explains_the_unused_slot() ->
     verdict = answer_after(stopped_for(600)).verdict
     [unused] = verdict.findings
     assert (verdict.key.value, verdict.severity) == ("connector_stopped", Severity.CRITICAL)
-    assert ": connector shop is stopped;" in unused.cause
+    assert unused.cause.endswith(": connector shop is stopped")
     assert unused.next_step == verdict.next_step

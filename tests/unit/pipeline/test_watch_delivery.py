@@ -6,10 +6,10 @@ from dataclasses import replace
 from typing import Any
 
 import pytest
-from outbox_pipeline.reconciliation import Outcome, Unconfirmed
 
 from outbox_connectors.connector.drift import Drift
 from outbox_connectors.findings import Severity
+from outbox_pipeline.reconciliation import Outcome, Unconfirmed
 from outbox_pipeline.watch.output import document, stages
 from outbox_pipeline.watch.sources.sample import Sample
 from outbox_pipeline.watch.verdict import VerdictKey
