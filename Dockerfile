@@ -18,7 +18,7 @@ RUN /tools/bin/pip wheel --no-deps --no-build-isolation . \
 FROM python:3.13-slim
 # The volumes of compose.yaml take their owner from these folders.
 RUN useradd --uid 10001 --user-group --no-create-home --home-dir /app outbox \
-    && install --directory --owner outbox /passwords/postgres /passwords/cdc /passwords/app
+    && install --directory --owner outbox /passwords/postgres /passwords/cdc /passwords/watch /passwords/app
 COPY --from=build /opt/outbox /opt/outbox
 COPY examples /app/examples
 COPY connectors/outbox.yaml /app/connectors/outbox.yaml

@@ -5,6 +5,7 @@
 #   docker compose --profile observability up --wait the same with Prometheus and Grafana
 #   docker compose --profile rabbitmq up --wait postgres rabbitmq   the servers for a relay to RabbitMQ
 #   docker compose exec watch outboxctl status       the state of the pipeline
+#   docker compose exec watch outboxctl doctor       known problems of its set-up
 #   docker compose exec watch outboxctl tail         the events as they arrive
 #   docker compose --profile '*' down                stops all of it; --volumes also deletes the data
 #
@@ -16,6 +17,7 @@
 #   OUTBOX_POSTGRES_PASSWORD   the superuser, used by `provision` alone
 #   OUTBOX_CDC_PASSWORD        the role of Kafka Connect: the worker reads it from its environment,
 #                              its stored configuration holds only the reference
+#   OUTBOX_WATCH_PASSWORD      the monitoring role, which `provision` creates
 #   OUTBOX_APP_PASSWORD        the roles of the two applications, and RabbitMQ's user `outbox`
 #
 # A password that is not set is generated at the first `up`; PostgreSQL keeps those with which its volume was
@@ -61,11 +63,13 @@ services:
     environment:
       OUTBOX_POSTGRES_PASSWORD: ${OUTBOX_POSTGRES_PASSWORD:-}
       OUTBOX_CDC_PASSWORD: ${OUTBOX_CDC_PASSWORD:-}
+      OUTBOX_WATCH_PASSWORD: ${OUTBOX_WATCH_PASSWORD:-}
       OUTBOX_APP_PASSWORD: ${OUTBOX_APP_PASSWORD:-}
     volumes:
       - ./compose/write_passwords.py:/app/write_passwords.py:ro
       - password-postgres:/passwords/postgres
       - password-cdc:/passwords/cdc
+      - password-watch:/passwords/watch
       - password-app:/passwords/app
     restart: "no"
 
@@ -80,6 +84,7 @@ services:
     command:
       - postgres
       - -cwal_level=logical
+      - -chba_file=/etc/outbox/pg_hba.conf
       # Limits the disk that an abandoned slot can use.
       - -cmax_slot_wal_keep_size=4GB
       - -cidle_in_transaction_session_timeout=1h
@@ -90,6 +95,7 @@ services:
       - 127.0.0.1:${OUTBOX_POSTGRES_PORT:-25432}:5432
     volumes:
       - postgres:/var/lib/postgresql
+      - ./compose/pg_hba.conf:/etc/outbox/pg_hba.conf:ro
       - ./compose/initdb:/docker-entrypoint-initdb.d:ro
       - password-postgres:/passwords/postgres:ro
       - password-app:/passwords/app:ro
@@ -162,8 +168,7 @@ services:
     <<: *unprivileged
     image: quay.io/debezium/connect:3.7.1.Final
     read_only: true
-    entrypoint: &with-cdc-password
-      [bash, -c, 'OUTBOX_CDC_PASSWORD="$$(cat /passwords/cdc/password)" exec "$$@"', bash]
+    entrypoint: [bash, -c, 'OUTBOX_CDC_PASSWORD="$$(cat /passwords/cdc/password)" exec "$$@"', bash]
     command: [/docker-entrypoint.sh, start]
     depends_on:
       postgres: {condition: service_healthy}
@@ -213,7 +218,13 @@ services:
   # Creates what connectors/outbox.yaml defines and verifies the delivery to Kafka. Idempotent.
   provision:
     <<: *outbox
-    entrypoint: *with-cdc-password
+    entrypoint:
+      - bash
+      - -c
+      - >-
+        OUTBOX_CDC_PASSWORD="$$(cat /passwords/cdc/password)"
+        OUTBOX_WATCH_PASSWORD="$$(cat /passwords/watch/password)" exec "$$@"
+      - bash
     command: [outboxctl, -f, connectors/outbox.yaml, apply]
     depends_on:
       connect: {condition: service_healthy}
@@ -225,21 +236,27 @@ services:
       - *definition
       - password-postgres:/passwords/postgres:ro
       - password-cdc:/passwords/cdc:ro
+      - password-watch:/passwords/watch:ro
     restart: "no"
 
   # Advances the slot while the outbox is idle, and monitors the pipeline: http://127.0.0.1:29187/ is a
   # status page, /metrics is for Prometheus.
   watch:
     <<: *outbox
-    # It runs with the shop's role, which may not delete. To prune as the owner:
+    # It runs with the monitoring role, which may not delete. To prune as the owner:
     #   docker compose run --rm provision outboxctl -f connectors/outbox.yaml prune
     command: [outboxctl, -f, connectors/outbox.yaml, watch, --serve, "0.0.0.0:9187", --no-history, --no-tidy]
     depends_on:
       provision: {condition: service_completed_successfully}
     environment:
       <<: *shop
+      PGUSER: shop_watch
+      PGPASSFILE: /passwords/watch/pgpass
       OUTBOX_HEALTH_URL: http://127.0.0.1:9187/healthz
       OUTBOX_ALLOWED_HOSTS: watch  # the name that Prometheus uses
+    volumes:
+      - *definition
+      - password-watch:/passwords/watch:ro
     ports:
       - 127.0.0.1:${OUTBOX_WATCH_PORT:-29187}:9187
     healthcheck:
@@ -360,4 +377,5 @@ volumes:
   rabbitmq:
   password-postgres:
   password-cdc:
+  password-watch:
   password-app:

@@ -27,6 +27,7 @@ postgres:
 
   slot: shop_outbox           # a failover slot on PostgreSQL 17 and later, unless `failover: false`
   publication: shop_outbox
+  restrict_messages: true     # no other role may write a logical message, which could stop the connector
 
 outbox:
   table: public.outbox
@@ -52,6 +53,8 @@ connect:
 
 watch:
   ticker: 10s                 # heartbeat interval of `outboxctl watch`; with `off`, the connector sends them
+  roles: [shop_watch]         # created with what `watch` and `status` need; it cannot change an event
+  role_password: ${OUTBOX_WATCH_PASSWORD:-}
   warn: {seconds_left: 4h}    # time left until the slot is invalidated or the disk is full
   critical: {seconds_left: 1h}
   groups: [billing]           # consumer groups to watch

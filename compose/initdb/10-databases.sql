@@ -12,3 +12,7 @@ GRANT CONNECT, CREATE ON DATABASE shop TO shop_app;
 
 CREATE DATABASE billing OWNER billing_app;
 REVOKE ALL ON DATABASE billing FROM PUBLIC;
+
+-- The connector's role needs no other database, and no plug-in but pgoutput.
+REVOKE CONNECT ON DATABASE postgres, template1 FROM PUBLIC;
+SELECT 'ALTER SYSTEM SET output_plugin_libraries = pgoutput' FROM pg_settings WHERE name = 'output_plugin_libraries' \gexec

@@ -303,8 +303,9 @@ class WatchSection:
     """
 
     ticker: timedelta | None
-    # The roles that send ticks, besides the administrator. If empty, the outbox's writers do.
+    # The roles that run the watch, besides the administrator. If empty, the outbox's writers may send ticks.
     roles: tuple[str, ...]
+    role_password: Secret  # for those of `roles` that `apply` creates
     warn_left: timedelta
     critical_left: timedelta
     groups: tuple[str, ...]

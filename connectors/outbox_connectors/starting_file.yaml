@@ -44,6 +44,7 @@ connect:
 
 watch:
   ticker: 10s                 # heartbeat interval of `outboxctl watch`; with `off`, the connector sends them
+  roles: []                   # a role named here is created with what `watch` and `status` need
   warn: {seconds_left: 4h}    # time left until the slot is invalidated or the disk is full
   critical: {seconds_left: 1h}
   groups: []                  # consumer groups to watch

@@ -4,7 +4,7 @@ groups:
   - name: outbox-shop
     rules:
       - alert: OutboxEventsAtRisk
-        expr: max by (pipeline, shard, key) (outbox_finding{pipeline="shop", key=~"slot_lost|slot_missing|publication_missing|table_missing|table_not_published|offset_ahead_of_slot|offset_behind_slot|offset_unreadable|slot_foreign|history_diverged|events_missing|configuration_drift|two_publishers"}) == 2
+        expr: max by (pipeline, shard, key) (outbox_finding{pipeline="shop", key=~"slot_lost|slot_missing|publication_missing|table_missing|table_not_published|offset_ahead_of_slot|offset_behind_slot|offset_unreadable|slot_foreign|history_diverged|events_missing|configuration_drift|records_expired|two_publishers"}) == 2
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.key }}: events of pipeline {{ $labels.pipeline }} are being lost or were lost"

@@ -54,6 +54,7 @@ def run_checks(project: Project, log: Log) -> None:
     log(f"up: {', '.join(sorted(containers))}")
     log(checks.provision_succeeded(containers))
     log(checks.ports_are_local(containers))
+    log(checks.status_and_doctor_are_clean(project))
     log(checks.sent_events_arrive(project, EVENTS))
     log(checks.plan_finds_no_difference(project))
 
@@ -64,6 +65,7 @@ def run_checks(project: Project, log: Log) -> None:
     log("docker compose --profile demo up --wait")
     project.up(demo=True)
     log(checks.invoices_are_written(project))
+    log(checks.status_and_doctor_are_clean(project))
     log(checks.not_root(project, project.containers()))
     log(checks.no_password_is_readable(project))
 

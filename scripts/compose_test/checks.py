@@ -6,11 +6,14 @@ import json
 import time
 import urllib.request
 from collections.abc import Callable, Mapping
+from functools import partial
+from typing import Any
 
 from compose_test.project import CheckFailed, Container, Project
 
 INVOICES = 20
 WAIT_SECONDS = 240.0
+SEND = ("run", "--rm", "--no-deps", "--no-TTY", "shop", "outboxctl", "send")
 
 
 def require(condition: bool, problem: str) -> None:
@@ -70,9 +73,7 @@ def no_password_is_readable(project: Project) -> str:
 def sent_events_arrive(project: Project, count: int) -> str:
     """Send events through `outboxctl send` and read them back with `outboxctl tail`."""
     sent = {
-        project.run_in(
-            "watch", "outboxctl", "send", "order", f"test-{n}", "TestOrdered", f'{{"n": {n}}}'
-        ).strip()
+        project.compose(*SEND, "order", f"test-{n}", "TestOrdered", f'{{"n": {n}}}').strip()
         for n in range(count)
     }
     require(len(sent) == count, f"{count} events were sent, {len(sent)} ids printed")
@@ -89,6 +90,23 @@ def events_in_kafka(project: Project) -> set[str]:
     )
     events = (json.loads(line) for line in text.splitlines())
     return {event["id"] for event in events if event["event_type"] == "TestOrdered"}
+
+
+def status_and_doctor_are_clean(project: Project) -> str:
+    """Check that `status` and `doctor` report nothing, as the monitoring role and as the superuser."""
+    said: dict[str, Any] = {}
+
+    def clean(*service: str) -> bool:
+        for command in ("status", "doctor"):
+            said[command] = json.loads(project.compose(*service, "outboxctl", "--json", command, check=False))
+        reported = (one.get(key) for one in said.values() for key in ("findings", "unseen", "notes"))
+        return said["status"]["verdict"] == "healthy" and not any(reported)
+
+    for service in (("exec", "--no-TTY", "watch"), ("run", "--rm", "--no-deps", "--no-TTY", "provision")):
+        passed = until(partial(clean, *service), WAIT_SECONDS / 4)
+        status = {key: said["status"][key] for key in ("verdict", "cause", "findings", "unseen", "notes")}
+        require(passed, f"in {service[-1]}, status says {status}, doctor says {said['doctor']}")
+    return "status is healthy and doctor finds nothing, as shop_watch and as the superuser"
 
 
 def plan_finds_no_difference(project: Project) -> str:

@@ -16,7 +16,8 @@ from typing import Any
 
 ROOT = Path(__file__).resolve().parents[2]
 PORTS = ("OUTBOX_POSTGRES_PORT", "OUTBOX_KAFKA_PORT", "OUTBOX_CONNECT_PORT", "OUTBOX_WATCH_PORT")
-PASSWORDS = {"postgres": "postgres", "cdc": "connect", "app": "watch"}  # and a service that mounts each
+# Each password, and a service that mounts it.
+PASSWORDS = {"postgres": "postgres", "cdc": "connect", "watch": "watch", "app": "postgres"}
 DEMO = "demo"  # the profile with the sample shop and its billing
 
 

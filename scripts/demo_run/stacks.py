@@ -94,7 +94,8 @@ class LocalStack(DemoStack):
         self.environ = variables(load(Layout(), self.name))
         self.outboxctl("apply")
         self.outboxctl("inbox", "init", PGDATABASE="billing", **self._login("billing_app"))
-        self._ticker = self._spawn("ticker", [*OUTBOXCTL, "watch", *self._watch_options], {})
+        watcher = {"PGUSER": "shop_watch", "PGPASSWORD": self.environ["OUTBOX_WATCH_PASSWORD"]}
+        self._ticker = self._spawn("ticker", [*OUTBOXCTL, "watch", *self._watch_options], watcher)
 
     def start_shop(self, *options: str) -> subprocess.Popen[bytes]:
         command = [sys.executable, "examples/shop.py", *options]

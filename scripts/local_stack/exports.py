@@ -26,6 +26,7 @@ def variables(instance: Instance) -> dict[str, str]:
         "OUTBOX_CDC_PORT": str(ports["postgres"]),
         "OUTBOX_CDC_PASSWORD": passwords["cdc"],
         "OUTBOX_APP_PASSWORD": passwords["app"],
+        "OUTBOX_WATCH_PASSWORD": passwords["app"],
         **rabbitmq.variables(instance),
         **(_secured_variables(instance) if instance.secured else {}),
     }

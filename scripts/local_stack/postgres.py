@@ -28,7 +28,12 @@ SUPERUSER = "postgres"
 ROLES = ("shop_app", "billing_app")
 # Who owns a database; the shop's application only writes into tables that the pipeline creates.
 DATABASES = {"shop": SUPERUSER, "billing": "billing_app"}
-HBA = f"host all all {HOST}/32 scram-sha-256\nhost replication all {HOST}/32 scram-sha-256\n"
+HBA = f"""\
+host shop shop_cdc {HOST}/32 scram-sha-256
+host all,replication shop_cdc all reject
+host all,replication all {HOST}/32 scram-sha-256
+"""
+PLUGINS = "output_plugin_libraries"  # only recent minor versions have it; tests also use test_decoding
 INCLUDE = "include = 'stack.conf'\n"
 
 
@@ -131,6 +136,8 @@ def _keep(instance: Instance, output: str) -> Path:
 
 def _configure(instance: Instance, data: Path, account: Account | None) -> None:
     rendered = instance.render("postgresql.conf", "postgresql.conf").read_text()
+    if not tuning.is_for_tests() and PLUGINS in (data / "postgresql.conf").read_text():
+        rendered += f"{PLUGINS} = 'pgoutput'\n"
     extra = "".join(f"{name} = {_quoted(value)}\n" for name, value in instance.settings.items())
     target = data / "stack.conf"
     replace(target, rendered + extra)
@@ -231,6 +238,8 @@ def _create_missing(connection: psycopg.Connection, password: str) -> None:
         if database not in databases:
             statement = sql.SQL("CREATE DATABASE {} OWNER {}")
             connection.execute(statement.format(sql.Identifier(database), sql.Identifier(owner)))
+    if "billing" not in databases and not tuning.is_for_tests():  # the connector's role needs none of these
+        connection.execute("REVOKE CONNECT ON DATABASE billing, postgres, template1 FROM PUBLIC")
     # The sample shop keeps its tables in a schema of its own.
     if connection.execute("SELECT has_database_privilege('shop_app', 'shop', 'CREATE')").fetchone() == (
         False,

@@ -108,6 +108,7 @@ VERDICT_KEYS = {
     "publication_missing",
     "rabbitmq_blocked",
     "rabbitmq_unreachable",
+    "records_expired",
     "relay_behind",
     "relay_dead_letters",
     "relay_not_running",

@@ -20,6 +20,7 @@ from outbox_pipeline.relay.worker_session import RelaySession
 from outbox_pipeline.servers import topics
 from outbox_pipeline.watch.thresholds import MIB
 from outbox_pipeline.watch.verdict import VerdictKey as Key
+from support import group_offsets
 from support.fault_causes import (
     consumer_group,
     delete_connector,
@@ -465,6 +466,19 @@ def many_unused_slots(p: OperatedPipeline, follow: Follow) -> None:
 
 
 # -- consumer groups
+
+
+@case(Key.RECORDS_EXPIRED, ALL, Mode.CONNECTOR, person="starts the consumer", last=True)
+def retention_passes_a_stopped_group(p: OperatedPipeline, follow: Follow) -> None:
+    edit_for_now(p, watch={"groups": [group := f"{p.name}-late"]})
+    kafka = p.definition.kafka
+    group_offsets.commit(kafka, group, p.topic, group_offsets.ends(kafka, p.topic))
+    unread = p.write()
+    until(lambda: not p.missing(unread), "the events that the group does not read")
+    group_offsets.expire(kafka, p.topic)
+    follow()
+    (working := threading.Event()).set()
+    p.afterwards.enter_context(consumer_group(p, group, working))
 
 
 @case(Key.GROUP_STOPPED, ALL, person="starts the consumer")

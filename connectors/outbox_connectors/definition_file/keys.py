@@ -224,8 +224,9 @@ KEYS: Final = (
         "Interval of the heartbeats that `outboxctl watch` sends, 1s to 1h. With off, the connector sends "
         "its own heartbeats."),
     Key("watch.roles", types.IDENTIFIERS, "",
-        "Non-administrator roles that run `outboxctl watch` and may write to the heartbeat table. "
-        "If empty, the roles in outbox.writers are used."),
+        "Roles that run `outboxctl watch` and `status`. `apply` creates them if they are missing, and grants "
+        "what monitoring needs. If empty, the roles in outbox.writers may send ticks."),
+    Key("watch.role_password", types.TEXT, "", "Password for the roles of watch.roles that `apply` creates."),
     Key("watch.warn", types.SECTION, "", "Warning threshold."),
     Key("watch.warn.seconds_left", types.DURATION, "4h", _LEFT),
     Key("watch.critical", types.SECTION, "", "Critical threshold."),

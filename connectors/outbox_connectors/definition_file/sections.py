@@ -319,6 +319,7 @@ def _watch(section: Section) -> WatchSection:
     return WatchSection(
         ticker=_ticker(section),
         roles=section.texts("roles"),
+        role_password=section.secret("role_password"),
         warn_left=warn_left,
         critical_left=critical_left,
         groups=section.texts("groups"),

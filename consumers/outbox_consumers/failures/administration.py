@@ -7,9 +7,12 @@ from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from datetime import timedelta
 from typing import Any
+from uuid import UUID
 
 import psycopg
+from psycopg.rows import dict_row
 
+from outbox_consumers import sql
 from outbox_consumers.failures import dead_jobs, dead_letter
 from outbox_consumers.failures.dead_letter import (
     EPOCH,
@@ -35,6 +38,18 @@ def find(
     for one in found:
         one["cursor"] = cursor = _after(one, cursor)
     return found
+
+
+def states_of(
+    conn: psycopg.Connection[Any], ids: Sequence[bytes], table: str, consumer: str | None
+) -> list[dict[str, Any]]:
+    """Return what became of an event that the inbox knows by one of `ids`, for each consumer or for one.
+
+    Each entry has `consumer`, `state` (applied, queued, parked or dead letter), `at`, `attempts` and `error`.
+    """
+    values = {"ids": [UUID(bytes=one) for one in ids], "consumer": consumer, "suffix": sql.PARKED_SUFFIX}
+    statement = sql.compose("trace_event", **sql.tables(table))
+    return psycopg.Cursor(conn, row_factory=dict_row).execute(statement, values, prepare=False).fetchall()
 
 
 def _after(entry: dict[str, Any], before: ListCursor) -> ListCursor:

@@ -47,6 +47,7 @@ _GROUPS: dict[str, dict[str, tuple[str, str]]] = {
     },
     "When something is wrong": {
         "runbook": ("runbook:runbook_", "Print what to do about a verdict or an alert."),
+        "trace": ("trace:trace_", "Show where an event is: written, on Kafka, read, applied."),
         "audit": ("audit:audit_", "Compare the event ids in the outbox, the topics and an inbox."),
         "recover": ("recover:recover_", "Repair a pipeline after a lost slot, a failover or a restore."),
         "replay": ("replay:replay_", "Publish retained events again, with the same ids."),

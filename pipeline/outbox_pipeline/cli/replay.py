@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from typing import TextIO
+from dataclasses import replace
+from typing import Any, TextIO
 
 import click
 
@@ -11,7 +12,7 @@ from outbox_pipeline.cli import Invocation, output, pass_invocation
 from outbox_pipeline.cli.finite_range import FiniteRange
 from outbox_pipeline.cli.moments import moment
 from outbox_pipeline.operations import replay
-from outbox_pipeline.servers import outbox_shape, postgres
+from outbox_pipeline.servers import expired_records, outbox_shape, postgres
 from outbox_pipeline.servers.outbox_shape import EventId, OutboxShape
 
 
@@ -21,7 +22,11 @@ from outbox_pipeline.servers.outbox_shape import EventId, OutboxShape
     "--ids-from", type=click.File("r"), help="File with one event id per line; - is standard input."
 )
 @click.option("--since", metavar="TIME", help="Only events that occurred at or after this time (ISO 8601).")
+@click.option("--until", metavar="TIME", help="Only events that occurred before this time (ISO 8601).")
+@click.option("--aggregate-type", metavar="TYPE", help="Only events of this aggregate type.")
 @click.option("--aggregate", nargs=2, metavar="TYPE ID", help="Only events of this aggregate.")
+@click.option("--for-group", metavar="GROUP", help="Replace the records that expired unread by this group.")
+@click.option("--accept-loss", is_flag=True, help="With --for-group: end the verdict though events are gone.")
 @click.option("--reason", required=True, metavar="TEXT", help="Reason, stored in the log of replays.")
 @click.option(
     "--rate",
@@ -34,40 +39,78 @@ from outbox_pipeline.servers.outbox_shape import EventId, OutboxShape
 @pass_invocation
 def replay_(
     invocation: Invocation,
-    ids: tuple[str, ...],
-    ids_from: TextIO | None,
-    since: str | None,
-    aggregate: tuple[str, str] | None,
+    /,
+    for_group: str | None,
+    accept_loss: bool,
     reason: str,
     rate: float,
     dry_run: bool,
+    **conditions: Any,
 ) -> int:
     """Publish retained events again, with the same ids.
 
     Consumers skip the events that they have already applied.
 
-    Select the events with --id, --ids-from, --since or --aggregate. If you combine ids, a time and an
-    aggregate, an event must match all of them.
+    Select the events by id, time, aggregate type or aggregate; an event must match every option that you
+    give. --until is ignored if a topic is compacted, where older events alone would undo newer ones.
+
+    --for-group ends the verdict records_expired. If fewer events are retained than have expired, the verdict
+    stays and the command exits 5.
 
     The user, selection, time and reason are recorded in the table OUTBOX_replay, where OUTBOX is the name of
     the outbox table.
     """
+    if accept_loss and not for_group:
+        raise UsageError("--accept-loss needs --for-group")
+    if for_group and any(conditions[name] for name in ("ids", "ids_from", "aggregate")):
+        raise UsageError("--for-group cannot select single events", remedy="run what status prints")
     definition = invocation.definition()
-    kind, key = aggregate or (None, None)
-    start = None if since is None else moment(since)
     with postgres.as_admin(definition, "outboxctl replay") as conn:
-        shape = outbox_shape.read(conn, definition.outbox)
-        named = [*map(shape.parse_id, ids), *(_ids(ids_from, shape) if ids_from else ())]
-        selection = replay.Selection(named if ids or ids_from else None, start, kind, key)
+        selection = _selection(outbox_shape.read(conn, definition.outbox), **conditions)
+        expired = replay.expired_in(conn, definition, for_group, selection) if for_group else {}
+        selection = replace(selection, everything=bool(expired))
+        if for_group and not expired:
+            output.warning(f"no expired records of group {for_group} are known for this selection")
         count = replay.replay(
             conn, definition, selection, reason, rate=rate, dry_run=dry_run, say=output.progress
         )
+        gone = max(0, replay.fewest_events(conn, definition, expired.values()) - count) if expired else 0
+        if not dry_run and (accept_loss or not gone):
+            expired_records.clear(conn, definition, expired)
     if invocation.json:
-        output.json_document({"events": count, "published": not dry_run, "selection": str(selection)})
+        found = {"events": count, "published": not dry_run, "selection": str(selection), "not_retained": gone}
+        output.json_document(found)
     else:
         events = "1 event" if count == 1 else f"{count:,} events"
         output.line(f"{events} {'would be ' if dry_run else ''}published again")
+    if gone and not accept_loss:
+        output.error(
+            f"at least {gone:,} of the expired events are not in the outbox, or not selected: restore their "
+            "rows and run the command again, or add --accept-loss"
+        )
+        return ExitCode.CRITICAL
     return ExitCode.OK
+
+
+def _selection(
+    shape: OutboxShape,
+    *,
+    ids: tuple[str, ...],
+    ids_from: TextIO | None,
+    since: str | None,
+    until: str | None,
+    aggregate_type: str | None,
+    aggregate: tuple[str, str] | None,
+) -> replay.Selection:
+    if aggregate and aggregate_type is not None:
+        raise UsageError("--aggregate and --aggregate-type cannot be used together")
+    kind, key = aggregate or (aggregate_type, None)
+    start = None if since is None else moment(since)
+    end = None if until is None else moment(until, "--until")
+    if start and end and end <= start:
+        raise UsageError(f"--until {until} is not after --since {since}")
+    named = [*map(shape.parse_id, ids), *(_ids(ids_from, shape) if ids_from else ())]
+    return replay.Selection(named if ids or ids_from else None, start, kind, key, end)
 
 
 def _ids(file: TextIO, shape: OutboxShape) -> list[EventId]:

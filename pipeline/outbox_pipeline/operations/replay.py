@@ -10,9 +10,9 @@ read as well.
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from datetime import datetime
 from functools import partial
 from typing import Any
@@ -36,7 +36,15 @@ from outbox_pipeline.relay import relay_objects
 from outbox_pipeline.relay.names import RelayNames, relay_names
 from outbox_pipeline.relay.poison import Fault, fault_of, why_no_topic, why_undeliverable
 from outbox_pipeline.relay.settings import producer_config
-from outbox_pipeline.servers import outbox_shape, row_format, time_limits, wide_publications
+from outbox_pipeline.servers import (
+    expired_records,
+    outbox_shape,
+    row_format,
+    time_limits,
+    topics,
+    wide_publications,
+)
+from outbox_pipeline.servers.expired_records import ExpiryCount, GroupPartition
 from outbox_pipeline.servers.kafka import administrator, new_client
 from outbox_pipeline.servers.outbox_shape import EventId
 from outbox_pipeline.servers.row_format import RowFormat
@@ -56,11 +64,14 @@ class Selection:
     since: datetime | None = None
     aggregate_type: str | None = None
     aggregate_id: str | None = None
+    until: datetime | None = None
+    everything: bool = False  # it is meant if no condition is set
 
     def __str__(self) -> str:
         parts = [
             f"{len(self.ids)} ids ({', '.join(map(str, self.ids[:3]))}…)" if self.ids else "",
             f"since {self.since.isoformat()}" if self.since else "",
+            f"until {self.until.isoformat()}" if self.until else "",
             f"aggregate {self.aggregate_type} {self.aggregate_id or ''}".strip()
             if self.aggregate_type
             else "",
@@ -93,16 +104,20 @@ def replay(
     """
     if selection.ids is not None and not selection.ids:
         raise UsageError("no events are selected: the list of ids is empty", remedy="give at least one id")
-    if not str(selection):
-        raise UsageError("no events are selected", remedy="give --id, --since or --aggregate")
+    if not str(selection) and not selection.everything:
+        raise UsageError("no events are selected", remedy="give --id, --since, --until or --aggregate")
     if not reason.strip():
         raise UsageError("a replay needs a reason", remedy="give --reason")
     _refuse_other_record_format(conn, definition)
     names = relay_names(definition)
     rows = row_format.read(conn, definition)
-    if selection.since:
-        rows.shape.require("outboxctl replay --since", "occurred_at")
-    _preflight(conn, definition, names, selection)
+    if selection.since or selection.until:
+        rows.shape.require(f"outboxctl replay --{'since' if selection.since else 'until'}", "occurred_at")
+    types = _preflight(conn, definition, names, selection)
+    if selection.until and (compacted := _compacted(definition, types)):
+        say(f"topic {compacted[0]} is compacted: later events are published too, so that no key goes back")
+        selection = replace(selection, until=None)
+        _preflight(conn, definition, names, selection)
     wide_publications.refuse_new_tables(conn, definition.outbox.table, "replay")
     found = _rows(conn, rows, names, selection)
     if dry_run:
@@ -123,6 +138,26 @@ def replay(
     return sent
 
 
+def expired_in(
+    conn: Connection, definition: Definition, group: str, selection: Selection
+) -> dict[GroupPartition, ExpiryCount]:
+    """Return the records that expired before `group` read them, as far as `selection` covers them."""
+    return {
+        key: entry
+        for key, entry in expired_records.read(conn, definition).items()
+        if key[0] == group
+        and entry.records
+        and selection.aggregate_type in (None, expired_records.aggregate_type(definition, key[1]))
+        and (selection.until is None or (entry.until is not None and entry.until <= selection.until))
+    }
+
+
+def fewest_events(conn: Connection, definition: Definition, expired: Iterable[ExpiryCount]) -> int:
+    """Return how many events the expired offsets held at least: a relay follows each batch with a marker."""
+    offsets = sum(entry.records for entry in expired)
+    return offsets // 2 if relay_objects.read(conn, relay_names(definition)).settings else offsets
+
+
 def _refuse_other_record_format(conn: Connection, definition: Definition) -> None:
     """Raise Refused if a replay would write records in a different format than the connector does.
 
@@ -138,8 +173,8 @@ def _refuse_other_record_format(conn: Connection, definition: Definition) -> Non
         wire_guard.refuse_other_form(definition, client)
 
 
-def _preflight(conn: Connection, definition: Definition, names: RelayNames, selection: Selection) -> None:
-    """Raise Refused if a privilege or topic needed for the replay is missing."""
+def _preflight(conn: Connection, definition: Definition, names: RelayNames, selection: Selection) -> set[str]:
+    """Return the selected aggregate types. Raises Refused if a privilege or a topic is missing."""
     retained = _tables_with_published_events(conn, definition, names)
     wanted: dict[str, Sequence[str]] = dict.fromkeys(retained, ("SELECT",))
     wanted[f"{names.outbox}_replay"] = ("SELECT", "INSERT", "UPDATE")
@@ -148,6 +183,12 @@ def _preflight(conn: Connection, definition: Definition, names: RelayNames, sele
     shape = outbox_shape.read(conn, definition.outbox)
     types = [preflight.aggregate_types(conn, shape, names.qualified(table), **values) for table in retained]
     preflight.event_topics(definition, set().union(*types))
+    return set().union(*types)
+
+
+def _compacted(definition: Definition, types: Iterable[str]) -> list[str]:
+    found = topics.inspect(definition.kafka, map(definition.kafka.topic_of, types))
+    return [name for name, one in found.items() if one and "compact" in one.config.get("cleanup.policy", "")]
 
 
 def _tables_with_published_events(conn: Connection, definition: Definition, names: RelayNames) -> list[str]:
@@ -163,6 +204,7 @@ def _values(selection: Selection) -> dict[str, Any]:
     return {
         "ids": list(selection.ids) if selection.ids else None,
         "since": selection.since,
+        "until": selection.until,
         "aggregate_type": selection.aggregate_type,
         "aggregate_id": selection.aggregate_id,
     }

@@ -16,7 +16,7 @@ from outbox_pipeline.servers import admin_rights, auxiliary_tables, wide_publica
 from outbox_pipeline.servers.plan import ObjectPlan, State, blocked, on_one_line, text_of
 
 KIND: Final = "checkpoint"
-_COLUMNS: Final = ["only_row", "version", "state"]
+_TABLES: Final = {KIND: "only_row", "expired": "accounted"}  # suffix -> a column by which it is recognised
 
 
 @dataclass(frozen=True, slots=True)
@@ -48,17 +48,21 @@ def name(definition: Definition) -> TableName:
 
 
 def plan(conn: psycopg.Connection[TupleRow], definition: Definition) -> ObjectPlan:
-    """Plan the table. Reads only catalogs."""
+    """Plan the table, and the one in which the watch counts expired records. Reads only catalogs."""
     outbox, table = definition.outbox.table, name(definition)
-    live = tables.read(conn, table)
-    if live and [column["name"] for column in live.columns] != _COLUMNS:
-        return blocked(
-            KIND, str(table), "is a table that apply did not create", "give that table another name"
-        )
-    if live:
+    missing = []
+    for suffix, column in _TABLES.items():
+        live = tables.read(conn, found := auxiliary_tables.name(outbox, suffix))
+        if live is None:
+            missing.append(suffix)
+        elif all(one["name"] != column for one in live.columns):
+            why = "is a table that apply did not create"
+            return blocked(KIND, str(found), why, "give that table another name")
+    if not missing:
         return ObjectPlan(KIND, str(table), State.PRESENT)
-    create, rights = auxiliary_tables.ddl(outbox, KIND), admin_rights.read(conn, outbox.schema)
-    if harm := wide_publications.read(conn, outbox, KIND).harm:
+    create = tuple(statement for suffix in missing for statement in auxiliary_tables.ddl(outbox, suffix))
+    rights = admin_rights.read(conn, outbox.schema)
+    if harm := wide_publications.read(conn, outbox, *missing).harm:
         return ObjectPlan(
             KIND, str(table), State.BLOCKED, why=harm, remedy=wide_publications.REMEDY, guarded=True
         )
@@ -77,6 +81,7 @@ def add(conn: psycopg.Connection[TupleRow], definition: Definition, say: Callabl
         say(f"warning: no checkpoint can be stored in table {planned.name}: {planned.why}")
     for statement in planned.sql:
         conn.execute(statement)
+    if planned.sql:
         say(f"{KIND} {planned.name}: created")
 
 

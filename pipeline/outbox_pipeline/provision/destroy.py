@@ -26,6 +26,7 @@ from outbox_pipeline.provision import (
     debezium_connector,
     event_topics,
     heartbeat_table,
+    monitoring,
     pipeline_lock,
     preflight,
     publications,
@@ -47,6 +48,7 @@ _AUXILIARY = {
     "replay": "selection",
     "gap": "began_after",
     "checkpoint": "state",
+    "expired": "accounted",
     "road": "road",
 }
 
@@ -203,6 +205,11 @@ def _steps(
         partial(_plan_heartbeat, conn, definition), partial(heartbeat_table.drop, conn, definition)
     )
     yield RemovalStep(partial(_plan_role, conn, definition), partial(_remove_role, conn, definition))
+    for name in definition.watch.roles:
+        yield RemovalStep(
+            partial(_plan_watcher, conn, definition, name),
+            partial(monitoring.drop_role, conn, definition, name),
+        )
     for name in dict.fromkeys(spec.name for shard in shards for spec in event_topics.specs(shard)):
         yield _unless_skipped(_topic_step(definition, name, data), skip, KAFKA, event_topics.KIND, name)
     yield from _table_steps(conn, definition, data)
@@ -324,6 +331,11 @@ def _plan_role(conn: psycopg.Connection[TupleRow], definition: Definition) -> Re
     elif name in definition.outbox.writers:
         keep = "it writes to the outbox"
     return _removal(roles.KIND, name, live is not None, keep)
+
+
+def _plan_watcher(conn: psycopg.Connection[TupleRow], definition: Definition, name: str) -> Removal:
+    live = monitoring.read(conn, definition, name)
+    return _removal(roles.KIND, name, live.exists, "" if live.created else "apply did not create it")
 
 
 def _remove_role(conn: psycopg.Connection[TupleRow], definition: Definition) -> None:

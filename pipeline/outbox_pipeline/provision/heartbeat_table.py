@@ -35,7 +35,7 @@ class LiveHeartbeat:
 
     table: LiveTable | None
     publications: Mapping[str, LivePublication | None]  # those of the pipeline, by name
-    privileges: Mapping[str, Sequence[str]]  # of the roles that need some and exist; USAGE is on the schema
+    privileges: Mapping[str, Sequence[str]]  # of the roles that need some and exist
     named_by: Sequence[str]  # the publications that list the table
     wide: WidePublications
 
@@ -69,7 +69,7 @@ def plan(live: LiveHeartbeat, definition: Definition, rights: Rights) -> ObjectP
     if live.is_foreign:
         return blocked(KIND, name, "is a table that apply did not create", "give that table another name")
     create = () if live.table else auxiliary_tables.ddl(definition.outbox.table, "heartbeat")
-    needed = [*_grants(live, definition, rights), *_entries(live, definition)]
+    needed = [*_grants(live, definition), *_entries(live, definition)]
     found = (*create, *(statement for _, statement in needed))
     if not found:
         return ObjectPlan(KIND, name, State.PRESENT)
@@ -104,31 +104,24 @@ def _tickers(definition: Definition) -> tuple[str, ...]:
     return () if definition.connect.adopted else (definition.postgres.connector.user,)
 
 
-def _grants(
-    live: LiveHeartbeat, definition: Definition, rights: Rights
-) -> Iterator[tuple[FieldChange, sql.Composed]]:
+def _grants(live: LiveHeartbeat, definition: Definition) -> Iterator[tuple[FieldChange, sql.Composed]]:
     connector, name, tickers = (
         definition.postgres.connector.user,
         definition.heartbeat_table,
         _tickers(definition),
     )
     for role in dict.fromkeys((connector, *tickers)):
-        if role != connector and role not in live.privileges:
-            continue  # apply creates no role but the connector's
+        if role not in (connector, *definition.watch.roles, *live.privileges):
+            continue  # apply does not create it
         have = set(live.privileges.get(role, ()))
         names = {
             "role": sql.Identifier(role),
             "table": tables.identifier(name),
-            "schema": sql.Identifier(name.schema),
         }
         want, text = (_TO_WRITE, "heartbeat_grant") if role in tickers else ({"SELECT"}, "grant_select")
         if lacking := sorted(want - have):
             change = FieldChange(f"{', '.join(lacking)} for {role}", "missing", "granted")
             yield change, sql.SQL(statements.get(text)).format(**names)
-        may_grant = rights.superuser or rights.owns_schema or not rights.schema_exists
-        if role in definition.watch.roles and "USAGE" not in have and may_grant:
-            change = FieldChange(f"USAGE on schema {name.schema} for {role}", "missing", "granted")
-            yield change, sql.SQL(statements.get("grant_usage")).format(**names)
 
 
 def _entries(live: LiveHeartbeat, definition: Definition) -> Iterator[tuple[FieldChange, sql.Composed]]:

@@ -31,6 +31,7 @@ from outbox_pipeline.provision import (
     indexes,
     known_gaps,
     message_rights,
+    monitoring,
     pipeline_lock,
     publications,
     roles,
@@ -112,11 +113,12 @@ def postgres_steps(
         yield ProvisioningStep(
             shard_layout.KIND, definition.pipeline, partial(sharding.plan, conn, definition), execute
         )
-    yield ProvisioningStep(roles.KIND, user, partial(_plan_role, conn, definition), execute)
+    yield ProvisioningStep(roles.KIND, user, partial(roles.read_and_plan_role, conn, definition), execute)
     table, *others = table_steps(conn, definition, say)
     yield table
     yield ProvisioningStep(roles.GRANTS, user, partial(_plan_connector_grants, conn, definition), execute)
     yield from others
+    yield from monitoring_steps(conn, definition, say)
     if definition.postgres.restrict_messages:
         yield ProvisioningStep(
             message_rights.KIND, message_rights.NAME, partial(_plan_message_rights, conn, definition), execute
@@ -167,6 +169,14 @@ def index_step(
         lambda: index.plan(indexes.read(conn, index.table, index.name)),
         partial(build_index, conn, definition, say),
     )
+
+
+def monitoring_steps(
+    conn: psycopg.Connection[TupleRow], definition: Definition, say: Say
+) -> Iterator[ProvisioningStep]:
+    """Return the steps for the monitoring roles. They follow those of the tables that these use."""
+    execute = partial(execute_sql, conn, definition, say)
+    return (ProvisioningStep(*planner, execute) for planner in monitoring.planners(conn, definition))
 
 
 def _topic_steps(definition: Definition, add_partitions: bool) -> Iterator[ProvisioningStep]:
@@ -305,6 +315,8 @@ def apply(
                 known_gaps.remember(conn, shard, gaps, say)
         if not awaits_operator(definition, done):
             checkpoint_table.add(conn, definition, say)
+            for step in monitoring_steps(conn, definition, say) if definition.connect.adopted else ():
+                _apply_step(step, lambda _: None)  # the grants on that table
         return done
 
 
@@ -537,12 +549,6 @@ def _plan_server(conn: psycopg.Connection[TupleRow], definition: Definition) -> 
 
 def _rights(conn: psycopg.Connection[TupleRow], definition: Definition) -> admin_rights.Rights:
     return admin_rights.read(conn, definition.outbox.table.schema)
-
-
-def _plan_role(conn: psycopg.Connection[TupleRow], definition: Definition) -> ObjectPlan:
-    ours, user = _rights(conn, definition), definition.postgres.connector.user
-    stored = roles.read_verifier(conn, user) if ours.superuser else None
-    return roles.plan_role(roles.read_role(conn, user), stored, definition, ours)
 
 
 def _plan_table(conn: psycopg.Connection[TupleRow], definition: Definition) -> ObjectPlan:

@@ -99,6 +99,7 @@ def aggregate_types(
     *,
     ids: Sequence[UUID] | Sequence[int] | Sequence[str] | None = None,
     since: datetime | None = None,
+    until: datetime | None = None,
     aggregate_type: str | None = None,
     aggregate_id: str | None = None,
 ) -> set[str]:
@@ -110,6 +111,7 @@ def aggregate_types(
     values: dict[str, Any] = {
         "ids": ids,
         "since": since,
+        "until": until,
         "aggregate_type": aggregate_type,
         "aggregate_id": aggregate_id,
     }

@@ -17,6 +17,7 @@ from outbox_connectors.definition import Definition
 from outbox_pipeline import sql as statements
 from outbox_pipeline.provision import scram
 from outbox_pipeline.provision.tables import identifier
+from outbox_pipeline.servers import admin_rights
 from outbox_pipeline.servers.admin_rights import Rights
 from outbox_pipeline.servers.plan import FieldChange, ObjectPlan, State, blocked, on_one_line, quoted, text_of
 
@@ -77,6 +78,13 @@ def read_grants(conn: psycopg.Connection[TupleRow], role: str, definition: Defin
     values = {"role": role, "schema": table.schema, "table": table.name}
     with conn.cursor(row_factory=class_row(LiveGrants)) as cursor:
         return cursor.execute(statements.get("read_grants"), values).fetchone()
+
+
+def read_and_plan_role(conn: psycopg.Connection[TupleRow], definition: Definition) -> ObjectPlan:
+    """Read the connector's role, and plan it."""
+    rights, user = admin_rights.read(conn, definition.outbox.table.schema), definition.postgres.connector.user
+    stored = read_verifier(conn, user) if rights.superuser else None
+    return plan_role(read_role(conn, user), stored, definition, rights)
 
 
 def plan_role(

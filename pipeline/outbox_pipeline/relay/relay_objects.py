@@ -27,6 +27,7 @@ from outbox_pipeline.provision.pipeline import (
     build_index,
     execute_sql,
     index_step,
+    monitoring_steps,
     table_steps,
 )
 from outbox_pipeline.relay.names import DEFAULT_SHARDS, RelayNames, identifiers, index_key, relay_names
@@ -133,6 +134,7 @@ def _steps(
     yield ProvisioningStep(indexes.KIND, f"{names.schema}.{names.index}", index, build)
     for wanted in checkpoint_table.history_indexes(outbox) if options.archive else ():
         yield index_step(conn, definition, say, wanted)
+    yield from monitoring_steps(conn, definition, say)
     if broker := definition.rabbitmq:
         from outbox_pipeline.servers.rabbitmq import exchange
 

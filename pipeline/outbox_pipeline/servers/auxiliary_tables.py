@@ -18,6 +18,7 @@ CREATED: Final[Mapping[str, tuple[str, ...]]] = {
     "heartbeat": ("heartbeat_create",),
     "checkpoint": ("checkpoint_create",),
     "dedup": ("dedup_create", "dedup_create_index"),
+    "expired": ("expired_create",),
     "gap": ("gap_create", "gap_create_index"),
 }
 # The tables that a command creates when it needs them.

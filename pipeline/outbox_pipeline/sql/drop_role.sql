@@ -1,2 +1,2 @@
--- Drop the connector's role. Fails while the role owns objects or has privileges in any database.
+-- Drop a role. Fails while the role owns objects or has privileges in any database.
 DROP ROLE {role}

@@ -1,6 +1,6 @@
 -- Read the rights of roles on the heartbeat table, and the publications that name it. Catalogs only; the table need not exist.
 WITH heartbeat AS (
-    SELECT n.oid AS namespace, c.oid
+    SELECT c.oid
     FROM (SELECT) AS always
     LEFT JOIN pg_namespace AS n ON n.nspname = %(schema)s
     LEFT JOIN pg_class AS c ON c.relnamespace = n.oid AND c.relname = %(table)s
@@ -10,8 +10,6 @@ SELECT
         SELECT jsonb_object_agg(r.rolname, ARRAY(
             SELECT privilege FROM unnest(ARRAY['SELECT', 'INSERT', 'DELETE']) AS privilege
             WHERE has_table_privilege(r.oid, h.oid, privilege)
-            UNION ALL
-            SELECT 'USAGE' WHERE has_schema_privilege(r.oid, h.namespace, 'USAGE')
         ))
         FROM pg_roles AS r WHERE r.rolname = ANY(%(roles)s::text[])
     ), '{}') AS privileges,

@@ -5,6 +5,7 @@ SELECT
 FROM {rows} AS o
 WHERE (%(ids)s::{id_type}[] IS NULL OR id = ANY (%(ids)s::{id_type}[]))
     AND (%(since)s::timestamptz IS NULL OR occurred_at >= %(since)s)
+    AND (%(until)s::timestamptz IS NULL OR occurred_at < %(until)s::timestamptz)
     AND (%(aggregate_type)s::text IS NULL OR aggregate_type = %(aggregate_type)s)
     AND (%(aggregate_id)s::text IS NULL OR aggregate_id = %(aggregate_id)s)
 ORDER BY o.position, o.occurred_at

@@ -67,6 +67,7 @@ RULES: tuple[Rule, ...] = (
     server.failover_not_ready,
     pins.pinned_by_transaction,
     consumer.heartbeat_missing,
+    groups.records_expired,
     groups.group_stopped,
     groups.group_lagging,
     server.outbox_not_vacuumable,
@@ -100,6 +101,7 @@ RELAY_RULES: tuple[Rule, ...] = (
     relay.relay_shard_unowned,
     delivery.events_missing,
     relay.relay_dead_letters,
+    groups.records_expired,
     groups.group_stopped,
     groups.group_lagging,
     server.outbox_not_vacuumable,
@@ -198,6 +200,7 @@ def verdict_of(facts: Facts) -> Verdict:
         notes=facts.notes
         + _unseen_holder(facts)
         + _no_tick(facts)
+        + groups.notes(facts)
         + _unseen_queues(facts)
         + _missing_rights(facts.postgres),
         seconds_left=facts.left,

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
-from itertools import pairwise
+from itertools import pairwise, takewhile
 
 from outbox_connectors.definition import CaptureShard
+from outbox_pipeline.servers.unread_records import COUNTED, Unread
 from outbox_pipeline.watch.estimates import catch_up
 from outbox_pipeline.watch.estimates.forecast import forecasts
 from outbox_pipeline.watch.estimates.pins import Pin, left_of, other_slot, pin_of, standing_seconds
@@ -36,13 +37,13 @@ STATISTICS_SECONDS = 2.0  # after this time an inserted row is counted in the st
 
 @dataclass(frozen=True, slots=True)
 class StuckPartition:
-    """A partition whose committed offset does not advance although it has newer records."""
+    """A partition whose committed offset does not advance although it has unread records."""
 
     topic: str
     number: int
-    committed: int  # the offset of the record that is handled next
-    end: int
-    seconds: float  # observed duration of the stall
+    unread: Unread
+    seconds: float  # duration of the stall
+    observed: bool  # False: `seconds` follows from the record's age, because the samples are far apart
     others_move: bool  # the group commits in other partitions meanwhile
 
 
@@ -424,42 +425,44 @@ def _gone(points: Sequence[Point], slot: Slot | None, eta: float | None, left: S
 def _groups(sample: Sample, points: Sequence[Point]) -> tuple[GroupFacts, ...]:
     if not isinstance(sample.kafka, KafkaSample):
         return ()
-    now = lags(sample.kafka)
-    return tuple(_group(group, now[group.name], points) for group in sample.kafka.groups)
+    now, kafka = lags(sample.kafka), sample.kafka
+    return tuple(_group(group, kafka.unread(group), now[group.name], points) for group in kafka.groups)
 
 
-def _group(group: GroupSample, now: GroupPoint, points: Sequence[Point]) -> GroupFacts:
-    seen = [p.groups[group.name].lag for p in points if group.name in p.groups]
+def _group(
+    group: GroupSample, unread: Mapping[tuple[str, int], Unread], now: GroupPoint, points: Sequence[Point]
+) -> GroupFacts:
+    seen = [p for p in points if group.name in p.groups]
+    lag = [p.groups[group.name].lag for p in seen]
+    stalls = (_stall(group.name, partition, one, seen) for partition, one in unread.items() if one.records)
     return GroupFacts(
         group=group,
         lag=now.lag,
         lag_seconds=_lag_seconds(group.name, points, now),
         still_seconds=_waiting(group.name, points),
-        growing=len(seen) > 2 and seen == sorted(seen) and seen[-1] > seen[0],
-        stuck=_stuck(group.name, points),
+        growing=len(lag) > 2 and lag == sorted(lag) and lag[-1] > lag[0],
+        stuck=max(filter(None, stalls), key=lambda one: one.seconds, default=None),
     )
 
 
-def _stuck(name: str, points: Sequence[Point]) -> StuckPartition | None:
-    """Find the partition in which a group has gone longest without committing while new records arrived."""
-    present = points[-1]
-    found = []
-    for key, (committed, end) in present.groups[name].waiting.items():
-        since = present
-        for point in reversed(points[:-1]):
-            if name not in point.groups:
-                continue
-            before = point.groups[name].waiting.get(key)
-            if before is None or before[0] != committed:
-                break
-            since = point
-        first = since.groups[name]
-        if end > first.waiting[key][1]:
-            moved = present.groups[name].committed > first.committed
-            topic, _, number = key.rpartition("/")
-            seconds = present.at - since.at
-            found.append(StuckPartition(topic, int(number), committed, end, seconds, moved))
-    return max(found, key=lambda one: one.seconds, default=None)
+def _stall(
+    name: str, partition: tuple[str, int], unread: Unread, points: Sequence[Point]
+) -> StuckPartition | None:
+    """Return how long a group has stood before its next record of a partition; None if seen only once.
+
+    Runs from cron are far apart. For a short backlog, the time since the group was last seen elsewhere
+    therefore counts too, as far as the record is that old.
+    """
+    key, present = "{}/{}".format(*partition), points[-1]
+    same = list(takewhile(lambda p: p.groups[name].waiting.get(key) == unread.offset, reversed(points)))
+    if len(same) < 2:
+        return None
+    observed = seconds = present.at - same[-1].at
+    if unread.written_at is not None and unread.records < COUNTED:
+        elsewhere = points[-len(same) - 1].at if len(same) < len(points) else 0.0
+        seconds = max(observed, present.at - max(unread.written_at, elsewhere))
+    moved = present.groups[name].committed > same[-1].groups[name].committed
+    return StuckPartition(*partition, unread, seconds, 2 * observed >= seconds, moved)
 
 
 def _waiting(name: str, points: Sequence[Point]) -> float:

@@ -7,7 +7,9 @@ import time
 from collections.abc import Callable
 from concurrent.futures import Future
 from concurrent.futures import TimeoutError as TookTooLong
+from contextlib import suppress
 from dataclasses import dataclass, replace
+from functools import partial
 from types import TracebackType
 from typing import Protocol, Self, TypedDict, TypeVar
 
@@ -23,6 +25,7 @@ from outbox_connectors.service import background_thread
 from outbox_pipeline.connect import registration
 from outbox_pipeline.connect.transport import NotKafkaConnect
 from outbox_pipeline.servers import postgres, shard_filter, slots
+from outbox_pipeline.servers.expired_records import Expiries, ExpiryMemory
 from outbox_pipeline.servers.shell_commands import CommandTarget
 from outbox_pipeline.watch.sources.connect import ConnectSource
 from outbox_pipeline.watch.sources.kafka import KafkaSource
@@ -41,6 +44,7 @@ from outbox_pipeline.watch.sources.webhooks import WebhooksSource
 from outbox_pipeline.watch.verdict import Unseen
 
 RECONCILIATION_SECONDS = 3.0  # a step that takes longer goes on, and the sample gets the previous result
+EXPIRIES_SECONDS = 2.0
 LONGEST_SECONDS = 10.0  # for a whole sample; a source that takes longer counts as unseen
 APPLICATION_NAME = "outboxctl watch sample"
 ANY_MAJOR = 18  # any PostgreSQL version will do: the safety-related properties are the same for all
@@ -142,12 +146,14 @@ class Sampler:
         definition: Definition | None = None,
         reconciliation: ReconciliationSource | None = None,
         webhooks: SampleSource[WebhooksSample] | None = None,
+        expiries: ExpiryMemory | None = None,
         clock: Callable[[], float] = time.time,
     ) -> None:
         self._names = names
         self._postgres, self._connect, self._kafka = postgres_source, connect_source, kafka_source
         self._rabbitmq = rabbitmq_source
         self._webhooks = webhooks
+        self._expiries = expiries
         self._disk = disk_free_from
         self._definition = definition  # what the live connector is compared with
         self._clock = clock
@@ -185,6 +191,7 @@ class Sampler:
             definition=definition,
             reconciliation=reconciliation,
             webhooks=WebhooksSource(definition) if definition.watch.webhooks.inbox else None,
+            expiries=ExpiryMemory(definition) if names.groups and not no_kafka else None,
         )
 
     def take(
@@ -229,6 +236,7 @@ class Sampler:
             no_tick=self._why_no_tick(connect, kafka),
             lost_heartbeat_table=self._lost_heartbeat_table(seen, connect),
             foreign=self._why_foreign(connect),
+            expiries=self._note_expiries(seen, self._own_topics(kafka)),
             **self._drift(connect, seen),
         )
         if self.reconciliation is not None:
@@ -262,13 +270,29 @@ class Sampler:
         """The extra seconds that the first sample needs for logging in to Kafka with OAuth (`oauth_cb`).
 
         Each Kafka client waits one second for its first token (confluent-kafka 2.16). The sampler has one
-        client per consumer group, one for metadata, and one for looking up events. Without OAuth, the
+        client per consumer group, one for metadata, and two for reading records. Without OAuth, the
         value is 0.
         """
         definition = self._definition
         if definition is None or "oauth_cb" not in definition.kafka.client:
             return 0.0
-        return len(definition.watch.groups) + 2.0
+        return len(definition.watch.groups) + 3.0
+
+    def _note_expiries(
+        self, seen: PostgresSample | Unseen | None, kafka: KafkaSample | Unseen | None
+    ) -> Expiries:
+        """Store the records that have expired unread, and return them with those that were stored before."""
+        memory, running = self._expiries, self._running.get("expiries")
+        if memory is None:
+            return Expiries()
+        if not isinstance(seen, PostgresSample):
+            return replace(memory.latest, problem="")
+        if running is None or running.done():
+            offsets = kafka.group_offsets() if isinstance(kafka, KafkaSample) else {}
+            running = self._running["expiries"] = background_thread.start(partial(memory.note, offsets))
+        with suppress(TookTooLong):
+            running.result(timeout=EXPIRIES_SECONDS)
+        return memory.latest
 
     def _why_no_tick(
         self, connect: ConnectSample | Unseen | None, kafka: KafkaSample | Unseen | None
@@ -331,6 +355,7 @@ class Sampler:
             "kafka": self._kafka,
             "rabbitmq": self._rabbitmq,
             "webhooks": self._webhooks,
+            "expiries": self._expiries,
         }
         for name, source in sources.items():
             running = self._running.get(name)

@@ -46,7 +46,7 @@ class Thresholds:
     webhook_wait: float = 300.0
     relay_unowned: float = 15.0  # workers take over free shards within 2.5 s
     relay_behind: float = 60.0
-    group_stuck: float = 40.0  # how long a group may commit nothing in a partition in which records arrive
+    group_stuck: float = 40.0  # how long a group may commit nothing in a partition with unread records
     flapping: int = 3  # this many reconnections to the slot within ten minutes count as a restart loop
 
 

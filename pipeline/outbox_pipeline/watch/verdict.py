@@ -77,6 +77,7 @@ class VerdictKey(StrEnum):
     WAL_KEPT_BY_OTHER_SLOT = "wal_kept_by_other_slot"
     SLOTS_NEARLY_FULL = "slots_nearly_full"
     # consumer groups
+    RECORDS_EXPIRED = "records_expired"
     GROUP_STOPPED = "group_stopped"
     GROUP_LAGGING = "group_lagging"
     # webhook endpoints

@@ -64,6 +64,11 @@ def test_a_command_that_reads_kafka(shop: SecuredShop, command: str) -> None:
     shop.run(command)
 
 
+def test_trace_finds_an_event(secured_shop: SecuredShop) -> None:
+    command = f"--json trace --key {secured_shop.send()} --limit 1"
+    until(lambda: secured_shop.attempt(command).document()["events"][0]["groups"], "the event's record")
+
+
 def test_status_sees_every_server(shop: SecuredShop) -> None:
     shop.send()
     document = until(lambda: proves_delivery(seen := status(shop)) and seen, "a proof of delivery")

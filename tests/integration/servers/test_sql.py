@@ -73,6 +73,9 @@ WORDS = {
     "columns": sql.SQL("position"),
     "texts": sql.SQL(""),
     "moment": sql.SQL("now()"),
+    "relayed_at": sql.SQL("NULL"),
+    "cause": sql.SQL("NULL"),
+    "expired": sql.SQL("outbox_expired"),
 }
 
 

@@ -45,6 +45,7 @@ WORKING = {
     "alerts",
     "send",
     "audit",
+    "trace",
     "prune",
     "relay",
     "dead-letters",

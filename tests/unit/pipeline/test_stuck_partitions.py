@@ -6,6 +6,8 @@ from dataclasses import replace
 
 import pytest
 
+from outbox_connectors.findings import Severity
+from outbox_pipeline.servers.unread_records import Unread
 from outbox_pipeline.watch.sources.sample import GroupSample, KafkaSample, Sample
 from outbox_pipeline.watch.thresholds import Thresholds
 from outbox_pipeline.watch.verdict import Verdict, VerdictKey
@@ -54,15 +56,45 @@ def test_a_single_partition_that_stands_is_named_too() -> None:
     assert "other partitions" not in said
 
 
+def test_a_quiet_partition_beside_a_busy_one_is_named() -> None:
+    steps = [with_group(s, (17, 100 + s), (18, 100 + s)) for s in range(0, 50, 5)]
+    [said] = lagging(verdict(*steps))
+    assert f"stuck at offset 17 of partition 0 of {TOPIC} for 45 s" in said
+
+
+def with_unread(sample: Sample, unread: Unread) -> Sample:
+    assert isinstance(sample.kafka, KafkaSample)
+    group = replace(sample.kafka.groups[0], unread={(TOPIC, 0): unread})
+    return replace(sample, kafka=replace(sample.kafka, groups=(group,)))
+
+
+@pytest.mark.parametrize(
+    ("earlier", "records", "waited"),
+    [((), 3, "10 min"), ((-300,), 3, "5 min"), ((-20,), 3, None), ((), 5000, None)],
+    ids=["first run", "moved since the last run", "moved a moment ago", "working down a backlog"],
+)
+def test_two_samples_from_cron_judge_by_the_age_of_the_record(
+    earlier: tuple[int, ...], records: int, waited: str | None
+) -> None:
+    unread = Unread(17, records, HEALTHY.at - 600)
+    now = [with_unread(with_group(s, (17, 0), (17 + records, 0)), unread) for s in (0, 2)]
+    said = "".join(lagging(verdict(*(with_group(s, (9, 0), (9, 0)) for s in earlier), *now)))
+    assert f"that record has waited for {waited}" in said if waited else "offset 17" not in said
+
+
+def test_a_marker_is_no_lag() -> None:
+    steps = [with_unread(with_group(s, (17, 0), (18, 0)), Unread(18, 0)) for s in range(0, 400, 20)]
+    assert verdict(*steps).severity is Severity.OK
+
+
 @pytest.mark.parametrize(
     "steps",
     [
         [with_group(s, (17 + s // 20, 0), (20 + s, 0)) for s in range(0, 50, 5)],  # slow, but it moves
-        [with_group(s, (17, 0), (20, 0)) for s in range(0, 50, 5)],  # nothing arrives behind it
         [with_group(s, (17, 0), (20 + s, 0)) for s in range(0, 30, 5)],  # not for long
     ],
 )
-def test_what_moves_or_is_quiet_is_not_stuck(steps: list[Sample]) -> None:
+def test_what_moves_is_not_stuck(steps: list[Sample]) -> None:
     assert not lagging(verdict(*steps))
 
 

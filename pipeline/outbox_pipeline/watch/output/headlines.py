@@ -71,6 +71,7 @@ _BY_STAGE: dict[str, dict[str, str]] = {
         VerdictKey.KAFKA_UNREACHABLE: "Kafka cannot be reached",
     },
     "group": {
+        VerdictKey.RECORDS_EXPIRED: "Records expired before a consumer group read them",
         VerdictKey.GROUP_LAGGING: "A consumer group is falling behind",
         VerdictKey.GROUP_STOPPED: "A consumer group is not consuming",
     },

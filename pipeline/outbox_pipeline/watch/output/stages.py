@@ -17,7 +17,7 @@ from outbox_pipeline.watch.output.headlines import STAGE_KINDS
 from outbox_pipeline.watch.output.text_width import padded, shortened, wrapped
 from outbox_pipeline.watch.rules import delivery, severity_by_time
 from outbox_pipeline.watch.rules.formatting import count, duration, number, size, span
-from outbox_pipeline.watch.rules.groups import group_lagging, group_stopped
+from outbox_pipeline.watch.rules.groups import group_lagging, group_stopped, records_expired
 from outbox_pipeline.watch.rules.relay import relayed
 from outbox_pipeline.watch.sources.relay_sample import RelaySample
 from outbox_pipeline.watch.sources.sample import ConnectSample, Slot, WebhooksSample
@@ -292,8 +292,9 @@ def _groups(facts: Facts) -> list[Stage]:
 def _group(facts: Facts, group: GroupFacts, lag: int) -> Stage:
     state = f"{group.group.state.lower()}, {count(group.group.members, 'member')}"
     age = f", oldest {duration(group.lag_seconds)}" if lag and group.lag_seconds is not None else ""
-    alone = replace(facts, groups=(group,))
-    finding = group_stopped(alone) or group_lagging(alone)
+    names = replace(facts.names, groups=(group.group.name,))
+    alone = replace(facts, groups=(group,), sample=replace(facts.sample, names=names))
+    finding = records_expired(alone) or group_stopped(alone) or group_lagging(alone)
     severity = finding.severity if finding else Severity.OK
     return Stage(4, "group", group.group.name, state, f"{count(lag, 'record')} behind{age}", severity)
 
@@ -315,8 +316,5 @@ def _reader(facts: Facts, group: GroupFacts, topic: str) -> Stage:
     """Describe a consumer group as a stage of the pipeline. Only its lag on `topic` is counted."""
     kafka = facts.kafka
     assert kafka is not None
-    behind = 0
-    for partition, end in kafka.ends.items():
-        if partition[0] == topic:
-            behind += max(0, end - group.group.committed.get(partition, kafka.starts.get(partition, 0)))
+    behind = sum(one.records for (name, _), one in kafka.unread(group.group).items() if name == topic)
     return _group(facts, group, behind)

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
+from math import inf
 
 from outbox_pipeline.watch import publishing
 from outbox_pipeline.watch.sources.sample import ConnectSample, KafkaSample, PostgresSample, Sample
 
-WAITING_KEPT = 32  # per group, the partitions with the most records to read
+WAITING_KEPT = 32  # per group, the partitions whose next record is the oldest
 
 
 @dataclass(frozen=True, slots=True)
@@ -20,8 +21,8 @@ class GroupPoint:
 
     committed: int
     lag: int
-    # committed offset and end offset of partitions with records to read, by `topic/number`
-    waiting: Mapping[str, Sequence[int]] = field(default_factory=dict)
+    # the offset of the next record in partitions with records to read, by `topic/number`
+    waiting: Mapping[str, int] = field(default_factory=dict)
 
 
 @dataclass(frozen=True, slots=True)
@@ -56,22 +57,17 @@ class Point:
 
 
 def lags(kafka: KafkaSample) -> dict[str, GroupPoint]:
-    """Return each consumer group's committed offsets and lag, summed over its partitions.
-
-    For a partition without a committed offset, the start offset is used.
-    """
+    """Return each consumer group's committed offsets and lag, summed over its partitions."""
     result = {}
     for group in kafka.groups:
-        read = [key for key in kafka.ends if group.reads(key[0])]
-        committed = {key: group.committed.get(key, kafka.starts.get(key, 0)) for key in read}
-        lag = sum(max(0, kafka.ends[key] - committed[key]) for key in read)
-        behind = sorted(read, key=lambda key: committed[key] - kafka.ends[key])[:WAITING_KEPT]
-        waiting = {
-            f"{topic}/{number}": (committed[topic, number], kafka.ends[topic, number])
-            for topic, number in behind
-            if committed[topic, number] < kafka.ends[topic, number]
-        }
-        result[group.name] = GroupPoint(committed=sum(committed.values()), lag=lag, waiting=waiting)
+        unread = kafka.unread(group)
+        behind = [(f"{topic}/{number}", one) for (topic, number), one in unread.items() if one.records]
+        behind.sort(key=lambda entry: (entry[1].written_at or inf, -entry[1].records))
+        result[group.name] = GroupPoint(
+            committed=sum(one.offset for one in unread.values()),
+            lag=sum(one.records for one in unread.values()),
+            waiting={key: one.offset for key, one in behind[:WAITING_KEPT]},
+        )
     return result
 
 

@@ -2,13 +2,54 @@
 
 from __future__ import annotations
 
+from datetime import UTC
+
 from outbox_connectors.findings import Finding, NextStep, Severity
+from outbox_pipeline.servers.expired_records import Expired
 from outbox_pipeline.servers.shell_commands import shell_word
 from outbox_pipeline.watch.facts import Facts, GroupFacts, StuckPartition
 from outbox_pipeline.watch.rules.formatting import count, duration
 from outbox_pipeline.watch.verdict import VerdictKey
 
 GONE = frozenset({"EMPTY", "DEAD", "UNKNOWN"})
+
+
+def records_expired(facts: Facts) -> Finding | None:
+    """Report records that Kafka deleted before a group had committed them, until they are replayed."""
+    found = [one for one in facts.sample.expiries.open if one.group in facts.names.groups]
+    if not found:
+        return None
+    worst = max(found, key=lambda one: one.records)
+    others = (
+        f" (and {sum(one.records for one in found) - worst.records:,} more, see --json)" if found[1:] else ""
+    )
+    return Finding(
+        VerdictKey.RECORDS_EXPIRED,
+        Severity.CRITICAL,
+        f"Kafka has deleted up to {count(worst.records, 'record')} of {worst.topic} that consumer group "
+        f"{worst.group} had not committed{others}",
+        NextStep(
+            "publish the events again; every group gets them, after newer ones. A consumer that has stopped "
+            'at the deleted offsets goes on with expired="continue"',
+            tuple(map(_replay, found)),
+        ),
+        evidence={"expired": [{"group": e.group, "topic": e.topic, "records": e.records} for e in found]},
+    )
+
+
+def _replay(expired: Expired) -> str:
+    words = ["outboxctl", "replay", "--for-group", expired.group]
+    if expired.aggregate_type:
+        words += ["--aggregate-type", expired.aggregate_type]
+    if expired.until:
+        words += ["--until", f"{expired.until.astimezone(UTC):%Y-%m-%dT%H:%M:%SZ}"]
+    return " ".join(map(shell_word, [*words, "--reason", "expired unread"]))
+
+
+def notes(facts: Facts) -> tuple[str, ...]:
+    """Say why expired records are not remembered, if they are not."""
+    problem = facts.sample.expiries.problem
+    return (f"records that expire unread are not remembered: {problem}",) if problem else ()
 
 
 def group_stopped(facts: Facts) -> Finding | None:
@@ -49,8 +90,13 @@ def _stopped(facts: Facts, group: GroupFacts) -> str:
     standing = group.still_seconds >= facts.thresholds.group_stopped
     if standing and (group.lag_seconds is None or group.lag_seconds >= facts.thresholds.group_stopped):
         members = count(group.group.members, "member")
-        return f"has {members} but has committed nothing for {duration(group.still_seconds)}"
+        where = f" and stands at {_place(group.stuck)}" if group.stuck else ""
+        return f"has {members} but has committed nothing for {duration(group.still_seconds)}{where}"
     return ""
+
+
+def _place(stuck: StuckPartition) -> str:
+    return f"offset {stuck.unread.offset} of partition {stuck.number} of {stuck.topic}"
 
 
 def _blocked(facts: Facts, behind: list[GroupFacts]) -> Finding | None:
@@ -71,19 +117,21 @@ def _blocked(facts: Facts, behind: list[GroupFacts]) -> Finding | None:
         return None
     group, stuck = max(found, key=lambda one: one[1].seconds)
     others = ", while it reads its other partitions" if stuck.others_move else ""
+    unread = f"{count(stuck.unread.records, 'record')} unread"
     return Finding(
         VerdictKey.GROUP_LAGGING,
         Severity.WARNING,
-        f"consumer group {group.group.name} has been stuck at offset {stuck.committed} of partition "
-        f"{stuck.number} of {stuck.topic} for {duration(stuck.seconds)}{others}: it is not getting past "
-        f"that record, and {count(stuck.end - stuck.committed, 'record')} remain unread; "
-        "more consumers cannot help",
+        f"consumer group {group.group.name} has been stuck at {_place(stuck)} for {duration(stuck.seconds)}"
+        f"{others}: it is not getting past that record, with {unread}; more consumers cannot help"
+        if stuck.observed
+        else f"consumer group {group.group.name} stands at {_place(stuck)}{others}: that record has waited "
+        f"for {duration(stuck.seconds)}, with {unread}",
         _look_at_record(facts, stuck),
         evidence={
             "lag": group.lag,
             "topic": stuck.topic,
             "partition": stuck.number,
-            "offset": stuck.committed,
+            "offset": stuck.unread.offset,
             "standing_seconds": stuck.seconds,
             "other_partitions_move": stuck.others_move,
         },
@@ -98,7 +146,7 @@ def _look_at_record(facts: Facts, stuck: StuckPartition) -> NextStep:
     servers = shell_word(facts.names.kafka_servers or "localhost:9092")
     show = (
         f"kafka-console-consumer.sh --bootstrap-server {servers} "
-        f"--topic {stuck.topic} --partition {stuck.number} --offset {stuck.committed} --max-messages 1 "
+        f"--topic {stuck.topic} --partition {stuck.number} --offset {stuck.unread.offset} --max-messages 1 "
         "--property print.key=true --property print.headers=true"
     )
     return NextStep(

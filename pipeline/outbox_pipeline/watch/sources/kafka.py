@@ -17,6 +17,7 @@ from outbox_pipeline.servers import time_limits
 from outbox_pipeline.servers.client_pool import ClientPool, PerCluster
 from outbox_pipeline.servers.kafka import Administrator, administrator
 from outbox_pipeline.servers.offset_reader import GONE, OffsetReader, Partition
+from outbox_pipeline.servers.unread_records import UnreadRecords
 from outbox_pipeline.watch.sources.sample import GroupSample, KafkaSample
 
 TOPICS_SECONDS = 5.0  # new topics and partitions may be noticed this late
@@ -45,6 +46,7 @@ class _Clients:
     groups: dict[str, OffsetReader]
     admins: ClientPool[Administrator]
     listing: _TopicListing
+    unread: UnreadRecords
 
 
 class KafkaSource:
@@ -79,7 +81,7 @@ class KafkaSource:
         ends, starts = self._ends_and_starts(clients)
         ends_at = self._clock()
         missing = [name for name in self._named() if name not in {topic for topic, _ in self._partitions}]
-        return KafkaSample(
+        sample = KafkaSample(
             ends=ends,
             starts=starts,
             groups=self._look_at_groups(clients),
@@ -87,6 +89,10 @@ class KafkaSource:
             ends_at=ends_at,
             heartbeat_topic=self._heartbeat_topic_exists,
         )
+        groups = (
+            replace(one, unread=clients.unread.of(one.name, sample.ranges(one))) for one in sample.groups
+        )
+        return replace(sample, groups=tuple(groups))
 
     def close(self) -> None:
         """Release the Kafka clients.
@@ -98,7 +104,8 @@ class KafkaSource:
     def _connect(self) -> _Clients:
         groups = {group: OffsetReader(self._kafka, group) for group in self._groups}
         topics = next(iter(groups.values())) if groups else OffsetReader(self._kafka, NO_GROUP)
-        return _Clients(topics, groups, _ADMINS.of(self._kafka), _LISTINGS.of(self._kafka))
+        unread = UnreadRecords(self._kafka, NO_GROUP)
+        return _Clients(topics, groups, _ADMINS.of(self._kafka), _LISTINGS.of(self._kafka), unread)
 
     def _named(self) -> tuple[str, ...]:
         return tuple(spec.name for spec in self._kafka.aggregates.values())

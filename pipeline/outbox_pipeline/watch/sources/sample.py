@@ -13,8 +13,10 @@ from outbox_connectors.connector.drift import Drift
 from outbox_connectors.definition import CaptureShard
 from outbox_pipeline.ids.gaps import Gap
 from outbox_pipeline.reconciliation import Standing
+from outbox_pipeline.servers.expired_records import Expiries, GroupOffset, GroupPartition
 from outbox_pipeline.servers.shard_layout import ShardLayout
 from outbox_pipeline.servers.shell_commands import CommandTarget
+from outbox_pipeline.servers.unread_records import Unread
 from outbox_pipeline.watch.sources.rabbitmq_sample import RabbitMQSample
 from outbox_pipeline.watch.sources.relay_sample import RelaySample
 from outbox_pipeline.watch.verdict import Unseen
@@ -266,6 +268,7 @@ class GroupSample:
     members: int
     committed: Mapping[tuple[str, int], int]
     assigned: frozenset[str] = frozenset()  # topics that its members read
+    unread: Mapping[tuple[str, int], Unread] = field(default_factory=dict)  # see `KafkaSample.unread`
 
     def reads(self, topic: str) -> bool:
         """Return whether the group consumes `topic`.
@@ -286,6 +289,30 @@ class KafkaSample:
     missing_topics: tuple[str, ...] = ()
     ends_at: float | None = None  # monotonic, when all ends were known
     heartbeat_topic: bool | None = None  # whether the topic of ticks and canaries exists; None: not checked
+
+    def ranges(self, group: GroupSample) -> dict[tuple[str, int], range]:
+        """Return the retained offsets that the group has not committed, for each partition that it reads."""
+        return {
+            partition: range(max(group.committed.get(partition, 0), self.starts.get(partition, 0)), end)
+            for partition, end in self.ends.items()
+            if group.reads(partition[0])
+        }
+
+    def unread(self, group: GroupSample) -> dict[tuple[str, int], Unread]:
+        """Return the group's unread records; where they were not counted, each offset is taken for one."""
+        return {
+            partition: group.unread.get(partition) or Unread(offsets.start, len(offsets))
+            for partition, offsets in self.ranges(group).items()
+        }
+
+    def group_offsets(self) -> dict[GroupPartition, GroupOffset]:
+        """Return every committed offset, with the start of its partition and what is left to read."""
+        return {
+            (group.name, *partition): GroupOffset(group.committed[partition], self.starts[partition], unread)
+            for group in self.groups
+            for partition, unread in self.unread(group).items()
+            if partition in group.committed and partition in self.starts
+        }
 
 
 @dataclass(frozen=True, slots=True)
@@ -331,6 +358,7 @@ class Sample:
     foreign: str | None = (
         None  # evidence that apply did not create the connector; empty: apply created it; None: unknown
     )
+    expiries: Expiries = field(default_factory=Expiries)
     drift: tuple[Drift, ...] = ()  # safety-related properties that differ from the definition
     standing: Standing | None = None  # of the whole pipeline's reconciliation; None: it was not asked
     drift_guarded: bool = False  # apply does not change the connector, as it could be somebody else's

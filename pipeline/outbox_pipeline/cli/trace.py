@@ -1,0 +1,203 @@
+"""`outboxctl trace`: show where an event is, one line for each stage."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from dataclasses import asdict
+from datetime import UTC, datetime
+from typing import Any
+
+import click
+
+from outbox_connectors.definition import Definition
+from outbox_connectors.errors import ExitCode, UsageError
+from outbox_connectors.text.escaping import excerpt
+from outbox_consumers.failures import administration
+from outbox_pipeline.cli import Invocation, consumer_database, output, pass_invocation
+from outbox_pipeline.cli.audited_consumer import AuditedConsumer, audited_consumer
+from outbox_pipeline.cli.finite_range import FiniteRange
+from outbox_pipeline.cli.moments import moment
+from outbox_pipeline.operations.trace import Trace, Traces, Wanted, trace
+from outbox_pipeline.reconciliation import Outcome
+from outbox_pipeline.servers import outbox_shape, postgres
+from outbox_pipeline.servers.topic_reader import text
+from outbox_pipeline.watch.rules.formatting import count, duration
+
+Document = dict[str, Any]
+_READ = {True: "read", False: "not read yet", None: "not read: it has committed nothing in this topic"}
+_OUTCOMES = {
+    Outcome.IN_FLIGHT: "in flight, or not compared yet: outboxctl status compares",
+    Outcome.MISSING: "missing: outboxctl recover publishes it",
+    Outcome.DELIVERED: "delivered: its record has been on Kafka",
+}
+_COPIES_SHOWN = 5
+
+
+@click.command("trace")
+@click.argument("event_id", metavar="[ID]", required=False)
+@click.option("--key", help="Trace the newest events of this aggregate id instead.")
+@click.option("--aggregate-type", metavar="TYPE", help="Only events of this aggregate type.")
+@click.option(
+    "--since", metavar="TIME", help="Only events from this time on (ISO 8601); shortens the search."
+)
+@click.option(
+    "--limit",
+    type=click.IntRange(1, 1000),
+    default=10,
+    show_default=True,
+    help="With --key: how many events.",
+)
+@click.option(
+    "--inbox",
+    metavar="MODULE:APP|DSN|@FILE",
+    help="Also look in a consumer's inbox. Give its application (module:attribute) or its database (DSN).",
+)
+@click.option("--inbox-table", help="Name of the inbox table, with or without a schema.  [default: inbox]")
+@click.option(
+    "--timeout",
+    type=FiniteRange(min=0.1),
+    default=10.0,
+    show_default=True,
+    help="Seconds for which Kafka is searched at most.",
+)
+@pass_invocation
+def trace_(
+    invocation: Invocation,
+    /,
+    event_id: str | None,
+    since: str | None,
+    inbox: str | None,
+    inbox_table: str | None,
+    timeout: float,
+    **conditions: Any,
+) -> int:
+    """Show where an event is: written, on Kafka, read, applied.
+
+    Prints one line for each stage, and one for each group of watch.groups. Changes nothing. An event whose
+    row was pruned is found as long as Kafka keeps its record.
+
+    Exits 0 if an event was found, 1 if none was, 5 if one is missing from Kafka, 6 if Kafka does not answer.
+    """
+    if (event_id is None) == (conditions["key"] is None):
+        raise UsageError("give either the id of an event or --key")
+    if inbox_table and not inbox:
+        raise UsageError("--inbox-table needs --inbox", remedy="add --inbox DSN")
+    if not _is_text(event_id, *conditions.values()):
+        raise UsageError("the id, the key or the aggregate type is not valid text")
+    options: Document = {"consumer": None, "topics": (), "types": (), "id_scope": None}
+    consumer = audited_consumer(inbox, inbox_table=inbox_table, **options) if inbox else None
+    definition, start = invocation.definition(), None if since is None else moment(since)
+    with postgres.as_admin(definition, "outboxctl trace") as conn:
+        shape = outbox_shape.read(conn, definition.outbox)
+        wanted = Wanted(None if event_id is None else shape.parse_id(event_id), since=start, **conditions)
+        found = trace(conn, definition, wanted, timeout)
+    inboxes = _inboxes(consumer, found.events) if consumer else [None] * len(found.events)
+    events = list(map(_document, found.events, inboxes))
+    if invocation.json:
+        output.json_document({"events": events, "complete": found.complete})
+    else:
+        _show(events, _why_no_record(definition, found))
+    if found.unreachable:
+        output.error(str(found.unreachable))
+        return ExitCode.UNREACHABLE
+    if not found.complete:
+        output.progress("not every record was read, so there may be more: narrow --since or raise --timeout")
+    if any(event.outcome is Outcome.MISSING for event in found.events):
+        return ExitCode.CRITICAL
+    return ExitCode.OK if events else ExitCode.FAILED
+
+
+def _is_text(*values: object) -> bool:
+    given = "".join(value for value in values if isinstance(value, str))
+    return given.encode(errors="replace").decode() == given
+
+
+def _inboxes(consumer: AuditedConsumer, events: Sequence[Trace]) -> Sequence[list[Document] | None]:
+    def states(event: Trace) -> list[Document]:
+        ids = consumer.inbox_ids(event.message, event.packed_id) if event.message else [event.packed_id]
+        absent = {"consumer": consumer.name, "state": "not applied" if ids else "ignored", "at": None}
+        found = administration.states_of(conn, ids, consumer.table, consumer.name)
+        return [one | {"at": _time(one["at"])} for one in found] or [absent | {"attempts": 0, "error": ""}]
+
+    with consumer_database.connect(consumer.dsn.value, "trace", consumer.table) as conn:
+        return list(map(states, events))
+
+
+def _document(event: Trace, inbox: list[Document] | None) -> Document:
+    row, first = event.row, next(iter(event.records), None)
+    written = event.written_at
+    delay = first.written_at - written if first and first.written_at and written else None
+    return {
+        "id": event.id,
+        "key": row.key if row else first and text(first.key),
+        "event_type": row.event_type if row else first and first.header("event_type"),
+        "row": row
+        and asdict(row) | {"occurred_at": _time(row.occurred_at), "relayed_at": _time(row.relayed_at)},
+        "records": [
+            {"topic": r.topic, "partition": r.partition, "offset": r.offset, "at": _time(r.written_at)}
+            for r in event.records
+        ],
+        "delay_seconds": None if delay is None else max(0.0, delay.total_seconds()),
+        "outcome": event.outcome,
+        "groups": [{"name": name, "read": read} for name, read in event.groups.items()],
+        "inbox": inbox,
+    }
+
+
+def _time(at: datetime | None) -> str | None:
+    return at.astimezone(UTC).isoformat(timespec="milliseconds").replace("+00:00", "Z") if at else None
+
+
+def _why_no_record(definition: Definition, found: Traces) -> str:
+    if definition.rabbitmq is not None:
+        return ""
+    if found.unreachable:
+        return "unknown: Kafka cannot be read"
+    return "no record" if found.complete else "unknown: not among the records that were read in time"
+
+
+def _show(events: Sequence[Document], no_record: str) -> None:
+    if not events:
+        output.line("not found: no such row" + (f"; on Kafka: {no_record}" if no_record else ""))
+    for event in events:
+        named = [event["id"], event["event_type"], event["key"] is not None and f"key {event['key']}"]
+        output.line(excerpt(f"event {'  '.join(filter(None, named))}"))
+        stages = list(_stages(event, no_record))
+        for stage, state in stages:
+            output.line(excerpt(f"  {stage.ljust(max(len(name) for name, _ in stages))}  {state}"))
+
+
+def _stages(event: Document, no_record: str) -> Iterator[tuple[str, str]]:
+    row = event["row"]
+    if row is None:
+        yield "written", "its row is gone: pruned, or deleted when it was published"
+    else:
+        parts = [row["occurred_at"], row["transaction"] and f"transaction {row['transaction']}"]
+        yield "written", ", ".join(filter(None, [*parts, f"in {row['table']}"]))
+    if row and row["refused"]:
+        yield "relay", f"dead letter: {row['refused']}"
+    elif row and row["relayed_at"]:
+        yield "relay", f"published and archived at {row['relayed_at']}"
+    if event["records"] or no_record:
+        yield "on Kafka", _records(event["records"], event["delay_seconds"]) or no_record
+    if event["outcome"]:
+        yield "last comparison", _OUTCOMES.get(event["outcome"], event["outcome"].replace("_", " "))
+    for group in event["groups"]:
+        yield f"group {group['name']}", _READ[group["read"]]
+    for one in event["inbox"] or ():
+        state = one["state"] + (f" at {one['at']}" if one["at"] else "")
+        error = " ".join(one["error"].split())
+        failure = f" after {count(one['attempts'], 'failed attempt')}: {error}" if error else ""
+        yield f"inbox {one['consumer'] or ''}".strip(), state + failure
+
+
+def _records(records: Sequence[Document], delay: float | None) -> str:
+    if not records:
+        return ""
+    first, *copies = records
+    parts = ["{topic} partition {partition} offset {offset}".format(**first)]
+    if delay is not None:
+        parts.append(f"after {f'{delay * 1000:.0f} ms' if delay < 2 else duration(delay)}")
+    parts.append(count(len(records), "copy", "copies"))
+    others = ", ".join("{topic}/{partition}/{offset}".format(**one) for one in copies[:_COPIES_SHOWN])
+    return ", ".join(parts) + (f" (also {others})" if others else "")

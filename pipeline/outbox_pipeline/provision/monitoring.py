@@ -1,0 +1,151 @@
+"""Plan the roles of `watch.roles` and their grants.
+
+A monitoring role can read the events and write what the watch remembers. It can neither write nor delete an
+event, and has no REPLICATION. `heartbeat_table` lets it write ticks.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, replace
+from functools import partial
+from typing import Final, LiteralString
+
+import psycopg
+from psycopg import sql
+from psycopg.rows import TupleRow, class_row
+
+from outbox_connectors.definition import Definition
+from outbox_pipeline import sql as statements
+from outbox_pipeline.provision import roles, scram
+from outbox_pipeline.servers import admin_rights, auxiliary_tables, expired_records
+from outbox_pipeline.servers.admin_rights import Rights
+from outbox_pipeline.servers.plan import FieldChange, ObjectPlan, State, blocked, on_one_line, text_of
+
+Connection = psycopg.Connection[TupleRow]
+
+COMMENT: Final = "created by outboxctl apply to run outboxctl watch"  # `destroy` drops only such a role
+_WRITTEN: Final = ("checkpoint", expired_records.SUFFIX)  # suffixes of the tables beside the outbox
+_READ: Final = ("road", "relay", "relay_batch", "dead_letter", "history")
+
+
+@dataclass(frozen=True, slots=True)
+class LiveWatcher:
+    """A monitoring role, which need not exist, and its privileges."""
+
+    exists: bool
+    created: bool  # by `apply`
+    monitors: bool  # it is a member of pg_monitor
+    may_grant_monitor: bool  # the current role has the ADMIN option on pg_monitor
+    connects: bool
+    uses_schema: bool
+    privileges: Mapping[str, Sequence[str]]  # on each table that exists, and on the outbox's sequences
+    of_others: Sequence[str]  # the tables and sequences on which the current role cannot grant
+
+
+def read(conn: Connection, definition: Definition, role: str) -> LiveWatcher:
+    """Read a role and its privileges. One query on catalogs."""
+    outbox = definition.outbox.table
+    names = [outbox.name, *_tables(definition, (*_READ, *_WRITTEN))]
+    values = {"role": role, "schema": outbox.schema, "outbox": outbox.name, "tables": names}
+    with conn.cursor(row_factory=class_row(LiveWatcher)) as cursor:
+        found = cursor.execute(
+            statements.get("monitoring_read_role"), values | {"comment": COMMENT}
+        ).fetchone()
+    assert found is not None  # the statement does not depend on the role
+    return found
+
+
+def planners(conn: Connection, definition: Definition) -> Iterator[tuple[str, str, Callable[[], ObjectPlan]]]:
+    """Yield kind, name and planning function of each role and of its grants."""
+    for role in definition.watch.roles:
+        yield roles.KIND, role, partial(_plan_role, conn, definition, role)
+        yield roles.GRANTS, role, partial(_plan_grants, conn, definition, role)
+
+
+def _plan_role(conn: Connection, definition: Definition, name: str) -> ObjectPlan:
+    """Plan to create a missing role. The password of a role that `apply` did not create is left alone."""
+    live, rights = read(conn, definition, name), admin_rights.read(conn, definition.outbox.table.schema)
+    role, password = sql.Identifier(name), definition.watch.role_password
+    found: list[sql.Composed] = []
+    if not live.exists:
+        found.append(sql.SQL("CREATE ROLE {} LOGIN").format(role))
+        if not (rights.superuser or rights.createrole):
+            why = f"does not exist, and {rights.role} may not create roles"
+            return blocked(roles.KIND, name, why, f"{on_one_line(found)}, or remove it from watch.roles")
+        found.append(sql.SQL("COMMENT ON ROLE {} IS {}").format(role, COMMENT))
+    shown = text_of(found)
+    stored = roles.read_verifier(conn, name) if live.created and rights.superuser else None
+    if password and (found or (stored is not None and scram.matches(password, stored) is not True)):
+        verifier = scram.verifier(password)
+        found.append(sql.SQL(statements.get("alter_role_password")).format(role=role, verifier=verifier))
+        shown += f"\n-- {role.as_string(None)} gets a new password, sent as a SCRAM-SHA-256 verifier"
+    if not found:
+        return ObjectPlan(roles.KIND, name, State.PRESENT)
+    changes = (FieldChange("password", "another" if stored else "none", "watch.role_password"),)
+    planned = ObjectPlan(roles.KIND, name, State.MISSING, statement=shown.strip(), sql=tuple(found))
+    return replace(planned, state=State.DIFFERENT, changes=changes) if live.exists else planned
+
+
+def _plan_grants(conn: Connection, definition: Definition, name: str) -> ObjectPlan:
+    """Plan a role's grants. One that the current role may not give is a warning: events flow without it."""
+    rights = admin_rights.read(conn, definition.outbox.table.schema)
+    lacking = [
+        (what, sql.SQL("GRANT {} TO {}").format(grant, sql.Identifier(name)), allowed or rights.superuser)
+        for what, grant, allowed in _lacking(read(conn, definition, name), definition, rights)
+    ]
+    warnings = tuple(
+        f"{name} lacks {what}, and {rights.role} may not grant that: {on_one_line([grant])}"
+        for what, grant, allowed in lacking
+        if not allowed
+    )
+    found = tuple(grant for _, grant, allowed in lacking if allowed)
+    changes = tuple(FieldChange(what, "missing", "granted") for what, _, allowed in lacking if allowed)
+    state = State.MISSING if found else State.PRESENT
+    return ObjectPlan(roles.GRANTS, name, state, changes, text_of(found), warnings=warnings, sql=found)
+
+
+def _lacking(
+    live: LiveWatcher, definition: Definition, rights: Rights
+) -> Iterator[tuple[str, sql.Composable, bool]]:
+    """Yield each missing privilege: in words, in SQL, and whether the current role may grant it."""
+    schema, database = definition.outbox.table.schema, definition.postgres.connector.database
+    if not live.monitors:
+        allowed = live.may_grant_monitor or (rights.createrole and rights.server_major < 16)
+        yield "pg_monitor", sql.SQL("pg_monitor"), allowed
+    if not live.connects:
+        grant = sql.SQL("CONNECT ON DATABASE {}").format(sql.Identifier(database))
+        yield f"CONNECT on {database}", grant, rights.owns_database
+    if not live.uses_schema:
+        grant = sql.SQL("USAGE ON SCHEMA {}").format(sql.Identifier(schema))
+        yield f"USAGE on schema {schema}", grant, rights.owns_schema or not rights.schema_exists
+    written = _tables(definition, _WRITTEN)
+    for table, have in (dict.fromkeys(_planned(live, definition), ()) | dict(live.privileges)).items():
+        wanted: LiteralString = "SELECT, INSERT, UPDATE" if table in written else "SELECT"
+        if not set(wanted.split(", ")) <= set(have):
+            grant = sql.SQL(wanted + " ON {}").format(sql.Identifier(schema, table))
+            yield f"{wanted} on {schema}.{table}", grant, table not in live.of_others
+
+
+def _planned(live: LiveWatcher, definition: Definition) -> list[str]:
+    """List what earlier steps create, so that the script of `plan --sql` grants on it too."""
+    outbox = definition.outbox.table.name
+    new = [] if outbox in live.privileges else [outbox, f"{outbox}_position_seq"]
+    return new if definition.connect.adopted else [*new, *_tables(definition, _WRITTEN)]
+
+
+def _tables(definition: Definition, suffixes: Sequence[str]) -> list[str]:
+    return [auxiliary_tables.name(definition.outbox.table, suffix).name for suffix in suffixes]
+
+
+def drop_role(conn: Connection, definition: Definition, name: str) -> None:
+    """Revoke what `apply` has granted and drop the role, or change nothing if it is in use elsewhere."""
+    live, schema, role = read(conn, definition, name), definition.outbox.table.schema, sql.Identifier(name)
+    objects = [sql.Composed([sql.Identifier(schema, table)]) for table in live.privileges]
+    if live.uses_schema:
+        objects.append(sql.SQL("SCHEMA {}").format(sql.Identifier(schema)))
+    objects.append(sql.SQL("DATABASE {}").format(sql.Identifier(definition.postgres.connector.database)))
+    with conn.transaction():
+        for one in objects:
+            conn.execute(sql.SQL(statements.get("monitoring_revoke")).format(object=one, role=role))
+        conn.execute(sql.SQL(statements.get("drop_role")).format(role=role))

@@ -1,0 +1,130 @@
+"""Find out what a consumer group has left to read, by reading on from its committed offsets.
+
+The end offset minus the committed offset is only an upper bound. Transaction markers and aborted records have
+offsets too, and a consumer that commits after each record never gets past the last marker (librdkafka#3917).
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Mapping
+from dataclasses import dataclass, replace
+from typing import Any, Final
+
+from confluent_kafka import Consumer, KafkaError, Message, TopicPartition
+
+from outbox_connectors.definition import Kafka
+from outbox_pipeline.servers.kafka import client_settings, new_client
+from outbox_pipeline.servers.offset_reader import Partition
+
+COUNTED: Final = 100  # records that are read in a partition; each later offset is taken for a record
+READ_SECONDS: Final = 1.0  # for one group; the next call goes on where this one stopped
+_POLL_SECONDS: Final = 0.05
+_SMALL: Final = {"max.partition.fetch.bytes": 65536, "queued.max.messages.kbytes": 1024}
+
+
+@dataclass(frozen=True, slots=True)
+class Unread:
+    """The records of one partition that a group has not committed."""
+
+    offset: int  # of the first one; if there is none, of the next that can come
+    records: int
+    written_at: float | None = None  # the timestamp of the first one, in epoch seconds
+
+
+@dataclass(frozen=True, slots=True)
+class _Reading:
+    """What was found between the offsets `start` and `position`."""
+
+    start: int
+    position: int
+    found: Unread
+    at_end: bool = False  # of the finished transactions
+
+    def after(self, message: Message) -> _Reading:
+        """Add a record, or the report that the partition has ended."""
+        offset, found = message.offset() or 0, self.found
+        if message.error() is not None:
+            return _Reading(self.start, offset, found if found.records else Unread(offset, 0), at_end=True)
+        kind, milliseconds = message.timestamp()
+        first = found if found.records else Unread(offset, 0, milliseconds / 1000 if kind else None)
+        return _Reading(self.start, offset + 1, replace(first, records=found.records + 1))
+
+    def unread(self, end: int) -> Unread:
+        """Return what was found, with every offset up to `end` that was not read counted as a record."""
+        rest = 0 if self.at_end else max(0, end - self.position)
+        return replace(self.found, records=self.found.records + rest)
+
+
+class UnreadRecords:
+    """Reads as a `read_committed` consumer does, and reads no record twice. Joins no group. Not thread-safe.
+
+    It connects when there is something to read, and disconnects when it is garbage-collected.
+    """
+
+    def __init__(self, kafka: Kafka, client_group: str) -> None:
+        self._kafka, self._client_group = kafka, client_group
+        self._consumer: Consumer | None = None
+        self._readings: dict[str, dict[Partition, _Reading]] = {}
+
+    def of(self, group: str, ranges: Mapping[Partition, range]) -> dict[Partition, Unread]:
+        """Return what is unread in `ranges`, the offsets from the group's next one to the partition's end.
+
+        A partition that cannot be read, or through which the group is moving with a large lag, is judged
+        by its offsets alone.
+        """
+        before, readings, wanted = self._readings.get(group, {}), {}, []
+        for partition, offsets in ranges.items():
+            known = before.get(partition)
+            moved = known is not None and (known.start != offsets.start or known.position > offsets.stop)
+            if known is None or moved:
+                known = _Reading(offsets.start, offsets.start, Unread(offsets.start, 0))
+            more = known.position < offsets.stop
+            readings[partition] = replace(known, at_end=False) if more else known
+            if more and known.found.records < COUNTED and not (moved and len(offsets) > COUNTED):
+                wanted.append(partition)
+        if wanted:
+            self._read(readings, set(wanted))
+        self._readings[group] = readings
+        return {partition: one.unread(ranges[partition].stop) for partition, one in readings.items()}
+
+    def _read(self, readings: dict[Partition, _Reading], wanted: set[Partition]) -> None:
+        if self._consumer is None:
+            self._consumer = new_client(Consumer, reader_settings(self._kafka, self._client_group) | _SMALL)
+        consumer = self._consumer
+        consumer.incremental_assign([TopicPartition(*one, readings[one].position) for one in wanted])
+        deadline = time.monotonic() + READ_SECONDS
+        try:
+            while wanted and time.monotonic() < deadline:
+                message = consumer.poll(_POLL_SECONDS)
+                if (
+                    message is None
+                    or (one := (message.topic() or "", message.partition() or 0)) not in wanted
+                ):
+                    continue
+                error = message.error()
+                if error is None or error.code() == KafkaError._PARTITION_EOF:
+                    readings[one] = readings[one].after(message)
+                if error is not None or readings[one].found.records >= COUNTED:
+                    wanted.remove(one)
+                    consumer.incremental_unassign([TopicPartition(*one)])
+        finally:
+            consumer.incremental_unassign([TopicPartition(*one) for one in wanted])
+
+
+def reader_settings(kafka: Kafka, group: str) -> dict[str, Any]:
+    """Return the settings of a client that reads committed records up to the end, and commits nothing."""
+    return {
+        "log_level": 2,
+        "enable.metrics.push": False,
+        **client_settings(kafka),
+        "group.id": group,
+        "allow.auto.create.topics": False,
+        "enable.auto.commit": False,
+        "enable.auto.offset.store": False,
+        "enable.partition.eof": True,
+        "isolation.level": "read_committed",
+        "auto.offset.reset": "earliest",
+        "fetch.wait.max.ms": 10,
+        "fetch.queue.backoff.ms": 10,
+    }

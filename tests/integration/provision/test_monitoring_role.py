@@ -1,0 +1,65 @@
+"""The role of `watch.roles`: what `apply` gives it, what it cannot do, and what `destroy` leaves."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+import psycopg
+import pytest
+from psycopg import sql
+
+from fixtures.provision import PASSWORD, NewSite, Site
+from fixtures.stack import Stack
+from outbox_pipeline.connect.client import ConnectClient
+from outbox_pipeline.provision import destroy, roles
+from outbox_pipeline.provision.pipeline import apply_postgres, postgres_steps
+from outbox_pipeline.servers.plan import State
+
+
+@pytest.fixture
+def site(
+    new_site: NewSite, server: Stack, own_roles: Callable[[Stack, str], None], pipeline_name: str
+) -> Site:
+    own_roles(server, role := f"{pipeline_name}_Watch")
+    watch = {"roles": [role], "role_password": PASSWORD, "groups": ["billing"]}
+    return new_site(server, watch=watch, outbox={"table": "events.outbox"})
+
+
+def destroyed(site: Site) -> bool:
+    """Destroy the pipeline's objects in PostgreSQL, and return whether the monitoring role is gone."""
+    with site.admin() as conn, ConnectClient(site.definition.connect) as client:
+        destroy.destroy(conn, client, site.definition, data=False, say=print, skip=("connect", "kafka"))
+        return roles.read_role(conn, site.definition.watch.roles[0]) is None
+
+
+def test_the_script_of_the_plan_creates_a_role_that_can_only_watch(site: Site) -> None:
+    with site.admin() as conn:
+        planned = [step.plan() for step in postgres_steps(conn, site.definition)]
+        for statement in (statement for one in planned for statement in one.sql):
+            conn.execute(statement)
+        assert {step.plan().state for step in postgres_steps(conn, site.definition)} == {State.PRESENT}
+    assert not any("SCRAM-SHA-256$" in one.statement for one in planned)
+    with site.connect(site.definition.watch.roles[0]) as conn:
+        conn.execute("SELECT FROM events.outbox, events.outbox_position_seq, pg_ls_waldir()")
+        conn.execute("UPDATE events.outbox_expired SET records = 0")
+        conn.execute("DELETE FROM events.outbox_heartbeat")
+        for forbidden in (
+            "INSERT INTO events.outbox DEFAULT VALUES",
+            "UPDATE events.outbox SET payload = NULL",
+            "DELETE FROM events.outbox",
+            "SELECT nextval('events.outbox_position_seq')",
+            "SELECT pg_drop_replication_slot('any')",
+        ):
+            with pytest.raises(psycopg.errors.InsufficientPrivilege):
+                conn.execute(forbidden)
+    assert destroyed(site)
+
+
+def test_a_role_that_exists_gets_the_grants_and_keeps_its_password(site: Site) -> None:
+    name = site.definition.watch.roles[0]
+    with site.admin() as conn:
+        conn.execute(sql.SQL("CREATE ROLE {} LOGIN PASSWORD 'its own'").format(sql.Identifier(name)))
+        apply_postgres(conn, site.definition)
+    with site.connect(name, "its own") as conn:
+        conn.execute("SELECT FROM events.outbox")
+    assert not destroyed(site)
