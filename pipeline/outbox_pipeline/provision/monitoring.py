@@ -25,7 +25,9 @@ from outbox_pipeline.servers.plan import FieldChange, ObjectPlan, State, blocked
 Connection = psycopg.Connection[TupleRow]
 
 COMMENT: Final = "created by outboxctl apply to run outboxctl watch"  # `destroy` drops only such a role
-_WRITTEN: Final = ("checkpoint", expired_records.SUFFIX)  # suffixes of the tables beside the outbox
+# The tables beside the outbox, by suffix.
+_PLANNED: Final = ("checkpoint", expired_records.SUFFIX)  # created by an earlier step
+_WRITTEN: Final = (*_PLANNED, "gap")
 _READ: Final = ("road", "relay", "relay_batch", "dead_letter", "history")
 
 
@@ -131,7 +133,7 @@ def _planned(live: LiveWatcher, definition: Definition) -> list[str]:
     """List what earlier steps create, so that the script of `plan --sql` grants on it too."""
     outbox = definition.outbox.table.name
     new = [] if outbox in live.privileges else [outbox, f"{outbox}_position_seq"]
-    return new if definition.connect.adopted else [*new, *_tables(definition, _WRITTEN)]
+    return new if definition.connect.adopted else [*new, *_tables(definition, _PLANNED)]
 
 
 def _tables(definition: Definition, suffixes: Sequence[str]) -> list[str]:

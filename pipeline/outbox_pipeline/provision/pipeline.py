@@ -315,8 +315,8 @@ def apply(
                 known_gaps.remember(conn, shard, gaps, say)
         if not awaits_operator(definition, done):
             checkpoint_table.add(conn, definition, say)
-            for step in monitoring_steps(conn, definition, say) if definition.connect.adopted else ():
-                _apply_step(step, lambda _: None)  # the grants on that table
+        for step in monitoring_steps(conn, definition, say):
+            _apply_step(step, lambda _: None)  # the grants on these tables
         return done
 
 

@@ -92,7 +92,7 @@ class _WatchedShard:
         self._relayed = False  # written by the thread that samples
         self.ticks = heartbeat.Ticks()
         self.latency = LatencyProbe(definition.heartbeat_topic)
-        self.sampler = Sampler.of(definition, reconciliation)
+        self.sampler = Sampler.of(definition, reconciliation, store=not options.observe)
         past = history.load(self._history_file) if self._history_file else None
         memory = GapMemory(definition, store=not options.observe)
         limits = thresholds_of(definition.watch, options.interval_seconds)

@@ -168,10 +168,12 @@ class Sampler:
         reconciliation: ReconciliationSource | None = None,
         *,
         only_postgres: bool = False,
+        store: bool = True,
     ) -> Self:
         """Create a sampler for the servers of a definition. It connects when the first sample is taken.
 
-        `reconciliation` belongs to the whole pipeline, and the caller closes it.
+        `reconciliation` belongs to the whole pipeline, and the caller closes it. With `store=False`, records
+        that expired unread are not remembered.
         """
         names, outbox = names_of(definition), definition.outbox
         no_kafka = only_postgres or definition.rabbitmq is not None
@@ -191,7 +193,7 @@ class Sampler:
             definition=definition,
             reconciliation=reconciliation,
             webhooks=WebhooksSource(definition) if definition.watch.webhooks.inbox else None,
-            expiries=ExpiryMemory(definition) if names.groups and not no_kafka else None,
+            expiries=ExpiryMemory(definition, store=store) if names.groups and not no_kafka else None,
         )
 
     def take(
