@@ -199,8 +199,10 @@ def claiming(
         if record is None:
             wanted.setdefault(_packed(one, scope), one)
         else:
-            event = read_event(as_message(one), IdentityRules(scope=scope or {}), foreign_layout(record))
-            wanted.setdefault(event.packed_id, event)
+            message, layout = as_message(one), foreign_layout(record)
+            if layout is None or not layout.holds_no_event(message.value()):
+                event = read_event(message, IdentityRules(scope=scope or {}), layout)
+                wanted.setdefault(event.packed_id, event)
     try:
         fresh = yield from _new_ids(consumer, wanted, table, stale)
     except Exception as error:

@@ -173,6 +173,8 @@ class EventReader:
 
     def _read_other(self, batch: RecordBatch, place: int) -> None:
         """The slow path of `read`: add the record at index `place` to the events, unless it is skipped."""
+        if self._layout is not None and self._layout.holds_no_event(batch.records[place].value()):
+            return
         event = self._identified(batch.records[place])
         route: Route | None
         if getattr(event, "error", None) is not None:

@@ -16,6 +16,7 @@ from confluent_kafka.serialization import Deserializer, MessageField, Serializat
 
 from outbox_connectors.clients.record_headers import Headers, header_value, read_headers
 from outbox_consumers.errors import UnreadablePayload
+from outbox_consumers.records.change_events import change_id, change_key, change_type
 from outbox_consumers.records.record_layout import Decoder, FieldLocation, RecordLayout
 
 _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
@@ -48,7 +49,8 @@ class RecordFields:
     def text(self, name: str) -> bytes | None:
         """Return a field's text as bytes; None if the record does not have it."""
         for location in self._layout.locations[name]:
-            text = _as_text(self._find(location), location)
+            found = self._of_change(name) if location.part == "change" else self._find(location)
+            text = _as_text(found, location)
             if text:
                 return text
         return None
@@ -81,6 +83,15 @@ class RecordFields:
                 return _from_base64(self._member("value", location.members), location)
             case part:
                 return self._member(part, location.members)
+
+    def _of_change(self, name: str) -> str | None:
+        if name == "type":
+            return change_type(self._member("value", ()))
+        key = self._member("key", ())
+        if isinstance(key, bytes):  # JSON without a schema, or the text of StringConverter
+            text = key.decode(errors="backslashreplace")
+            key = _parsed(text, "the key") if text.startswith("{") else text
+        return change_key(key) if name == "key" else change_id(key, self._member("value", ()))
 
     def _member(self, part: str, members: Sequence[str]) -> Any:
         if part not in self._decoded:

@@ -16,11 +16,11 @@ Decoder: TypeAlias = Callable[..., Any]
 # The parts of a record that each field may be read from. A topic or a constant would give all events one id.
 _ANYWHERE: Final = ("header", "value", "key", "topic", "constant")
 _PARTS: Final[Mapping[str, tuple[str, ...]]] = {
-    "id": ("header", "value", "key"),
+    "id": ("header", "value", "key", "change"),
     "source": _ANYWHERE,
-    "type": _ANYWHERE,
+    "type": (*_ANYWHERE, "change"),
     "version": _ANYWHERE,
-    "key": _ANYWHERE,
+    "key": (*_ANYWHERE, "change"),
     "occurred_at": _ANYWHERE,
     "data": ("value", "base64"),
 }
@@ -31,6 +31,7 @@ _SYNTAX: Final[Mapping[str, str]] = {
     "key": "key, key:MEMBER",
     "topic": "topic, topic:PREFIX*SUFFIX",
     "constant": "constant:TEXT",
+    "change": "change",
 }
 
 
@@ -66,6 +67,7 @@ class RecordLayout:
     - `topic`: the topic name. `topic:PREFIX*SUFFIX` gives only the part that `*` matches.
     - `constant:TEXT`: a fixed text.
     - `base64:MEMBER`, for `data` only: a member of the value that holds Base64-encoded bytes.
+    - `change`, for `id`, `type` and `key`: derived from a change event of Debezium.
 
     Given a list of locations, the first one present in the record is used. None means that the records do not
     have the field. `source` identifies the producer: ids that are not UUIDs need to be unique only per
@@ -111,10 +113,18 @@ class RecordLayout:
     def named(name: str, **changes: Any) -> RecordLayout:
         """Return a ready-made layout, with `changes` to its fields. Raises UsageError for an unknown name.
 
-        The names are "outbox", "debezium", "cloudevents-binary" and "cloudevents-structured".
+        The names are "outbox", "debezium", "debezium-changes", "cloudevents-binary" and
+        "cloudevents-structured".
         """
         _check_choice("record", name, tuple(_NAMED))
         return replace(_NAMED[name], **changes) if changes else _NAMED[name]
+
+    def holds_no_event(self, value: bytes | None) -> bool:
+        """Return whether a record with this value is the tombstone that follows a change event for a delete.
+
+        It only serves compaction. Nothing in it tells a redelivery from a later delete of the same key.
+        """
+        return value is None and any(one.part == "change" for one in self.locations["id"])
 
     def where(self, name: str) -> str:
         """Describe where in a Kafka record the field `name` is expected, for an error or log message."""
@@ -145,6 +155,7 @@ def _locations(name: str, given: object) -> tuple[FieldLocation, ...]:
 def _location(name: str, given: object) -> FieldLocation:
     part, colon, argument = str(given).partition(":")
     incomplete = not argument and (colon or part in ("header", "constant"))
+    incomplete = incomplete or (colon and part == "change")
     if part not in _PARTS[name] or incomplete or (part == "topic" and colon and argument.count("*") != 1):
         raise UsageError(
             f"{name}={given!r} is not a location for this field",
@@ -161,6 +172,16 @@ _NAMED: Final[Mapping[str, RecordLayout]] = {
     "debezium": RecordLayout(
         type=("header:eventType", "header:type", "header:event_type", "topic"),
         header_encoding="connect_json",
+        key_encoding="connect_json",
+        value_encoding="connect_json",
+    ),
+    # Debezium's records for ordinary tables.
+    "debezium-changes": RecordLayout(
+        id="change",
+        type="change",
+        key="change",
+        version=None,
+        occurred_at="value:source.ts_ms",
         key_encoding="connect_json",
         value_encoding="connect_json",
     ),
