@@ -14,6 +14,7 @@
 #   OUTBOX_POSTGRES_PORT  OUTBOX_KAFKA_PORT  OUTBOX_CONNECT_PORT   ports on this machine
 #   OUTBOX_WATCH_PORT  OUTBOX_PROMETHEUS_PORT  OUTBOX_GRAFANA_PORT
 #   OUTBOX_RABBITMQ_PORT  OUTBOX_RABBITMQ_MANAGEMENT_PORT
+#   OUTBOX_EXACTLY_ONCE        enabled: Connect writes no event twice to a topic
 #   OUTBOX_POSTGRES_PASSWORD   the superuser, used by `provision` alone
 #   OUTBOX_CDC_PASSWORD        the role of Kafka Connect: the worker reads it from its environment,
 #                              its stored configuration holds only the reference
@@ -49,6 +50,7 @@ x-outbox: &outbox
 
 # The connection of our services to the shop's database, as the shop's role.
 x-shop: &shop
+  OUTBOX_EXACTLY_ONCE: ${OUTBOX_EXACTLY_ONCE:-disabled}
   PGHOST: postgres
   PGDATABASE: shop
   PGUSER: shop_app
@@ -185,6 +187,7 @@ services:
       CONNECT_STATUS_STORAGE_REPLICATION_FACTOR: 1
       # After a crash, everything since the last flush is delivered again; the default is one minute.
       OFFSET_FLUSH_INTERVAL_MS: 5000
+      CONNECT_EXACTLY_ONCE_SOURCE_SUPPORT: ${OUTBOX_EXACTLY_ONCE:-disabled}
       CONNECT_LISTENERS: http://:8083
       # Reads the plug-ins' service files instead of scanning every class; starts half a minute faster.
       CONNECT_PLUGIN_DISCOVERY: service_load

@@ -50,6 +50,7 @@ kafka:
 
 connect:
   url: ${OUTBOX_CONNECT_URL:-http://connect:8083}
+  exactly_once: ${OUTBOX_EXACTLY_ONCE:-false}   # no event twice in a topic; the workers must enable it too
 
 watch:
   ticker: 10s                 # heartbeat interval of `outboxctl watch`; with `off`, the connector sends them

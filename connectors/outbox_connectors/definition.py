@@ -259,6 +259,7 @@ class Connect:
     adopted: bool = False  # the connector existed before; the profile's properties are not added to it
     keep: Mapping[str, KeptProperty] = field(default_factory=dict)
     managed_by: ManagedBy = ManagedBy.OUTBOXCTL
+    exactly_once: bool = False  # records and offsets are written in one Kafka transaction
 
 
 @dataclass(frozen=True, slots=True)
@@ -314,6 +315,14 @@ class WatchSection:
     reconcile: bool  # `watch` and `status` compare every row with Kafka
 
 
+class Capture(StrEnum):
+    """What is known to flow through the slot. Only an outbox is provisioned, proven and recovered."""
+
+    OUTBOX = "outbox"
+    TABLES = "tables"  # whatever a Debezium connector captures; `Definition.outbox` means nothing
+    UNKNOWN = "unknown"  # nothing is known but the slot's name; `connect` and `kafka` mean nothing either
+
+
 @dataclass(frozen=True, slots=True)
 class Definition:
     """One pipeline as its definition file describes it."""
@@ -329,6 +338,8 @@ class Definition:
     record: RecordFormat = RecordFormat()
     rabbitmq: RabbitMQ | None = None  # if set, the Kafka settings and the connector's role are empty
     shard: CaptureShard | None = None  # set in the definitions that `shards` derives
+    capture: Capture = Capture.OUTBOX  # a definition file always describes an outbox
+    observed: bool = False  # derived from live servers: nothing may be written there on its behalf
     # The options that make outboxctl use this definition, for the commands that it suggests.
     selected_by: tuple[str, ...] = field(default=(), compare=False)
 

@@ -10,7 +10,7 @@ from typing import Final
 
 from outbox_connectors import loading
 from outbox_connectors.definition import Definition
-from outbox_connectors.errors import DefinitionError
+from outbox_connectors.errors import DefinitionError, OutboxError
 
 SUFFIXES: Final = (".yaml", ".yml")
 
@@ -20,7 +20,7 @@ class DefinitionSet:
     """The usable definitions, and the error for each rejected file or folder, keyed by path."""
 
     definitions: tuple[Definition, ...]
-    rejected: Mapping[str, DefinitionError]
+    rejected: Mapping[str, OutboxError]
 
 
 def load_all(paths: Iterable[Path], environ: Mapping[str, str]) -> DefinitionSet:

@@ -19,6 +19,10 @@
 - key: tasks.max
   value: "1"
   why: A slot has one reader; Debezium starts one task, whatever this is set to.
+- key: exactly.once.support
+  value: "{exactly_once}"
+  set_by: connect.exactly_once
+  why: Connect refuses the connector unless its workers write records and offsets in one Kafka transaction (KIP-618).
 
 # -- the database --
 - {key: database.hostname, value: "{host}", set_by: postgres.connector.host, why: "The database's host, as Connect's workers reach it."}

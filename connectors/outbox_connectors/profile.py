@@ -25,9 +25,10 @@ from outbox_connectors.text.masking import shown
 _VERSION = re.compile(r"(\d+)\.(\d+)(?:\.(\d+))?(?:[.-]([A-Za-z]+)(\d*))?.*")
 _QUALIFIERS = ("snapshot", "alpha", "beta", "cr", "final")
 
-# The properties that select the data source. An adopted connector gets only these from the profile.
+# An adopted connector gets only these from the profile: what selects the data source, and what is asked for.
 _SOURCE: Final = (
     "connector.class",
+    "exactly.once.support",
     "database.",
     "topic.prefix",
     "plugin.name",
@@ -194,6 +195,7 @@ def _values(definition: Definition, postgres_major: int) -> dict[str, str]:
         "replication_factor": str(definition.kafka.defaults.replication_factor),
         "topic_replacement": definition.kafka.topic_of("${routedByValue}"),
         "placement": PLACEMENT,
+        "exactly_once": "required" if definition.connect.exactly_once else "",
     }
 
 

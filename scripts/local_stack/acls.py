@@ -39,6 +39,10 @@ WORKER_ACLS = frozenset(
         Acl("WRITE", "TOPIC", "shop.public.outbox_heartbeat"),
     }
 )
+EXACTLY_ONCE_ACLS = frozenset(
+    Acl("WRITE", "TRANSACTIONAL_ID", name)
+    for name in ("connect-cluster-outbox-connect", "outbox-connect-shop-0")
+)
 
 
 def grant(admin: AdminClient, user: str, acls: Collection[Acl]) -> None:

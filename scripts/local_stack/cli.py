@@ -97,21 +97,7 @@ def parser() -> Parser:
     def command(name: str, text: str) -> Parser:
         return commands.add_parser(name, help=text, description=text, parents=[shared])
 
-    up = command("up", "start services and wait until they are ready")
-    up.add_argument(
-        "services",
-        nargs="*",
-        metavar="SERVICE",
-        type=_service,
-        help=f"services to start: {', '.join(NAMES)} (default: all but rabbitmq)",
-    )
-    up.add_argument(
-        *("--set", "-s"), action="append", default=[], metavar="NAME=VALUE", type=_setting, dest="settings",
-        help="set a PostgreSQL parameter and keep it for later runs (NAME= removes it)",
-    )  # fmt: skip
-    up.add_argument(
-        "--secured", action="store_true", help="create the stack with TLS, logins and ACLs on every server"
-    )
+    _add_start_options(command("up", "start services and wait until they are ready"))
     command("down", "stop all services; keep the data").add_argument(
         "--kill", action="store_true", help="kill Kafka and Connect, whose graceful exit takes seconds"
     )
@@ -135,6 +121,30 @@ def parser() -> Parser:
         single = command(name, text)
         single.add_argument("services", nargs="+", metavar="SERVICE", type=_service, help=", ".join(NAMES))
     return top
+
+
+def _add_start_options(up: Parser) -> None:
+    up.add_argument(
+        "services",
+        nargs="*",
+        metavar="SERVICE",
+        type=_service,
+        help=f"services to start: {', '.join(NAMES)} (default: all but rabbitmq)",
+    )
+    up.add_argument(
+        *("--set", "-s"), action="append", default=[], metavar="NAME=VALUE", type=_setting, dest="settings",
+        help="set a PostgreSQL parameter and keep it for later runs (NAME= removes it)",
+    )  # fmt: skip
+    up.add_argument(
+        "--secured", action="store_true", help="create the stack with TLS, logins and ACLs on every server"
+    )
+    up.add_argument(
+        "--exactly-once",
+        action=argparse.BooleanOptionalAction,
+        default={"enabled": True, "disabled": False}.get(os.environ.get("OUTBOX_EXACTLY_ONCE", "")),
+        help="let Connect write in Kafka transactions, and keep that for later runs "
+        "(default: $OUTBOX_EXACTLY_ONCE, enabled or disabled)",
+    )
 
 
 def _add_cluster_options(shared: Parser) -> None:
@@ -212,6 +222,9 @@ def up(instance: Instance, options: argparse.Namespace, progress: ProgressLog) -
     usual = [name for name in services.names_of(instance) if name != "rabbitmq"]
     wanted = services.with_needs(instance, options.services or usual)
     instance.wanted = [name for name in NAMES if name in {*wanted, *alive}]
+    if options.exactly_once not in (None, instance.exactly_once):
+        instance.exactly_once = options.exactly_once
+        services.stop(instance, [name for name in WORKERS if name in alive], progress)
     instance.make_folders()
     assign(instance, idle=not alive)
     if instance.secured:

@@ -38,6 +38,7 @@ def prepare(instance: Instance, say: Say, name: str = "connect") -> Launch:
         bootstrap=bootstrap_servers(instance),
         replicas=instance.brokers,
         plugins=plugins,
+        exactly_once=instance.exactly_once_support,
         secrets=instance.connector_secrets_file,
         **credentials.template_values(instance),
     )
@@ -55,8 +56,9 @@ def prepare(instance: Instance, say: Say, name: str = "connect") -> Launch:
 
 
 def _grant_worker(instance: Instance) -> None:
+    needed = acls.WORKER_ACLS | (acls.EXACTLY_ONCE_ACLS if instance.exactly_once else frozenset())
     try:
-        acls.grant(AdminClient(kafka.admin_settings(instance)), credentials.WORKER, acls.WORKER_ACLS)
+        acls.grant(AdminClient(kafka.admin_settings(instance)), credentials.WORKER, needed)
     except KafkaException as error:
         raise StackError(
             f"connect: its ACLs cannot be created: {error.args[0].str()}", f"see {instance.log('kafka')}"

@@ -27,6 +27,7 @@ def variables(instance: Instance) -> dict[str, str]:
         "OUTBOX_CDC_PASSWORD": passwords["cdc"],
         "OUTBOX_APP_PASSWORD": passwords["app"],
         "OUTBOX_WATCH_PASSWORD": passwords["app"],
+        **({"OUTBOX_EXACTLY_ONCE": "enabled"} if instance.exactly_once else {}),
         **rabbitmq.variables(instance),
         **(_secured_variables(instance) if instance.secured else {}),
     }

@@ -35,6 +35,7 @@ class Instance:
     wanted: list[str] = field(default_factory=list)
     postgres_base: Path | None = None
     secured: bool = False
+    exactly_once: bool = False
     brokers: int = 1
     workers: int = 1
 
@@ -64,6 +65,11 @@ class Instance:
     def tls(self) -> Path:
         """The folder with the certificates and keys of a secured stack."""
         return self.folder / "tls"
+
+    @property
+    def exactly_once_support(self) -> str:
+        """The workers' exactly.once.source.support."""
+        return "enabled" if self.exactly_once else "disabled"
 
     @property
     def absent_nodes(self) -> tuple[str, ...]:
@@ -97,6 +103,7 @@ class Instance:
             "settings": self.settings,
             "wanted": self.wanted,
             "secured": self.secured,
+            "exactly_once": self.exactly_once,
             "brokers": self.brokers,
             "workers": self.workers,
             "postgres_base": None if self.postgres_base is None else str(self.postgres_base),
@@ -176,6 +183,7 @@ def load(layout: Layout, name: str, *, damaged: bool = False) -> Instance:
         instance.settings = content["settings"]
         instance.wanted = content["wanted"]
         instance.secured = content.get("secured", False)
+        instance.exactly_once = content.get("exactly_once", False)
         instance.brokers, instance.workers = content.get("brokers", 1), content.get("workers", 1)
         base = content["postgres_base"]
     except (KeyError, TypeError) as error:

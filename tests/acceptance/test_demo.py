@@ -26,11 +26,11 @@ def demo_stack() -> Iterator[str]:
     run("test-demo", "reset")
 
 
-def demo(stack: str, *options: str) -> subprocess.CompletedProcess[str]:
+def demo(stack: str, exactly_once: str, *options: str) -> subprocess.CompletedProcess[str]:
     return subprocess.run(
         ["scripts/demo", "--name", stack, *options],
         cwd=ROOT,
-        env=os.environ,
+        env={**os.environ, "OUTBOX_EXACTLY_ONCE": exactly_once},
         capture_output=True,
         text=True,
         timeout=3 * PATIENCE_SECONDS,
@@ -41,9 +41,9 @@ def demo(stack: str, *options: str) -> subprocess.CompletedProcess[str]:
 @pytest.mark.postgres
 @pytest.mark.kafka
 @pytest.mark.connect
-@pytest.mark.parametrize("turn", ["first", "second"])
-def test_demo(demo_stack: str, turn: str) -> None:
-    done = demo(demo_stack, "--orders", str(ORDERS))
+@pytest.mark.parametrize("exactly_once", ["disabled", "enabled"])
+def test_demo(demo_stack: str, exactly_once: str) -> None:
+    done = demo(demo_stack, exactly_once, "--orders", str(ORDERS))
     lines = done.stdout.splitlines()
     assert lines[-1] == (
         f"demo: written={ORDERS} delivered={ORDERS} applied={ORDERS} missing=0 duplicated=0"
@@ -52,6 +52,8 @@ def test_demo(demo_stack: str, turn: str) -> None:
     assert len([line for line in lines if "kill -9 billing" in line]) == 2
     assert len([line for line in lines if "kill -9 Kafka Connect" in line]) == 1
     assert any(re.fullmatch(r" +invoices +1,000 +0", line) for line in lines)
+    if exactly_once == "enabled":
+        assert any(re.fullmatch(r" +records in the topics +1,000 +0", line) for line in lines), done.stdout
     commands = lines[lines.index("The stack is left running. Try next:") + 2 : -2]
     assert len(commands) == 3
 

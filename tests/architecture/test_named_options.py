@@ -21,7 +21,7 @@ FOREIGN = {
     "event_topics.py": "--add-config --alter --bootstrap-server",
     "preflight.py": "--bootstrap-server --create --partitions --replication-factor",
     "groups.py": "--bootstrap-server --max-messages --offset --partition --property",
-    "task_failures.py": "--add --allow-principal --bootstrap-server --operation",
+    "task_failures.py": "--add --allow-principal --bootstrap-server --operation --transactional-id",
 }
 
 

@@ -78,6 +78,7 @@ EXIT_CODES = {
 VERDICT_KEYS = {
     "catalog_xmin_old",
     "catching_up",
+    "snapshot_running",
     "configuration_drift",
     "connect_unreachable",
     "connector_paused",

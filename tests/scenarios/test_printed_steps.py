@@ -20,7 +20,7 @@ from support.printed_step_cases import ALL, CAPTURED, CASES, RELAYED, StepCase
 from support.run_length import LONG
 from support.waiting import until
 
-WITHOUT_A_STEP = {Key.CATCHING_UP, Key.UNPROVEN, Key.HEALTHY, Key.IDLE}
+WITHOUT_A_STEP = {Key.SNAPSHOT_RUNNING, Key.CATCHING_UP, Key.UNPROVEN, Key.HEALTHY, Key.IDLE}
 # These need other servers or programs, and their steps are the same in every mode.
 FOLLOWED_ELSEWHERE = {
     Key.RABBITMQ_UNREACHABLE: "test_messages_without_a_confirm_are_sent_again",

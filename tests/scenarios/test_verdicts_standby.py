@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shlex
 import shutil
 import subprocess
 import threading
@@ -14,11 +15,14 @@ from typing import Any
 import psycopg
 import pytest
 from psycopg.conninfo import make_conninfo
+from psycopg.sql import Literal
 
+from fixtures.provision import Answer, run_outboxctl
 from fixtures.stack import Stack, _instance, run
 from fixtures.verdicts import MAJORS, QUICK, Acted
 from local_stack.accounts import server_account
 from outbox_connectors.definition import TableName
+from outbox_connectors.errors import ExitCode
 from outbox_pipeline.watch.assess import assess
 from outbox_pipeline.watch.past.history import History, remember
 from outbox_pipeline.watch.sampling import Sampler
@@ -26,6 +30,7 @@ from outbox_pipeline.watch.sources.postgres import PostgresSource
 from outbox_pipeline.watch.sources.sample import WatchedNames
 from outbox_pipeline.watch.verdict import Verdict, VerdictKey
 from support.free_port import free_port
+from support.pages import code
 from support.waiting import PATIENCE_SECONDS, until
 
 pytestmark = [pytest.mark.matrix, pytest.mark.slow]
@@ -158,8 +163,7 @@ def test_a_standby_without_and_with_a_copy_of_the_slot(standby: Standby, acted: 
         conn.execute("ALTER SYSTEM SET sync_replication_slots = on")
         conn.execute("SELECT pg_reload_conf()")
     with psycopg.connect(standby.primary.conninfo("shop"), autocommit=True) as conn:
-        # The copy is made once the standby has what the slot needs.
-        conn.execute("SELECT pg_log_standby_snapshot()")
+        _await_copy(conn, standby)
         standby.expect(names, VerdictKey.HEALTHY, acted)
     # A slot of the standby's own is judged like any other.
     own = replace(names, slot="own", failover=False)
@@ -174,6 +178,76 @@ def test_a_standby_without_and_with_a_copy_of_the_slot(standby: Standby, acted: 
         )
         standby.expect(own, VerdictKey.CONSUMER_DOWN, acted)
         conn.execute("SELECT pg_drop_replication_slot('own')")
+
+
+def test_go_or_no_go_for_a_failover(standby: Standby, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("OUTBOX_PG_ADMIN", standby.primary.conninfo("shop"))
+
+    def ask(port: object = standby.port) -> Answer:
+        line = code("how-to/fail-over", "sh")[0].replace("host=db2 port=5432", f"port={port}")
+        arguments = ["--json", "--slot", SLOT, *shlex.split(line)[1:]]
+        return run_outboxctl(arguments, (standby.primary.environ["PGPASSWORD"],))
+
+    def expect(*codes: str) -> None:
+        def given() -> bool:
+            return {one["code"] for one in ask().document()["findings"]} == set(codes)
+
+        until(given, f"the findings {codes}", pause_seconds=0.5)
+
+    def change(conn: psycopg.Connection[Any], setting: str) -> None:
+        conn.execute(f"ALTER SYSTEM {setting}".encode())
+        conn.execute("SELECT pg_reload_conf()")
+
+    with (
+        psycopg.connect(standby.primary.conninfo("shop"), autocommit=True) as primary,
+        standby.connect() as conn,
+    ):
+        assert ask(standby.primary.environ["PGPORT"]).code == ExitCode.USAGE
+        expect("slot-not-synchronized", "standby-not-awaited")
+        assert (ask().code, ask().document()["go"]) == (ExitCode.CRITICAL, False)
+        change(conn, "SET sync_replication_slots = on")
+        _await_copy(primary, standby)
+        expect("standby-not-awaited")
+
+        ((link,),) = conn.execute("SHOW primary_conninfo")
+        change(conn, "SET primary_conninfo = ''")
+        until(
+            lambda: not conn.execute("SELECT FROM pg_stat_wal_receiver").fetchall(), "the standby is cut off"
+        )
+        primary.execute("INSERT INTO outbox VALUES (gen_random_uuid(), now())")
+        primary.execute("SELECT pg_replication_slot_advance(%s, pg_current_wal_flush_lsn())", (SLOT,))
+        expect("connector-ahead", "standby-not-awaited")
+        change(conn, f"SET primary_conninfo = {Literal(link).as_string(None)}")
+
+        change(primary, "SET synchronized_standby_slots = 'standby'")
+        try:
+            expect()
+            assert (ask().code, ask().document()["go"]) == (ExitCode.OK, True)
+            primary.execute("INSERT INTO outbox VALUES (gen_random_uuid(), now())")
+            until(
+                lambda: conn.execute("SELECT count(*) FROM outbox").fetchone() == (2,), "the row is replayed"
+            )
+            conn.execute("SELECT pg_promote()")
+        finally:
+            change(primary, "RESET synchronized_standby_slots")
+        changes = conn.execute(
+            "SELECT data FROM pg_logical_slot_peek_binary_changes"
+            "('kept', NULL, NULL, 'proto_version', '1', 'publication_names', 'kept')"
+        )
+        assert b"I" in {data[:1] for (data,) in changes}, "the promoted standby delivers the unread row"
+
+
+def _await_copy(primary: psycopg.Connection[Any], standby: Standby) -> None:
+    """A copy stays temporary until the slot has advanced to WAL and catalog rows that the standby has."""
+
+    def copied() -> object:
+        primary.execute("SELECT pg_current_xact_id()")
+        primary.execute("SELECT pg_log_standby_snapshot()")
+        primary.execute("SELECT pg_replication_slot_advance(%s, pg_current_wal_flush_lsn())", (SLOT,))
+        with standby.connect() as conn:
+            return conn.execute("SELECT FROM pg_replication_slots WHERE synced AND NOT temporary").fetchall()
+
+    until(copied, "the slot is copied", pause_seconds=0.3)
 
 
 def _with_snapshots(primary: psycopg.Connection[Any], create: Callable[[], object]) -> None:

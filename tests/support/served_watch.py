@@ -48,10 +48,18 @@ class ServedWatch:
 
 
 @contextmanager
-def served_watch(folder: Path, *options: str) -> Iterator[ServedWatch]:
-    """Run the watch while the block runs."""
+def served_watch(folder: Path, *options: str, of: tuple[str, ...] = ()) -> Iterator[ServedWatch]:
+    """Run the watch while the block runs, on the folder or on what the global options `of` select."""
     port, log = free_port(), folder / "watch.log"
-    command = [str(PROGRAM), "-f", str(folder), "watch", "--no-history", "--serve", f":{port}", *options]
+    command = [
+        str(PROGRAM),
+        *(of or ("-f", str(folder))),
+        "watch",
+        "--no-history",
+        "--serve",
+        f":{port}",
+        *options,
+    ]
     with log.open("wb") as file, subprocess.Popen(command, stdout=file, stderr=file) as process:
         try:
             until(lambda: is_open(port) or process.poll() is not None, "the watch listens")

@@ -57,6 +57,8 @@ def check(
     """
     view = View(config, debezium, postgres_major, table)
     found = [finding for rule in _RULES for finding in rule(view)]
+    if not view.is_for_outbox:
+        found, table = [finding for finding in found if finding.code in _OF_ANY_CONNECTOR], None
     ours = not own_format and foreign_rules.follows_contract(view)
     if table is not None:
         rules = table_rules.RULES if ours else table_rules.FOREIGN_RULES
@@ -71,6 +73,22 @@ def check(
     return sorted(found, key=lambda finding: (order.index(finding.severity), kinds.index(finding.kind)))
 
 
+# The findings that also hold for a connector of ordinary tables.
+_OF_ANY_CONNECTOR: Final = frozenset(
+    (
+        *(
+            "connector-class",
+            "topic-prefix",
+            "slot-failover",
+            "slot-drop-on-stop",
+            "offset-mismatch-strategy",
+        ),
+        *("errors-tolerance", "event-failures", "producer-acks", "producer-idempotence", "flush-lsn-source"),
+        *("literal-secret", "logged-payloads", "no-tls", "status-interval", "queue-size", "message-prefixes"),
+        *("misspelt-option", "misspelt-value", "renamed-option", "unlisted-alias", "untyped-alias"),
+        "heartbeat-query-unused",
+    )
+)
 # Findings that depend on a whole group of properties. Others name theirs in `Finding.assumes`.
 _OF_THE_ROUTER: Final = frozenset(
     (

@@ -91,6 +91,12 @@ class View:
         return self.debezium is not None and self.debezium < version
 
     @property
+    def is_for_outbox(self) -> bool:
+        """Whether the connector is meant for an outbox, even if its Event Router is missing or misnamed."""
+        hints = (text for key, text in self.config.items() if key.startswith(("transforms", "table.include")))
+        return any("outbox" in text.lower() or "EventRouter" in text for text in hints)
+
+    @property
     def references(self) -> tuple[str, ...]:
         """The names of the non-secret properties whose value contains a `${provider:...}` reference."""
         return tuple(key for key, text in self.config.items() if holds_reference(text) and not is_secret(key))

@@ -193,6 +193,9 @@ KEYS: Final = (
         "to what Kafka Connect holds for it: the word `absent` (not set), the word `secret` (a plaintext "
         "secret), or its ${provider:...} reference. When outboxctl needs the real value, such as the "
         "database host, it uses the other keys of this file."),
+    Key("connect.exactly_once", types.FLAG, "false",
+        "Write each event to its topic exactly once, for readers with isolation.level=read_committed. Every "
+        "worker of the Connect cluster needs exactly.once.source.support=enabled."),
     Key("connect.managed_by", types.MANAGED_BY, "outboxctl",
         "Who registers the connector: outboxctl, or operator (such as Strimzi). With operator, `outboxctl "
         "plan` still shows differences, but `outboxctl apply` does not change the connector."),

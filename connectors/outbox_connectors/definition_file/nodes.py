@@ -20,8 +20,8 @@ from outbox_connectors.text.nearest_word import nearest
 
 T = TypeVar("T")
 
-_TRUE: Final = ("true", "yes", "on")
-_FALSE: Final = ("false", "no", "off")
+_TRUE: Final = ("true", "yes", "on", "enabled")
+_FALSE: Final = ("false", "no", "off", "disabled")
 
 
 class Kind(StrEnum):

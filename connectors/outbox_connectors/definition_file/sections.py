@@ -272,6 +272,7 @@ def _connect(section: Section, pipeline: str) -> Connect:
         adopted=section.flag("adopted"),
         keep=_kept(section),
         managed_by=section.parsed("managed_by", ManagedBy),
+        exactly_once=section.flag("exactly_once"),
     )
 
 

@@ -172,7 +172,7 @@ REFERENCE: Final = ValueType(
 
 FLAG: Final = ValueType(
     ("boolean", "string"),
-    {"pattern": _or_variable("true|false|yes|no|on|off")},
+    {"pattern": _or_variable("true|false|yes|no|on|off|enabled|disabled")},
     remedy="write true or false",
 )
 PAYLOAD: Final = _one_of(Payload)

@@ -24,6 +24,7 @@ from outbox_pipeline.interruption import PROBLEM, REMEDY, Interruption
 
 if TYPE_CHECKING:
     from outbox_connectors.definition import Definition
+    from outbox_pipeline.operations.adopt.observation import Observer
 
 # heading in --help -> name -> (module:attribute, line in --help)
 _GROUPS: dict[str, dict[str, tuple[str, str]]] = {
@@ -62,6 +63,7 @@ _GROUPS: dict[str, dict[str, tuple[str, str]]] = {
         "prune": ("prune:prune_", "Remove old, delivered rows from the outbox."),
         "switch": ("switch:switch_", "Switch a live outbox from the connector to the relay, or back."),
         "reshard": ("reshard:reshard_", "Change the number of slots and connectors of a live outbox."),
+        "failover-check": ("failover_check:failover_check", "Say whether a standby may be promoted now."),
         "upgrade-check": ("upgrade_check:upgrade_check", "Show what to do before and after pg_upgrade."),
         "destroy": ("provision:destroy", "Remove the objects that apply created."),
     },
@@ -73,14 +75,13 @@ _GROUPS: dict[str, dict[str, tuple[str, str]]] = {
 }
 COMMANDS = {name: command for group in _GROUPS.values() for name, command in group.items()}
 
-# The commands that read rows of the outbox, of those that work with --connector instead of a definition file.
-_READ_ROWS = ("status", "slots", "audit")
+_OF_A_CLUSTER = ("status", "watch")  # with --url alone, these show all of its connectors
 _OWN_FILE_OPTION = frozenset({"connectors", "adopt"})  # these commands have their own --file option
 
 # The commands that need Kafka or Kafka Connect, each with the hint shown for a RabbitMQ pipeline.
 _NO_CONNECTOR = "there is no connector or slot: outboxctl relay publishes, outboxctl status shows its state"
 KAFKA_ONLY = {
-    **dict.fromkeys(("render", "connectors", "recover", "reshard"), _NO_CONNECTOR),
+    **dict.fromkeys(("render", "connectors", "recover", "reshard", "failover-check"), _NO_CONNECTOR),
     "switch": "if a connector still reads this outbox, run switch with the connector's definition file",
     "doctor": "run outboxctl plan and outboxctl status",
     "destroy": "stop the relay, then manually remove the objects that outboxctl plan lists",
@@ -99,12 +100,17 @@ class Invocation:
     connector: str | None = None
     url: str | None = field(default=None, repr=False)
     command: str | None = None
+    slot: str | None = None
     _definition: Definition | None = field(default=None, repr=False)
 
     @property
     def several(self) -> bool:
-        """Whether -f was given a folder or more than one file."""
-        return not self.connector and (len(self.files) > 1 or os.path.isdir(self.files[0]))
+        """Whether -f was given a folder or more than one file, or --url a cluster without --connector."""
+        if self.connector or self.slot:
+            return False
+        if self.url and self.command in _OF_A_CLUSTER:
+            return True
+        return len(self.files) > 1 or os.path.isdir(self.files[0])
 
     @property
     def file(self) -> Path:
@@ -124,18 +130,16 @@ class Invocation:
         """
         for option, given in options.items():
             if given and self.several:
-                raise UsageError(f"{option} works on one pipeline", remedy="name one file with -f")
+                raise UsageError(f"{option} works on one pipeline", remedy="name one with -f or --connector")
 
     def definition(self) -> Definition:
         """Return the pipeline definition, loading and caching it on first use.
 
-        With --connector, the definition is derived from the live connector instead of a file. Raises
-        UsageError if the command requires Kafka and the pipeline publishes to RabbitMQ.
+        With --connector, --url or --slot, the definition is derived from the servers instead of a file.
+        Raises UsageError if the command requires Kafka and the pipeline publishes to RabbitMQ.
         """
-        if self._definition is None and self.connector:
-            from outbox_pipeline.cli.adopt import observed_definition
-
-            self._definition = observed_definition(self, reads_rows=self.command in _READ_ROWS)
+        if self._definition is None and self.observes:
+            self._definition = self.observer().one(self.connector, self.slot)
         if self._definition is None:
             from outbox_connectors import loading
 
@@ -143,6 +147,17 @@ class Invocation:
         if self._definition.rabbitmq is not None and self.command in KAFKA_ONLY:
             raise self.needs_kafka(self.command, KAFKA_ONLY[self.command])
         return self._definition
+
+    @property
+    def observes(self) -> bool:
+        """Whether the command looks at somebody else's connector or slot, and must not write there."""
+        return bool(self.connector or self.slot or (self.url and self.command not in ("connectors", "adopt")))
+
+    def observer(self) -> Observer:
+        """Return what derives definitions from the servers."""
+        from outbox_pipeline.operations.adopt.observation import Observer
+
+        return Observer(self.url, str(self.command), os.environ, output.progress)
 
     def needs_kafka(self, what: str, remedy: str = "leave it out") -> UsageError:
         """Build the error for a command or an option that does not apply to RabbitMQ."""
@@ -202,6 +217,8 @@ class LazyGroup(click.Group):
 
 @click.group(
     cls=LazyGroup,
+    invoke_without_command=True,
+    no_args_is_help=True,
     context_settings={"help_option_names": ["-h", "--help"], "max_content_width": 100},
     epilog="Exit: 0 ok, 1 failed, 2 usage, 3 different, 4 warning, 5 critical, 6 unreachable, 7 refused.",
 )
@@ -218,7 +235,10 @@ class LazyGroup(click.Group):
     help="Definition file. The plan, status and watch commands also accept a folder or several -f options.",
 )
 @click.option("--connector", metavar="NAME", help="Inspect this connector without a definition file.")
-@click.option("--url", metavar="URL", help="With --connector: address of Kafka Connect.")
+@click.option(
+    "--url", metavar="URL", help="Address of Kafka Connect. Alone: all of its connectors for PostgreSQL."
+)
+@click.option("--slot", metavar="NAME", help="Inspect this replication slot, whoever reads it.")
 @click.option("--json", "as_json", is_flag=True, help="Print the result as a JSON document.")
 @click.option("--debug", is_flag=True, help="Show the traceback of an error.")
 @click.version_option(package_name="outbox-pipeline", prog_name="outboxctl")
@@ -228,20 +248,30 @@ def cli(
     files: tuple[Path, ...],
     connector: str | None,
     url: str | None,
+    slot: str | None,
     as_json: bool,
     debug: bool,
-) -> None:
+) -> object:
     """Provision, watch and run a transactional outbox: PostgreSQL -> Debezium -> Kafka."""
-    command, url = ctx.invoked_subcommand, checked_url(url)
-    if connector:
+    command, url = ctx.invoked_subcommand or "status", checked_url(url)
+    if connector and not (url := url or os.environ.get("OUTBOX_CONNECT_URL")):
+        raise UsageError("--connector and --url must be used together", remedy="give both")
+    if slot and url and not connector:
+        raise UsageError(
+            "--slot with --url needs --connector", remedy="name the connector, or leave out --url"
+        )
+    ctx.obj = invocation = Invocation(files, as_json, debug, connector, url, command, slot)
+    if invocation.observes:
         from outbox_pipeline.servers.shell_commands import WITHOUT_FILE
 
-        url = url or os.environ.get("OUTBOX_CONNECT_URL")
         if command not in WITHOUT_FILE:
             raise UsageError(f"{command} needs a definition file", remedy="write one with outboxctl adopt")
-    if bool(connector) != bool(url) and (connector or command not in ("connectors", "adopt")):
-        raise UsageError("--connector and --url must be used together", remedy="give both")
-    ctx.obj = Invocation(files, as_json, debug, connector, url, command)
+    if ctx.invoked_subcommand:
+        return None
+    status = cli.get_command(ctx, command)
+    if status is None or not invocation.observes:
+        ctx.fail("Missing command.")
+    return ctx.invoke(status)
 
 
 def checked_url(url: str | None) -> str | None:

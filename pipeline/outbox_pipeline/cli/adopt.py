@@ -1,26 +1,23 @@
-"""`outboxctl adopt`: derive a definition from an existing connector or table.
-
-`outboxctl --connector` uses the same code to work without a definition file.
-"""
+"""`outboxctl adopt`: derive a definition from an existing connector or table."""
 
 from __future__ import annotations
 
 import os
 from collections.abc import Sequence
-from dataclasses import asdict, replace
+from dataclasses import asdict
 from pathlib import Path
 from typing import Any
 
 import click
 
 from outbox_connectors import starting_file
-from outbox_connectors.definition import Definition, ManagedBy, Secret, TableName
-from outbox_connectors.errors import ExitCode, UsageError
+from outbox_connectors.definition import ManagedBy, Secret, TableName
+from outbox_connectors.errors import ExitCode, Refused, UsageError
 from outbox_pipeline.cli import Invocation, checked_url, output, pass_invocation
 from outbox_pipeline.connect import configuration
 from outbox_pipeline.connect.client import ConnectClient
 from outbox_pipeline.operations.adopt import polled_table, report, survey
-from outbox_pipeline.operations.adopt.access import ServerAccess, connectors_login, server_access
+from outbox_pipeline.operations.adopt.access import ServerAccess, access_from
 from outbox_pipeline.operations.adopt.description import (
     ADMIN_VARIABLE,
     AdoptionChoices,
@@ -32,6 +29,7 @@ from outbox_pipeline.operations.adopt.survey import ExistingConnector
 from outbox_pipeline.servers import postgres
 from outbox_pipeline.servers.outbox_shape import Connection
 
+_URL_OR_TABLE = "give --url, or --table if no connector reads the outbox"
 _FILE = click.Path(path_type=Path, dir_okay=False)
 
 
@@ -122,7 +120,9 @@ def adopt(
     polled = None if name or file else table
     if (topic or column) and not polled:
         raise UsageError("--topic and --column require --table, without --connector and --file")
-    access = _access(checked_url(url) or invocation.url, kafka, kafka_config, needs_connect=not polled)
+    access = access_from(os.environ, checked_url(url) or invocation.url, kafka, kafka_config)
+    if not (polled or access.connect.url):
+        raise UsageError("the address of Kafka Connect is not known", remedy=_URL_OR_TABLE)
     operator = file is not None and configuration.is_resource(file)
     choices = AdoptionChoices(
         access.keys, managed_by=ManagedBy.OPERATOR if operator else ManagedBy.OUTBOXCTL, **chosen
@@ -155,6 +155,13 @@ def _of_connector(
     connector: ExistingConnector,
     table: str | None,
 ) -> tuple[Description, AdoptionReport]:
+    if not connector.uses_pgoutput:
+        raise Refused(
+            "cannot be adopted while its plugin.name is not pgoutput",
+            where=f"connector {connector.name}",
+            remedy="docs/how-to/move-to-pgoutput.md moves it over without losing an event; status, watch, "
+            "doctor, slots and audit work as it is",
+        )
     with _session(connector.config["database.dbname"], os.environ.get(ADMIN_VARIABLE, "")) as conn:
         found = survey.with_topics(survey.read(conn, client, connector, table), access.kafka)
         described = describe(found, choices, {**os.environ, **access.secrets})
@@ -172,44 +179,6 @@ def _of_table(
             conn, TableName(schema or "public", name), given, topic, choices, {**os.environ, **access.secrets}
         )
         return described, polled_table.report(conn, described.definition)
-
-
-def observed_definition(invocation: Invocation, *, reads_rows: bool) -> Definition:
-    """Derive a definition from the connector given with --connector, without correcting unsafe settings.
-
-    Pass `reads_rows=True` if the command will query the outbox table. Such a query can run code written
-    by the table's owner, with this session's privileges. With `reads_rows`, the definition therefore
-    omits `outbox.owner`, the setting that marks the owner as trusted.
-    """
-    access = _access(invocation.url, None, None)
-    with ConnectClient(access.connect) as client:
-        connector = _connector(client, invocation.connector, None, ())
-        login = connectors_login(connector, os.environ)
-        if login:
-            output.progress(f"neither ${ADMIN_VARIABLE} nor $PGHOST is set: using the connector's own login")
-        admin = login or os.environ.get(ADMIN_VARIABLE, "")
-        with _session(connector.config["database.dbname"], admin) as conn:
-            found = survey.read(conn, client, connector)
-    if reads_rows:
-        found = replace(found, untrusted_owner="")
-    environ = {**os.environ, **access.secrets, ADMIN_VARIABLE: admin}
-    definition = describe(found, AdoptionChoices(access.keys, correct=False), environ).definition
-    # An address from the environment may contain a password, and need not be repeated.
-    url = () if invocation.url == os.environ.get("OUTBOX_CONNECT_URL") else ("--url", str(invocation.url))
-    return replace(definition, selected_by=("--connector", connector.name, *url))
-
-
-def _access(
-    url: str | None, kafka: str | None, properties: Path | None, *, needs_connect: bool = True
-) -> ServerAccess:
-    url = url or os.environ.get("OUTBOX_CONNECT_URL")
-    if needs_connect and not url:
-        raise UsageError(
-            "the address of Kafka Connect is not known",
-            remedy="give --url, or --table if no connector reads the outbox",
-        )
-    file = properties or os.environ.get("OUTBOX_KAFKA_CONFIG")
-    return server_access(url, kafka or os.environ.get("OUTBOX_KAFKA_BOOTSTRAP"), Path(file) if file else None)
 
 
 def _connector(

@@ -6,7 +6,7 @@ import json
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, nullcontext, redirect_stdout
 from dataclasses import dataclass, replace
-from functools import wraps
+from functools import partial, wraps
 from io import StringIO
 from typing import Any
 
@@ -31,12 +31,12 @@ class Target:
 
     client: ConnectClient
     name: str
-    admin: Secret  # libpq conninfo; empty: libpq's own PG* environment
+    admin: Callable[[], Secret]  # finds the libpq conninfo; empty: libpq's own PG* environment
     definition: Definition | None = None
 
     def database(self, name: str) -> psycopg.Connection[Any]:
         """Connect to the connector's database."""
-        conn = postgres.connect(self.admin, application_name="outboxctl connectors", dbname=name or None)
+        conn = postgres.connect(self.admin(), application_name="outboxctl connectors", dbname=name or None)
         postgres.administer(conn)
         return conn
 
@@ -126,9 +126,13 @@ class ConnectTarget:
         chosen = name or self.invocation.connector or (definition.connect.connector if definition else None)
         if not chosen:
             raise UsageError("no connector is given", remedy="give its name, or a definition with -f")
-        admin = definition.postgres.admin if definition else Secret("")
         with self.client() as client:
-            yield Target(client, chosen, admin, definition)
+            yield Target(client, chosen, partial(self._admin, definition, chosen), definition)
+
+    def _admin(self, definition: Definition | None, name: str) -> Secret:
+        if definition is not None:
+            return definition.postgres.admin
+        return replace(self.invocation, url=self.url).observer().login(name)
 
 
 def each_shard(command: Callable[..., int | None]) -> Callable[..., int | None]:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import click
 
 from outbox_connectors.checks.finding_kinds import mentioned
+from outbox_connectors.definition import Capture
 from outbox_connectors.findings import Finding, Severity
 from outbox_pipeline.cli import Invocation, output, pass_invocation
 from outbox_pipeline.cli.provision import systems
@@ -28,8 +29,11 @@ def doctor(invocation: Invocation, everything: bool) -> int:
     critical finding, 6 when an object could not be read.
     """
     definition = invocation.definition()
-    with systems(definition) as (conn, client):
-        report = examination.examine(conn, client, definition)
+    if definition.capture is Capture.OUTBOX:
+        with systems(definition) as (conn, client):
+            report = examination.examine(conn, client, definition)
+    else:
+        report = examination.examine_without_outbox(definition)
     if invocation.json:
         output.json_document(report.document())
         return report.exit_code

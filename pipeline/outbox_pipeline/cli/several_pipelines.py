@@ -35,6 +35,8 @@ def load(invocation: Invocation) -> tuple[DefinitionSet, float]:
     unresponsive server.
     """
     _prepare_process()
+    if invocation.observes:
+        return invocation.observer().all(), 1.0
     began, used = time.monotonic(), time.thread_time()
     found = load_all(invocation.files, os.environ)
     slowdown = (time.monotonic() - began) / max(time.thread_time() - used, LEAST_CPU_SECONDS)

@@ -109,9 +109,10 @@ def status(
 
 def _look(definition: Definition, options: _Options, turns: Turns | None = None) -> Assessment:
     file = None if options.no_history else history.file_of(os.environ, definition.pipeline, definition.source)
+    store = not definition.observed
 
     def look_at(shard: Definition, sleep: Callable[[float], None]) -> Assessment:
-        with Sampler.of(shard, reconciliation) as sampler:
+        with Sampler.of(shard, reconciliation, store=store) as sampler:
             return look(
                 sampler,
                 thresholds_of(shard.watch),
@@ -120,13 +121,13 @@ def _look(definition: Definition, options: _Options, turns: Turns | None = None)
                 sleep=sleep,
                 slowdown=turns.slowdown if turns else 1.0,
                 wait_seconds=options.wait,
-                note_gaps=GapMemory(shard).noted,
+                note_gaps=GapMemory(shard, store=store).noted,
             )
 
     # Only the calling thread counts towards the concurrency limit, so only the first shard uses turns.sleep.
     first, *others = definition.shards
     looks = [partial(look_at, first, turns.sleep if turns else time.sleep)]
-    with closing(ReconciliationSource(definition)) as reconciliation:
+    with closing(ReconciliationSource(definition, store=store)) as reconciliation:
         return assess_all([*looks, *(partial(look_at, other, time.sleep) for other in others)])
 
 

@@ -123,9 +123,9 @@ def watch(
     is never restarted if it failed on an oversized message, or if outboxctl apply did not create its
     connector.
 
-    The postgres.admin role needs only the CONNECT privilege. Membership in pg_monitor gives more detail.
     Maintenance needs the privileges of the table's owner.
     """
+    observe = _observes(invocation, observe, writes=bool(tidy or restart_failed or tick_only))
     _check_options(observe, restart_failed=restart_failed, dry_run=dry_run, tick_only=tick_only, once=once)
     if not tick_only:
         from outbox_pipeline.cli import live  # imports rich and the HTTP server
@@ -146,6 +146,12 @@ def watch(
             dry_run=dry_run,
         )
     return _tick_only(invocation, once, observe)
+
+
+def _observes(invocation: Invocation, given: bool | None, *, writes: bool) -> bool | None:
+    if invocation.observes and (given is False or writes):
+        raise UsageError("without a definition file, watch only observes", remedy="leave out that option")
+    return invocation.observes or given
 
 
 def _check_options(

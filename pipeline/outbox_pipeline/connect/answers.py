@@ -120,6 +120,11 @@ class SourceOffset:
         return self.lsn if self.lsn_proc is None else self.lsn_proc
 
     @property
+    def incremental_snapshot(self) -> bool:
+        """Whether an incremental snapshot was under way."""
+        return bool(self.raw.get("incremental_snapshot_collections"))
+
+    @property
     def committed_at(self) -> float | None:
         """The time at which the transaction at this offset committed, or None if unknown.
 

@@ -114,6 +114,15 @@ class ConnectClient:
         with self._parsing("the list of connectors"):
             return tuple(answers.status(body[name]["status"]) for name in sorted(body))
 
+    def stored_configs(self) -> dict[str, dict[str, str]]:
+        """Return the stored configuration of every connector, by name.
+
+        Unlike `stored_config`, this is answered from the worker's memory, also while Kafka is down.
+        """
+        body = self._http.send("GET", "/connectors", params={"expand": "info"}).body
+        with self._parsing("the list of connectors"):
+            return {str(name): _texts(body[name]["info"]["config"]) for name in sorted(body)}
+
     # One connector
 
     def config(self, name: str) -> dict[str, str] | None:
@@ -162,7 +171,7 @@ class ConnectClient:
         if answer.status == 404:
             return None
         with self._parsing(f"the configuration of {name}"):
-            return {str(key): "" if value is None else str(value) for key, value in answer.body.items()}
+            return _texts(answer.body)
 
     def create(self, name: str, config: Mapping[str, str], initial_state: str = "RUNNING") -> None:
         """Create a connector. Raises Failed if it already exists or if Connect refuses the configuration.
@@ -393,3 +402,7 @@ def _error_text(answer: HttpAnswer) -> str:
     lines = answer.lines
     first = next((i + 1 for i, line in enumerate(lines) if line.endswith("error(s):")), 0)
     return "; ".join(line for line in lines[first:] if not line.startswith("You can also find"))
+
+
+def _texts(config: Mapping[object, object]) -> dict[str, str]:
+    return {str(key): "" if value is None else str(value) for key, value in config.items()}

@@ -31,6 +31,7 @@ from outbox_pipeline import sql
 from outbox_pipeline.connect.client import ConnectClient, SourceOffset
 from outbox_pipeline.errors import Refused
 from outbox_pipeline.servers import lsn
+from outbox_pipeline.servers.positions import publication_of
 from outbox_pipeline.servers.shell_commands import shell_word
 
 DROPS_SLOT = "with slot.drop.on.stop=true the task drops its slot whenever it stops"
@@ -74,9 +75,10 @@ def step_back(offset: SourceOffset) -> int | None:
     return None if offset.resume_at is None else offset.resume_at - 1
 
 
-def open_transactions(conn: psycopg.Connection[Any], publication: str) -> tuple[OpenTransaction, ...]:
+def open_transactions(conn: psycopg.Connection[Any], publication: str | None) -> tuple[OpenTransaction, ...]:
     """Find the open or prepared transactions that have written to a published table, oldest first.
 
+    Without a `publication`, every table counts.
     Reads pg_locks and pg_stat_activity in one statement and locks no table. A role without pg_read_all_stats
     sees these transactions too, but not their application and age.
     """
@@ -145,7 +147,7 @@ def protect_offset(
     if not reason:
         config = client.config(name) or {}
         with database(config.get("database.dbname", "")) as conn:
-            transactions = open_transactions(conn, config.get("publication.name", "dbz_publication"))
+            transactions = open_transactions(conn, publication_of(config))
         reason = reason_to_wait(offset, debezium, transactions)
     if reason:
         status = client.status(name)

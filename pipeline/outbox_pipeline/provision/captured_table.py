@@ -12,6 +12,7 @@ from outbox_connectors.definition import HEARTBEAT_SUFFIX, TableName
 from outbox_connectors.text.masking import holds_reference
 from outbox_pipeline import sql as statements
 from outbox_pipeline.provision import publications, tables
+from outbox_pipeline.servers.positions import publication_of
 
 
 def read(conn: psycopg.Connection[TupleRow], config: Mapping[str, str]) -> CapturedTable | None:
@@ -59,7 +60,7 @@ def captured_by(conn: psycopg.Connection[TupleRow], config: Mapping[str, str]) -
     """
     found = _passing_filters(conn, config)
     publication = publications.read(conn, config.get("publication.name") or "dbz_publication")
-    if publication is None or publication.all_tables:
+    if publication is None or publication.all_tables or publication_of(config) is None:
         return found
     named = {TableName(entry["schema"], entry["name"]) for entry in publication.tables}
     named |= {root for name, root, _ in _tables(conn) if name in named}

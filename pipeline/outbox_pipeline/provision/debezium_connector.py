@@ -24,6 +24,7 @@ from outbox_pipeline.connect.configuration import differences
 from outbox_pipeline.connect.registration import await_restart, foreign, is_working, require_debezium
 from outbox_pipeline.errors import Failed
 from outbox_pipeline.ids import gap_table
+from outbox_pipeline.provision import exactly_once
 from outbox_pipeline.servers import postgres
 from outbox_pipeline.servers.plan import FieldChange, ObjectPlan, State, blocked
 from outbox_pipeline.servers.positions import never_started
@@ -107,6 +108,11 @@ def compare(client: ConnectClient, definition: Definition, postgres_major: int) 
     live = client.config(name)
     status = None if live is None else client.status(name)
     planned = plan(live, status, wanted, name)
+    if exactly_once.is_required(wanted):
+        if complaint := exactly_once.refusal(client, wanted):
+            return blocked(KIND, name, complaint, exactly_once.ENABLE)
+        if planned.state is not State.PRESENT or status is None or not is_working(status):
+            planned = replace(planned, warnings=exactly_once.missing_acls(definition))
     if is_left_to_operator(definition) and planned.state is not State.PRESENT:
         return replace(planned, remedy=COMMIT_RESOURCE)
     if planned.state is State.DIFFERENT and live is not None and status is not None and is_working(status):

@@ -14,7 +14,7 @@ from psycopg.rows import TupleRow
 
 from outbox_connectors import checks
 from outbox_connectors.checks import Finding, Severity, transport_rules
-from outbox_connectors.definition import Definition
+from outbox_connectors.definition import Capture, Definition
 from outbox_connectors.errors import ExitCode
 from outbox_connectors.findings import NextStep
 from outbox_connectors.profile import Version, known_losses, protected_overrides
@@ -32,9 +32,10 @@ from outbox_pipeline.provision import (
     publications,
     role_reach,
     server,
+    table_capture,
     topic_replicas,
 )
-from outbox_pipeline.servers import shard_layout, slots
+from outbox_pipeline.servers import captured_tables, postgres, shard_layout, slots
 from outbox_pipeline.servers.plan import ObjectPlan, State
 from outbox_pipeline.servers.positions import APPLY, RECOVERY, PositionCode
 from outbox_pipeline.servers.postgres import server_major
@@ -130,6 +131,45 @@ def examine(conn: psycopg.Connection[TupleRow], client: ConnectClient, definitio
                 found += _connector_findings(conn, client, shard)
             except OutboxError as error:
                 unseen.append(str(error))
+    return _report(definition, found, unseen)
+
+
+def examine_without_outbox(definition: Definition) -> Report:
+    """Check a connector of ordinary tables, or a slot alone. Writes nothing.
+
+    What cannot be read, because PostgreSQL or Kafka Connect does not answer, is listed as `unseen`.
+    """
+    config, name = definition.connect.config, definition.connect.connector
+    found: list[Finding] = []
+    unseen = []
+    with ConnectClient(definition.connect) as client:
+        try:
+            if definition.capture is Capture.TABLES:
+                version = client.debezium_version()
+                found += checks.check(config, debezium=version, own_format=True)
+                found += _status_findings(client.status(name))
+            with postgres.as_admin(definition, "outboxctl", only_look=True) as conn:
+                found += server.findings(server.read(conn))
+                found += _slot_findings(conn, definition)
+                if definition.capture is Capture.TABLES:
+                    found = [one for one in found if one.code not in table_capture.REPLACES]
+                    found += table_capture.findings(captured_tables.read(conn, config))
+                    positions = offsets.read(conn, config, lambda: client.offsets(name), diverged=())
+                    found += [one for one in offsets.verdicts(positions) if _is_fault(one)]
+                elif (slot := slots.read(conn, definition.postgres.slot)) is None or slot.lost:
+                    cause = f"slot {definition.postgres.slot} is missing or lost"
+                    found.append(Finding(PositionCode.SLOT_LOST, Severity.CRITICAL, cause, RECOVERY))
+        except OutboxError as error:
+            unseen.append(str(error))
+    return _report(definition, found, unseen)
+
+
+def _is_fault(position: Finding) -> bool:
+    """Return whether a finding about slot and offset is a fault for tables, where a snapshot is none."""
+    return position.severity is not Severity.OK and position.code != PositionCode.SNAPSHOT_AHEAD
+
+
+def _report(definition: Definition, found: list[Finding], unseen: list[str]) -> Report:
     target = CommandTarget.of(definition)
     unique = dict.fromkeys(
         replace(one, next_step=target.address(one.next_step)) for one in _with_position_next_step(found)
@@ -191,9 +231,8 @@ def _slot_findings(conn: psycopg.Connection[TupleRow], definition: Definition) -
         yield Finding(
             "slot-idle", Severity.WARNING, cause, NextStep(commands=("outboxctl connectors status",)), source
         )
-    if server_major(conn) >= 18 and slots.publication_newer_than_slot(
-        conn, definition.postgres.publication, name
-    ):
+    skips = server_major(conn) >= 18 and definition.capture is Capture.OUTBOX
+    if skips and slots.publication_newer_than_slot(conn, definition.postgres.publication, name):
         yield Finding(
             "publication-late",
             Severity.WARNING,

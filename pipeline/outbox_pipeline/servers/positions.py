@@ -158,6 +158,11 @@ def expected_plugin(config: Mapping[str, str] | None) -> str:
     return PLUGIN if config is None else config.get("plugin.name", _PLUGIN_OF_DEBEZIUM)
 
 
+def publication_of(config: Mapping[str, str]) -> str | None:
+    """Return the name of the connector's publication; None if its plug-in uses none."""
+    return config.get("publication.name", "dbz_publication") if expected_plugin(config) == PLUGIN else None
+
+
 def judge(state: SlotAndOffset) -> tuple[Finding, ...]:
     """Check whether the connector can safely start from its slot and stored offset. Pure.
 

@@ -10,12 +10,14 @@ from typing import Final, Self
 from psycopg import ProgrammingError
 from psycopg.conninfo import conninfo_to_dict, make_conninfo
 
-from outbox_connectors.definition import Definition
+from outbox_connectors.definition import Capture, Definition
 from outbox_connectors.findings import NextStep
 
 # The commands of outboxctl that work with --connector instead of a definition file.
 WITHOUT_FILE: Final = (
     "status",
+    "watch",
+    "failover-check",
     "slots",
     "audit",
     "doctor",
@@ -24,6 +26,13 @@ WITHOUT_FILE: Final = (
     "runbook",
     "connectors",
     "adopt",
+)
+_ON_ANY_SLOT: Final = ("status", "watch", "failover-check", "slots", "doctor", "alerts", "runbook")
+# The commands that work without an outbox.
+POSSIBLE: Final = {Capture.TABLES: (*_ON_ANY_SLOT, "connectors"), Capture.UNKNOWN: _ON_ANY_SLOT}
+NEW_SNAPSHOT: Final = NextStep(
+    "the changes in the gap cannot be read again: the reader needs a new snapshot of its tables. Rows that "
+    "were deleted in the gap are not in a snapshot, so rebuild or reconcile whatever was derived from them"
 )
 # The libpq parameters that lead to the same server as the same user. None of them is a secret.
 _ADDRESS: Final = (
@@ -65,6 +74,7 @@ class CommandTarget:
 
     options: tuple[str, ...] = ()
     conninfo: str = ""
+    capture: Capture = Capture.OUTBOX
 
     @classmethod
     def of(cls, definition: Definition) -> Self:
@@ -76,19 +86,22 @@ class CommandTarget:
         address = {key: admin[key] for key in _ADDRESS if key in admin}
         return cls(
             definition.selected_by,
-            make_conninfo("", **address, dbname=definition.postgres.connector.database),
+            make_conninfo("", **address, dbname=definition.postgres.connector.database or None),
+            definition.capture,
         )
 
     def address(self, step: NextStep) -> NextStep:
         """Return the step with this target named in its outboxctl and psql commands.
 
         With --connector, the first command that needs a definition file, and all after it, are replaced with
-        the command that writes such a file.
+        the command that writes such a file. Without an outbox, a step that needs one becomes advice.
         """
         possible = tuple(takewhile(self._can_run, step.commands))
         commands = tuple(map(self._addressed, possible))
         if possible == step.commands:
             return replace(step, commands=commands)
+        if self.capture is not Capture.OUTBOX:
+            return _without_outbox(step, {command.split()[1] for command in step.commands})
         file = f"{self.options[1]}.yaml"
         adopt = " ".join(map(shell_word, ("outboxctl", "-f", file, "adopt", *self.options)))
         advice = (
@@ -99,9 +112,23 @@ class CommandTarget:
 
     def _can_run(self, command: str) -> bool:
         program, name, *_ = command.split()
-        return program != "outboxctl" or name in WITHOUT_FILE or self.options[:1] != ("--connector",)
+        if program != "outboxctl" or self.options[:1] not in (("--connector",), ("--slot",)):
+            return True
+        return name in POSSIBLE.get(self.capture, WITHOUT_FILE) and "connectors register" not in command
 
     def _addressed(self, command: str) -> str:
         program, _, rest = command.partition(" ")
         options = {"outboxctl": self.options, "psql": ("-d", self.conninfo) if self.conninfo else ()}
         return " ".join((program, *map(shell_word, options.get(program, ())), rest))
+
+
+def _without_outbox(step: NextStep, commands: set[str]) -> NextStep:
+    if "recover" in commands:
+        return NEW_SNAPSHOT
+    if "audit" in commands:
+        return NextStep(
+            f"find out who changed offset or slot. If changes were skipped, {NEW_SNAPSHOT.advice}"
+        )
+    if "connectors" in commands:
+        return NextStep(step.advice)
+    return NextStep("correct this where the connector and its database are set up")

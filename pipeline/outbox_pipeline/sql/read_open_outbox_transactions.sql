@@ -6,6 +6,8 @@ WITH RECURSIVE published AS (
     JOIN pg_class AS c ON c.relnamespace = n.oid AND c.relname = t.tablename
     WHERE t.pubname = %(publication)s
     UNION
+    SELECT oid FROM pg_class WHERE relkind = 'r' AND CAST(%(publication)s AS name) IS NULL -- decoderbufs sends every table
+    UNION
     SELECT i.inhrelid
     FROM pg_inherits AS i
     JOIN published AS p ON i.inhparent = p.oid

@@ -22,6 +22,7 @@ from outbox_pipeline.watch.rules import (
     relay,
     server,
     slot,
+    tables,
     time_left,
     waiting,
     webhooks,
@@ -81,6 +82,7 @@ RULES: tuple[Rule, ...] = (
     webhooks.webhook_failing,
     webhooks.webhook_lagging,
     delivery.proof_stale,
+    tables.snapshot_running,
     consumer.catching_up,
 )
 
@@ -161,6 +163,7 @@ def findings_of(facts: Facts) -> list[Finding]:
     """Run the rules, and return their findings without the redundant ones, most severe first."""
     by_relay = relay.relayed(facts)
     rules = RELAY_RULES if by_relay else SHARD_RULES if live_shards.others_are_live(facts) else RULES
+    rules = tables.RULES.get(facts.names.capture, rules)
     findings = [finding for rule in rules if (finding := rule(facts)) is not None]
     findings = pins.without_explained(findings)
     if any(finding.code in relay.SETTLED_BY_A_SWITCH for finding in findings):
@@ -221,6 +224,8 @@ def _in_order(facts: Facts) -> Finding:
         return Finding(
             VerdictKey.HEALTHY, Severity.OK, "this server is a standby; nothing is wrong with its slots"
         )
+    if facts.names.capture in tables.RULES:
+        return tables.in_order(facts)
     waiting = (
         f"{size(facts.unconfirmed)} of WAL unconfirmed" if facts.unconfirmed is not None else "slot not seen"
     )

@@ -19,7 +19,7 @@ from psycopg.rows import TupleRow
 
 from outbox_connectors import profile
 from outbox_connectors.connector import drift, ownership
-from outbox_connectors.definition import Definition
+from outbox_connectors.definition import Capture, Definition
 from outbox_connectors.errors import AccessDenied, LoginFailed, OutboxError, Refused
 from outbox_connectors.service import background_thread
 from outbox_pipeline.connect import registration
@@ -40,6 +40,7 @@ from outbox_pipeline.watch.sources.sample import (
     WatchedNames,
     WebhooksSample,
 )
+from outbox_pipeline.watch.sources.tables import TablesSource
 from outbox_pipeline.watch.sources.webhooks import WebhooksSource
 from outbox_pipeline.watch.verdict import Unseen
 
@@ -183,6 +184,10 @@ class Sampler:
                 definition.postgres.admin, application_name=APPLICATION_NAME, dbname=names.database
             )
 
+        if definition.capture is not Capture.OUTBOX:
+            of_connect = ConnectSource(definition.connect) if names.connector and not only_postgres else None
+            of_kafka = KafkaSource(definition.kafka, ()) if of_connect and definition.kafka.client else None
+            return cls(names, TablesSource(connect, definition.connect.config), of_connect, of_kafka)
         return cls(
             names,
             PostgresSource(connect, names, outbox.table, outbox.columns, outbox.owner),

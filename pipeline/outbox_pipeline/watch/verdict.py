@@ -84,6 +84,7 @@ class VerdictKey(StrEnum):
     WEBHOOK_FAILING = "webhook_failing"
     WEBHOOK_LAGGING = "webhook_lagging"
     # nothing to do
+    SNAPSHOT_RUNNING = "snapshot_running"
     CATCHING_UP = "catching_up"
     UNPROVEN = "unproven"
     HEALTHY = "healthy"

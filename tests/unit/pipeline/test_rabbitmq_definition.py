@@ -23,6 +23,7 @@ REFUSED = (
     "connectors list",
     "recover",
     "reshard 2",
+    "failover-check --standby host=b",
     "switch --to cdc",
     "doctor",
     "destroy",

@@ -181,6 +181,7 @@ def test_every_rule_has_a_test_that_fires_keeps_quiet_and_vanishes_and_a_runbook
 def test_every_key_has_an_alert_or_is_fine() -> None:
     watched = {word for expr in rules(alerting.OWN).values() for word in re.findall(r"[a-z_]+", expr)}
     silent = {VerdictKey.HEALTHY, VerdictKey.IDLE, VerdictKey.UNPROVEN, VerdictKey.CATCHING_UP}
+    silent.add(VerdictKey.SNAPSHOT_RUNNING)
     assert {key.value for key in VerdictKey} - watched == {key.value for key in silent}
 
 

@@ -8,16 +8,13 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from urllib.parse import unquote, urlsplit
 
-from psycopg.conninfo import make_conninfo
-
 from outbox_connectors.clients import client_properties
 from outbox_connectors.definition import Connect, ConnectAuth, Kafka, Secret, TopicSpec
 from outbox_connectors.definition_file import value_types
 from outbox_connectors.text.masking import is_literal_secret
 from outbox_pipeline.errors import UsageError
 from outbox_pipeline.operations.adopt.definition_text import Tree, Variable
-from outbox_pipeline.operations.adopt.description import ADMIN_VARIABLE
-from outbox_pipeline.operations.adopt.survey import ANY_TOPIC, ExistingConnector
+from outbox_pipeline.operations.adopt.survey import ANY_TOPIC
 
 
 @dataclass(frozen=True, slots=True)
@@ -74,6 +71,18 @@ def server_access(url: str | None, bootstrap: str | None, properties: Path | Non
     return ServerAccess(Connect(address, "", auth, {}), kafka, keys, secrets)
 
 
+def access_from(
+    environ: Mapping[str, str], url: str | None, bootstrap: str | None = None, properties: Path | None = None
+) -> ServerAccess:
+    """Return `server_access`, with what is not given taken from the environment."""
+    file = properties or environ.get("OUTBOX_KAFKA_CONFIG")
+    return server_access(
+        url or environ.get("OUTBOX_CONNECT_URL"),
+        bootstrap or environ.get("OUTBOX_KAFKA_BOOTSTRAP"),
+        Path(file) if file else None,
+    )
+
+
 def _read_properties(path: Path) -> dict[str, str]:
     try:
         lines = [line.strip() for line in path.read_text("utf-8").splitlines()]
@@ -81,18 +90,3 @@ def _read_properties(path: Path) -> dict[str, str]:
         raise UsageError("cannot be read as text", where=str(path)) from None
     pairs = (line.partition("=") for line in lines if line and not line.startswith("#"))
     return {key.strip(): value.strip() for key, _, value in pairs}
-
-
-def connectors_login(connector: ExistingConnector, environ: Mapping[str, str]) -> str:
-    """Build a PostgreSQL connection string from the connector's own database credentials.
-
-    Returns "" if `environ` already specifies a PostgreSQL server, or if the connector's configuration lacks
-    a plain-text host, port, user or password. A string without a password would be dangerous: libpq could
-    take one stored on this machine and send it to whatever host the connector names.
-    """
-    view = connector.view
-    names = {"host": "hostname", "port": "port", "user": "user", "password": "password"}
-    login = {setting: view.get(f"database.{name}") for setting, name in names.items()}
-    if any(environ.get(name) for name in (ADMIN_VARIABLE, "PGHOST", "PGSERVICE")) or not all(login.values()):
-        return ""
-    return make_conninfo("", **login, sslmode=view.get("database.sslmode") or "prefer")

@@ -54,6 +54,11 @@ class ExistingConnector:
         return View(self.config, None, None, None)
 
     @property
+    def uses_pgoutput(self) -> bool:
+        """Whether a publication decides what the connector gets. Debezium's default is decoderbufs."""
+        return self.view.get("plugin.name") == "pgoutput"
+
+    @property
     def topic(self) -> str:
         """The template for the connector's topic names, such as `outbox.event.{aggregate_type}`.
 
@@ -110,11 +115,10 @@ def existing_connector(
         if is_secret(key) or not holds_reference(stored.get(key, "")):
             problem = f"--resolve {key}: only non-secret properties with a ${{...}} reference can be resolved"
             raise UsageError(problem, where=where, remedy="leave it out")
-    prefix = {"topic.prefix": stored.get("database.server.name", "")}  # its name before Debezium 2
-    found = ExistingConnector(name, stored, {**_DEBEZIUM_DEFAULTS, **prefix, **stored, **resolved})
+    found = with_defaults(name, stored, resolved)
     for problem in _obstacles(found.view):
-        remedy = "outboxctl connectors status and validate work with any connector"
-        raise Refused(f"cannot be adopted: {problem}", where=where, remedy=remedy)
+        remedy = "status, watch, doctor, slots and connectors work with any connector for PostgreSQL"
+        raise Refused(f"has no outbox that can be adopted: {problem}", where=where, remedy=remedy)
     router = f"transforms.{found.view.routers[0]}."
     if unknown := [key for key in found.view.references if key in _RESOLVED or key.startswith(router)]:
         raise UsageError(
@@ -126,11 +130,15 @@ def existing_connector(
     return found
 
 
+def with_defaults(name: str, stored: Mapping[str, str], resolved: Mapping[str, str]) -> ExistingConnector:
+    """Return a connector with Debezium's defaults and the `resolved` references filled in. Pure."""
+    prefix = {"topic.prefix": stored.get("database.server.name", "")}  # its name before Debezium 2
+    return ExistingConnector(name, stored, {**_DEBEZIUM_DEFAULTS, **prefix, **stored, **resolved})
+
+
 def _obstacles(view: View) -> Iterator[str]:
     if not view.get("connector.class").endswith("PostgresConnector"):
         yield "it is not Debezium's connector for PostgreSQL"
-    if view.get("plugin.name") != "pgoutput":
-        yield "its plugin.name is not pgoutput"
     slot = view.get("slot.name")
     shard = CaptureShard.named(slot, slot.rpartition("_")[0])
     if shard and view.get("topic.prefix").endswith(f"-{shard.suffix}"):

@@ -55,6 +55,7 @@ _BY_STAGE: dict[str, dict[str, str]] = {
         VerdictKey.CONFIGURATION_DRIFT: "The connector differs from the definition",
         VerdictKey.MESSAGE_TOO_LARGE: "A message is too large for Kafka",
         VerdictKey.TASK_FAILED: "The connector has failed",
+        VerdictKey.SNAPSHOT_RUNNING: "The connector is taking a snapshot",
         VerdictKey.CONNECTOR_PAUSED: "The connector is paused",
         VerdictKey.CONNECTOR_STOPPED: "The connector is stopped",
         VerdictKey.CONSUMER_DOWN: "Nothing is reading the slot",

@@ -7,6 +7,7 @@ from dataclasses import dataclass, replace
 
 from rich.cells import cell_len
 
+from outbox_connectors.definition import Capture
 from outbox_connectors.findings import Severity
 from outbox_connectors.text.escaping import escaped
 from outbox_pipeline.servers import lsn
@@ -19,6 +20,7 @@ from outbox_pipeline.watch.rules import delivery, severity_by_time
 from outbox_pipeline.watch.rules.formatting import count, duration, number, size, span
 from outbox_pipeline.watch.rules.groups import group_lagging, group_stopped, records_expired
 from outbox_pipeline.watch.rules.relay import relayed
+from outbox_pipeline.watch.rules.slot_and_offset import snapshot_session
 from outbox_pipeline.watch.sources.relay_sample import RelaySample
 from outbox_pipeline.watch.sources.sample import ConnectSample, Slot, WebhooksSample
 from outbox_pipeline.watch.verdict import Unseen, rank
@@ -46,7 +48,7 @@ class Stage:
 
 def stages_of(facts: Facts) -> list[Stage]:
     """List the pipeline's stages for display, in order from the outbox table to the consumer groups."""
-    return [_table(facts), *_publishers(facts), *_topics(facts), *_groups(facts)]
+    return [*_sources(facts), *_topics(facts), *_groups(facts)]
 
 
 def tree(facts: Facts) -> list[Stage]:
@@ -56,7 +58,7 @@ def tree(facts: Facts) -> list[Stage]:
     after the topics, at the same depth, because its topics are unknown.
     """
     groups = _groups(facts)
-    found = [_table(facts), *_publishers(facts)]
+    found = _sources(facts)
     placed: set[str] = set()
     for topic in _topics(facts):
         found.append(topic)
@@ -148,6 +150,14 @@ def _narrow(found: list[Stage], place: int, label: str, width: int) -> Iterator[
     whole = [part.replace(" ", HARD_SPACE) if len(part) <= room else part for part in said.split(", ")]
     for line in wrapped(", ".join(whole), width - len(stem)):
         yield stem + line.replace(HARD_SPACE, " ")
+
+
+def _sources(facts: Facts) -> list[Stage]:
+    if facts.names.capture is Capture.OUTBOX:
+        return [_table(facts), *_publishers(facts)]
+    rate = f"{number(facts.insert_rate)} changes/s" if facts.insert_rate is not None else "rate unknown"
+    database = Stage(0, "database", facts.names.database, rate, "")
+    return [database, _slot(facts), *([_connector(facts)] if facts.names.connector else [])]
 
 
 def _table(facts: Facts) -> Stage:
@@ -247,7 +257,7 @@ def _slot(facts: Facts) -> Stage:
 def _slot_severity(facts: Facts, slot: Slot) -> Severity:
     if slot.lost or slot.wal_status == "unreserved":
         return Severity.CRITICAL
-    by_use = Severity.OK if slot.active or facts.is_copy else Severity.WARNING
+    by_use = Severity.OK if slot.active or facts.is_copy or snapshot_session(facts) else Severity.WARNING
     return by_use if facts.will_be_gone else severity_by_time(facts.left, by_use, facts.thresholds)
 
 

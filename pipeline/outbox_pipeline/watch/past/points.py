@@ -96,7 +96,7 @@ def _with_postgres(point: Point, postgres: PostgresSample, slot_name: str) -> Po
         wal=server.wal_position,
         redo=server.redo_position,
         tickers=postgres.tickers,
-        inserted=outbox.inserted if outbox else None,
+        inserted=outbox.inserted if outbox else postgres.changed_rows,
         stats_reset_at=outbox.stats_reset_at if outbox else None,
         other_restart=_other_restart(postgres, slot_name),
     )

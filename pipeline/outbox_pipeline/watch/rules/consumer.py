@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from itertools import pairwise
 
+from outbox_connectors.definition import Capture
 from outbox_connectors.findings import Finding, NextStep, Severity
 from outbox_pipeline.servers.positions import SET_UP, PositionCode, SlotHolder
 from outbox_pipeline.servers.slot_holder import HolderKind
@@ -17,7 +18,13 @@ from outbox_pipeline.watch.rules import delivery, task_failures, time_left, urge
 from outbox_pipeline.watch.rules.formatting import count, duration, size
 from outbox_pipeline.watch.rules.next_steps import RECREATE_TOPIC, change_setting, look_at_connector
 from outbox_pipeline.watch.rules.server import still_delivers
-from outbox_pipeline.watch.rules.slot_and_offset import holder, position, process_of, task_runs
+from outbox_pipeline.watch.rules.slot_and_offset import (
+    holder,
+    position,
+    process_of,
+    snapshot_session,
+    task_runs,
+)
 from outbox_pipeline.watch.sources.sample import ConnectSample, PostgresSample
 from outbox_pipeline.watch.verdict import VerdictKey
 
@@ -301,7 +308,7 @@ def connect_unreachable(facts: Facts) -> Finding | None:
 def consumer_down(facts: Facts) -> Finding | None:
     """Report that no process uses the slot."""
     slot, connect = facts.slot, facts.connect
-    if slot is None or slot.active or slot.lost or facts.is_copy:
+    if slot is None or slot.active or slot.lost or facts.is_copy or snapshot_session(facts):
         return None
     down = down_seconds(facts)
     why, step = _why_down(connect, facts.names.connector)
@@ -475,10 +482,11 @@ def heartbeat_missing(facts: Facts) -> Finding | None:
     who = f"no ticker ({facts.names.ticker}) is connected" if facts.names.ticker else "no heartbeat arrives"
     if facts.sample.no_tick:
         who = f"no tick is sent ({facts.sample.no_tick})"
+    quiet = "the outbox is" if facts.names.capture is Capture.OUTBOX else "the captured tables are"
     return Finding(
         VerdictKey.HEARTBEAT_MISSING,
         urgency(facts, Severity.WARNING),
-        f"slot {slot.name} does not advance, because the outbox is quiet and {who}; other tables or "
+        f"slot {slot.name} does not advance, because {quiet} quiet and {who}; other tables or "
         f"databases keep writing WAL{waiting(facts)}{time_left(facts)}; the next event will advance the slot",
         _bring_ticks_back(facts),
         evidence={"still_seconds": facts.confirmed_still, "flush_lag": lag, "tickers": 0},

@@ -20,6 +20,7 @@ from outbox_pipeline.watch.rules import (
 )
 from outbox_pipeline.watch.rules.formatting import duration, size
 from outbox_pipeline.watch.rules.next_steps import look_at, look_at_connector, look_at_slot
+from outbox_pipeline.watch.rules.slot_and_offset import snapshot_session
 from outbox_pipeline.watch.sources.sample import Slot
 from outbox_pipeline.watch.verdict import End, SecondsLeft, VerdictKey, rank
 
@@ -61,6 +62,8 @@ def pinned_by_transaction(facts: Facts) -> Finding | None:
     """
     slot, pin = facts.slot, facts.pin
     if slot is None or pin is None or facts.retained is None or facts.unconfirmed is None:
+        return None
+    if pin.holder == snapshot_session(facts):
         return None
     left = facts.left
     near = left is not None and left.earliest is not None and left.earliest < facts.thresholds.warn_left
@@ -159,6 +162,10 @@ def _seen(facts: Facts, slot: Slot, left: SecondsLeft) -> Iterator[tuple[str, Ne
     """
     postgres = facts.postgres
     if postgres is None:
+        return
+    if snapshot_session(facts) is not None:
+        advice = "make room for the WAL until it ends: a restart begins the snapshot again"
+        yield "the connector takes a snapshot", NextStep(advice, ("outboxctl slots",))
         return
     if facts.pin is not None:
         holder = facts.pin.holder

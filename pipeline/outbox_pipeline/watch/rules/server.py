@@ -295,8 +295,16 @@ def failover_not_ready(facts: Facts) -> Finding | None:
 def _standby(facts: Facts, slot: Slot | None) -> Finding | None:
     if slot is not None and not slot.failover and not slot.synced:
         return None  # a slot that was created on the standby itself (PostgreSQL 16)
-    if slot is not None and slot.synced and not slot.lost:
+    if slot is not None and slot.synced and not slot.lost and not slot.temporary:
         return None
+    if slot is not None and slot.temporary and not slot.lost:
+        cause = f"this standby's copy of slot {slot.name} is not complete yet, and a promotion would drop it"
+        return Finding(
+            VerdictKey.FAILOVER_NOT_READY,
+            Severity.WARNING,
+            cause,
+            NextStep("wait until the slot has advanced"),
+        )
     if slot is None:
         problem = f"this standby has no copy of slot {facts.names.slot}"
     elif slot.lost:
@@ -314,7 +322,7 @@ def _standby(facts: Facts, slot: Slot | None) -> Finding | None:
     return Finding(
         VerdictKey.FAILOVER_NOT_READY,
         Severity.WARNING,
-        f"{problem}; if the standby is promoted now, later events must be recovered from the outbox table",
+        f"{problem}; if the standby is promoted now, the connector cannot continue there",
         step,
         evidence={"slot": identifier(facts.names.slot), "synced": slot.synced if slot else None},
     )

@@ -29,21 +29,24 @@ def slot_lost(facts: Facts) -> Finding | None:
     slot, found = facts.slot, position(facts, PositionCode.SLOT_LOST)
     if slot is None or found is None:
         return None
-    reason = slot.invalidation_reason or ("rows_removed" if _conflicts(slot) else "wal_removed")
+    reason, words = loss_of(slot)
     since = f" Delivered up to {lsn.text(slot.confirmed_lsn)}." if slot.confirmed_lsn is not None else ""
     return Finding(
         VerdictKey(found.code),
         found.severity,
-        f"slot {slot.name} is lost ({reason}): {_REASONS.get(reason, 'the server invalidated it')}; "
+        f"slot {slot.name} is lost ({reason}): {words}; "
         f"every event after its position is missing on Kafka until it is sent again from the table.{since}",
         found.next_step,
         evidence={"reason": reason, "wal_status": slot.wal_status, "confirmed_flush_lsn": slot.confirmed_lsn},
     )
 
 
-def _conflicts(slot: Slot) -> bool:
+def loss_of(slot: Slot) -> tuple[str, str]:
+    """Return PostgreSQL's name for the reason why a slot is lost, and its meaning."""
     # On PostgreSQL 16, `conflicting` is also true for wal_removed. Only that reason clears restart_lsn.
-    return bool(slot.conflicting) and slot.restart_lsn is not None
+    conflicts = slot.conflicting and slot.restart_lsn is not None
+    reason = slot.invalidation_reason or ("rows_removed" if conflicts else "wal_removed")
+    return reason, _REASONS.get(reason, "the server invalidated it")
 
 
 def slot_missing(facts: Facts) -> Finding | None:

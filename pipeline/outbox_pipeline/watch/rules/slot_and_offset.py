@@ -9,6 +9,7 @@ Nothing is reported for a standby's synchronized copy of a failover slot.
 
 from __future__ import annotations
 
+from outbox_connectors.definition import Capture
 from outbox_connectors.findings import Finding
 from outbox_pipeline.servers.positions import (
     PositionCode,
@@ -19,10 +20,10 @@ from outbox_pipeline.servers.positions import (
     expected_plugin,
     judge,
 )
-from outbox_pipeline.servers.slot_holder import HolderKind, Process, holder_kind
+from outbox_pipeline.servers.slot_holder import DEBEZIUM, HolderKind, Process, holder_kind
 from outbox_pipeline.watch.facts import Facts
 from outbox_pipeline.watch.rules.divergence import diverged
-from outbox_pipeline.watch.sources.sample import ConnectSample, PostgresSample, Sender, Slot
+from outbox_pipeline.watch.sources.sample import ConnectSample, Holder, PostgresSample, Sender, Slot
 
 
 def position(facts: Facts, code: PositionCode) -> Finding | None:
@@ -44,6 +45,8 @@ def state_of(facts: Facts, postgres: PostgresSample) -> SlotAndOffset:
     that this delay does not cause false alarms.
     """
     config = facts.connect.config if facts.connect else None
+    if config is None and facts.slot and facts.names.capture is not Capture.OUTBOX:
+        config = {"plugin.name": facts.slot.plugin or ""}
     return SlotAndOffset(
         facts.names.slot,
         facts.names.database,
@@ -99,6 +102,19 @@ def process_of(sender: Sender) -> Process:
 def task_runs(connect: ConnectSample | None) -> bool:
     """Return whether any task of the connector is running."""
     return connect is not None and any(task.state == "RUNNING" for task in connect.tasks)
+
+
+def snapshot_session(facts: Facts) -> Holder | None:
+    """Return the transaction in which the connector takes a snapshot before it reads the slot, if any."""
+    if facts.postgres is None or facts.slot is None or facts.slot.active or not task_runs(facts.connect):
+        return None
+    user = facts.names.connector_user
+    ours = (
+        one
+        for one in facts.postgres.holders
+        if one.database == facts.names.database and user in ("", one.user)
+    )
+    return next((one for one in ours if (one.application or "").startswith(DEBEZIUM)), None)
 
 
 def _slot(facts: Facts, slot: Slot) -> SlotState:

@@ -13,6 +13,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from enum import StrEnum
 
+from outbox_connectors.definition import Capture
 from outbox_connectors.findings import NextStep
 from outbox_pipeline.servers.positions import APPLY, RECOVER, RECOVERY
 from outbox_pipeline.servers.shell_commands import psql, shell_word
@@ -43,6 +44,7 @@ class FailureCause(StrEnum):
     OUT_OF_MEMORY = "out_of_memory"
     TOPIC_RIGHT = "topic_right"
     CLUSTER_RIGHT = "cluster_right"
+    TRANSACTION_RIGHT = "transaction_right"
     KAFKA_LOGIN = "kafka_login"
     TOPIC_MISSING = "topic_missing"
     TOPIC_CREATION = "topic_creation"
@@ -68,9 +70,10 @@ PATTERNS = (
     FailurePattern(FailureCause.REQUEST_TOO_LARGE, r"RecordTooLargeException", r"which is larger than \d+"),
     FailurePattern(FailureCause.RECORD_TOO_LARGE, r"RecordTooLargeException"),
     FailurePattern(FailureCause.TOPIC_RIGHT, r"TopicAuthorizationException"),
-    FailurePattern(
-        FailureCause.CLUSTER_RIGHT, r"ClusterAuthorizationException|TransactionalIdAuthorizationException"
-    ),
+    FailurePattern(FailureCause.CLUSTER_RIGHT, r"ClusterAuthorizationException"),
+    FailurePattern(FailureCause.TRANSACTION_RIGHT, r"TransactionalIdAuthorizationException"),
+    # The leader's answer has the text of the exception, but not its class.
+    FailurePattern(FailureCause.TRANSACTION_RIGHT, r"\w+", r"(?i)Transactional ?Id ?authorization"),
     FailurePattern(FailureCause.TOPIC_CREATION, r"ConnectException", r"^Unable to create topic"),
     FailurePattern(
         FailureCause.KAFKA_LOGIN,
@@ -152,14 +155,18 @@ def explain(exceptions: Sequence[str], context: FailureContext) -> ExplainedFail
     """
     cause = cause_of(exceptions)
     meaning, step = _MEANINGS.get(cause, ("", NextStep("restart the task", (RESTART,))))
+    if context.names.capture is not Capture.OUTBOX and cause not in _OF_ANY_CONNECTOR:
+        return ExplainedFailure(
+            cause, "", NextStep("first remove the cause that the trace names", (RESTART,))
+        )
     if cause is FailureCause.COLUMN_MISSING and context.column_list:
         meaning, step = _column_list(context.names)
     elif cause is FailureCause.LOGIN and not context.names.sets_password:
         step = _set_password(context)
     elif cause is FailureCause.TOPIC_RIGHT:
         meaning, step = _topic_right(exceptions, context)
-    elif cause is FailureCause.CLUSTER_RIGHT:
-        step = _grant(context, "--operation IdempotentWrite --operation Create --cluster")
+    elif cause in (FailureCause.CLUSTER_RIGHT, FailureCause.TRANSACTION_RIGHT):
+        step = _grant(context, _right(cause, context.names))
     elif cause is FailureCause.REQUEST_TOO_LARGE and not _limit_was_lowered(exceptions):
         meaning, step = "", RECOVERY
     elif cause is FailureCause.RECORD_TOO_LARGE and context.unlisted_topics:
@@ -185,6 +192,13 @@ def explain(exceptions: Sequence[str], context: FailureContext) -> ExplainedFail
     return ExplainedFailure(cause, meaning, step)
 
 
+# The causes whose step needs neither an outbox nor a definition.
+_OF_ANY_CONNECTOR = frozenset(
+    (
+        *(FailureCause.DATABASE_OUT_OF_REACH, FailureCause.OFFSET_GONE, FailureCause.OFFSET_UNREADABLE),
+        *(FailureCause.TOPIC_RIGHT, FailureCause.CLUSTER_RIGHT, FailureCause.TRANSACTION_RIGHT),
+    )
+)
 _REAPPLY = NextStep("restore what the definition asks for; this also restarts the task", (APPLY,))
 _CONFIGURATION = (
     "its configuration is not what the definition asks for, or a row breaks the rules of outbox.add"
@@ -223,7 +237,18 @@ _MEANINGS: Mapping[FailureCause, tuple[str, NextStep]] = {
         "the user of the connector's producer lacks an ACL on the cluster",
         NextStep(),
     ),
+    FailureCause.TRANSACTION_RIGHT: (
+        "the user of the connector's producer may not use its transactional id",
+        NextStep(),
+    ),
 }
+
+
+def _right(cause: FailureCause, names: WatchedNames) -> str:
+    if cause is FailureCause.CLUSTER_RIGHT:
+        return "--operation IdempotentWrite --operation Create --cluster"
+    group = '"${CONNECT_GROUP:?set it to group.id of the workers}"'
+    return f"--operation Write --transactional-id {group}{shell_word(f'-{names.connector}-0')}"
 
 
 def _column_list(names: WatchedNames) -> tuple[str, NextStep]:

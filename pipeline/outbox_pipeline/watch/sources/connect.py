@@ -38,6 +38,7 @@ class ConnectSource:
             offset_type=offset.message_type if offset else None,
             offset_unreadable=offset is not None and offset.resume_at is None,
             config=None if config is None else {key: shown(key, text) for key, text in config.items()},
+            incremental_snapshot=offset is not None and offset.incremental_snapshot,
         )
 
     def close(self) -> None:

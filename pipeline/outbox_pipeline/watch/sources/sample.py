@@ -10,7 +10,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 
 from outbox_connectors.connector.drift import Drift
-from outbox_connectors.definition import CaptureShard
+from outbox_connectors.definition import Capture, CaptureShard
 from outbox_pipeline.ids.gaps import Gap
 from outbox_pipeline.reconciliation import Standing
 from outbox_pipeline.servers.expired_records import Expiries, GroupOffset, GroupPartition
@@ -43,6 +43,11 @@ class WatchedNames:
     shard: CaptureShard | None = None  # None: the pipeline has one slot
     key_column: str = "aggregate_id"
     target: CommandTarget = field(default_factory=CommandTarget)
+
+    @property
+    def capture(self) -> Capture:
+        """What flows through the slot."""
+        return self.target.capture
 
     @property
     def shard_count(self) -> int:
@@ -228,6 +233,7 @@ class PostgresSample:
     outbox: OutboxSample | None  # None: no such table
     publication: Publication | None  # None: no such publication
     tickers: int  # sessions of the ticker
+    changed_rows: int | None = None  # without an outbox: in the captured tables, by the statistics
     gap_table: GapTable | None = None  # None: no such table
     relay: RelaySample | None = None  # None: not looked for
     layout: ShardLayout = field(default_factory=ShardLayout)
@@ -257,6 +263,7 @@ class ConnectSample:
     offset_type: str | None = None
     offset_unreadable: bool = False  # an offset is stored that holds no position
     config: Mapping[str, str] | None = None  # as it is stored, secrets masked; None: not read
+    incremental_snapshot: bool = False  # under way when the offset was stored
 
 
 @dataclass(frozen=True, slots=True)

@@ -1,0 +1,261 @@
+"""Derive a definition from somebody else's connector or slot, for the commands that only look at it."""
+
+from __future__ import annotations
+
+import json
+import re
+import socket
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import suppress
+from dataclasses import dataclass, replace
+from functools import partial
+from typing import Final
+from urllib.parse import urlsplit
+
+from psycopg.conninfo import make_conninfo
+
+from outbox_connectors import loading
+from outbox_connectors.definition import Capture, Definition, Secret
+from outbox_connectors.definition_set import DefinitionSet
+from outbox_connectors.service import background_thread
+from outbox_pipeline.connect.client import ConnectClient
+from outbox_pipeline.errors import OutboxError, Unreachable, UsageError
+from outbox_pipeline.operations.adopt import survey
+from outbox_pipeline.operations.adopt.access import ServerAccess, access_from
+from outbox_pipeline.operations.adopt.description import ADMIN_VARIABLE, AdoptionChoices, describe
+from outbox_pipeline.operations.adopt.survey import ExistingConnector
+from outbox_pipeline.servers import postgres, slots, time_limits
+from outbox_pipeline.servers.outbox_shape import Connection
+from outbox_pipeline.servers.shell_commands import POSSIBLE
+
+# A query of the outbox can run code of the table's owner, whom nobody has declared to be trusted here.
+_READ_ROWS: Final = ("status", "watch", "slots", "audit", "trace")
+_PASS_LOGIN: Final = (
+    f"set PGHOST, PGPORT, PGUSER and PGPASSWORD, or {ADMIN_VARIABLE}, to a role with pg_monitor"
+)
+_DEFAULTS: Final = {
+    "pipeline": "observed",
+    "postgres": {"connector": {"host": "-", "database": "-", "user": "-", "password": "${env:UNUSED}"}},
+    "kafka": {"client": {"bootstrap.servers": "-"}},
+    "connect": {"url": "http://unused"},
+    "watch": {"ticker": "off"},
+}
+
+
+@dataclass(frozen=True, slots=True)
+class Observer:
+    """Derives definitions for one command of outboxctl. Changes nothing on any server."""
+
+    url: str | None
+    command: str
+    environ: Mapping[str, str]
+    say: Callable[[str], None]
+
+    def one(self, name: str | None, slot: str | None) -> Definition:
+        """Return the definition of a connector, of a slot alone, or of the cluster's only connector.
+
+        Raises UsageError if the command cannot work on it, and Unreachable.
+        """
+        if slot and not name:
+            return self._of_slot(slot)
+        access = access_from(self.environ, self.url)
+        configs = self._configs(access)
+        ours = [found for found, config in configs.items() if _reads_postgres(config)]
+        there = ", ".join(ours) or "there is none"
+        if name is None and len(ours) != 1:
+            raise UsageError(f"{self.command} works on one connector", remedy=f"give --connector ({there})")
+        name = name or ours[0]
+        if name not in ours:
+            problem = "is not Debezium's connector for PostgreSQL" if name in configs else "does not exist"
+            raise UsageError(
+                f"connector {name} {problem}", remedy=f"give one that reads PostgreSQL ({there})"
+            )
+        return self._of_connector(access, name, configs[name], slot, one_server=True)
+
+    def all(self) -> DefinitionSet:
+        """Return a definition for each connector for PostgreSQL. Raises UsageError if there is none."""
+        access = access_from(self.environ, self.url)
+        configs = {name: config for name, config in self._configs(access).items() if _reads_postgres(config)}
+        if not configs:
+            raise UsageError("there is no Debezium connector for PostgreSQL", where=access.connect.url)
+        servers = {
+            (one.get("database.hostname"), one.get("database.port", "5432")) for one in configs.values()
+        }
+        asked = {
+            name: background_thread.start(
+                partial(self._of_connector, access, name, config, None, len(servers) == 1)
+            )
+            for name, config in configs.items()
+        }
+        definitions: dict[str, Definition] = {}
+        rejected = {}
+        for name, answer in asked.items():
+            try:
+                found = answer.result()
+            except OutboxError as error:
+                rejected[f"connector {name}"] = error
+                continue
+            unique = found.pipeline + (f"_{len(definitions)}" if found.pipeline in definitions else "")
+            definitions[unique] = replace(found, pipeline=unique)
+        return DefinitionSet(tuple(definitions.values()), rejected)
+
+    def login(self, name: str) -> Secret:
+        """Return how to connect to the database of a connector."""
+        access = access_from(self.environ, self.url)
+        return Secret(
+            self._login(survey.with_defaults(name, self._configs(access).get(name, {}), {}), access, True)
+        )
+
+    def _configs(self, access: ServerAccess) -> dict[str, dict[str, str]]:
+        try:
+            with ConnectClient(access.connect) as client:
+                return client.stored_configs()
+        except Unreachable as error:
+            remedy = f"{error.remedy}; --slot NAME shows a slot without Kafka Connect".removeprefix("; ")
+            raise Unreachable(error.problem, where=error.where, remedy=remedy) from error
+
+    def _of_connector(
+        self, access: ServerAccess, name: str, stored: Mapping[str, str], slot: str | None, one_server: bool
+    ) -> Definition:
+        connector = survey.with_defaults(name, stored, {"slot.name": slot} if slot else {})
+        if not connector.view.get("slot.name"):
+            problem = "slot.name is a reference that only Kafka Connect can resolve"
+            raise UsageError(problem, where=f"connector {name}", remedy="give it with --connector and --slot")
+        admin = self._login(connector, access, one_server)
+        needs_outbox = self.command not in POSSIBLE[Capture.TABLES]
+        found = None
+        if needs_outbox or (connector.view.routers and connector.uses_pgoutput):
+            with suppress(*(() if needs_outbox else (OutboxError,))):
+                found = self._of_outbox(access, name, stored, admin)
+        found = found or self._of_tables(access, connector, admin)
+        # An address from the environment may contain a password, and need not be repeated.
+        url = () if self.url == self.environ.get("OUTBOX_CONNECT_URL") else ("--url", str(self.url))
+        return replace(
+            found, observed=True, selected_by=("--connector", name, *url, *(("--slot", slot) if slot else ()))
+        )
+
+    def _of_outbox(
+        self, access: ServerAccess, name: str, stored: Mapping[str, str], admin: str
+    ) -> Definition:
+        connector = survey.existing_connector(name, stored, {})
+        with (
+            ConnectClient(access.connect, timeout=time_limits.SAMPLE_ANSWER) as client,
+            _session(admin, connector.config["database.dbname"]) as conn,
+        ):
+            found = survey.read(conn, client, connector)
+        if self.command in _READ_ROWS:
+            found = replace(found, untrusted_owner="")
+        environ = {**self.environ, **access.secrets, ADMIN_VARIABLE: admin}
+        return describe(found, AdoptionChoices(access.keys, correct=False), environ).definition
+
+    def _of_tables(self, access: ServerAccess, connector: ExistingConnector, admin: str) -> Definition:
+        view = connector.view
+        slot = view.get("slot.name")
+        database = view.get("database.dbname") or _database_of(admin, slot)
+        base = _bare(connector.name, admin, slot, database)
+        login = replace(base.postgres.connector, user=view.get("database.user"))
+        topic = f"{view.get('topic.prefix')}.{survey.ANY_TOPIC}"
+        config = {**connector.stored, "slot.name": slot, "database.dbname": database}
+        return replace(
+            base,
+            capture=Capture.TABLES,
+            source=f"/{access.connect.url}/{connector.name}",
+            postgres=replace(base.postgres, connector=login, publication=view.get("publication.name")),
+            connect=replace(access.connect, connector=connector.name, config=config, adopted=True),
+            kafka=replace(access.kafka, topic=topic, client=self._kafka(access, connector.name)),
+        )
+
+    def _of_slot(self, slot: str) -> Definition:
+        if self.command not in POSSIBLE[Capture.UNKNOWN]:
+            raise UsageError(f"{self.command} needs more than --slot", remedy="give --connector and --url")
+        admin = self.environ.get(ADMIN_VARIABLE, "")
+        with _session(admin, None) as conn:
+            live, server = slots.read(conn, slot), f"{conn.info.host}:{conn.info.port}"
+            database = (live and live.database) or conn.info.dbname
+        return replace(
+            _bare(slot, admin, slot, database), source=f"/{server}/{slot}", selected_by=("--slot", slot)
+        )
+
+    def _login(self, connector: ExistingConnector, access: ServerAccess, one_server: bool) -> str:
+        """Return the conninfo from the environment, or else the connector's own, if it works from here.
+
+        The environment names one server, so it comes last if the connectors read several.
+        """
+        given = self.environ.get(ADMIN_VARIABLE, "")
+        named = bool(given or self.environ.get("PGHOST") or self.environ.get("PGSERVICE"))
+        if named and one_server:
+            return given
+        view, why = connector.view, "only Kafka Connect can resolve its login"
+        for place, login in enumerate(_own_logins(connector, urlsplit(access.connect.url).hostname or "")):
+            try:
+                with _session(login, view.get("database.dbname") or None) as conn:
+                    if place == 0 or slots.read(conn, view.get("slot.name")):
+                        self.say(f"{connector.name}: using the connector's own login, at {conn.info.host}")
+                        return login
+            except OutboxError as error:
+                why = f"its own login does not work from here ({error.problem})" if place == 0 else why
+        if not named:
+            self.say(f"{connector.name}: {why}; {_PASS_LOGIN}")
+        return given
+
+    def _kafka(self, access: ServerAccess, name: str) -> Mapping[str, str]:
+        """Return the settings of Kafka's clients; none if the address was guessed, and wrongly.
+
+        Kafka Connect cannot read a stored offset without Kafka, which tells a wrong guess from an outage.
+        """
+        if self.environ.get("OUTBOX_KAFKA_BOOTSTRAP") or self.environ.get("OUTBOX_KAFKA_CONFIG"):
+            return access.kafka.client
+        host, _, port = access.kafka.client["bootstrap.servers"].rpartition(":")
+        with suppress(OSError), socket.create_connection((host, int(port)), time_limits.SAMPLE_ANSWER):
+            return access.kafka.client
+        with (
+            suppress(OutboxError),
+            ConnectClient(access.connect, timeout=time_limits.SAMPLE_ANSWER) as client,
+        ):
+            client.offsets(name)
+            return {}
+        return access.kafka.client
+
+
+def _reads_postgres(config: Mapping[str, str]) -> bool:
+    return config.get("connector.class", "").rpartition(".")[2] in ("PostgresConnector", "Postgres")
+
+
+def _own_logins(connector: ExistingConnector, connect_host: str) -> Iterator[str]:
+    """Yield the connector's login at its database's host, then at Connect's, where containers publish ports.
+
+    Yields nothing without a literal password: libpq would take one that is stored on this machine, and send
+    it to whatever host the connector names.
+    """
+    view = connector.view
+    login = {name: view.get(f"database.{name}") for name in ("port", "user", "password")}
+    if all(login.values()) and view.get("database.hostname"):
+        for host in dict.fromkeys((view.get("database.hostname"), connect_host)):
+            yield make_conninfo("", host=host, **login, sslmode=view.get("database.sslmode") or "prefer")
+
+
+def _session(admin: str, database: str | None) -> Connection:
+    conn = postgres.connect(Secret(admin), application_name="outboxctl", dbname=database)
+    postgres.administer(conn)
+    return conn
+
+
+def _database_of(admin: str, slot: str) -> str:
+    with _session(admin, None) as conn:
+        live = slots.read(conn, slot)
+        return (live and live.database) or conn.info.dbname
+
+
+def _bare(name: str, admin: str, slot: str, database: str) -> Definition:
+    """Return the definition of a slot of which nothing else is known, with the default limits."""
+    base = loading.loads(json.dumps(_DEFAULTS), source=name, environ={})
+    login = replace(base.postgres.connector, database=database, user="")
+    return replace(
+        base,
+        pipeline=re.sub(r"[^a-z0-9]+", "_", name.lower())[:56],
+        capture=Capture.UNKNOWN,
+        observed=True,
+        postgres=replace(base.postgres, admin=Secret(admin), connector=login, slot=slot, failover=False),
+        connect=replace(base.connect, url="", connector="", adopted=True),
+        kafka=replace(base.kafka, client={}),
+    )

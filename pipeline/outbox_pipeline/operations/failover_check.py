@@ -1,0 +1,155 @@
+"""Decide whether a standby may be promoted without losing a change that a connector has to deliver.
+
+Three things must hold (PostgreSQL docs, "Logical Replication Failover"): the standby has a usable copy of the
+slot; the connector has got nothing that the standby lacks; and synchronized_standby_slots keeps it that way.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass
+
+from psycopg.rows import class_row
+
+from outbox_connectors.definition import Definition
+from outbox_connectors.findings import Finding, NextStep, Severity
+from outbox_pipeline import sql as statements
+from outbox_pipeline.connect.client import ConnectClient
+from outbox_pipeline.errors import UsageError
+from outbox_pipeline.servers import lsn, slots
+from outbox_pipeline.servers.outbox_shape import Connection
+from outbox_pipeline.servers.slots import LiveSlot
+
+SYNCS_SLOTS = 17  # the first major version that copies slots to a standby
+
+
+@dataclass(frozen=True, slots=True)
+class FailoverServer:
+    """The primary or the standby. `sent` is the LSN up to which each active slot has sent, if visible."""
+
+    system_identifier: int
+    major: int
+    in_recovery: bool
+    received: int | None
+    primary_slot: str
+    waits_for: list[str]  # synchronized_standby_slots
+    standbys: list[str]  # the physical slots in use
+    synced: list[str]
+    sent: Mapping[str, int | None]
+
+
+@dataclass(frozen=True, slots=True)
+class FailoverSlot:
+    """A slot on the primary, its `copy` on the standby, and the connector that reads it."""
+
+    name: str
+    live: LiveSlot | None
+    copy: LiveSlot | None
+    offset: int | None
+    stopped: bool
+
+
+def check(
+    primary: Connection, standby: Connection, client: ConnectClient | None, definition: Definition
+) -> list[Finding]:
+    """Return what speaks against promoting the standby; a critical finding means no-go. Changes nothing.
+
+    `client` is None if no connector is known. Raises UsageError if the servers are not a primary and its
+    standby, and Unreachable.
+    """
+    found = []
+    for shard in definition.shards:
+        name, connector = shard.postgres.slot, shard.connect.connector
+        status = client.status(connector) if client else None
+        offset = client.offsets(connector) if client and status else None
+        stopped = status is not None and status.stopped
+        live, copy = slots.read(primary, name), slots.read(standby, name)
+        found.append(FailoverSlot(name, live, copy, offset.resume_at if offset else None, stopped))
+    # The standby is read last: all positions advance, and it must not seem to be behind for that reason.
+    first, second = _read(primary), _read(standby)
+    if first.in_recovery:
+        raise UsageError("the pipeline's server is a standby", remedy="connect to the primary")
+    if not second.in_recovery or second.system_identifier != first.system_identifier:
+        raise UsageError("--standby is no standby of the pipeline's server", remedy="check its address")
+    return list(dict.fromkeys(one for slot in found for one in judge(first, second, slot)))
+
+
+def _read(conn: Connection) -> FailoverServer:
+    with conn.cursor(row_factory=class_row(FailoverServer)) as cursor:
+        (server,) = cursor.execute(statements.get("failover_read_server"))
+    return server
+
+
+def judge(primary: FailoverServer, standby: FailoverServer, slot: FailoverSlot) -> Iterator[Finding]:
+    """Yield what speaks against the promotion, for one slot. Pure."""
+    if slot.live is None or slot.live.lost:
+        step = NextStep("repair that first", ("outboxctl status",))
+        yield _no_go("slot-unusable", f"slot {slot.name} is missing or lost on the primary", step)
+        return
+    yield from _copy(standby, slot, slot.live)
+    known = (slot.offset, lsn.parsed(slot.live.confirmed_flush_lsn), primary.sent.get(slot.name))
+    ahead = max(position or 0 for position in known) - (standby.received or 0)
+    if ahead > 0:
+        yield _no_go(
+            "connector-ahead",
+            f"slot {slot.name} was read {ahead:,} bytes beyond the WAL that the standby has: after a "
+            "promotion, changes would be skipped without an error",
+            NextStep("let the standby catch up"),
+        )
+    if not slot.stopped and not (slot.live.failover and standby.primary_slot in primary.waits_for):
+        yield _no_go("standby-not-awaited", *_not_awaited(primary, standby, slot.name))
+    if absent := [name for name in standby.waits_for if name not in standby.standbys]:
+        yield Finding(
+            "will-wait",
+            Severity.WARNING,
+            f"synchronized_standby_slots of the standby lists {', '.join(absent)}: after the promotion, the "
+            "connector gets nothing until a standby uses that slot",
+            NextStep("empty the setting on the standby, or attach such a standby right after the promotion"),
+        )
+
+
+def _copy(standby: FailoverServer, slot: FailoverSlot, live: LiveSlot) -> Iterator[Finding]:
+    copy, syncs = slot.copy, standby.major >= SYNCS_SLOTS
+    if copy is None and syncs and not live.failover:
+        problem = "is no failover slot, so the standby keeps no copy"
+        advice = (
+            f"stop its reader, and send ALTER_REPLICATION_SLOT {slot.name} (FAILOVER true) on a replication "
+            "connection; with postgres.failover in a definition, apply does that"
+        )
+    elif copy is None:
+        problem = "has no copy on the standby"
+        advice = (
+            "on the standby, set sync_replication_slots, hot_standby_feedback, primary_slot_name, and dbname "
+            "in primary_conninfo"
+            if syncs
+            else f"before PostgreSQL {SYNCS_SLOTS}, it takes Patroni or pg_failover_slots to copy a slot"
+        )
+    elif copy.temporary:
+        problem, advice = "is still being copied to the standby", "wait until the slot has advanced"
+    elif copy.lost or not _follows(standby, slot.name, live, copy):
+        problem = "has a namesake on the standby that is lost or no copy of it"
+        advice = "drop that slot on the standby; it is then copied again"
+    else:
+        return
+    yield _no_go("slot-not-synchronized", f"slot {slot.name} {problem}", NextStep(advice))
+
+
+def _follows(standby: FailoverServer, name: str, live: LiveSlot, copy: LiveSlot) -> bool:
+    """Return whether a slot of the standby still has all that the primary's slot has not confirmed."""
+    if name in standby.synced:
+        return True
+    here, there = lsn.parsed(live.confirmed_flush_lsn), lsn.parsed(copy.confirmed_flush_lsn)
+    same = (copy.plugin, copy.database) == (live.plugin, live.database)
+    return same and here is not None and there is not None and there <= here
+
+
+def _not_awaited(primary: FailoverServer, standby: FailoverServer, name: str) -> tuple[str, NextStep]:
+    cause = f"the reader of slot {name} can get ahead of the standby at any moment"
+    advice = "stop the connector for the failover"
+    if primary.major >= SYNCS_SLOTS and standby.primary_slot in primary.standbys:
+        advice += f", or list {standby.primary_slot} in synchronized_standby_slots of the primary"
+    return cause, NextStep(advice, ("outboxctl connectors stop",))
+
+
+def _no_go(code: str, cause: str, step: NextStep) -> Finding:
+    return Finding(code, Severity.CRITICAL, cause, step)

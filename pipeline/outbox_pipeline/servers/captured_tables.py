@@ -1,0 +1,75 @@
+"""Read which ordinary tables a connector captures, by its filters and by its publication."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass
+from typing import Any
+
+import psycopg
+from psycopg.rows import class_row, dict_row
+
+from outbox_connectors.connector.config_view import passes_filters
+from outbox_pipeline import sql as statements
+from outbox_pipeline.servers.positions import publication_of
+from outbox_pipeline.servers.postgres import server_major
+
+
+@dataclass(frozen=True, slots=True)
+class SourceTable:
+    """A logged table of the database. `name` and `root`, its partition root or itself, are schema.table."""
+
+    oid: int
+    name: str
+    quoted: str
+    root: str
+    holds_rows: bool  # False for a partitioned table
+    full_identity: bool
+    has_identity: bool
+    has_toasted_values: bool
+    published: bool
+
+
+@dataclass(frozen=True, slots=True)
+class CapturedTables:
+    """All tables of a database, and the connector's publication.
+
+    `publication` is None if the plug-in uses none. It then sends every change of every table.
+    """
+
+    config: Mapping[str, str]
+    tables: tuple[SourceTable, ...]
+    publication: str | None
+    publication_exists: bool = False
+    all_tables: bool = False
+    via_root: bool = False
+    sends_old_rows: bool = True  # updates or deletes are published
+
+    def is_sent(self, table: SourceTable) -> bool:
+        """Return whether the slot sends the table's changes."""
+        return table.published or self.publication is None
+
+    def is_wanted(self, table: SourceTable) -> bool:
+        """Return whether the connector's filters accept the name under which the table's changes are sent."""
+        return passes_filters(self.config, table.root if self.via_root else table.name)
+
+    @property
+    def captured(self) -> list[SourceTable]:
+        """The tables, partitions in place of their root, whose changes become records."""
+        return [one for one in self.tables if one.holds_rows and self.is_sent(one) and self.is_wanted(one)]
+
+
+def read(conn: psycopg.Connection[Any], config: Mapping[str, str]) -> CapturedTables:
+    """Read the catalogs for a connector's configuration; an empty one stands for all tables."""
+    name = publication_of(config)
+    with conn.cursor(row_factory=dict_row) as cursor:
+        live = cursor.execute(
+            statements.get("read_publication", server_major(conn)), {"name": name}
+        ).fetchone()
+    values = {"publication": name, "schemas": live["schemas"] if live else []}
+    with conn.cursor(row_factory=class_row(SourceTable)) as rows:
+        tables = tuple(rows.execute(statements.get("read_captured_tables"), values))
+    if live is None:
+        return CapturedTables(config, tables, name)
+    old_rows = live["updates"] or live["deletes"]
+    return CapturedTables(config, tables, name, True, live["all_tables"], live["via_root"], old_rows)

@@ -1,0 +1,128 @@
+"""connect.exactly_once: no record is repeated by kills, a switch, a reshard or a recovery."""
+
+from __future__ import annotations
+
+import re
+from collections import Counter
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from fixtures.provision import NewSite, Pipeline
+from fixtures.stack import Stack, run, running_stack
+from outbox_connectors.errors import ExitCode
+from outbox_pipeline.provision.exactly_once import forbidden_id
+from outbox_pipeline.servers.topic_reader import Reader
+from support.loaded_pipeline import Writer
+from support.waiting import until
+
+NAME = "test-exactly-once"
+
+
+@pytest.fixture(scope="module")
+def transactional() -> Iterator[Stack]:
+    run(NAME, "up", "--exactly-once")
+    yield running_stack(NAME)
+    run(NAME, "reset")
+
+
+@pytest.mark.parametrize(
+    ("writable", "forbidden"),
+    [
+        ([], ""),
+        (["*"], ""),
+        (["connect-cluster-a"], "a-shop-0"),
+        (["connect-cluster-a", "a-shop-0"], ""),
+        (["connect-cluster-a", "a-*"], ""),
+        (["connect-cluster-a", "relay-*", "a-other-0"], "a-shop-0"),
+        (["connect-cluster-*"], "GROUP-shop-0"),
+    ],
+)
+def test_the_transactional_id_that_no_acl_covers(writable: list[str], forbidden: str) -> None:
+    assert forbidden_id(writable, "shop") == forbidden
+
+
+def test_a_worker_without_it_is_named(untouched: Pipeline) -> None:
+    pipeline = untouched.changed(connect={"exactly_once": True})
+    for command in ("plan", "doctor", "apply"):
+        answer = pipeline.run(command)
+        assert answer.code != ExitCode.OK
+        assert "exactly.once.source.support" in answer.out + answer.err
+    assert pipeline.sql("SELECT FROM pg_replication_slots WHERE slot_name = {slot}") == []
+
+
+def done(pipeline: Pipeline, *arguments: str) -> None:
+    answer = pipeline.run(*arguments)
+    assert answer.code == ExitCode.OK, answer.out + answer.err
+
+
+@pytest.mark.slow
+@pytest.mark.postgres
+@pytest.mark.kafka
+@pytest.mark.connect
+@pytest.mark.timeout(1800)
+@pytest.mark.usefixtures("quick_apply")
+def test_no_record_is_repeated(transactional: Stack, new_site: NewSite, tmp_path: Path) -> None:
+    site = new_site(
+        transactional, transactional.environ["OUTBOX_CDC_PASSWORD"], connect={"exactly_once": True}
+    )
+    pipeline, writer = Pipeline(site, tmp_path), Writer(site.database, 50)
+    ids: Counter[str | None] = Counter()
+
+    def await_delivery() -> None:
+        writer.await_more()
+        written = {event_id for (event_id,) in pipeline.sql("SELECT id::text FROM outbox")}
+
+        def complete() -> bool:
+            reader.follow(re.compile(site.definition.kafka.topic_of("order")))
+            ids.update(one.header("id") for one in reader.read(0.5))
+            return written <= ids.keys()
+
+        until(complete, "the delivery")
+        assert ids.most_common(1)[0][1] == 1
+
+    done(pipeline, "apply")
+    done(pipeline, "relay", "--init", "--archive")
+    writer.start()
+    try:
+        with Reader(site.definition.kafka) as reader:
+            await_delivery()
+            for service in ("connect", "kafka"):
+                transactional.kill(service)
+                transactional.start(service)
+                await_delivery()
+            done(pipeline, "connectors", "stop")
+            pipeline.sql(
+                "SELECT pg_terminate_backend(active_pid, 9000) FROM pg_replication_slots WHERE active"
+            )
+            pipeline.sql("SELECT pg_drop_replication_slot({slot})")
+            writer.await_more()
+            done(pipeline, "recover")
+            await_delivery()
+            done(pipeline, "switch", "--to", "relay")
+            done(pipeline, "switch", "--to", "cdc")
+            done(pipeline, "reshard", "2")
+            pipeline = pipeline.changed(postgres={"shards": 2})
+            await_delivery()
+    finally:
+        writer.stop.set()
+        writer.join()
+    _end_healthy(pipeline)
+
+
+def _end_healthy(pipeline: Pipeline) -> None:
+    ((end,),) = pipeline.sql("SELECT pg_current_wal_insert_lsn() - '0/0'")
+
+    def advanced() -> bool:
+        done(pipeline, "watch", "--tick-only", "--once")
+        return all(
+            at > end for (at,) in pipeline.sql("SELECT confirmed_flush_lsn - '0/0' FROM pg_replication_slots")
+        )
+
+    until(advanced, "ticks advance the slots", pause_seconds=1)
+    until(
+        lambda: pipeline.run("--json", "status", "--no-history").document()["verdict"] == "healthy", "healthy"
+    )
+    done(pipeline, "audit")
+    done(pipeline, "destroy", "--yes", "--data")
