@@ -8,15 +8,19 @@ Choose one of four entry points:
 - `DurableInbox` stores events as jobs in PostgreSQL, for handlers that run for a long time.
 """
 
-from outbox_consumers.consumer import Consumer
-from outbox_consumers.durable import DurableInbox, Job
-from outbox_consumers.errors import Reject, Skip
-from outbox_consumers.event import Event
-from outbox_consumers.failures.dead_letter import DeadLetterLimit
-from outbox_consumers.handlers.retry import RetryStrategy
-from outbox_consumers.inbox.claims import claim, claim_async
-from outbox_consumers.loop.trial import Result
-from outbox_consumers.records.record_layout import RecordLayout
+from importlib import import_module
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from outbox_consumers.consumer import Consumer
+    from outbox_consumers.durable import DurableInbox, Job
+    from outbox_consumers.errors import Reject, Skip
+    from outbox_consumers.event import Event
+    from outbox_consumers.failures.dead_letter import DeadLetterLimit
+    from outbox_consumers.handlers.retry import RetryStrategy
+    from outbox_consumers.inbox.claims import claim, claim_async
+    from outbox_consumers.loop.trial import Result
+    from outbox_consumers.records.record_layout import RecordLayout
 
 __all__ = [
     "Consumer",
@@ -32,3 +36,29 @@ __all__ = [
     "claim",
     "claim_async",
 ]
+
+# Imported on first use, because pytest imports this package for its plug-in in every suite.
+_MODULES = {
+    "Consumer": "consumer",
+    "DeadLetterLimit": "failures.dead_letter",
+    "DurableInbox": "durable",
+    "Event": "event",
+    "Job": "durable",
+    "RecordLayout": "records.record_layout",
+    "Reject": "errors",
+    "Result": "loop.trial",
+    "RetryStrategy": "handlers.retry",
+    "Skip": "errors",
+    "claim": "inbox.claims",
+    "claim_async": "inbox.claims",
+}
+
+if not TYPE_CHECKING:  # a type checker would accept any name
+
+    def __getattr__(name: str) -> object:
+        if name not in _MODULES:
+            raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+        return getattr(import_module(f"{__name__}.{_MODULES[name]}"), name)
+
+    def __dir__() -> list[str]:
+        return [*globals(), *__all__]

@@ -64,12 +64,10 @@ from outbox_consumers.processes.counters import ConsumerCounters
 from outbox_consumers.processes.fleet import Address, Fleet, Role, fill
 from outbox_consumers.processes.garbage_collection import rare_collections
 from outbox_consumers.processes.health import Health, MonitoredConsumer, ProcessState
-from outbox_consumers.processes.log_filter import escape_log_record
 from outbox_consumers.records.record_layout import RecordLayout, foreign_layout
 from outbox_consumers.records.subscription import Subscription
 
 log = logging.getLogger("outbox_consumers")
-log.addFilter(escape_log_record)  # for the whole package, whose modules share this logger
 
 STOP_SECONDS: Final = 30.0  # for workers to finish their current work
 

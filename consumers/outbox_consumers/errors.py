@@ -32,7 +32,13 @@ Exception
 
 from __future__ import annotations
 
+import logging
+
 from outbox_connectors.errors import Failed, Refused, Unreachable, UsageError
+from outbox_consumers.processes.log_filter import escape_log_record
+
+# Here, because whatever logs in this package imports this module. They all share one logger.
+logging.getLogger("outbox_consumers").addFilter(escape_log_record)
 
 __all__ = [
     "BatchNotCommitted",

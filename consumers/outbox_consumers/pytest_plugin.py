@@ -3,20 +3,21 @@
 outbox_dsn          your test database's connection string; override it, or set the PG* variables
 outbox_connection   a connection with the inbox tables; rolled back at the end
 outbox_event        makes events with new ids: `outbox_event("OrderPlaced", {"total": 5}, key="42")`
+
+Every suite in the environment imports this module, so each fixture imports what it needs when it is used.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
-import psycopg
 import pytest
-from uuid_utils.compat import uuid7
 
-from outbox_consumers import testing
-from outbox_consumers.event import Event
-from outbox_consumers.inbox import schema
+if TYPE_CHECKING:
+    import psycopg
+
+    from outbox_consumers.event import Event
 
 
 @pytest.fixture
@@ -27,20 +28,27 @@ def outbox_dsn() -> str:
 
 @pytest.fixture
 def outbox_connection(outbox_dsn: str) -> Iterator[psycopg.Connection[Any]]:
-    """Provide a test with a database connection whose transaction is never committed.
+    """Provide a test with a psycopg connection whose transaction is never committed.
 
-    The inbox tables are created in that transaction before the test starts.
+    A missing inbox is created in that transaction. An existing one is left alone, and so is not locked.
     """
+    from outbox_consumers import testing
+    from outbox_consumers.inbox import schema
+
     with testing.connection(outbox_dsn) as conn:
-        schema.apply(conn, schema.steps())
+        if conn.execute("SELECT to_regclass('inbox') IS NULL").fetchone() == (True,):
+            schema.apply(conn, schema.steps())
         yield conn
 
 
 @pytest.fixture
 def outbox_event() -> Callable[..., Event]:
     """A factory of events, each with a new id."""
+    from uuid_utils.compat import uuid7
 
-    def make(type: str, data: Any = None, **fields: Any) -> Event:
+    from outbox_consumers.event import Event
+
+    def make(type: Any, data: Any = None, **fields: Any) -> Event:
         return Event(type, data, **{"id": uuid7(), **fields})
 
     return make

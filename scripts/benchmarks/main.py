@@ -18,6 +18,7 @@ from benchmarks import (
     backlog,
     connector_configs,
     consumers,
+    orm_handlers,
     durable_inbox,
     inbox_claims,
     latency,
@@ -48,6 +49,7 @@ NEEDS = {
     "two-shards": _ALL,
     "tuning": _ALL,
     "consumers": _NO_CONNECT,
+    "orm": _NO_CONNECT,
     "concurrency": _NO_CONNECT,
     "durable": _NO_CONNECT,
     "webhooks": ("postgres",),
@@ -150,6 +152,7 @@ def _on_servers(
         "consumers": lambda: consumers.measure(
             servers, size.consumer_rounds, size.bulk_events, size.single_events, log
         ),
+        "orm": lambda: orm_handlers.measure(servers, size.consumer_rounds, log),
         "concurrency": lambda: waiting_handlers.measure(servers, size.consumer_rounds, log),
         "durable": lambda: durable_inbox.measure(servers, size.durable_rounds, size.durable_jobs, log),
         "webhooks": lambda: webhook_throughput.measure(servers, size.webhook_rounds, log),
@@ -235,6 +238,7 @@ GOALS = (
     Goal(consumers.BULK_WORK, plain_loops.BULK, at_least=0.7),
     Goal(consumers.SINGLE_WORK, plain_loops.SINGLE, at_least=0.9),
     Goal(consumers.TEXTBOOK_WORK, plain_loops.SINGLE, at_least=3),
+    *orm_handlers.GOALS,
     *waiting_handlers.GOALS,
     *durable_inbox.GOALS,
     *webhook_throughput.GOALS,

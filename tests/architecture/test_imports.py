@@ -37,12 +37,17 @@ def test_writing_an_event_loads_psycopg_and_nothing_heavier() -> None:
 
 
 def test_consuming_never_loads_the_road() -> None:
-    loaded = loaded_by("import outbox_consumers")
-    assert loaded & {"outbox_pipeline", "requests", "yaml", "click", "rich"} == set()
+    loaded = loaded_by("from outbox_consumers import *")
+    assert loaded & {"django", "sqlalchemy", "outbox_pipeline", "requests", "yaml", "click", "rich"} == set()
+
+
+def test_the_plug_in_of_pytest_loads_nothing_until_a_fixture_is_used() -> None:
+    loaded = loaded_by("import pytest; before = set(sys.modules); import outbox_consumers.pytest_plugin")
+    assert loaded - set(sys.stdlib_module_names) == {"outbox_consumers"}
 
 
 def test_only_sending_webhooks_loads_their_extra() -> None:
-    statement = "import outbox_consumers; assert 'outbox_consumers.webhooks' not in sys.modules"
+    statement = "from outbox_consumers import *; assert 'outbox_consumers.webhooks' not in sys.modules"
     assert "aiohttp" not in loaded_by(f"{statement}; import outbox_pipeline.cli.webhooks")
 
 

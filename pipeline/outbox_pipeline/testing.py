@@ -1,0 +1,81 @@
+"""Read the events that a test has written, in the test's own transaction. Needs no Kafka.
+
+    place_order(session, total=5)
+    (event,) = written(session)
+    assert (event.event_type, event.payload) == ("OrderPlaced", {"total": 5})
+    assert app.test([event], session).processed == 1
+"""
+
+from __future__ import annotations
+
+import json
+from datetime import UTC, datetime, timedelta
+from typing import Any, Final
+from uuid import UUID
+
+from psycopg import errors, sql
+
+from outbox_connectors.clients.drivers import (
+    Steps,
+    async_transaction_of,
+    must_be_awaited,
+    run,
+    run_async,
+    sqlstate_of,
+    transaction_of,
+)
+from outbox_connectors.record import WRITTEN, OutboxEvent
+from outbox_pipeline import sql as statements
+from outbox_pipeline.errors import UsageError
+from outbox_pipeline.outbox import DEFAULT_TABLE
+from outbox_pipeline.outbox_table import name_parts
+
+__all__ = ["written", "written_async"]
+
+_EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
+
+
+def written(conn: object, *, table: str = DEFAULT_TABLE) -> list[OutboxEvent]:
+    """Return the events that `conn` sees in the outbox, in the order in which they were written.
+
+    `conn` is anything that `outbox.add` takes. Payloads are JSON values, or bytes from a bytea column.
+    Events written with `keep=False` are not in the table. Raises UsageError if there is no such table.
+    """
+    if hasattr(conn, "in_nested_transaction") and hasattr(conn, "flush") and not hasattr(conn, "run_sync"):
+        _begin(conn)
+    return run(transaction_of(conn, "written()", allow_autocommit=True), _reading(table))
+
+
+@must_be_awaited
+async def written_async(conn: object, *, table: str = DEFAULT_TABLE) -> list[OutboxEvent]:
+    """Do what `written` does on an asynchronous connection or session."""
+    if hasattr(conn, "sync_session"):
+        _begin(conn.sync_session)
+    transaction = await async_transaction_of(conn, "written_async()", allow_autocommit=True)
+    return await run_async(transaction, _reading(table))
+
+
+def _begin(session: Any) -> None:
+    """Begin the next transaction of a session that the code under test has committed."""
+    if not session.in_transaction():
+        session.begin()
+
+
+def _reading(table: str) -> Steps[list[OutboxEvent]]:
+    statement = sql.SQL(statements.get("written_events")).format(table=sql.Identifier(*name_parts(table)))
+    try:
+        rows = yield statement.as_string(None), {}
+    except Exception as error:
+        if sqlstate_of(error) != errors.UndefinedTable.sqlstate:
+            raise
+        raise UsageError(f"there is no table {table}", remedy="run your migrations in tests too") from None
+    return [_event(*row) for row in rows]
+
+
+def _event(text: str, microseconds: int, binary: bool) -> OutboxEvent:
+    row = json.loads(text)
+    fields = {column.name: row[column.name] for column in WRITTEN}
+    fields |= {"id": UUID(row["id"]), "occurred_at": _EPOCH + timedelta(microseconds=microseconds)}
+    if binary and row["payload"] is not None:
+        fields["payload"] = bytes.fromhex(row["payload"].removeprefix("\\x"))
+    return OutboxEvent(**fields)
