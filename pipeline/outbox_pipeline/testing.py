@@ -1,9 +1,9 @@
 """Read the events that a test has written, in the test's own transaction. Needs no Kafka.
 
-    place_order(session, total=5)
-    (event,) = written(session)
-    assert (event.event_type, event.payload) == ("OrderPlaced", {"total": 5})
-    assert app.test([event], session).processed == 1
+place_order(session, total=5)
+(event,) = written(session)
+assert (event.event_type, event.payload) == ("OrderPlaced", {"total": 5})
+assert app.test([event], session).processed == 1
 """
 
 from __future__ import annotations

@@ -134,7 +134,9 @@ def main(variant: str, name: str, topic: str, events: str) -> None:
     elif orm == ASYNC:
         with psycopg.connect(dsn) as conn:
             to = conn.info
-            url = sqlalchemy.URL.create("postgresql+asyncpg", to.user, to.password, to.host, to.port, to.dbname)
+            url = sqlalchemy.URL.create(
+                "postgresql+asyncpg", to.user, to.password, to.host, to.port, to.dbname
+            )
         sessions = async_sessionmaker(create_async_engine(url))
     kafka = {"bootstrap.servers": os.environ["OUTBOX_KAFKA_BOOTSTRAP"]}
     app = Consumer(name, kafka=kafka, topics=[topic], sessions=sessions)

@@ -89,8 +89,8 @@ class DjangoSession:
     alias: str
     database: Database | None
 
-    def transaction(self, *, shared: bool = False) -> DjangoTransaction:
-        return DjangoTransaction(self.alias, self.database, shared=shared)
+    def transaction(self, *, shared: bool = False) -> AtomicTransaction:
+        return AtomicTransaction(self.alias, self.database, shared=shared)
 
     def close(self) -> None:
         if self.database is not None:
@@ -98,7 +98,7 @@ class DjangoSession:
                 connections.close_all()  # of this thread, as Django does after a request
 
 
-class DjangoTransaction(OrmTransaction):
+class AtomicTransaction(OrmTransaction):
     """An `atomic()` block. The driver sends BEGIN with its first statement."""
 
     savepoint_advice = "with transaction.atomic():"

@@ -1,0 +1,332 @@
+"""Consumers and jobs with `sessions`: connections, callbacks and bad input. See also test_differential.py."""
+
+from __future__ import annotations
+
+import logging
+import ssl
+import threading
+import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from typing import Any
+
+import psycopg
+import pytest
+from django.db import connection, transaction
+from psycopg.conninfo import conninfo_to_dict
+from sqlalchemy import StaticPool, create_engine, select
+from sqlalchemy import event as events
+from sqlalchemy.ext.asyncio import async_sessionmaker, create_async_engine
+from sqlalchemy.orm import Session, sessionmaker
+from uuid_utils.compat import uuid7
+
+from fixtures.consumer import Bench, running
+from fixtures.stack import Database, Stack
+from outbox_consumers import Consumer, DurableInbox, Event, Reject, RetryStrategy
+from outbox_consumers.errors import InboxUnusable, Unreachable, UsageError
+from outbox_consumers.failures import dead_letter
+from outbox_consumers.inbox import job_tables, schema
+from support import django_handlers, pages, sqlalchemy_handlers
+from support.ordinary_handlers import TABLES
+from support.orms import ONE_OF_EACH, Orm, django_databases, opened, url_of
+from support.waiting import PATIENCE_SECONDS, until
+
+ONCE = RetryStrategy(max_attempts=1, wait=0.05, exponential_wait=0)
+END_ME = "SELECT pg_terminate_backend(pg_backend_pid())"
+
+
+@pytest.fixture(params=ONE_OF_EACH)
+def orm(request: pytest.FixtureRequest, bench: Bench) -> Iterator[Orm]:
+    """With a pool of one connection."""
+    bench.run(TABLES)
+    options = {} if request.param == "django" else {"pool_size": 1, "max_overflow": 0}
+    with opened(request.param, bench.dsn, **options) as one:
+        yield one
+
+
+def app_of(bench: Bench, sessions: object, **settings: Any) -> Consumer:
+    return bench.app(dsn=settings.pop("dsn", ""), retry=ONCE, sessions=sessions, **settings)
+
+
+def outcomes(bench: Bench) -> list[int]:
+    return [n for (n,) in bench.query("SELECT n FROM outcome ORDER BY n")]
+
+
+@contextmanager
+def working(bench: Bench, durable: DurableInbox) -> Iterator[None]:
+    with psycopg.connect(bench.dsn) as conn:
+        schema.apply(conn, job_tables.steps())
+        durable.put(conn, "Placed", {"n": 0})
+    worker = threading.Thread(target=durable.work, daemon=True)
+    worker.start()
+    try:
+        yield
+    finally:
+        durable.stop()
+        worker.join(PATIENCE_SECONDS)
+
+
+def test_lost_connections_deadlocks_and_redrives_repeat_no_effect(bench: Bench, orm: Orm) -> None:
+    """One attempt is all that an event has, so neither of the first two may count as one."""
+    app = app_of(bench, orm.sessions)
+    faults = [END_ME] * 3 + ["DO $$ BEGIN RAISE deadlock_detected; END $$"] * 2
+    mended = threading.Event()
+
+    def placed(held: Any, event: Event) -> None:
+        orm.write(held, event)
+        if event.data["n"] == 3 and faults:
+            orm.execute(held, faults.pop())
+        if event.data["n"] == 5 and not mended.is_set():
+            raise Reject("not yet")
+
+    app.handler("Placed", on_failure="dead_letter")(orm.handler(placed))
+    first = bench.send({"n": 0})
+    for n in range(1, 8):
+        bench.send({"n": n})
+    bench.flush()
+    with running(app):
+        until(lambda: app.counters.processed + app.counters.dead_letters >= 8)
+        assert (outcomes(bench), faults) == ([0, 1, 2, 3, 4, 6, 7], [])
+        mended.set()
+        with bench.database.connect() as conn:
+            (letter,) = dead_letter.find(conn, dead_letter.DeadLetterFilter(), "inbox")
+            dead_letter.redrive(conn, [letter["position"]], "inbox", 0)
+        bench.send({"n": 0}, id=first)
+        bench.flush()
+        until(lambda: app.counters.processed >= 8 and app.counters.duplicates >= 1)
+    assert outcomes(bench) == list(range(8))
+
+
+@pytest.mark.slow
+def test_a_handler_that_idles_too_long_fails_instead_of_looking_like_an_outage(
+    bench: Bench, orm: Orm
+) -> None:
+    app = app_of(bench, orm.sessions, idle_timeout=3)
+    idle = "SELECT FROM pg_stat_activity WHERE datname = current_database() AND state = 'idle in transaction'"
+
+    def placed(held: Any, event: Event) -> None:
+        orm.write(held, event)
+        until(lambda: not bench.query(idle))
+
+    app.handler("Placed", on_failure="dead_letter")(orm.handler(placed))
+    bench.send_many(1)
+    with running(app):
+        until(lambda: app.counters.dead_letters == 1)
+    assert bench.query("SELECT error ~ 'IdleInTransaction' FROM inbox_dead_letter") == [(True,)]
+    assert outcomes(bench) == []
+
+
+def test_callbacks_run_once_after_the_real_commit(bench: Bench, orm: Orm) -> None:
+    app, seen = app_of(bench, orm.sessions), list[tuple[int, bool]]()
+
+    def placed(held: Any, event: Event) -> None:
+        def committed(*_: object) -> None:
+            seen.append((event.data["n"], event.data["n"] in outcomes(bench)))
+            raise LookupError
+
+        orm.write(held, event)
+        if orm.name == "django":
+            transaction.on_commit(committed)
+        else:
+            events.listen(held, "after_commit", committed)
+            held.commit()
+        if event.data["n"] == 2:
+            raise Reject("no")
+
+    app.handler("Placed", on_failure="dead_letter")(orm.handler(placed))
+    bench.send_many(4, keys=1)
+    with running(app):
+        until(lambda: app.counters.processed + app.counters.dead_letters >= 4)
+    assert (seen, outcomes(bench)) == ([(0, True), (1, True), (3, True)], [0, 1, 3])
+
+
+@pytest.mark.slow
+def test_the_statement_of_an_overdue_job_is_cancelled(bench: Bench, orm: Orm) -> None:
+    durable, ended = DurableInbox("jobs", sessions=orm.sessions, retry=ONCE, lease=3600), threading.Event()
+    skipped = 0
+    durable._now = lambda: time.monotonic() + skipped
+    sleeping = "SELECT FROM pg_stat_activity WHERE datname = current_database() AND wait_event = 'PgSleep'"
+
+    def placed(held: Any, event: Event) -> None:
+        orm.write(held, event)
+        try:
+            orm.execute(held, "SELECT pg_sleep(3600)")
+        finally:
+            ended.set()
+
+    durable.handler("Placed", timeout=600)(orm.handler(placed))
+    with working(bench, durable):
+        until(lambda: bench.query(sleeping))
+        skipped = 601
+        until(ended.is_set)
+    assert (bench.query("SELECT state FROM inbox_job"), outcomes(bench)) == ([("dead",)], [])
+
+
+@pytest.mark.slow
+def test_the_transaction_of_a_worker_without_a_lease_is_terminated(bench: Bench, orm: Orm) -> None:
+    """A frozen worker would otherwise keep its locks."""
+    durable, calls = DurableInbox("jobs", sessions=orm.sessions), list[int]()
+    labelled = (
+        "SELECT FROM pg_stat_activity WHERE datname = current_database() AND application_name ~ ' \\d+/\\d+$'"
+    )
+
+    def expired() -> bool:
+        bench.run("UPDATE inbox_worker SET alive_until = now() - interval '1 minute'")
+        return not bench.query(labelled)
+
+    def placed(held: Any, event: Event) -> None:
+        orm.write(held, event)
+        calls.append(len(bench.query(labelled)))
+        if len(calls) == 1:
+            until(expired)
+
+    durable.handler("Placed")(orm.handler(placed))
+    with working(bench, durable):
+        until(lambda: durable.counters.done == 1)
+    assert (calls, outcomes(bench)) == ([1, 1], [0])
+
+
+def test_a_session_leaves_no_setting_behind_and_is_useless_afterwards(bench: Bench) -> None:
+    bench.run(TABLES)
+    engine = create_engine("postgresql+psycopg://", connect_args=conninfo_to_dict(bench.dsn), pool_size=1)
+    app, kept = app_of(bench, sessionmaker(engine)), list[Session]()
+
+    @app.batch_handler("Placed")
+    def placed(session: Session, batch: list[Event]) -> None:
+        kept.append(session)
+        for event in batch:
+            sqlalchemy_handlers.write(session, event)
+
+    bench.send_many(5)
+    try:
+        with running(app):
+            until(lambda: app.counters.processed == 5)
+        with engine.connect() as conn:
+            assert conn.exec_driver_sql("SHOW lock_timeout").scalar() == "0"
+        with pytest.raises(UsageError, match="after its handler had returned"):
+            kept[0].execute(select(1))
+    finally:
+        engine.dispose()
+    assert outcomes(bench) == [0, 1, 2, 3, 4]
+
+
+def test_a_plain_consumer_says_that_django_writes_elsewhere(
+    bench: Bench, caplog: pytest.LogCaptureFixture
+) -> None:
+    bench.run(TABLES)
+    app, (reading, writing) = bench.app(), (f"{bench.topic}.{kind}" for kind in ("Read", "Write"))
+    app.handler(reading)(lambda conn, event: django_handlers.Outcome.objects.count())
+    app.handler(writing)(lambda conn, event: django_handlers.write(event))
+    with django_databases(bench.dsn), psycopg.connect(bench.dsn) as conn, caplog.at_level(logging.WARNING):
+        given = [Event(kind, {"n": 1}, id=uuid7()) for kind in (reading, writing, writing)]
+        assert app.test(given, conn).processed == 3
+        django_handlers.write(Event("Outside", {"n": 1}))
+    (warning,) = (text for text in caplog.messages if "Django" in text)
+    assert f"{writing} writes on Django's own connection 'default'" in warning
+
+
+@pytest.mark.parametrize(("name", "heading"), [("sync psycopg", "SQLAlchemy"), ("django", "Django")])
+def test_the_guide(bench: Bench, name: str, heading: str) -> None:
+    class Invoice:
+        def __new__(cls, order_id: str, total: int) -> Any:
+            return sqlalchemy_handlers.Outcome(handler=order_id, n=total)
+
+        class objects:
+            @staticmethod
+            def create(order_id: str, total: int) -> None:
+                django_handlers.Outcome.objects.create(handler=order_id, n=total)
+
+    bench.run(TABLES)
+    with opened(name, bench.dsn) as orm:
+        given = {"Consumer": Consumer, "sessionmaker": sessionmaker, "connection": connection}
+        engine = None if name == "django" else orm.sessions.kw["bind"]
+        kafka = {"bootstrap.servers": bench.server.kafka}
+        page = "how-to/handlers-with-an-orm"
+        app = pages.example(page, heading, kafka=kafka, engine=engine, Invoice=Invoice, **given)["app"]
+        results = []
+        orm.in_a_test(lambda held: results.append(app.test([Event("OrderPlaced", {"total": 5})], held)))
+    assert (results[0].processed, results[0].errors) == (1, [])
+
+
+# -- Bad input ---------------------------------------------------------------------------------------------
+
+
+def refusal(bench: Bench, sessions: object, **settings: Any) -> str:
+    """Return the one line with which a consumer does not start."""
+
+    def start() -> None:
+        app = app_of(bench, sessions, **settings)
+        awaited = isinstance(sessions, async_sessionmaker)
+        app.handler("Placed")(sqlalchemy_handlers.awaiting(print) if awaited else print)
+        app.run()
+
+    with pytest.raises((UsageError, Unreachable)) as caught:
+        start()
+    assert bench.query("SELECT FROM inbox UNION ALL SELECT FROM inbox_member") == []
+    assert "\n" not in str(caught.value)
+    return str(caught.value)
+
+
+def test_sessions_that_cannot_hold_a_claim_are_refused_at_the_start(
+    bench: Bench, new_database: Callable[[Stack], Database]
+) -> None:
+    other = new_database(bench.server).conninfo
+    bench.send_many(1)
+    for name in ONE_OF_EACH:
+        with opened(name, other) as orm:
+            assert "another database" in refusal(bench, orm.sessions, dsn=bench.dsn)
+    settings: list[tuple[str, dict[str, Any], str]] = [
+        ("sync psycopg2", {"isolation_level": "AUTOCOMMIT"}, "AUTOCOMMIT"),
+        ("async asyncpg", {"isolation_level": "AUTOCOMMIT"}, "AUTOCOMMIT"),
+        ("async asyncpg", {"isolation_level": "SERIALIZABLE"}, "isolation level serializable"),
+        ("sync psycopg", {"poolclass": StaticPool}, "StaticPool"),
+        ("django", {"AUTOCOMMIT": False}, "AUTOCOMMIT"),
+        ("django", {"ENGINE": "django.db.backends.sqlite3", "NAME": ":memory:"}, "sqlite, not PostgreSQL"),
+    ]
+    for name, options, problem in settings:
+        with opened(name, bench.dsn, **options) as orm:
+            assert problem in refusal(bench, orm.sessions)
+    assert "sqlite, not PostgreSQL" in refusal(bench, sessionmaker(create_engine("sqlite://")))
+    assert "not bound to one engine" in refusal(bench, sessionmaker())
+    assert "pass sessionmaker(engine)" in refusal(bench, Session())
+    url = url_of(bench.dsn, "asyncpg")
+    with_context = create_async_engine(url, connect_args={"ssl": ssl.create_default_context()})
+    assert "pass dsn= as well" in refusal(bench, async_sessionmaker(with_context))
+    wrong = async_sessionmaker(create_async_engine(url.set(database="missing", password="hunter2")))
+    assert "hunter2" not in refusal(bench, wrong) + refusal(bench, wrong, dsn=bench.dsn)
+
+
+def test_a_handler_of_the_wrong_kind_is_refused_when_it_is_registered(bench: Bench) -> None:
+    awaited = sqlalchemy_handlers.awaiting(print)
+    pairs: list[tuple[object, Any, str]] = [
+        (sessionmaker(), awaited, "is asynchronous, but its session is not"),
+        (async_sessionmaker(), print, "is not asynchronous, but its session is"),
+        (connection, awaited, "Django has no transactions in asynchronous code"),
+    ]
+    for sessions, handler, problem in pairs:
+        for app in (app_of(bench, sessions), DurableInbox("jobs", sessions=sessions)):
+            with pytest.raises(UsageError, match=problem):
+                app.handler("Placed")(handler)
+
+
+def test_mistakes_in_a_test_are_named(bench: Bench) -> None:
+    bench.run(TABLES)
+    given = [Event("Placed", {"n": 1})]
+    with opened("sync psycopg", bench.dsn) as orm:
+        app = app_of(bench, orm.sessions, table="missing")
+        app.handler("Placed")(orm.write)
+        with orm.sessions(close_resets_only=False) as session, pytest.raises(InboxUnusable, match="no table"):
+            app.test(given, session)
+        with pytest.raises(UsageError, match="closed"):
+            app.test(given, session)
+        with pytest.raises(UsageError, match="needs the test's session"):
+            app.test(given)
+        with pytest.raises(UsageError, match="needs a psycopg connection"):
+            bench.app().test(given, session)
+    with opened("django", bench.dsn) as orm:
+        app = app_of(bench, orm.sessions)
+        app.handler("Placed")(django_handlers.closes)
+        with pytest.raises(UsageError, match="needs an open transaction"):
+            app.test(given)
+        with transaction.atomic():
+            assert (app.test(given).processed, django_handlers.Outcome.objects.count()) == (1, 1)

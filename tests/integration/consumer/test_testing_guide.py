@@ -1,0 +1,199 @@
+"""The tests of docs/how-to/testing.md pass in a pytest of their own, with PostgreSQL only."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+from dataclasses import replace
+from datetime import UTC, date, datetime
+from pathlib import Path
+from typing import Any
+
+import psycopg
+import pytest
+from psycopg.conninfo import conninfo_to_dict
+from uuid_utils.compat import uuid7
+
+from fixtures.stack import Database
+from outbox_connectors import loading
+from outbox_connectors.definition import Payload
+from outbox_consumers import claim
+from outbox_consumers.inbox import schema
+from outbox_pipeline import outbox
+from outbox_pipeline.errors import UsageError
+from outbox_pipeline.provision import tables
+from outbox_pipeline.testing import written
+from support import pages
+from support.waiting import PATIENCE_SECONDS
+
+DEFINITION = loading.load(Path(__file__).parents[3] / "connectors" / "outbox.yaml", {})
+
+COMMON = """
+from outbox_consumers import Consumer
+from outbox_pipeline import outbox
+
+def consumer(**database):
+    return Consumer("billing", kafka={"bootstrap.servers": "nowhere"}, topics=["orders"], **database)
+
+ORDER = {"aggregate_type": "order", "aggregate_id": 42, "event_type": "OrderPlaced"}
+"""
+MAPPED = """
+from sqlalchemy.orm import DeclarativeBase, Mapped, mapped_column
+
+class Base(DeclarativeBase):
+    pass
+
+class Invoice(Base):
+    __tablename__ = "invoice"
+    total: Mapped[int] = mapped_column(primary_key=True)
+"""
+# By the guide's heading: the module `shop`, and conftest.py. Handlers write an event of their own too.
+PROJECTS = {
+    "Django": (
+        """
+from django.db import connection, models
+
+class Invoice(models.Model):
+    total = models.IntegerField(primary_key=True)
+
+    class Meta:
+        app_label, db_table = "shop", "invoice"
+
+def place_order(total):
+    outbox.add(connection, {"total": total}, **ORDER)
+
+app = consumer(sessions=connection)
+
+@app.handler("OrderPlaced")
+def placed(connection, event):
+    Invoice.objects.create(total=event.data["total"])
+    outbox.add(connection, {}, **ORDER)
+""",
+        """
+import os, pytest
+from django.conf import settings
+
+database = {"ENGINE": "django.db.backends.postgresql", "NAME": os.environ["PGDATABASE"]}
+settings.configure(DATABASES={"default": database})
+
+@pytest.fixture(scope="session")
+def django_db_setup():
+    pass
+""",
+    ),
+    "SQLAlchemy": (
+        MAPPED
+        + """
+from sqlalchemy import create_engine
+from sqlalchemy.orm import sessionmaker
+
+engine = create_engine("postgresql+psycopg2://")
+
+def place_order(session, total):
+    with session.begin():
+        outbox.add(session, {"total": total}, **ORDER)
+
+app = consumer(sessions=sessionmaker(engine))
+
+@app.handler("OrderPlaced")
+def placed(session, event):
+    outbox.add(session, {}, **ORDER)
+    session.add(Invoice(total=event.data["total"]))
+""",
+        "",
+    ),
+    "SQLAlchemy with asyncio": (
+        MAPPED
+        + """
+from sqlalchemy.ext.asyncio import async_sessionmaker, create_async_engine
+
+engine = create_async_engine("postgresql+asyncpg://")
+
+async def place_order(session, total):
+    async with session.begin():
+        await outbox.add_async(session, {"total": total}, **ORDER)
+
+app = consumer(sessions=async_sessionmaker(engine))
+
+@app.handler("OrderPlaced")
+async def placed(session, event):
+    await outbox.add_async(session, {}, **ORDER)
+    session.add(Invoice(total=event.data["total"]))
+""",
+        "import pytest\n\n@pytest.fixture\ndef anyio_backend():\n    return 'asyncio'\n",
+    ),
+    "psycopg": (
+        """
+app = consumer()
+
+@app.handler("OrderPlaced")
+def placed(conn, event):
+    conn.execute("INSERT INTO invoice VALUES (%s)", [event.data["total"]])
+""",
+        "",
+    ),
+}
+
+
+def migrate(database: Database, payload: Payload = Payload.JSONB) -> None:
+    """Create the tables as a migration of long ago did."""
+    with database.connect() as conn:
+        for statement in tables.ddl(replace(DEFINITION.outbox, payload=payload), date(2026, 11, 29)):
+            conn.execute(statement)
+        schema.apply(conn, schema.steps(today=date(2026, 1, 1)))
+        conn.execute("CREATE TABLE invoice (total int PRIMARY KEY)")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("heading", PROJECTS)
+def test_the_examples_pass_and_commit_nothing(database: Database, tmp_path: Path, heading: str) -> None:
+    migrate(database)
+    shop, conftest = PROJECTS[heading]
+    example = pages.blocks(pages.read("how-to/testing").split(f"## {heading}\n")[1])[0].text
+    for name, text in {"shop": COMMON + shop, "conftest": conftest, "test_shop": example}.items():
+        (tmp_path / f"{name}.py").write_text(text)
+    at = conninfo_to_dict(database.conninfo)
+    names = {"PGHOST": "host", "PGPORT": "port", "PGUSER": "user", "PGPASSWORD": "password"}
+    environ = {name: str(at[key]) for name, key in (names | {"PGDATABASE": "dbname"}).items()}
+    done = subprocess.run(
+        [sys.executable, "-m", "pytest", "-q", "--tb=short"],
+        cwd=tmp_path,
+        env={name: value for name, value in os.environ.items() if not name.startswith("PYTEST")} | environ,
+        capture_output=True,
+        text=True,
+        timeout=PATIENCE_SECONDS,
+    )
+    assert (done.returncode, "1 passed" in done.stdout) == (0, True), done.stdout + done.stderr
+    with database.connect() as conn:
+        left = "SELECT FROM invoice UNION ALL SELECT FROM inbox UNION ALL SELECT FROM outbox"
+        assert conn.execute(left.encode()).fetchall() == []
+
+
+@pytest.fixture
+def outbox_dsn(database: Database) -> str:
+    migrate(database)
+    return database.conninfo
+
+
+def test_the_fixture_does_not_lock_an_existing_inbox(
+    database: Database, outbox_connection: psycopg.Connection[Any]
+) -> None:
+    with psycopg.connect(database.conninfo, options="-c lock_timeout=1s") as other:
+        assert claim(other, "billing", uuid7())
+
+
+@pytest.mark.parametrize(("kind", "payload"), [(Payload.JSONB, {"a": [1, "ü"]}), (Payload.BYTEA, b"\0\xff")])
+def test_written_events_are_those_that_were_added(database: Database, kind: Payload, payload: object) -> None:
+    with psycopg.connect(database.conninfo) as conn, pytest.raises(UsageError, match="no table public"):
+        written(conn)
+    migrate(database, kind)
+    fields: Any = {"aggregate_type": "order", "aggregate_id": "1", "event_type": "Placed"}
+    moment = datetime(2026, 11, 29, 1, 2, 3, 456789, UTC)
+    added = [
+        outbox.event(payload, occurred_at=moment, headers={"tenant": 7}, correlation_id="c", **fields),
+        outbox.event(None, occurred_at=moment, event_version=2, **fields),
+    ][::-1]
+    with psycopg.connect(database.conninfo, options="-c TimeZone=Asia/Tokyo") as conn:
+        outbox.add_many(conn, added)
+        assert written(conn) == added
