@@ -52,7 +52,6 @@ from outbox_connectors.event import Encoded, InvalidField, InvalidJson, encode
 from outbox_connectors.event.payload_classes import is_encoded, is_payload_class
 from outbox_connectors.event.trace_context import current_traceparent
 from outbox_connectors.record import WRITTEN, EventFields, JsonText, OutboxEvent
-from outbox_pipeline import inserts
 from outbox_pipeline import sql as statements
 from outbox_pipeline.errors import EventError, UsageError
 from outbox_pipeline.outbox_table import (
@@ -63,6 +62,7 @@ from outbox_pipeline.outbox_table import (
     parameters,
     relay_settings_name,
 )
+from outbox_pipeline.sql import inserts
 
 __all__ = [
     "EventError",

@@ -20,7 +20,7 @@ from outbox_connectors.definition import OutboxColumns, Payload, TableName
 from outbox_connectors.record import WRITTEN
 from outbox_consumers.inbox import job_tables, schema
 from outbox_consumers.webhooks import webhook_tables
-from outbox_pipeline import inserts, provision
+from outbox_pipeline import provision
 from outbox_pipeline import sql as statements
 from outbox_pipeline.outbox_table import OutboxTable, insertion
 from outbox_pipeline.provision import tables
@@ -33,6 +33,7 @@ from outbox_pipeline.servers import admin_rights, auxiliary_tables, outbox_shape
 from outbox_pipeline.servers.outbox_shape import IdKind, OutboxShape
 from outbox_pipeline.servers.postgres import server_major
 from outbox_pipeline.servers.row_format import RowFormat
+from outbox_pipeline.sql import inserts
 
 pytestmark = pytest.mark.matrix
 

@@ -102,8 +102,7 @@ def _check(session: Session, own: ConsumerSession) -> None:
     """Advisory locks belong to one database of one server, so a held lock proves that both are the same."""
     lock = {"lock": random.getrandbits(63)}
     with own.transaction() as ours:
-        ours.execute(b"SET LOCAL idle_in_transaction_session_timeout = 0", {})  # the pool may be busy
-        ours.execute(b"SELECT pg_advisory_xact_lock(%(lock)s)", lock)
+        ours.execute(sql.compose("lock_for_check"), lock)
         try:
             with session.transaction(shared=True) as theirs:
                 ((elsewhere, name, isolation),) = theirs.execute(sql.compose("check_sessions"), lock)
