@@ -26,6 +26,7 @@ _IDENTITY: Final = ("connector.class", "database.dbname")
 # One of these may have been changed by hand. If both differ, the connector belongs to another pipeline.
 _NAMES: Final = ("slot.name", "topic.prefix")
 _INCLUDED: Final = "table.include.list"
+_SKIPPED: Final = "skipped.operations"
 _LIST: Final = re.compile(r"(?:schema|table|column)\.(?:include|exclude)\.list")
 _ERROR_HANDLING: Final = ("event.converting.failure.handling.mode", "event.processing.failure.handling.mode")
 _NEWEST: Final = FIXES_COPY_PAGES
@@ -78,7 +79,7 @@ def drift(definition: Definition, live: Mapping[str, str], postgres_major: int) 
     ]
     if len(differing) > (1 - OURS) * len(protecting):
         return ()
-    found = [*_changed(definition, live, wanted, differing, protecting), *_lists(live, wanted)]
+    found = [*_changed(definition, live, wanted, differing, protecting), *_filters(live, wanted)]
     return tuple(sorted(found, key=lambda one: not one.routes))
 
 
@@ -114,8 +115,10 @@ def _changed(
         yield Drift(key, _shown(key, have), _shown(key, wanted.get(key)), routes, protecting[key].why)
 
 
-def _lists(live: Mapping[str, str], wanted: Mapping[str, str]) -> Iterator[Drift]:
-    """Yield a Drift for each unexpected include or exclude list, which could filter out outbox data."""
+def _filters(live: Mapping[str, str], wanted: Mapping[str, str]) -> Iterator[Drift]:
+    """Yield a Drift for each unexpected list of operations, tables or columns that can filter out events."""
+    if "c" in (skipped := live.get(_SKIPPED, "")).lower().replace(" ", "").split(","):
+        yield Drift(_SKIPPED, skipped, wanted.get(_SKIPPED), True, "Every event is an insert.")
     for key, value in live.items():
         if _LIST.fullmatch(key) and key not in wanted and value.strip():
             yield Drift(

@@ -36,6 +36,7 @@ def test_what_apply_renders_for_any_version_is_no_drift(version: Version, ticker
         ("plugin.name", "decoderbufs", False),
         ("message.prefix.exclude.list", "theirs", False),
         ("transforms.outbox.table.op.invalid.behavior", "warn", False),
+        ("skipped.operations", "u, c", True),
         ("table.exclude.list", r"public\.outbox", True),
         ("column.exclude.list", r"public\.outbox\.payload", True),
     ],

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from outbox_connectors.findings import Finding
+from outbox_connectors.findings import Finding, Severity
 from outbox_pipeline.watch.verdict import Unseen, Verdict, VerdictKey
 
 _BY_STAGE: dict[str, dict[str, str]] = {
@@ -90,7 +90,7 @@ _BY_STAGE: dict[str, dict[str, str]] = {
 HEADLINES = {key: sentence for sentences in _BY_STAGE.values() for key, sentence in sentences.items()}
 STAGE_KINDS = {key: kind for kind, sentences in _BY_STAGE.items() for key in sentences if kind}
 
-_UNREAD = frozenset({VerdictKey.CONSUMER_DOWN, VerdictKey.CATCHING_UP, VerdictKey.HEARTBEAT_MISSING})
+_UNREAD = frozenset({VerdictKey.CONSUMER_DOWN, VerdictKey.HEARTBEAT_MISSING})
 _NO_TASK = _UNREAD | {VerdictKey.TASK_FAILED, VerdictKey.SINK_NOT_ACKING}
 _RELAY_WAITS = frozenset({VerdictKey.RELAY_NOT_RUNNING, VerdictKey.RELAY_BEHIND})
 _NO_KAFKA = _UNREAD | _RELAY_WAITS | {VerdictKey.KAFKA_UNREACHABLE, VerdictKey.CONNECT_UNREACHABLE}
@@ -124,7 +124,7 @@ class Remarks:
     """What a person is shown beside a verdict. JSON and metrics list every finding."""
 
     same_cause: str  # the headlines of the findings that the verdict explains; empty if there are none
-    findings: tuple[Finding, ...]  # the other findings
+    findings: tuple[Finding, ...]  # the other faults
     unseen: tuple[Unseen, ...]  # the servers that did not answer, unless a finding says so
 
 
@@ -133,9 +133,10 @@ def remarks(verdict: Verdict) -> Remarks:
     # A server that refuses our login is running, so it neither explains an outage nor is explained by one.
     refused = {f"{one.source}_unreachable" for one in verdict.unseen if one.refused}
     explained = frozenset() if verdict.key in refused else _SAME_CAUSE.get(verdict.key, frozenset()) - refused
-    codes = [found.code for found in verdict.findings]
+    faults = [found for found in verdict.findings if found.severity is not Severity.OK]
+    codes = [found.code for found in faults]
     return Remarks(
         ". ".join(HEADLINES[code] for code in codes if code in explained),
-        tuple(found for found in verdict.findings if found.code not in explained),
+        tuple(found for found in faults if found.code not in explained),
         tuple(one for one in verdict.unseen if f"{one.source}_unreachable" not in (verdict.key, *codes)),
     )

@@ -141,5 +141,5 @@ def status_line(answer: Assessment) -> str:
         parts.append(f"{facts.left.end.value} in {duration(facts.left.expected)}")
     if facts.sample.canary_seconds is not None:
         parts.append(f"heartbeat arrives in {facts.sample.canary_seconds * 1000:.0f} ms")
-    words = ", ".join(parts) or "nothing seen"
+    words = ", ".join(parts) or answer.verdict.cause
     return f"{at} {answer.verdict.severity.value} {answer.verdict.key.value}: {words}"
