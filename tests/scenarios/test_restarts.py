@@ -15,7 +15,7 @@ import pytest
 from fixtures.pipeline_under_watch import Scene
 from outbox_pipeline.connect import failed_tasks
 from outbox_pipeline.ids import gap_table
-from outbox_pipeline.ids.gaps import Gap, GapCode
+from outbox_pipeline.ids.gaps import Gap
 from outbox_pipeline.watch.actions.restarts import ATTEMPTS, FailedTaskRestarts
 from outbox_pipeline.watch.facts import facts_of
 from outbox_pipeline.watch.verdict import VerdictKey
@@ -111,13 +111,13 @@ def offset_from_before_a_restore(scene: Scene) -> Iterator[None]:
     """Record in the table of gaps, while the block runs, that a restore has discarded the stored offset."""
     offset = scene.client.offsets(scene.definition.connect.connector)
     assert offset is not None
-    gap = Gap(GapCode.HISTORY_DIVERGED, "the server was restored", None, None, position=offset.resume_at)
+    gap = Gap("history_diverged", "the server was restored", position=offset.resume_at)
     with scene.connect() as conn:
-        gap_table.begin(conn, scene.definition, gap, gap_table.moment(conn).at)
+        gap_table.record(conn, scene.definition, gap)
         try:
             yield
         finally:
-            gap_table.close_all(conn, scene.definition, "test")
+            gap_table.close(conn, scene.definition, gap_table.open_gaps(conn, scene.definition), "test")
 
 
 @contextmanager

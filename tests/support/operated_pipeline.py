@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import re
 import secrets
 import shlex
 import signal
@@ -49,8 +48,6 @@ STEADY_SECONDS = 5.0  # an operator acts on a further verdict only if it stays f
 # These commands change nothing, and their exit code says what they found.
 LOOKS = ("connectors status", "doctor", "plan", "audit")
 FOUND = (ExitCode.DIFFERENT, ExitCode.WARNING, ExitCode.CRITICAL, ExitCode.UNREACHABLE)
-# In an adopted table, recover cannot tell lost rows from rows that were delivered without an id.
-ASKS_FOR_POSITION = r"column position: (\d+).* again with --delivered-until"
 SERVICES = ("relay", "watch", "watch --tick-only")
 
 
@@ -291,10 +288,6 @@ class OperatedPipeline:
                 check=False,
                 timeout=PATIENCE_SECONDS,
             )
-            if self.mode is Mode.ADOPTED and (asked := re.search(ASKS_FOR_POSITION, done.stderr)):
-                # The operator knows that consumers have not received the rows that it lists.
-                shown += self.paste([f"{command} --delivered-until {int(asked[1]) - 1}"])
-                continue
             assert done.returncode in (0, *(FOUND if what in LOOKS else ())), done.stdout + done.stderr
             shown += done.stdout
         return shown

@@ -71,17 +71,22 @@ def deviations(config: Mapping[str, str], definition: Definition) -> tuple[Devia
     return tuple(found.values())
 
 
+# Kafka's transformations that only add to a record, and leave its topic, its key and its headers as they are.
+_ADDING: Final = tuple(
+    f"org.apache.kafka.connect.transforms.{name}" for name in ("InsertHeader", "InsertField$Value")
+)
+
+
 def why_topics_unknown(config: Mapping[str, str], definition: Definition) -> str:
     """Return the name of a connector property that could send events to unexpected topics, or "" if none.
 
-    A topic is unexpected if it does not match the definition's `kafka.topic` template. Only a connector that
-    was taken over with `outboxctl adopt` is checked. For any other, the result is "".
+    A topic is unexpected if it does not match the definition's `kafka.topic` template.
     """
-    if not definition.connect.adopted:
-        return ""
     view = View(config, None, None, None)
+    types = (f"transforms.{alias}.type" for alias in view.names("transforms"))
+    harmless = {key for key in types if view.get(key) in _ADDING}
     routes = (found for alias in view.routers for found in _routed(view, alias, definition))
-    return next((key for key, _ in (*_chain(view, definition), *routes)), "")
+    return next((key for key, _ in (*_chain(view, definition), *routes) if key not in harmless), "")
 
 
 def header_names(config: Mapping[str, str], column: str) -> tuple[str, ...]:

@@ -50,7 +50,8 @@ _GROUPS: dict[str, dict[str, tuple[str, str]]] = {
         "runbook": ("runbook:runbook_", "Print what to do about a verdict or an alert."),
         "trace": ("trace:trace_", "Show where an event is: written, on Kafka, read, applied."),
         "audit": ("audit:audit_", "Compare the event ids in the outbox, the topics and an inbox."),
-        "recover": ("recover:recover_", "Repair a pipeline after a lost slot, a failover or a restore."),
+        "recover": ("recover:recover_", "Publish the missing events, and repair a lost slot or a restore."),
+        "write-off": ("recover:write_off_", "Accept the loss of missing events, with a reason."),
         "replay": ("replay:replay_", "Publish retained events again, with the same ids."),
         "dead-letters": ("dead_letters:dead_letters", "List, redrive and discard dead letters."),
         "parked": ("dead_letters:parked_events", "List, retry and discard parked events."),
@@ -85,6 +86,7 @@ KAFKA_ONLY = {
     "switch": "if a connector still reads this outbox, run switch with the connector's definition file",
     "doctor": "run outboxctl plan and outboxctl status",
     "destroy": "stop the relay, then manually remove the objects that outboxctl plan lists",
+    "write-off": "to give up rows that RabbitMQ refuses, see outboxctl dead-letters outbox discard --help",
     "tail": "look at a queue in RabbitMQ's management UI",
     "replay": "to publish dead letters again, see outboxctl dead-letters outbox requeue --help",
 }

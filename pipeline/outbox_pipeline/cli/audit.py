@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from contextlib import ExitStack
-from datetime import datetime
 from typing import Any
 
 import click
@@ -16,12 +16,12 @@ from outbox_pipeline.cli import Invocation, output, pass_invocation
 from outbox_pipeline.cli.audited_consumer import AuditedConsumer, audited_consumer
 from outbox_pipeline.cli.finite_range import FiniteRange
 from outbox_pipeline.cli.moments import moment
-from outbox_pipeline.ids.gaps import Gap
 from outbox_pipeline.operations import audit
 from outbox_pipeline.operations.confirm_audit import audit_confirms
 from outbox_pipeline.servers import postgres, trust
 
 SHOWN = 20
+_TOO_EARLY = "a transaction of that time is still open, or this role may not update table OUTBOX_gap"
 
 
 @click.command("audit")
@@ -73,13 +73,9 @@ def audit_(
     """Compare the event ids in the outbox, the topics and an inbox.
 
     Exits 5 if an event is missing from the topics. With --inbox, also exits 5 if the consumer has not
-    applied a delivered event. Memory use does not grow with the number of events, so the command is
-    suitable for a cron job.
+    applied a delivered event. Exits 4 if it cannot be known whether an event was delivered.
 
-    When events may have been skipped, outboxctl records the affected period, called a gap, in a table
-    such as outbox_gap. It keeps reporting the gap until an audit finds no event missing and closes the
-    gap. Closing gaps is the only change that an audit makes. With --since, a gap stays open if it may
-    affect events from before that time.
+    What is missing is remembered: outboxctl status reports it until it is found or written off.
 
     With RabbitMQ, the audit cannot read the queues. Instead, an event counts as missing if the broker
     returned it or did not confirm it. The inbox is compared with the rows that the relay has archived.
@@ -105,8 +101,9 @@ def audit_(
     if invocation.json:
         output.json_document(report.document())
     else:
-        _show(report)
-    _note_left_out(report)
+        show(report)
+    if report.ignored and not (report.applied or report.unapplied):
+        output.warning("the consumer handles none of the delivered events: check its topics and types")
     return report.exit_code
 
 
@@ -124,68 +121,50 @@ def _open_inbox(consumer: AuditedConsumer, opened: ExitStack) -> audit.InboxTabl
     return audit.InboxTable(conn, table, consumer.name, consumer.inbox_ids)
 
 
-def _note_left_out(report: audit.AuditReport) -> None:
-    if others := report.other_topics:
-        more = f" and {len(others) - SHOWN:,} more" if len(others) > SHOWN else ""
-        output.progress(
-            f"left out {', '.join(others[:SHOWN])}{more}: these topics match no aggregate type in the "
-            "outbox or in kafka.aggregates"
+def show(report: audit.AuditReport, prefix: str = "") -> None:
+    """Print the counts of an audit after `prefix`, then the first ids and what needs attention."""
+    always = {"written": report.written, "delivered": report.delivered}
+    if report.applied is not None:
+        always |= {"applied": report.applied, "unapplied": report.unapplied}
+    always["missing"] = report.missing
+    if not report.limits:
+        always |= {"duplicated": report.duplicated, "unexpected": report.unexpected}
+    others = {
+        "ignored": report.ignored,
+        "superseded": report.superseded,
+        "unknown": report.unknown,
+        "written off": report.written_off,
+    }
+    counts = always | {name: count for name, count in others.items() if count}
+    output.line(prefix + "  ".join(f"{name} {count:,}" for name, count in counts.items()))
+    for text in filter(None, (report.limits, *report.reasons)):
+        output.line(text)
+    show_ids("missing", report.missing_ids, report.missing)
+    show_ids("unknown", report.unknown_ids, report.unknown)
+    show_ids("unapplied", report.unapplied_ids, report.unapplied)
+    if report.in_flight:
+        output.warning(
+            f"{report.in_flight:,} of the missing events may still arrive: the publisher has not confirmed "
+            "them; see outboxctl status"
         )
-    if report.ignored and report.ignored == report.delivered:
-        output.warning("the consumer handles none of the delivered events: check its topics and types")
-
-
-def _show(report: audit.AuditReport) -> None:
-    applied = (
-        "" if report.applied is None else f"applied {report.applied:,}  unapplied {report.unapplied:,}  "
-    )
-    applied += f"ignored {report.ignored:,}  " if report.ignored else ""
-    records = "" if report.limits else f"  duplicated {report.duplicated:,}  unexpected {report.unexpected:,}"
-    output.line(
-        f"written {report.written:,}  delivered {report.delivered:,}  {applied}missing {report.missing:,}"
-        f"{records}{meanwhile(report)}"
-    )
-    if report.limits:
-        output.line(report.limits)
-    for what, ids, count in (
-        ("missing", report.missing_ids, report.missing),
-        ("unapplied", report.unapplied_ids, report.unapplied),
-    ):
-        for one in ids[:SHOWN]:
-            output.line(f"{what} {report.id_text(one)}")
-        if count > SHOWN:
-            output.line(f"and {count - SHOWN:,} more {what}: --json lists them")
+    if report.unknown:
+        output.warning(
+            "unknown events are neither published again nor pruned: if consumers have them, run outboxctl "
+            "write-off --only-unknown, otherwise outboxctl replay"
+        )
     if report.dead_letters:
         output.warning(
             f"dead letters, which are in no topic and are not counted above: {report.dead_letters:,}; "
             "see outboxctl dead-letters outbox list"
         )
-    still_open(report)
-
-
-def meanwhile(report: audit.AuditReport) -> str:
-    """Format the number of events written during the audit, or return "" if there were none."""
-    return f"  written meanwhile {report.meanwhile:,}" if report.meanwhile else ""
-
-
-def still_open(report: audit.AuditReport) -> None:
-    """Warn about each gap (a period of possibly skipped events) that is still open after the audit."""
     for gap in report.gaps:
-        reason = "" if report.missing else f"; not marked as checked: {_why_open(gap, report.since)}"
-        output.warning(f"{gap}{reason}")
+        why = "only outboxctl recover repairs this" if gap.needs_repair else report.why_open or _TOO_EARLY
+        output.warning(f"{gap}; still open: {why}")
 
 
-def _why_open(gap: Gap, since: datetime | None) -> str:
-    """Explain why `gap` is still open although the audit found no events missing.
-
-    A gap is a period in which events may have been lost. A successful audit normally closes it.
-    """
-    if gap.ended_at is None:
-        return "the cause may not be fixed yet (see outboxctl status)"
-    if since is not None and gap.may_affect_events_before(since):
-        return "events older than --since may be affected; run outboxctl audit without --since"
-    return (
-        "the audit may have started too early, while this gap or a transaction from that time was still "
-        "open. Run outboxctl audit again. If this warning remains, check that this role may update table "
-        "OUTBOX_gap, where OUTBOX is the name of the outbox table"
-    )
+def show_ids(what: str, ids: Sequence[str], count: int) -> None:
+    """Print the first of `count` ids, one a line."""
+    for one in ids[:SHOWN]:
+        output.line(f"{what} {one}")
+    if len(ids) > SHOWN:
+        output.line(f"and {count - SHOWN:,} more {what}: --json lists them")

@@ -24,8 +24,8 @@ from outbox_pipeline.connect.offset_changes import OffsetChange, plan_reset, pla
 from outbox_pipeline.connect.offsets import Positions
 from outbox_pipeline.errors import OutboxError
 from outbox_pipeline.ids import gap_table
-from outbox_pipeline.ids.gaps import Gap, GapCode
-from outbox_pipeline.servers import lsn
+from outbox_pipeline.ids.gaps import OFFSET_MOVED, Gap
+from outbox_pipeline.servers import lsn, postgres
 from outbox_pipeline.servers.slots import LiveSlot
 
 accept_loss_option = click.option(
@@ -153,26 +153,18 @@ def _confirmed(
 def _remember(target: Target, positions: Positions, change: str, skipped: int | None) -> None:
     """Record that the connector's offset was changed, so that later commands warn about skipped rows.
 
-    The change is stored in the gap table, which lists periods in which events may have been lost.
-    `skipped` is the number of skipped rows, or None if unknown. If `skipped` is 0, the entry is stored
-    as already resolved.
+    `skipped` is the number of skipped rows, or None if unknown.
 
     Does nothing if the connector does not use the pipeline's replication slot.
     """
     definition = target.definition
-    if definition is None or positions.slot_name != definition.postgres.slot:
+    if definition is None or positions.slot_name != definition.postgres.slot or skipped == 0:
         return
-    cause = f"the stored offset {change}"
-    harmless = "connectors offsets set: the new offset skips no rows" if skipped == 0 else None
     try:
-        with gap_table.session(definition, "outboxctl connectors") as conn:
-            if gap_table.usable(conn, definition):
-                at = gap_table.moment(conn).at
-                gap = Gap(GapCode.OFFSET_MOVED, cause, at, at, events=skipped)
-                gap_table.add(conn, definition, gap, closed_by=harmless)
+        with postgres.as_admin(definition, "outboxctl connectors") as conn:
+            gap_table.record(conn, definition, Gap(OFFSET_MOVED, f"the stored offset {change}"))
     except (OutboxError, psycopg.Error) as error:
-        if skipped != 0:
-            output.warning(f"could not record that rows were skipped: {error}")
+        output.warning(f"could not record that rows were skipped: {error}")
 
 
 def _report(invocation: Invocation, target: Target, change: OffsetChange, dry_run: bool) -> None:

@@ -16,8 +16,8 @@ from outbox_pipeline.servers import postgres
 def prune_(invocation: Invocation, dry_run: bool) -> int:
     """Remove delivered rows that are older than outbox.keep.
 
-    To prove that a row was delivered, the command checks the slot's position and looks for the row's id in
-    the topics. In a table partitioned by day, whole partitions are dropped. Otherwise rows are deleted in
+    A row is removed only if its record was found on Kafka, a compacted topic has superseded it, or it was
+    written off. In a table partitioned by day, whole partitions are dropped. Otherwise rows are deleted in
     small batches.
 
     The command is refused (exit code 7) if none of the old rows can be proven delivered. It is also
@@ -39,6 +39,6 @@ def prune_(invocation: Invocation, dry_run: bool) -> int:
         output.warning(f"stopped early: {done.stopped}")
     if done.unproven:
         output.warning(
-            f"{done.unproven:,} old rows are kept because they are not in any topic; run outboxctl audit"
+            f"{done.unproven:,} old rows are kept: they are not known to be delivered; run outboxctl audit"
         )
     return ExitCode.OK

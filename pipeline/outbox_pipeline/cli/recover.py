@@ -1,4 +1,4 @@
-"""`outboxctl recover`: repair a pipeline after a lost slot, a failover or a restore."""
+"""`outboxctl recover` and `outboxctl write-off`: publish missing events, or accept their loss."""
 
 from __future__ import annotations
 
@@ -6,12 +6,13 @@ import click
 
 from outbox_connectors.errors import ExitCode
 from outbox_pipeline.cli import Invocation, output, pass_invocation
-from outbox_pipeline.cli.audit import meanwhile, still_open
+from outbox_pipeline.cli.audit import show, show_ids
 from outbox_pipeline.cli.finite_range import FiniteRange
 from outbox_pipeline.cli.moments import moment
 from outbox_pipeline.cli.switch import delivered_until_option
 from outbox_pipeline.connect.client import ConnectClient
-from outbox_pipeline.operations import recover
+from outbox_pipeline.operations import recover, write_off
+from outbox_pipeline.operations.audit_report import MAX_LISTED
 from outbox_pipeline.servers import postgres
 
 
@@ -29,7 +30,7 @@ from outbox_pipeline.servers import postgres
     type=FiniteRange(min=0),
     default=recover.SETTLE_SECONDS,
     show_default=True,
-    help="Seconds to wait for events in flight before they count as missing.",
+    help="Longest wait, in seconds, for the connector to confirm the events in flight.",
 )
 @delivered_until_option
 @click.option("--dry-run", is_flag=True, help="Show what would be done and change nothing.")
@@ -42,12 +43,12 @@ def recover_(
     delivered_until: int | None,
     dry_run: bool,
 ) -> int:
-    """Repair a pipeline after a lost slot, a failover, a restore or a bad row.
+    """Publish the missing events, and repair a lost slot or a restore.
 
-    Stops the connector, recreates the slot, and publishes the rows missing from Kafka in their original
-    order. A row that Kafka refuses becomes a dead letter. Then starts the connector and compares the event
-    ids in the outbox and the topics. If the command is interrupted, run it again. Exits 5 if an event is
-    still missing.
+    If the connector cannot resume, stops it and recreates the slot. Publishes the missing rows in their
+    original order, but none that a compacted topic has superseded or that may have expired. A row that Kafka
+    refuses becomes a dead letter. Ends with an audit, and with its exit code. If the command is
+    interrupted, run it again.
     """
     definition = invocation.definition()
     begin = None if since is None else moment(since)
@@ -58,8 +59,14 @@ def recover_(
         found = recover.plan(conn, client, definition)
         _show(found)
         if dry_run:
+            rows = recover.preview(conn, definition, found, since=begin, after=delivered_until)
             if invocation.json:
-                output.json_document({**found.document(), "dry_run": True})
+                listed = [str(one) for one in rows[:MAX_LISTED]]
+                counts = {"missing": listed, "missing_count": len(rows)}
+                output.json_document({**found.document(), **counts, "dry_run": True})
+            else:
+                output.line(f"{len(rows):,} events are known to be missing now, and would be published")
+                show_ids("missing", [str(one) for one in rows[:MAX_LISTED]], len(rows))
             return ExitCode.OK
         done = recover.recover(
             conn,
@@ -75,22 +82,11 @@ def recover_(
     if invocation.json:
         output.json_document(done.document())
     else:
-        output.line(
-            f"{done.published:,} events published; written {report.written:,}  "
-            f"delivered {report.delivered:,}  missing {report.missing:,}  "
-            f"duplicated {report.duplicated:,}  unexpected {report.unexpected:,}"
-            f"{meanwhile(report)}"
-        )
-        if done.dead_letters:
-            output.warning(
-                f"rows set aside because they can never be published: {len(done.dead_letters):,}; "
-                "see outboxctl dead-letters outbox list"
-            )
+        show(report, f"{done.published:,} events published; ")
         if report.unexpected:
             output.warning(
                 "unexpected records have no row in the outbox: their rows were pruned, or lost in a restore"
             )
-        still_open(report)
     return done.exit_code
 
 
@@ -98,3 +94,34 @@ def _show(found: recover.RecoveryPlan) -> None:
     output.progress(f"{found.title}: {found.cause}")
     for number, step in enumerate(found.steps, 1):
         output.progress(f"  {number}. {step}")
+
+
+@click.command("write-off")
+@click.option("--reason", required=True, help="Why the loss is accepted. It is stored.")
+@click.option("--id", "ids", multiple=True, metavar="ID", help="Only this event. Repeatable.")
+@click.option(
+    "--only-unknown", is_flag=True, help="Only events of which it is not known whether they were delivered."
+)
+@click.option("--dry-run", is_flag=True, help="Show what would be written off and change nothing.")
+@pass_invocation
+def write_off_(
+    invocation: Invocation, reason: str, ids: tuple[str, ...], only_unknown: bool, dry_run: bool
+) -> int:
+    """Accept the loss of missing events, with a reason.
+
+    Writes off every event that is missing or unknown, and every gap. They are no longer reported, outboxctl
+    recover does not publish them, and outboxctl prune removes their rows when they are old enough.
+    """
+    definition = invocation.definition()
+    with postgres.as_admin(definition, "outboxctl write-off") as conn:
+        done = write_off.write_off(
+            conn, definition, reason, ids=ids, only_unknown=only_unknown, dry_run=dry_run, say=output.progress
+        )
+    if invocation.json:
+        output.json_document({**done.document(), "dry_run": dry_run})
+        return ExitCode.OK
+    output.line(f"{done.events:,} events {'would be ' if dry_run else ''}written off")
+    show_ids("event", done.ids, done.events)
+    for gap in done.gaps:
+        output.line(f"gap: {gap}")
+    return ExitCode.OK

@@ -15,7 +15,7 @@ delivered_until_option = click.option(
     type=click.IntRange(0, 2**63 - 1),
     metavar="POSITION",
     help="Treat rows up to this value of the outbox's position column as delivered, and do not publish them. "
-    "Use this if Kafka has already deleted their records.",
+    "Use this for rows that were delivered before the topics' oldest records, or without their ids.",
 )
 
 

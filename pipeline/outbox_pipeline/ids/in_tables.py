@@ -4,19 +4,16 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 from datetime import datetime
-from functools import partial
 from typing import Any, Final, LiteralString
 
 import psycopg
 from psycopg import sql
 from psycopg.rows import TupleRow
 
-from outbox_connectors.definition import CaptureShard
 from outbox_pipeline import sql as statements
 from outbox_pipeline.errors import Failed
 from outbox_pipeline.ids.spool import Spool
-from outbox_pipeline.servers import shard_filter
-from outbox_pipeline.servers.outbox_shape import OutboxShape, beside_parameters
+from outbox_pipeline.servers.outbox_shape import OutboxShape
 
 Connection = psycopg.Connection[TupleRow]
 PAGES: Final = 4096  # pages of 8 kB for each query, so that its result stays small
@@ -27,41 +24,14 @@ def read(
     shape: OutboxShape,
     tables: Sequence[sql.Identifier],
     since: datetime | None,
-    into: Spool,
-    *,
-    until: int | None = None,
-    shard: CaptureShard | None = None,
-) -> None:
-    """Add the event ids of the rows in `tables` to the on-disk collection `into`.
-
-    The tables must have the outbox's columns. Three optional filters select the rows:
-
-    - `since`: only events that occurred at or after this time.
-    - `until`: only rows up to this position, the number by which the outbox orders its rows.
-    - `shard`: only the rows of this shard.
-
-    All tables are read from one snapshot, in a read-only transaction of its own. Raises psycopg errors.
-    """
-    of_shard = beside_parameters(shard_filter.condition(shard, shape.columns.get("aggregate_id", "")))
-    compose = partial(shape.statement, of_shard=of_shard)
-    _read(conn, compose, "ids_read_rows", tables, {"since": since, "until": until}, into)
-
-
-def read_of_types(
-    conn: Connection,
-    shape: OutboxShape,
-    tables: Sequence[sql.Identifier],
-    since: datetime | None,
     types: Sequence[str],
     into: Spool,
 ) -> None:
-    """Add the event ids of the rows in `tables` to the on-disk collection `into`.
+    """Add the ids of the events in `tables` that occurred from `since` on and have one of `types` to `into`.
 
-    Works like `read`, but selects only the event types in `types`. An empty `types` selects all.
+    An empty `types` selects all. The tables must have the outbox's columns, and are read from one snapshot.
     """
-    _read(
-        conn, shape.statement, "ids_read_rows_of_types", tables, {"since": since, "types": list(types)}, into
-    )
+    _read(conn, shape.statement, "ids_read_rows", tables, {"since": since, "types": list(types)}, into)
 
 
 def read_applied(conn: Connection, inbox: sql.Identifier, consumer: str | None, into: Spool) -> None:

@@ -5,7 +5,7 @@ slot exists.
 
 The connector does not delete the rows that it publishes. If its slot is dropped, a relay could
 mistake those rows for new ones and publish them again. To prevent this, the most recent publisher
-is stored in the table `<outbox>_road`. `admit_relay` checks that table before a relay starts.
+is stored in the table `<outbox>_road`. `relay.inherited_rows` checks that table before a relay starts.
 """
 
 from __future__ import annotations
@@ -21,19 +21,12 @@ from psycopg.rows import TupleRow
 from outbox_connectors.definition import Definition
 from outbox_pipeline import sql as statements
 from outbox_pipeline.errors import Refused
-from outbox_pipeline.ids import gap_table, own_topics
-from outbox_pipeline.ids.comparison import SpooledTopics, compare, spooled_rows
 from outbox_pipeline.ids.relay_names import relay_names
-from outbox_pipeline.servers import outbox_shape, slots, trust
+from outbox_pipeline.servers import slots, trust
 
 Connection = psycopg.Connection[TupleRow]
 # The reason during and after a switch. It is stored and compared later, so it must not be reworded.
 SWITCH_TO_RELAY = "switch to relay"
-TO_RELAY = "run outboxctl switch --to relay: it removes the already published rows from the outbox"
-_FROM_POLLER = (
-    "stop whatever has published them, then run outboxctl switch --to relay --published CONDITION, with a "
-    'condition such as "published_at IS NOT NULL", or false for no row (docs/how-to/replace-a-poller.md)'
-)
 
 
 class Publisher(StrEnum):
@@ -118,75 +111,8 @@ def store_connector(conn: Connection, definition: Definition, why: str) -> None:
         write(conn, definition, Publisher.CDC, why)
 
 
-def admit_relay(conn: Connection, definition: Definition, *, restored: bool = False) -> None:
-    """Record in the database that the relay now publishes the outbox, if that is safe.
-
-    Raises Refused if the relay might publish rows that were already delivered. The first matching rule
-    decides:
-
-    1. The Debezium connector's slot exists: refuse.
-    2. The relay was the last publisher, and `restored` is False: accept.
-    3. The outbox is empty: accept.
-    4. The connector was the last publisher: refuse.
-    5. `apply` did not create the table, and no publisher is stored: refuse. Whoever published its rows may
-       not have put their ids into the records.
-    6. A row of the outbox is already in a Kafka topic: refuse.
-    7. Otherwise: accept.
-
-    RabbitMQ has no topics to search, so rule 6 is different there. It refuses if the last publisher is
-    unknown and a connector was once set up for the outbox.
-
-    Pass `restored=True` after a database restore, because a restore can bring back published rows.
-    Raises Unreachable if Kafka cannot be read.
-    """
-    refuse_relay_while_connected(conn, definition)
-    found = read_stored(conn, definition)
-    if found is Publisher.RELAY and not restored:
-        return
-    empty = _run(conn, definition, "publisher_outbox_is_empty")
-    if not (empty and empty[0]):
-        _prove_unpublished(conn, definition, found, restored)
-    write(
-        conn,
-        definition,
-        Publisher.RELAY,
-        "outbox is empty" if empty and empty[0] else "none of the rows is in Kafka",
-    )
-
-
-def _prove_unpublished(
-    conn: Connection, definition: Definition, found: Publisher | None, restored: bool
-) -> None:
-    table = f"table {definition.outbox.table}"
-    if found is Publisher.CDC:
-        raise Refused(
-            f"the connector published this outbox last, and slot {definition.postgres.slot} no longer "
-            "exists: it is not known which of the rows are in the topics",
-            where=table,
-            remedy=_with_kafka(definition, TO_RELAY),
-        )
-    if found is None and definition.outbox.columns is not None:
-        had_connector = definition.connect.adopted or gap_table.exists(conn, definition)
-        raise Refused(
-            "has rows from before the relay, and it is not known which of them are published",
-            where=table,
-            remedy=TO_RELAY if had_connector else _FROM_POLLER,
-        )
-    if definition.rabbitmq is not None:
-        if found is None and gap_table.exists(conn, definition):  # created only together with a connector
-            problem = "a connector was set up for this outbox: its rows may be in Kafka already"
-            raise Refused(problem, where=table, remedy=_with_kafka(definition, TO_RELAY))
-        return  # there is no topic that could hold a row
-    count = published(conn, definition)
-    # Another relay may have been admitted and have published rows since this one started.
-    began = not restored and read_stored(conn, definition) is Publisher.RELAY
-    if count and not began:
-        why = "; a restore or failover rewound the database" if restored else ""
-        problem = f"{count:,} rows are in the topics already{why}. The relay would publish them again"
-        raise Refused(problem, where=table, remedy=TO_RELAY)
-
-
-def _with_kafka(definition: Definition, remedy: str) -> str:
+def with_kafka(definition: Definition, remedy: str) -> str:
+    """Return a remedy that needs Kafka, with what must come first if the definition is one for RabbitMQ."""
     if definition.rabbitmq is None:
         return remedy
     # A switch needs the history table, which `apply` does not create for RabbitMQ.
@@ -209,7 +135,7 @@ def refuse_relay_while_connected(conn: Connection, definition: Definition) -> No
     raise Refused(
         f"the connector of pipeline {definition.pipeline} {state}",
         where=f"slot {name}",
-        remedy=_with_kafka(definition, "run outboxctl switch --to relay"),
+        remedy=with_kafka(definition, "run outboxctl switch --to relay"),
     )
 
 
@@ -237,25 +163,17 @@ def refuse_connector_while_relayed(conn: Connection, definition: Definition) -> 
         store_connector(conn, definition, slot_seen(found[0]))
     if read_stored(conn, definition) is not Publisher.RELAY:
         return
-    empty = _run(conn, definition, "publisher_outbox_is_empty")
     raise Refused(
-        "a relay publishes this outbox" + ("" if empty and empty[0] else ", and has rows left to publish"),
+        "a relay publishes this outbox"
+        + ("" if outbox_is_empty(conn, definition) else ", and has rows left to publish"),
         where=f"table {definition.outbox.table}",
         remedy="run outboxctl switch --to cdc",
     )
 
 
-def published(conn: Connection, definition: Definition) -> int:
-    """Count the outbox rows that have reached Kafka, by comparing ids. Uses constant memory."""
-    outbox = definition.outbox.table
-    table = sql.Identifier(outbox.schema, outbox.name)
-    shape = outbox_shape.read(conn, definition.outbox)
-    with (
-        spooled_rows(conn, shape, [table]) as rows,
-        SpooledTopics(definition, shape, own=own_topics.for_proof(conn, definition, shape)) as records,
-    ):
-        records.read_on()
-        return sum(len(part.published) for part in compare(rows, records.ids))
+def outbox_is_empty(conn: Connection, definition: Definition) -> bool:
+    """Return whether the outbox has no row."""
+    return _run(conn, definition, "publisher_outbox_is_empty") == (True,)
 
 
 def _table(definition: Definition) -> sql.Identifier:

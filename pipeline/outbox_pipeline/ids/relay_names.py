@@ -118,3 +118,13 @@ def shard_of(shards: int, key: sql.Composable | None = None) -> sql.Composed:
     """
     text = sql.SQL("((hashtext(coalesce({key}, ''::text)) & 2147483647) %% {shards})")
     return text.format(key=key or sql.SQL("aggregate_id"), shards=sql.Literal(shards))
+
+
+def internal_topics(definition: Definition) -> set[str]:
+    """Return the names of the topics of heartbeats and logical messages, and the relay progress topic.
+
+    These topics hold no events, even if their names match the `kafka.topic` template.
+    """
+    shards = definition.whole.shards
+    messages = {f"{shard.topic_prefix}.message" for shard in shards}  # an adopted connector may write it
+    return messages | {shard.heartbeat_topic for shard in shards} | {relay_names(definition).progress_topic}

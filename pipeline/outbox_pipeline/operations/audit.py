@@ -1,40 +1,44 @@
-"""Audit a pipeline: compare the event ids in the outbox, in the topics and in a consumer's inbox.
+"""Audit a pipeline: compare the rows of the outbox with the topics, and those with a consumer's inbox.
 
-The audit uses bounded memory and changes nothing except the gap table. It can run on a live pipeline, because
-it waits for events that are still in flight before it reports them as missing.
+The comparison is the reconciliation's, made anew over a chosen range. It can run on a live pipeline.
 """
 
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Iterable, Sequence
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass
 from datetime import datetime
 
 import psycopg
+from confluent_kafka import Message
 from psycopg import sql
-from psycopg.rows import TupleRow
 
+from outbox_connectors.clients.record_headers import read_headers
 from outbox_connectors.definition import Definition, TableName
+from outbox_connectors.profile import render_for_oldest
 from outbox_pipeline.ids import gap_table, in_tables
-from outbox_pipeline.ids.comparison import CLOCK_TOLERANCE, SpooledTopics, compare, spooled_rows
-from outbox_pipeline.ids.gap_table import AuditedMoment
+from outbox_pipeline.ids.gaps import EVENTS_MISSING, Gap
 from outbox_pipeline.ids.in_inbox import ExpectedEvents, InboxIds, expected_events
-from outbox_pipeline.ids.own_topics import OwnTopics
+from outbox_pipeline.ids.record_id import HeaderNames, id_text, packed_id
+from outbox_pipeline.ids.relay_names import internal_topics, relay_names
 from outbox_pipeline.ids.spool import Spool, temporary_spool
+from outbox_pipeline.operations import delivery
 from outbox_pipeline.operations.audit_report import MAX_LISTED, AuditReport
+from outbox_pipeline.operations.delivery import Connection, Say
+from outbox_pipeline.provision import preflight
 from outbox_pipeline.provision.tables import identifier
+from outbox_pipeline.reconciliation import Comparison, Outcome, Reconciler, compare
 from outbox_pipeline.relay import dead_letters, relay_objects
-from outbox_pipeline.relay.names import relay_names
 from outbox_pipeline.servers import outbox_shape
+from outbox_pipeline.servers.kafka import administrator
 from outbox_pipeline.servers.outbox_shape import IdKind, OutboxShape
 
 __all__ = ["AuditReport", "InboxTable", "audit"]
 
-Connection = psycopg.Connection[TupleRow]
 POLL_SECONDS = 0.5
-ASK_CHUNK = 50_000
+_MAY_NOT_WRITE = (psycopg.errors.InsufficientPrivilege, psycopg.errors.ReadOnlySqlTransaction)
 
 
 @dataclass(frozen=True, slots=True)
@@ -52,128 +56,195 @@ def audit(
     definition: Definition,
     *,
     since: datetime | None = None,
+    after: int | None = None,
     inbox: InboxTable | None = None,
     settle_seconds: float = 10.0,
-    say: Callable[[str], None] = lambda _: None,
+    say: Say = lambda _: None,
     by: str = "audit",
-    clock: Callable[[], float] = time.monotonic,
 ) -> AuditReport:
-    """Compare the event ids in the outbox, the topics and the optional inbox, and return a report.
+    """Compare the events that occurred from `since` on, and lie `after` a position, and return a report.
 
-    An outbox row is reported as missing if its Kafka record has not arrived after `settle_seconds`.
-    A record without a row is reported as unexpected, unless the relay deletes published rows.
-
-    If no row is missing, the audit closes the gaps (recorded periods of possible event loss) that it
-    covers. `by` is stored as the reason for closing them.
-
-    `since` limits the audit to events from that time on. If rows then seem to be missing, the topics
-    are read again from the beginning, because a wrong clock can make a record look older than it is.
-
-    Uses 16 bytes of temporary disk space per id. Raises Unreachable.
+    Waits up to `settle_seconds` for rows in flight. Where the role may write, what is missing is remembered,
+    and a complete audit that finds everything closes the gaps with the reason `by`. Raises Unreachable.
     """
-    names, shape = relay_names(definition), outbox_shape.read(conn, definition.outbox)
+    shape = outbox_shape.read(conn, definition.outbox)
     shape.require("outboxctl audit", "id")
     if since is not None:
         shape.require("outboxctl audit --since", "occurred_at")
-    began = gap_table.moment(conn)
-    live = relay_objects.read(conn, names)
-    tables = [names.qualified(names.outbox)]
-    if live.history:
-        tables.append(names.qualified(names.history))
-    rows_kept = live.history or not live.settings
-    knows_topics = rows_kept or definition.kafka.only_aggregates
-    own = OwnTopics(conn, definition, shape, tables) if knows_topics else None
-    with spooled_rows(conn, shape, tables, since=since) as rows, ExitStack() as opened:
-        say(f"{rows.count:,} rows read")
-        for begin in [None] if since is None else [since - CLOCK_TOLERANCE, None]:
-            opened.close()
-            expected = opened.enter_context(expected_events(inbox.inbox_ids)) if inbox else None
-            records = SpooledTopics(definition, shape, begin=begin, since=since, own=own, expected=expected)
-            say(f"{opened.enter_context(records).read_on():,} records read")
-            report = _report(rows, records.ids, rows_kept=rows_kept)
-            if not report.missing:
-                break
-        deadline, awaited = clock() + settle_seconds, set(report.missing_ids)
-        while report.missing and clock() < deadline:
-            report.move_to_delivered(records.topics.more(POLL_SECONDS, awaited))
+    checked = gap_table.checkable(conn, definition, settle_seconds)
+    holder, tick = conn.info.backend_pid, delivery.ticker(conn, definition)
+    with ExitStack() as opened:
+        expected = opened.enter_context(expected_events(inbox.inbox_ids)) if inbox else None
+        records = _Records.of(conn, definition, shape, expected, opened.enter_context(temporary_spool()))
+        say("comparing the rows with the topics")
+        with compare(
+            definition,
+            since=since,
+            after=after,
+            wait=settle_seconds,
+            tick=tick,
+            on_records=records.note,
+            other_topics=records.topics,
+            lock_holder=holder,
+        ) as found:
+            report, unavailable = _report(found), found.standing.unavailable
+        records.count(report)
         if inbox and expected:
-            _count_applied(report, inbox, expected, lambda: clock() >= deadline)
-    report.other_topics = tuple(sorted(own.others)) if own else ()
-    _count_written_meanwhile(conn, shape, tables, since, report)
-    report.id_kind, report.texts = shape.id_kind, _texts(conn, shape, report)
-    if not report.missing:
-        close_gaps(conn, definition, began, by, since=since)
+            _await_applied(conn, shape, report, inbox, expected, settle_seconds)
+    if report.missing or report.unknown:
+        report.why_open = "not every event was found"
+    elif since is not None or after is not None:
+        report.why_open = "only a part of the rows was compared"
+    elif unavailable:
+        report.why_open = f"{unavailable}; to accept the loss, run outboxctl write-off"
+    with suppress(*_MAY_NOT_WRITE):
+        _remember(conn, definition, report, say)
+        if not report.why_open:
+            gap_table.close(conn, definition, (gap for gap in checked if not gap.needs_repair), by)
     with suppress(psycopg.errors.InsufficientPrivilege):
         report.dead_letters = dead_letters.count(conn, definition)
-    report.since, report.gaps = since, gap_table.open_gaps(conn, definition)
+    report.gaps = gap_table.open_gaps(conn, definition)
     return report
 
 
-def _texts(conn: Connection, shape: OutboxShape, report: AuditReport) -> dict[bytes, str]:
-    """Look up the readable form of the ids that the report lists as missing or unapplied.
-
-    The audit reduces every id to 16 bytes. A UUID or integer can be restored from those bytes, but a text id
-    has to be looked up in the table. Returns {16 bytes: text id}, or {} if the ids are not text.
-    """
-    listed = [*report.missing_ids[:MAX_LISTED], *report.unapplied_ids[:MAX_LISTED]]
-    return outbox_shape.texts(conn, shape, listed) if shape.id_kind is IdKind.TEXT else {}
-
-
-def close_gaps(
-    conn: Connection,
-    definition: Definition,
-    began: AuditedMoment,
-    by: str,
-    *,
-    since: datetime | None = None,
-) -> None:
-    """Close the gaps that an audit has covered. Call this only if it found no event missing.
-
-    A gap is a recorded period in which events may have been lost. Only gaps that ended before `began`,
-    the start of the audit, are closed. `by` is stored as the reason for closing them.
-
-    Pass `since` if the audit ignored events older than that time. Gaps that may affect those events
-    then stay open. Does nothing if the current role cannot write to the table of gaps.
-    """
-    with suppress(psycopg.errors.InsufficientPrivilege):
-        gap_table.close(conn, definition, began, by, since=since)
+def _report(found: Comparison) -> AuditReport:
+    counts = found.standing
+    return AuditReport(
+        written=found.written,
+        delivered=counts.delivered,
+        missing=counts.missing + counts.in_flight,
+        in_flight=counts.in_flight,
+        superseded=counts.superseded,
+        unknown=counts.unknown + counts.expired,
+        written_off=counts.written_off,
+        duplicated=found.duplicated,
+        missing_ids=delivery.first_ids(found.rows(Outcome.MISSING, Outcome.IN_FLIGHT), MAX_LISTED),
+        unknown_ids=delivery.first_ids(found.rows(*delivery.NOT_KNOWN), MAX_LISTED),
+        reasons=delivery.reasons(counts),
+    )
 
 
-def _count_written_meanwhile(
+def _remember(conn: Connection, definition: Definition, report: AuditReport, say: Say) -> None:
+    """Bring the checkpoint to what the audit found; what the checkpoint cannot hold becomes a gap."""
+    lost = report.missing - report.in_flight
+    with Reconciler(definition, lock_holder=conn.info.backend_pid) as reconciler:
+        if not (lost or reconciler.standing().missing):
+            return
+        standing = delivery.catch_up(
+            reconciler, delivery.STEP_SECONDS, say, delivery.ticker(conn, definition)
+        )
+    if lost and not (standing.stored and (standing.missing or standing.in_flight)):
+        gap = Gap(EVENTS_MISSING, f"an audit found {lost:,} events missing")
+        gap_table.record(conn, definition.shards[0], gap)
+
+
+@dataclass(frozen=True, slots=True)
+class _Records:
+    """Collects the records that have no row, and those that a consumer should have applied."""
+
+    conn: Connection
+    names: HeaderNames
+    lookups: tuple[sql.Composed, ...]  # find ids in the outbox and in the history
+    rows_kept: bool  # False: a relay deletes what it has published
+    topics: frozenset[str]  # to be read although no row is routed to them
+    expected: ExpectedEvents | None
+    rowless: Spool
+
+    @classmethod
+    def of(
+        cls,
+        conn: Connection,
+        definition: Definition,
+        shape: OutboxShape,
+        expected: ExpectedEvents | None,
+        rowless: Spool,
+    ) -> _Records:
+        names = relay_names(definition)
+        live = relay_objects.read(conn, names)
+        tables = [names.outbox, *([names.history] if live.history else [])]
+        kept, kafka = live.history or not live.settings, definition.kafka
+        unnamed = (
+            ()
+            if kept or kafka.only_aggregates
+            else preflight.existing_topics(administrator(kafka), definition)
+        )
+        return cls(
+            conn,
+            HeaderNames.of(render_for_oldest(definition), shape),
+            tuple(shape.statement("ids_find", table=names.qualified(table)) for table in tables),
+            kept,
+            frozenset(unnamed) - internal_topics(definition),
+            expected,
+            rowless,
+        )
+
+    def note(self, matched: list[Message], others: list[Message]) -> None:
+        """Take the records of the compared rows, and the other records that have an id."""
+        by_id = [(message, self._packed(message)) for message in others]
+        if by_id and self.rows_kept:  # a row may be outside the range, or written since the comparison began
+            known = self._with_rows(others)
+            by_id = [(message, one) for message, one in by_id if one not in known]
+        self.rowless.add(one for _, one in by_id)
+        if self.expected:
+            self.expected.add([*by_id, *((message, self._packed(message)) for message in matched)])
+
+    def count(self, report: AuditReport) -> None:
+        """Add the records without a row to the report."""
+        distinct = sum(len(set(bucket)) for bucket in self.rowless.buckets())
+        report.duplicated += self.rowless.count - distinct
+        if self.rows_kept:
+            report.unexpected = distinct
+        else:
+            report.delivered += distinct
+
+    def _packed(self, message: Message) -> bytes:
+        one = packed_id(read_headers(message) or [], self.names)
+        assert one is not None  # the comparison leaves out records without an id
+        return one
+
+    def _with_rows(self, messages: list[Message]) -> set[bytes]:
+        texts = (id_text(read_headers(message) or [], self.names) or b"" for message in messages)
+        encoding = self.conn.info.encoding
+        ids = [text.decode(errors="replace").replace("\0", "?") for text in texts]
+        asked = {"ids": [one.encode(encoding, "replace").decode(encoding) for one in ids]}
+        rows = (row for query in self.lookups for row in self.conn.execute(query, asked))
+        return {outbox_shape.packed_value(self.names.id_kind, one) for (one,) in rows}
+
+
+def _await_applied(
     conn: Connection,
     shape: OutboxShape,
-    tables: Sequence[sql.Identifier],
-    since: datetime | None,
     report: AuditReport,
+    inbox: InboxTable,
+    expected: ExpectedEvents,
+    seconds: float,
 ) -> None:
-    """Correct the report for events that were written while the audit was running.
-
-    The audit reads the tables before the topics. An event written in between seems to be a record without a
-    row, and is counted as unexpected. So each unexpected id is looked up in the tables again.
-    """
-    for at in range(0, len(report.unexpected_ids), ASK_CHUNK):
-        asked = report.unexpected_ids[at : at + ASK_CHUNK]
-        found: set[object] = set()
-        for table in tables:
-            found.update(outbox_shape.find(conn, shape, table, asked, since))
-        report.written_meanwhile(len(found))
-
-
-def _count_applied(
-    report: AuditReport, inbox: InboxTable, expected: ExpectedEvents, late: Callable[[], bool]
-) -> None:
-    """Poll the inbox and update the report until every expected event is applied or `late()` is True."""
+    """Poll the inbox and update the report, until every expected event is applied or the time is up."""
+    deadline = time.monotonic() + seconds
     while True:
         with temporary_spool() as stored:
             in_tables.read_applied(inbox.conn, identifier(inbox.table), inbox.consumer, stored)
-            report.count_applied(expected.compare(stored))
-        if not report.unapplied or late():
+            count_applied(conn, shape, report, expected.compare(stored))
+        if not report.unapplied or time.monotonic() >= deadline:
             return
         time.sleep(POLL_SECONDS)
 
 
-def _report(rows: Spool, records: Spool, *, rows_kept: bool) -> AuditReport:
-    report = AuditReport()
-    for part in compare(rows, records):
-        report.add(part, rows_kept=rows_kept)
-    return report
+def count_applied(
+    conn: Connection, shape: OutboxShape, report: AuditReport, parts: Iterable[tuple[set[bytes], set[bytes]]]
+) -> None:
+    """Put into the report what the consumer has applied. Each part is (applied ids, unapplied ids)."""
+    listed: list[bytes] = []
+    report.applied, report.unapplied = 0, 0
+    for applied, unapplied in parts:
+        report.applied += len(applied)
+        report.unapplied += len(unapplied)
+        listed += sorted(unapplied)[: MAX_LISTED - len(listed)]
+    report.unapplied_ids = id_texts(conn, shape, listed)
+    report.ignored = max(0, report.delivered + report.unexpected - report.applied - report.unapplied)
+
+
+def id_texts(conn: Connection, shape: OutboxShape, packed: Sequence[bytes]) -> list[str]:
+    """Return packed ids as the id column has them. Text ids are looked up by a scan of the outbox."""
+    known = outbox_shape.texts(conn, shape, packed) if shape.id_kind is IdKind.TEXT else {}
+    return [outbox_shape.id_text(shape.id_kind, one, known) for one in packed]

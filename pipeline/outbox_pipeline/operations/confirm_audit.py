@@ -14,10 +14,10 @@ from datetime import datetime
 from outbox_connectors.definition import Definition
 from outbox_pipeline.errors import Failed, UsageError
 from outbox_pipeline.ids import in_tables
-from outbox_pipeline.ids.comparison import ComparedIds, compare, spooled_rows
 from outbox_pipeline.ids.spool import Spool, temporary_spool
-from outbox_pipeline.operations.audit import POLL_SECONDS, Connection, InboxTable
-from outbox_pipeline.operations.audit_report import AuditReport
+from outbox_pipeline.operations.audit import POLL_SECONDS, InboxTable, count_applied, id_texts
+from outbox_pipeline.operations.audit_report import MAX_LISTED, AuditReport
+from outbox_pipeline.operations.delivery import Connection
 from outbox_pipeline.provision.tables import identifier
 from outbox_pipeline.relay import relay_objects
 from outbox_pipeline.relay.names import relay_names
@@ -56,20 +56,32 @@ def audit_confirms(
         raise UsageError("--inbox needs the published rows, but the relay deletes them", remedy=_ARCHIVE)
     unpublished = [names.qualified(names.outbox), names.qualified(names.dead_letter)]
     tables = [*unpublished, names.qualified(names.history)] if live.history else unpublished
-    with spooled_rows(conn, shape, tables, since=since) as written, temporary_spool() as handled:
+    with temporary_spool() as written, temporary_spool() as handled:
+        in_tables.read(conn, shape, tables, since, (), written)
         if inbox:
-            in_tables.read_of_types(conn, shape, tables, since, types, handled)
+            in_tables.read(conn, shape, tables, since, types, handled)
         deadline = time.monotonic() + settle_seconds
         while True:
             report = AuditReport(limits=f"{_LIMITS}; rows that the relay has deleted are not counted")
-            with spooled_rows(conn, shape, unpublished, since=since) as waiting:
-                for part in compare(written, waiting):
-                    report.add(ComparedIds(part.rows, list(part.rows - set(part.records))), rows_kept=False)
+            with temporary_spool() as waiting:
+                in_tables.read(conn, shape, unpublished, since, (), waiting)
+                report.missing_ids = id_texts(conn, shape, _count_waiting(report, written, waiting))
                 if inbox:
-                    report.count_applied(_applied(inbox, written, waiting, handled))
+                    count_applied(conn, shape, report, _applied(inbox, written, waiting, handled))
             if not report.exit_code or time.monotonic() >= deadline:
                 return report
             time.sleep(POLL_SECONDS)
+
+
+def _count_waiting(report: AuditReport, written: Spool, waiting: Spool) -> list[bytes]:
+    """Count the rows of `written` into the report, and return the first of those that are still waiting."""
+    listed: list[bytes] = []
+    for rows, left in zip(map(set, written.buckets()), map(set, waiting.buckets()), strict=True):
+        report.written += len(rows)
+        report.missing += len(rows & left)
+        listed += sorted(rows & left)[: MAX_LISTED - len(listed)]
+    report.delivered = report.written - report.missing
+    return listed
 
 
 def _applied(

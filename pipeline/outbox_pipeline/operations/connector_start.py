@@ -41,13 +41,13 @@ def start(
     If any connector is missing or is neither stopped nor paused, `provision.apply` is run to create or
     repair it. Errors from provisioning and from the delivery test propagate.
     """
-    resumed = [_resume(conn, client, shard, outdated) for shard in definition.shards]
+    resumed = [resume(conn, client, shard, outdated) for shard in definition.shards]
     if not all(resumed):
         provision.apply(conn, client, definition, say=say)
     wait_for_canary(conn, client, definition, say)
 
 
-def _resume(
+def resume(
     conn: psycopg.Connection[TupleRow],
     client: ConnectClient,
     shard: Definition,

@@ -27,6 +27,7 @@ def establish(
     definition: Definition,
     note: Callable[[int], None] = lambda _: None,
     *,
+    check: Callable[[], None] | None = None,
     say: Callable[[str], None] = lambda _: None,
 ) -> int:
     """Make the connector skip all existing outbox rows, and return the last `position` given out.
@@ -37,6 +38,9 @@ def establish(
     The callback `note` is called with that position before writes are unblocked. It can
     store the position in the same transaction.
 
+    If `check` is given, it is called once the position is fixed and writes are unblocked. The slots still
+    hold what would be skipped, and are advanced only if it returns.
+
     Raises TableBusy if an outbox transaction stays open, Refused if a slot is in use, and
     Unreachable if PostgreSQL does not respond.
     """
@@ -44,7 +48,11 @@ def establish(
     shape.require("the cutover", "position")
     highest = _highest(conn, shape)
 
-    def advance(other: psycopg.Connection[TupleRow]) -> int:
+    def advance(end: str) -> None:
+        for shard in definition.shards:
+            conn.execute(statements.get("cutover_advance_slot"), {"slot": shard.postgres.slot, "lsn": end})
+
+    def fix(other: psycopg.Connection[TupleRow]) -> tuple[int, str]:
         block_writers(conn, definition)
         # The sequence spares the writers a scan of the table. It is not used if it was set back.
         until = _last_assigned(conn, shape)
@@ -53,21 +61,25 @@ def establish(
         ((end,),) = conn.execute(statements.get("cutover_read_log_end"))
         # A separate commit flushes the WAL up to here; a slot cannot be advanced beyond the flushed WAL.
         other.execute(statements.get("cutover_flush_log"))
-        for shard in definition.shards:
-            conn.execute(statements.get("cutover_advance_slot"), {"slot": shard.postgres.slot, "lsn": end})
+        if check is None:
+            advance(end)
         note(until)
-        return until
+        return until, end
 
     try:
         with postgres.as_admin(definition, "outboxctl fence") as other:
             table = tables.identifier(definition.outbox.table)
-            return table_locks.run(conn, [table], lambda: advance(other), say=say)
+            until, end = table_locks.run(conn, [table], lambda: fix(other), say=say)
+        if check is not None:
+            check()
+            advance(end)
     except psycopg.errors.ObjectInUse as error:
         raise Refused(
             "another client reads the slot",
             where=f"slot {definition.postgres.slot}",
             remedy="stop that client (outboxctl connectors stop), then run this command again",
         ) from error
+    return until
 
 
 def _highest(conn: psycopg.Connection[TupleRow], shape: OutboxShape) -> int:

@@ -4,17 +4,18 @@ Typical causes are a lost or dropped slot, a failover and a database restore. Th
 
 1. Stop the connector.
 2. Advance its slot past all existing outbox rows, at a moment when no outbox transaction is open.
-3. Find out which of those rows are missing from the topics, by comparing ids. Publish them in order. A row
-   that can never be published becomes a dead letter.
+3. Publish those rows that the reconciliation finds missing, in order. A row that can never be published
+   becomes a dead letter.
 4. Start the connector, which publishes the rows written since step 2.
 
-In a sharded pipeline, only the broken shards are stopped. The others keep delivering.
+In a sharded pipeline, only the broken shards are stopped. The others keep delivering, and so does a
+publisher that has merely skipped rows: those are published beside it.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping
-from contextlib import nullcontext, suppress
+from collections.abc import Callable, Mapping
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from datetime import datetime
 from functools import partial
@@ -39,19 +40,19 @@ from outbox_pipeline.connect.answers import SourceOffset
 from outbox_pipeline.connect.client import ConnectClient
 from outbox_pipeline.connect.detaching import detach
 from outbox_pipeline.errors import Refused
-from outbox_pipeline.ids import expired_rows, gap_table, own_topics, publisher
-from outbox_pipeline.ids.comparison import ComparedIds, SpooledTopics, compare, spooled_rows
-from outbox_pipeline.ids.gaps import EVENTS_MISSING, Gap, GapCode, described
+from outbox_pipeline.ids import gap_table, publisher
+from outbox_pipeline.ids.gaps import EVENTS_MISSING, RECOVERY_UNFINISHED, Gap
 from outbox_pipeline.ids.publisher import Publisher
-from outbox_pipeline.operations import audit, connector_start, cutover, replay, slot_contents
+from outbox_pipeline.operations import audit, connector_start, cutover, delivery, replay, slot_contents
 from outbox_pipeline.operations.audit import AuditReport
 from outbox_pipeline.operations.replay import Selection
-from outbox_pipeline.provision import pipeline_lock, preflight, tables
+from outbox_pipeline.provision import missing_events, pipeline_lock, preflight, tables
 from outbox_pipeline.provision.pipeline import apply_while_stopped
+from outbox_pipeline.reconciliation import Outcome, compare
 from outbox_pipeline.relay import dead_letters, relay_objects
 from outbox_pipeline.relay.names import relay_names
 from outbox_pipeline.servers import outbox_shape, row_format, shard_layout, slots, wide_publications
-from outbox_pipeline.servers.outbox_shape import OutboxShape
+from outbox_pipeline.servers.outbox_shape import EventId
 from outbox_pipeline.servers.plan import ObjectPlan
 from outbox_pipeline.servers.positions import RECOVERABLE
 
@@ -59,11 +60,13 @@ Connection = psycopg.Connection[TupleRow]
 Say = Callable[[str], None]
 
 RATE = 5000.0  # events per second
-SETTLE_SECONDS = 60.0
-GAP_SETTLE_SECONDS = 10.0
-QUERY_CHUNK = 50_000
+# A working connector confirms within this time: Connect stores offsets, and then Debezium confirms them,
+# every offset.flush.interval.ms, which is 60 s by default.
+SETTLE_SECONDS = 150.0
+PREVIEW_SECONDS = 10.0
 UNFINISHED_OFFSET = 1  # marks an unfinished recovery: an LSN that no slot can start from
-_UNFINISHED = Gap(GapCode.RECOVERY_UNFINISHED, "a recovery was unfinished", None, None)
+_UNFINISHED = Gap(RECOVERY_UNFINISHED, "a recovery was unfinished")
+_PUBLISH_STEP = "publish the rows that are missing"
 _AUDIT_STEP = "compare the ids in the outbox and the topics to verify that no event is missing"
 
 
@@ -79,13 +82,20 @@ class RecoveryPlan:
     cause: str
     broken: bool
     steps: tuple[str, ...]
-    gaps: tuple[Gap, ...] = ()  # recorded periods in which events may have been lost
     repaired: tuple[Definition, ...] = ()  # the shards that are broken
+    readable: tuple[Definition, ...] = ()  # those of them whose slot can still deliver what it holds
+    lost: tuple[Definition, ...] = ()  # those of them whose slot is gone
 
     @property
     def title(self) -> str:
         """Summarize the state in a few words."""
-        return "broken" if self.broken else "events may be missing" if self.gaps else "not broken"
+        return (
+            "broken"
+            if self.broken
+            else "events may be missing"
+            if self.code == EVENTS_MISSING
+            else "not broken"
+        )
 
     def document(self) -> dict[str, Any]:
         """Return the plan as a JSON document."""
@@ -94,7 +104,6 @@ class RecoveryPlan:
             "cause": self.cause,
             "broken": self.broken,
             "steps": list(self.steps),
-            "gaps": [gap.document() for gap in self.gaps],
         }
 
 
@@ -112,7 +121,7 @@ class RecoveryResult:
 
     @property
     def exit_code(self) -> ExitCode:
-        """Return CRITICAL if an event is still missing, otherwise OK."""
+        """Return the exit code of the audit."""
         return self.report.exit_code
 
     def document(self) -> dict[str, Any]:
@@ -128,29 +137,42 @@ class RecoveryResult:
 def plan(conn: Connection, client: ConnectClient, definition: Definition) -> RecoveryPlan:
     """Diagnose every shard and return the recovery plan for the pipeline. Changes nothing.
 
-    Raises Refused if a relay publishes the outbox, another client is reading the slot, the connector's record
+    Raises Refused if a relay keeps no published rows, another client is reading the slot, the record
     format differs from the definition's, or a prerequisite is missing. Raises Unreachable if a server does
     not respond.
     """
     if publisher.read_current(conn, definition) is Publisher.RELAY:
-        raise Refused(
-            "a relay publishes this outbox: there is no slot to recover",
-            where=f"table {definition.outbox.table}",
-            remedy="outboxctl audit shows what is missing; after a restore run outboxctl switch --to relay",
-        )
+        return _with_missing_events(conn, definition, _relay_plan(conn, definition))
     shard_layout.refuse_other(conn, definition)
     check_no_switch(conn, definition)
     wire_guard.refuse_other_form(definition, client)
     plans = [diagnose(conn, client, shard) for shard in definition.shards]
     _preflight(conn, client, definition, broken=any(one.broken for one in plans))
-    plans.sort(key=lambda one: (not one.broken, not one.gaps))
+    plans.sort(key=lambda one: not one.broken)
     alike = [one for one in plans if one.broken == plans[0].broken]
-    return replace(
+    whole = replace(
         plans[0],
         steps=(*(step for one in alike for step in one.steps), _AUDIT_STEP),
-        gaps=tuple(gap for one in plans for gap in one.gaps),
         repaired=tuple(shard for one in plans for shard in one.repaired),
+        readable=tuple(shard for one in plans for shard in one.readable),
+        lost=tuple(shard for one in plans for shard in one.lost),
     )
+    return _with_missing_events(conn, definition, whole)
+
+
+def _relay_plan(conn: Connection, definition: Definition) -> RecoveryPlan:
+    if not relay_objects.read(conn, relay_names(definition)).history:
+        raise Refused(
+            "a relay publishes this outbox, and keeps no published rows: there is nothing to recover from",
+            where=f"table {definition.outbox.table}",
+            remedy="outboxctl write-off accepts a loss; after a restore run outboxctl switch --to relay",
+        )
+    return RecoveryPlan(Publisher.RELAY, "a relay publishes this outbox", False, (_PUBLISH_STEP, _AUDIT_STEP))
+
+
+def _with_missing_events(conn: Connection, definition: Definition, found: RecoveryPlan) -> RecoveryPlan:
+    cause = "" if found.broken else missing_events.described(conn, definition)
+    return replace(found, code=EVENTS_MISSING, cause=cause) if cause else found
 
 
 def diagnose(conn: Connection, client: ConnectClient, definition: Definition) -> RecoveryPlan:
@@ -178,7 +200,7 @@ def diagnose(conn: Connection, client: ConnectClient, definition: Definition) ->
         stopped = Finding("task_failed", Severity.CRITICAL, f"the task has failed: {status.trace_line}")
     if not (broken or stopped) and restart_guard.drops_slot(config):
         stopped = Finding("slot-drop-on-stop", Severity.CRITICAL, restart_guard.DROPS_SLOT)
-    gaps = tuple(gap for gap in gap_table.open_gaps(conn, definition) if not gap.empty)
+    gaps = gap_table.open_gaps(conn, definition)
     if not broken and config is None and any(gap.code == _UNFINISHED.code for gap in gaps):
         worst, broken = Finding(EVENTS_MISSING, Severity.CRITICAL, _UNFINISHED.cause), True
     if stopped is not None:
@@ -188,11 +210,11 @@ def diagnose(conn: Connection, client: ConnectClient, definition: Definition) ->
     if broken:
         connector_start.refuse_operator(definition)
     steps = _steps(definition, positions, broken, status is not None)
-    if gaps and not broken:
-        return RecoveryPlan(EVENTS_MISSING, described(gaps), broken, steps, gaps)
-    return RecoveryPlan(
-        worst.code, definition.about(worst.cause), broken, steps, gaps, (definition,) if broken else ()
-    )
+    lost = positions.slot is None or positions.slot.lost
+    # An interrupted recovery has replaced the offset, but the slot has gone on collecting events.
+    readable = not lost and config is not None and (bool(stopped) or _is_unfinished(client.offsets(name)))
+    shards = [(definition,) if broken and applies else () for applies in (True, readable, lost)]
+    return RecoveryPlan(worst.code, definition.about(worst.cause), broken, steps, *shards)
 
 
 def _refuse_to_skip_slot(definition: Definition, cause: str, reason: str) -> None:
@@ -285,10 +307,7 @@ def _steps(
 ) -> tuple[str, ...]:
     name, slot = definition.connect.connector, definition.postgres.slot
     if not broken:
-        return (
-            f"start connector {name} if necessary and wait for a canary",
-            "publish the rows that are in no topic",
-        )
+        return (f"start connector {name} if necessary and wait for a canary", _PUBLISH_STEP)
     lost = positions.slot is not None and positions.slot.lost
     steps = (
         f"stop connector {name} and remove its offset" if registered else f"connector {name} does not exist",
@@ -317,63 +336,100 @@ def recover(
     It is safe to call this function again after an interruption. Events of the same aggregate are
     published in order. Each missing event takes about 100 bytes of memory.
 
-    A delivered event also looks missing once Kafka's retention has deleted it. Two arguments exclude
-    such events: `since` skips events before that time, and `delivered_until` skips rows up to that
-    outbox position. If Kafka contains none of the outbox's events, one of these arguments is required.
+    `since` leaves out the events before that time, and `delivered_until` the rows up to that position.
 
     Raises Failed, Refused or Unreachable.
     """
     with pipeline_lock.hold(conn, definition.pipeline, say=say):
         found = plan(conn, client, definition)
         say(found.cause)
-        publisher.store_connector(conn, definition, "recover")
         published, dead = 0, dict[str, str]()
-        publish = partial(
-            publish_undelivered, conn, since=since, after=delivered_until, rate=rate, say=say, dead=dead
-        )
+        relayed = publisher.read_current(conn, definition) is Publisher.RELAY
+        publish = partial(_publish, conn, rate=rate, say=say, dead=None if relayed else dead)
+        missing = partial(missing_ids, conn, since=since, after=delivered_until)
+        if not relayed:
+            publisher.store_connector(conn, definition, "recover")
+        for shard in found.lost:  # the slot may have held events that have no row
+            _record(conn, shard, Gap(found.code, f"slot {shard.postgres.slot} was lost or missing"))
         for shard in found.repaired:
             _stop(conn, client, shard, say)
         for shard in found.repaired:
-            _create_slot(conn, shard, say)
-            if _is_corrected(shard, client.config(shard.connect.connector)):
-                apply_while_stopped(conn, client, shard, say=say)
-            published += publish(shard, found.cause, until=cutover.establish(conn, shard, say=say))
+            until = _skip_slot(conn, client, shard, found, say)
+            published += publish(shard, found.cause, missing(shard, until=until))
             _create_stopped(conn, client, shard, say)
-        intact = [shard for shard in definition.shards if shard not in found.repaired]
-        if intact:
-            # Resuming the connector would not recreate a missing object, such as the heartbeat table.
-            provision.apply_postgres(conn, definition, say=say)
-        connector_start.start(conn, client, definition, outdated=_is_unfinished, say=say)
-        with suppress(psycopg.errors.InsufficientPrivilege):
-            gap_table.end_all(conn, definition)
-            gap_table.await_writers(conn, definition, settle_seconds)
-        audited = partial(audit.audit, conn, definition, since=since, say=say, by="recover")
-        # A canary has arrived. So if rows are known to be missing, wait only briefly for those in flight.
-        settle = min(settle_seconds, GAP_SETTLE_SECONDS) if found.gaps else settle_seconds
-        report = audited(settle_seconds=settle)
-        if report.missing and intact:
-            # No event is in flight any more, so these events are really missing.
-            cause = found.cause if found.gaps else "not delivered"
-            published += sum(publish(shard, cause) for shard in intact)
-            report = audited(settle_seconds=settle_seconds)
-        if report.missing and report.gaps:
-            _close_trimmed(conn, definition, since, delivered_until, report)
+        if not relayed:
+            _start(conn, client, definition, found, say)
+        if len(found.repaired) < len(definition.shards):
+            say("comparing the rows with the topics")
+            cause = found.cause if found.code == EVENTS_MISSING else "not delivered"
+            published += publish(definition, cause, missing(definition, wait=settle_seconds))
+        report = audit.audit(
+            conn,
+            definition,
+            since=since,
+            after=delivered_until,
+            settle_seconds=settle_seconds,
+            by="recover",
+            say=say,
+        )
     return RecoveryResult(found, published, report, dead)
 
 
-def _close_trimmed(
-    conn: Connection, definition: Definition, since: datetime | None, after: int | None, report: AuditReport
-) -> None:
-    """Close the gaps if all events that the audit reported as missing have merely expired from Kafka.
+def preview(
+    conn: Connection,
+    definition: Definition,
+    found: RecoveryPlan,
+    *,
+    since: datetime | None,
+    after: int | None,
+) -> list[EventId]:
+    """Return the ids that a recovery would publish, as far as that is known now. Changes nothing."""
+    if tables.read(conn, definition.outbox.table) is None:
+        return []
+    if "position" not in outbox_shape.read(conn, definition.outbox).columns:
+        after = None  # the recovery adds the column
+    ids: list[EventId] = []
+    for shard in definition.shards:
+        broken = shard in found.repaired
+        wait = 0.0 if broken else PREVIEW_SECONDS
+        with compare(
+            definition, since=since, after=after, shard=shard.shard, final=broken, wait=wait
+        ) as rows:
+            ids += (row.id for some in rows.rows(Outcome.MISSING) for row in some)
+    return ids
 
-    A gap is a period in which events may have been lost. An audit reports an event as missing even if
-    the event was delivered and Kafka's retention deleted it later. This function therefore checks again
-    with `undelivered_ids`, which ignores expired events.
-    """
-    began = gap_table.moment(conn)
-    if not any(undelivered_ids(conn, shard, since, None, after) for shard in definition.shards):
-        audit.close_gaps(conn, definition, began, "recover", since=since)
-        report.gaps = gap_table.open_gaps(conn, definition)
+
+def _skip_slot(
+    conn: Connection, client: ConnectClient, shard: Definition, found: RecoveryPlan, say: Say
+) -> int:
+    """Repair the slot of a stopped connector, advance it past all rows, and return their last position."""
+
+    def check() -> None:
+        # An event without a row may have been written since the plan looked at the slot.
+        if reason := slot_contents.why_slot_has_more(conn, shard):
+            connector_start.resume(conn, client, shard, _is_unfinished)
+            _refuse_to_skip_slot(shard, found.cause, reason)
+
+    _create_slot(conn, shard, say)
+    if _is_corrected(shard, client.config(shard.connect.connector)):
+        apply_while_stopped(conn, client, shard, say=say)
+    return cutover.establish(conn, shard, check=check if shard in found.readable else None, say=say)
+
+
+def _start(
+    conn: Connection, client: ConnectClient, definition: Definition, found: RecoveryPlan, say: Say
+) -> None:
+    if len(found.repaired) < len(definition.shards):
+        # Resuming the connector would not recreate a missing object, such as the heartbeat table.
+        provision.apply_postgres(conn, definition, say=say)
+    connector_start.start(conn, client, definition, outdated=_is_unfinished, say=say)
+    with suppress(psycopg.errors.InsufficientPrivilege):
+        gap_table.mark_repaired(conn, definition)
+
+
+def _record(conn: Connection, shard: Definition, gap: Gap) -> None:
+    with suppress(psycopg.errors.InsufficientPrivilege):
+        gap_table.record(conn, shard, gap)
 
 
 def _stop(conn: Connection, client: ConnectClient, definition: Definition, say: Say) -> None:
@@ -382,14 +438,11 @@ def _stop(conn: Connection, client: ConnectClient, definition: Definition, say: 
     If the recovery is interrupted, the next run can then detect the interruption.
 
     Normally this function sets the connector's offset to UNFINISHED_OFFSET, which is never a real WAL
-    position. If the connector does not exist, it instead tries to add a row to the gap table, which
-    lists the periods in which events may have been lost.
+    position. If the connector does not exist, it records a gap instead.
     """
     name = definition.connect.connector
     if client.config(name) is None:
-        with suppress(psycopg.errors.InsufficientPrivilege):
-            if gap_table.usable(conn, definition):
-                gap_table.begin(conn, definition, _UNFINISHED, gap_table.moment(conn).at)
+        _record(conn, definition, _UNFINISHED)
         return
     stored = client.offsets(name)
     detach(
@@ -418,30 +471,57 @@ def _is_unfinished(stored: SourceOffset | None) -> bool:
     return stored is not None and stored.resume_at == UNFINISHED_OFFSET
 
 
-# -- undelivered events ------------------------------------------------------------------------------
+def missing_ids(
+    conn: Connection,
+    definition: Definition,
+    *,
+    since: datetime | None = None,
+    after: int | None = None,
+    until: int | None = None,
+    wait: float | None = None,
+) -> list[EventId]:
+    """Return the ids of the missing rows of a pipeline or shard, above position `after` and up to `until`.
+
+    With `wait`, the publisher is running, and has so many seconds to confirm its rows. Without, the caller
+    has stopped it, and every row that is not on Kafka now is missing. Raises Unreachable.
+    """
+    with compare(
+        definition,
+        since=since,
+        after=after,
+        shard=definition.shard,
+        final=wait is None,
+        wait=wait or 0.0,
+        tick=None if wait is None else delivery.ticker(conn, definition),
+        lock_holder=conn.info.backend_pid,
+    ) as found:
+        rows = (row for some in found.rows(Outcome.MISSING) for row in some)
+        return [row.id for row in rows if until is None or (row.position or 0) <= until]
 
 
-def publish_undelivered(
+def publish_missing(
+    conn: Connection, definition: Definition, cause: str, *, since: datetime | None, say: Say
+) -> int:
+    """Publish the missing rows of a shard whose connector is stopped, and return their number."""
+    ids = missing_ids(conn, definition, since=since)
+    return _publish(conn, definition, cause, ids, rate=RATE, say=say, dead={})
+
+
+def _publish(
     conn: Connection,
     definition: Definition,
     cause: str,
+    ids: list[EventId],
     *,
-    since: datetime | None,
-    until: int | None = None,
-    after: int | None = None,
-    rate: float = RATE,
+    rate: float,
     say: Say,
-    dead: dict[str, str] | None = None,
+    dead: dict[str, str] | None,
 ) -> int:
-    """Publish the outbox rows that are missing from the topics, in order, and return their count.
+    """Publish rows in order, record `cause` in the replay log, and return how many were published.
 
-    Events before the time `since` are skipped. `after` (exclusive) and `until` (inclusive) limit the range of
-    outbox positions. Sends at most `rate` events per second, and records `cause` in the replay log. See
-    `undelivered_ids` for what happens if Kafka's retention has deleted records.
-
-    A row that can never be published is moved to the dead letters; its id and the reason are added to `dead`.
+    A row that can never be published is moved to the dead letters, and its id and the reason are added to
+    `dead`. Without `dead`, it raises Failed.
     """
-    ids = undelivered_ids(conn, definition, since, until, after)
     say(definition.about(f"{len(ids):,} rows are not in any topic"))
     if not ids:
         return 0
@@ -452,81 +532,6 @@ def publish_undelivered(
         if dead is not None:
             dead[event_id] = why
 
+    aside = None if dead is None else set_aside
     reason = f"recover: {cause}"
-    selection = Selection(outbox_shape.values(conn, outbox_shape.read(conn, definition.outbox), ids))
-    return replay.replay(conn, definition, selection, reason, rate=rate, say=say, undeliverable=set_aside)
-
-
-def undelivered_ids(
-    conn: Connection,
-    definition: Definition,
-    since: datetime | None,
-    until: int | None,
-    after: int | None = None,
-) -> list[bytes]:
-    """Return the ids of the outbox rows that are missing from the Kafka topics.
-
-    If the pipeline is sharded, only the shard in `definition` is checked. `since` excludes earlier
-    events. `after` (exclusive) and `until` (inclusive) limit the rows by their position in the outbox.
-    Raises Unreachable if a server does not respond.
-
-    A row that was delivered looks missing once Kafka's retention has deleted its record. Pass `since`
-    or `after` to exclude those old rows. If neither is given, these safeguards apply:
-
-    - For an adopted table with non-standard columns, Refused is raised if a missing row is older than
-      a row found in Kafka.
-    - If retention has deleted records, rows older than the oldest row found in Kafka count as
-      delivered. If no row is found in Kafka at all, Refused is raised.
-    """
-    outbox = definition.outbox.table
-    table = sql.Identifier(outbox.schema, outbox.name)
-    shape = outbox_shape.read(conn, definition.outbox)
-    with (
-        spooled_rows(conn, shape, [table], since=since, until=until, shard=definition.shard) as rows,
-        SpooledTopics(definition, shape, own=own_topics.for_proof(conn, definition, shape)) as records,
-    ):
-        records.read_on()
-        if since is None and after is None and not shape.is_ours:
-            expired_rows.refuse(conn, shape, rows, records)
-        missing = [one for part in compare(rows, records.ids) for one in part.missing]
-        if after is not None:
-            return _after_position(conn, shape, missing, after)
-        if not missing or since is not None or not records.topics.trimmed():
-            return missing
-        # Look at all shards to find the oldest delivered row: a quiet shard may have no records left.
-        everything = (
-            spooled_rows(conn, shape, [table], until=until) if definition.shard else nullcontext(rows)
-        )
-        with everything as all_rows:
-            first = _first_delivered(conn, shape, compare(all_rows, records.ids))
-        if first is None:
-            raise Refused(
-                f"{len(missing):,} rows are not in any topic, but the topics have been trimmed, "
-                "so some of these events may have been delivered before",
-                where=f"table {outbox}",
-                remedy="pass --since with the earliest time at which events may be missing",
-            )
-        return _after_position(conn, shape, missing, first)
-
-
-def _first_delivered(conn: Connection, shape: OutboxShape, compared: Iterable[ComparedIds]) -> int | None:
-    query = shape.statement("recover_read_first_position")
-    first: int | None = None
-    for part in compared:
-        published = list(part.published)
-        for at in range(0, len(published), QUERY_CHUNK):
-            ids = outbox_shape.values(conn, shape, published[at : at + QUERY_CHUNK])
-            row = conn.execute(query, {"ids": ids}).fetchone()
-            if row and row[0] is not None:
-                first = row[0] if first is None else min(first, row[0])
-    return first
-
-
-def _after_position(conn: Connection, shape: OutboxShape, ids: list[bytes], position: int) -> list[bytes]:
-    query = shape.statement("recover_read_rows_after")
-    found: list[bytes] = []
-    for at in range(0, len(ids), QUERY_CHUNK):
-        part = outbox_shape.values(conn, shape, ids[at : at + QUERY_CHUNK])
-        after = conn.execute(query, {"ids": part, "position": position})
-        found += [outbox_shape.packed_value(shape.id_kind, row[0]) for row in after]
-    return found
+    return replay.replay(conn, definition, Selection(ids), reason, rate=rate, say=say, undeliverable=aside)

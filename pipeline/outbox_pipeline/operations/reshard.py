@@ -14,7 +14,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, suppress
+from contextlib import AbstractContextManager
 from dataclasses import dataclass
 from datetime import datetime
 from typing import Any, LiteralString
@@ -33,14 +33,13 @@ from outbox_pipeline.connect.client import ConnectClient
 from outbox_pipeline.connect.detaching import detach
 from outbox_pipeline.errors import Failed, Refused, UsageError
 from outbox_pipeline.ids import gap_table, publisher
-from outbox_pipeline.ids.gaps import Gap, GapCode
 from outbox_pipeline.ids.publisher import Publisher
 from outbox_pipeline.operations import connector_start, cutover, recover
 from outbox_pipeline.provision import (
     debezium_connector,
     destroy,
     heartbeat_table,
-    known_gaps,
+    missing_events,
     pipeline_lock,
     preflight,
     publications,
@@ -166,10 +165,12 @@ def _check_old(conn: Connection, client: ConnectClient, live: Definition) -> Non
 
     Raises Refused if either check fails.
     """
+    lost = missing_events.described(conn, live)
     for shard in live.shards:
         found, name = recover.diagnose(conn, client, shard), shard.postgres.publication
-        if found.broken or found.gaps:
-            raise Refused(f"the pipeline must be repaired first: {found.cause}", remedy=RECOVER)
+        if found.broken or lost:
+            cause = found.cause if found.broken else lost
+            raise Refused(f"the pipeline must be repaired first: {cause}", remedy=RECOVER)
         publication = publications.read(conn, name)
         if publication and (not publication.ours or publications.other_tables(publication, shard)):
             raise Refused(
@@ -237,7 +238,7 @@ def reshard(
     for shard in wanted.shards:
         _start(conn, client, shard)
     connector_start.wait_for_canary(conn, client, wanted, say)
-    for text in known_gaps.warnings(conn, wanted):
+    for text in missing_events.warnings(conn, wanted):
         say(f"warning: {text}")
     return waited
 
@@ -269,29 +270,12 @@ def cut_over(conn: Connection, live: Definition, wanted: Definition, say: Say = 
         for shard in wanted.shards:
             _run(conn, shard, "add_table_to_publication", table=publications.member(shard))
             _store_phase(conn, shard, ShardPhase.ACTIVE)
-            _store_no_gap(conn, shard)
         attempts.append(time.monotonic())
         cutover.block_writers(conn, live)  # last, because the changes take effect only at the commit
 
     table_locks.run(conn, [tables.identifier(live.outbox.table)], move, say=say)
     earlier = table_locks.WAIT_FOR_VACUUM_SECONDS if len(attempts) > 1 else 0.0
     return max(time.monotonic() - attempts[-1], earlier)
-
-
-def _store_no_gap(conn: Connection, shard: Definition) -> None:
-    """Record that no events were lost when the shard's publication was created.
-
-    This prevents a false alarm. If an earlier publication had the same name, `outboxctl watch` could
-    take the new one for a dropped and recreated publication, and report possible event loss.
-
-    The entry goes into the gap table, which lists periods of possible event loss. It is stored as
-    already closed, with zero events.
-    """
-    with suppress(psycopg.errors.InsufficientPrivilege), conn.transaction():
-        if gap_table.usable(conn, shard):
-            at, cause = gap_table.moment(conn).at, f"publication {shard.postgres.publication} was created"
-            gap = Gap(GapCode.PUBLICATION_REMADE, cause, at, at, events=0)
-            gap_table.add(conn, shard, gap, closed_by="reshard")
 
 
 def _drain(
@@ -308,7 +292,7 @@ def _drain(
         detach(
             conn, client, shard, lambda _: client.set_offset(name, recover.UNFINISHED_OFFSET), again="reshard"
         )
-        recover.publish_undelivered(conn, shard, found.cause, since=since, say=say)
+        recover.publish_missing(conn, shard, found.cause, since=since, say=say)
         return
     status = client.status(name)
     if status is None or not registration.is_working(status):

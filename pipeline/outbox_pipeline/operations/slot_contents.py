@@ -61,10 +61,20 @@ def why_rows_are_missing(conn: Connection, client: ConnectClient, definition: De
     Any other table is judged by the connector's newest records.
     """
     live = outbox_tables.read(conn, definition.outbox.table)
-    if live is None:
-        return ""  # the preflight refuses
-    if definition.outbox.columns is not None or live.columns[0]["name"] != "id":
+    if live is not None and not _has_id_first(conn, definition):
         return _why_records_have_no_rows(conn, client, definition)
+    return why_slot_has_more(conn, definition)
+
+
+def _has_id_first(conn: Connection, definition: Definition) -> bool:
+    live = outbox_tables.read(conn, definition.outbox.table)
+    return live is not None and definition.outbox.columns is None and live.columns[0]["name"] == "id"
+
+
+def why_slot_has_more(conn: Connection, definition: Definition) -> str:
+    """Name an event in the idle slot of a standard table that has no row, or return ""."""
+    if not _has_id_first(conn, definition):
+        return ""
     table, postgres = outbox_tables.identifier(definition.outbox.table), definition.postgres
     query = sql.SQL(statements.get("peek_removed_event")).format(table=table)
     values = {"slot": postgres.slot, "publication": postgres.publication, "table": table.as_string(conn)}

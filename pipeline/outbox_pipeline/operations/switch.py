@@ -40,17 +40,18 @@ from outbox_pipeline.connect import wire_guard
 from outbox_pipeline.connect.client import ConnectClient
 from outbox_pipeline.connect.detaching import detach
 from outbox_pipeline.errors import Failed, Refused
-from outbox_pipeline.ids import expired_rows, gap_table, own_topics, publisher
-from outbox_pipeline.ids.comparison import SpooledTopics, compare, spooled_rows
+from outbox_pipeline.ids import gap_table, publisher
 from outbox_pipeline.ids.publisher import Publisher
-from outbox_pipeline.operations import connector_start, cutover, slot_contents
+from outbox_pipeline.operations import connector_start, cutover, delivery, slot_contents
 from outbox_pipeline.provision import pipeline_lock, preflight, tables
-from outbox_pipeline.relay import Mode, RelaySettings, relay_objects
+from outbox_pipeline.reconciliation import Comparison, compare
+from outbox_pipeline.relay import Mode, RelaySettings, inherited_rows, relay_objects
 from outbox_pipeline.relay.names import RelayNames, identifiers, relay_names
 from outbox_pipeline.relay.wakeup import Waiter
 from outbox_pipeline.relay.worker import RelayWorker
 from outbox_pipeline.relay.worker_session import read_settings
 from outbox_pipeline.servers import outbox_shape, row_format, shard_layout, slots
+from outbox_pipeline.servers.outbox_shape import EventId
 from outbox_pipeline.servers.row_format import RowFormat
 
 Connection = psycopg.Connection[TupleRow]
@@ -102,23 +103,23 @@ def to_relay(
     still running, so that delivery pauses only briefly. The switch works even if the slot was dropped
     or the database was restored.
 
-    Raises Refused if published events may have expired from Kafka, because their rows would look
-    unpublished. To proceed in that case, pass an outbox position as `delivered_until`. All rows up to
-    that position are then treated as published.
+    Raises Refused if it is not known whether a row was delivered, for example because its record may have
+    expired. All rows up to the position `delivered_until` are treated as delivered.
 
     Raises Failed if the relay is not set up or if the connector does not stop.
     """
     relayed = check_to_relay(conn, client, definition)
-    with pipeline_lock.hold(conn, definition.pipeline, say=say), _spooled(relayed) as records:
+    with pipeline_lock.hold(conn, definition.pipeline, say=say):
         shard_layout.refuse_other(conn, definition)  # a reshard may have held the lock
-        moved = _archive_expired(relayed, records, delivered_until) + _archive_published(relayed, records)
+        moved = 0 if delivered_until is None else _archive_until(relayed, delivered_until)
+        moved += _archive_published(relayed, final=False)
         say(f"{moved:,} published rows moved to the history table")
         if publisher.read_current(conn, definition) is not Publisher.RELAY:
             # The offset belongs to the slot, which is dropped too.
             for shard in definition.shards:
                 detach(conn, client, shard, client.reset_offsets, again="switch")
                 say(f"connector {shard.connect.connector} is stopped")
-            moved += _archive_published(relayed, records)  # the connector publishes nothing any more
+            moved += _archive_published(relayed, final=True)  # the connector publishes nothing any more
             say(f"{moved:,} published rows moved to the history table; the relay publishes the others")
         if slots.find_any(conn, definition):
             # Until the slot is dropped, the connector remains the stored publisher.
@@ -127,7 +128,7 @@ def to_relay(
         relayed.run("switch_write_cutover", until=None)
         publisher.write(conn, definition, Publisher.RELAY, publisher.SWITCH_TO_RELAY)
         with suppress(psycopg.errors.InsufficientPrivilege):
-            gap_table.close_all(conn, definition, "switch to relay")  # the relay publishes these rows
+            gap_table.mark_repaired(conn, definition)
     return SwitchResult("relay", moved)
 
 
@@ -224,53 +225,43 @@ def _drop_slot(conn: Connection, definition: Definition) -> None:
         slots.drop(conn, shard.postgres.slot)
 
 
-def _spooled(relayed: _RelayedOutbox) -> SpooledTopics:
+def _archive_until(relayed: _RelayedOutbox, position: int) -> int:
+    """Move the rows up to a position to the history table, and return their number."""
+    query = relayed.rows.shape.statement("switch_read_ids_until")
+    moved = 0
+    while ids := [one for (one,) in relayed.conn.execute(query, {"until": position, "limit": BATCH_ROWS})]:
+        moved += _archive(relayed, ids)
+    return moved
+
+
+def _archive_published(relayed: _RelayedOutbox, *, final: bool) -> int:
+    """Move the rows that the relay must not publish to the history table, and return their number."""
     conn, definition = relayed.conn, relayed.definition
-    shape = outbox_shape.read(conn, definition.outbox)
-    return SpooledTopics(definition, shape, own=own_topics.for_proof(conn, definition, shape))
+    ((first,),) = conn.execute(relayed.rows.shape.statement("switch_read_first_position"), {})
+    if first is None:
+        return 0
+    with compare(definition, after=first - 1, final=final, lock_holder=conn.info.backend_pid) as found:
+        if publisher.read_current(conn, definition) is not Publisher.RELAY:
+            _refuse_unknown(relayed, found)
+        return sum(_archive(relayed, [row.id for row in rows]) for rows in found.rows(*delivery.DELETABLE))
 
 
-def _archive_expired(relayed: _RelayedOutbox, records: SpooledTopics, until: int | None) -> int:
-    """Move outbox rows up to position `until` to the history table, and return their count.
-
-    Once a record has expired from Kafka, nothing shows that its row was delivered, so the relay would
-    publish the row again. The user prevents this by declaring that all rows up to `until` were
-    delivered.
-
-    If `until` is None, nothing is moved. In that case, raises Refused if the outbox may contain rows
-    whose records have expired.
-    """
-    conn, shape, table = relayed.conn, relayed.rows.shape, relayed.names.qualified(relayed.names.outbox)
-    if until is not None:
-        with spooled_rows(conn, shape, [table], until=until) as rows:
-            return sum(_archive(relayed, ids) for ids in rows.buckets())
-    records.read_on()
-    may_be_gone = not shape.is_ours or records.topics.trimmed()
-    if may_be_gone and publisher.read_current(conn, relayed.definition) is not Publisher.RELAY:
-        with spooled_rows(conn, shape, [table]) as rows:
-            records.read_on()
-            expired_rows.refuse(conn, shape, rows, records)
-    return 0
+def _refuse_unknown(relayed: _RelayedOutbox, found: Comparison) -> None:
+    rows = inherited_rows.in_outbox(relayed.conn, relayed.definition, found.rows(*delivery.NOT_KNOWN))
+    if positions := [row.position for row in rows]:
+        raise Refused(
+            f"{len(positions):,} rows (column {relayed.rows.shape.columns['position']}: {positions[0]} to "
+            f"{positions[-1]}) are in no topic, but may have been delivered; outboxctl audit says why",
+            where=f"table {relayed.definition.outbox.table}",
+            remedy="run the command again with --delivered-until N, where N is the position of the last "
+            "row that your consumers have received; publish later ones with outboxctl replay first",
+        )
 
 
-def _archive_published(relayed: _RelayedOutbox, records: SpooledTopics) -> int:
-    """Move outbox rows that are already in Kafka to the history table, and return their number.
-
-    The rows are moved in batches. `records` remembers what it has read from Kafka, so a later call with
-    the same object reads only new records.
-    """
-    records.read_on()
-    with spooled_rows(
-        relayed.conn, relayed.rows.shape, [relayed.names.qualified(relayed.names.outbox)]
-    ) as rows:
-        return sum(_archive(relayed, list(part.published)) for part in compare(rows, records.ids))
-
-
-def _archive(relayed: _RelayedOutbox, ids: list[bytes]) -> int:
-    for at in range(0, len(ids), BATCH_ROWS):
-        batch = outbox_shape.values(relayed.conn, relayed.rows.shape, ids[at : at + BATCH_ROWS])
-        relayed.run("switch_archive", ids=batch)
-    return len(ids)
+def _archive(relayed: _RelayedOutbox, ids: list[EventId]) -> int:
+    identified = identifiers(relayed.names, relayed.rows, relayed.shards)
+    query = sql.SQL(statements.get("switch_archive")).format(**identified)
+    return relayed.conn.execute(query, {"ids": ids}).rowcount
 
 
 def to_cdc(conn: Connection, client: ConnectClient, definition: Definition, *, say: Say) -> SwitchResult:
@@ -293,7 +284,9 @@ def to_cdc(conn: Connection, client: ConnectClient, definition: Definition, *, s
         if until is None and slot is not None and stored is not Publisher.RELAY:
             return _keep_connector(conn, client, definition, say)
         if until is None and slot is None:
-            publisher.admit_relay(conn, definition)  # refuses if a row of the outbox was published already
+            inherited_rows.admit_relay(
+                conn, definition
+            )  # refuses if a row of the outbox was published already
         if until is None or until == NO_CUTOVER_YET:
             # Record that the switch has begun, so that a rerun does not take the new slot for a live one.
             relayed.run("switch_write_cutover", until=NO_CUTOVER_YET)

@@ -46,7 +46,7 @@ _AUXILIARY = {
     "relay_batch": "ids",
     "relay": "until_position",
     "replay": "selection",
-    "gap": "began_after",
+    "gap": "closed_by",
     "checkpoint": "state",
     "expired": "accounted",
     "road": "road",

@@ -27,8 +27,8 @@ from outbox_pipeline.provision import (
     captured_table,
     debezium_connector,
     event_topics,
-    known_gaps,
     message_rights,
+    missing_events,
     publications,
     role_reach,
     server,
@@ -113,7 +113,7 @@ def examine(conn: psycopg.Connection[TupleRow], client: ConnectClient, definitio
     found += role_reach.findings(role_reach.read(conn, definition), definition)
     for shard in definition.shards:
         found += _slot_findings(conn, shard)
-        found += known_gaps.findings(conn, shard)
+    found += missing_events.findings(conn, definition)
     found += _transport_findings(conn, definition)
     unseen = [f"{planned.kind} {planned.name}: {planned.why}" for planned in plan.objects if planned.unseen]
     if not any(planned.unseen for planned in plan.objects if planned.kind == event_topics.KIND):

@@ -29,8 +29,8 @@ from outbox_pipeline.provision import (
     event_topics,
     heartbeat_table,
     indexes,
-    known_gaps,
     message_rights,
+    missing_events,
     monitoring,
     pipeline_lock,
     publications,
@@ -217,7 +217,7 @@ def plan(
     - No process is sending the ticks that advance an idle slot.
     """
     compared = compare(conn, client, definition, add_partitions=add_partitions)
-    found = Plan(tuple(known_gaps.warned(conn, definition, one) for one in compared.objects))
+    found = missing_events.warned(conn, definition, compared)
     if definition.watch.ticker is None or slots.has_ticker(conn):
         return found
     first = next((one for one in found.objects if one.kind == slots.KIND), None)
@@ -303,18 +303,15 @@ def apply(
         check(conn, client, definition, add_partitions=add_partitions)
         for shard in definition.shards:
             debezium_connector.check_start(conn, client, shard, server_major(conn))
-        foreseen = [(shard, known_gaps.foresee(conn, shard)) for shard in definition.shards]
         steps_to_apply = steps(conn, client, definition, add_partitions=add_partitions, say=say)
         left = partial(debezium_connector.is_left_to_operator, definition)
         done = Plan(
             tuple(step.plan() if left(step.kind) else _apply_step(step, say) for step in steps_to_apply)
         )
         # Until the operator has corrected it, an adopted connector might capture the gap table too.
-        for shard, gaps in foreseen:
-            if gaps or not awaits_operator(definition, done):
-                known_gaps.remember(conn, shard, gaps, say)
         if not awaits_operator(definition, done):
             checkpoint_table.add(conn, definition, say)
+            missing_events.prepare(conn, definition, say)
         for step in monitoring_steps(conn, definition, say):
             _apply_step(step, lambda _: None)  # the grants on these tables
         return done

@@ -132,7 +132,7 @@ def event_topics(definition: Definition, types: Iterable[str] = ()) -> None:
     topics = sorted(definition.kafka.topic_of(one) for one in types if one)
     written = {topic for topic in topics if not names.why_impossible(topic)}
     named = {spec.name for spec in definition.kafka.aggregates.values()}  # Kafka hides forbidden topics
-    allowed = _allowed(admin, sorted(_existing(admin, definition) | written | named))
+    allowed = _allowed(admin, sorted(existing_topics(admin, definition) | written | named))
     missing = sorted(name for name in written if allowed[name] is None)
     if missing and not _creates_topics(admin):
         servers = shell_word(definition.kafka.client.get("bootstrap.servers", "localhost:9092"))
@@ -153,7 +153,8 @@ def event_topics(definition: Definition, types: Iterable[str] = ()) -> None:
             )
 
 
-def _existing(admin: Administrator, definition: Definition) -> set[str]:
+def existing_topics(admin: Administrator, definition: Definition) -> set[str]:
+    """Return the names of the topics that match `kafka.topic`."""
     future = admin.client.describe_cluster(request_timeout=ANSWER_SECONDS)
     admin.wait(future, ANSWER_SECONDS)  # raises an error with the reason if there is no answer
     pattern = topic_reader.topic_pattern(definition.kafka.topic)
@@ -228,7 +229,7 @@ def _records(admin: Administrator, definition: Definition) -> int:
 
     The estimate can be too high, because transaction markers also take up offsets.
     """
-    names = sorted(_existing(admin, definition))
+    names = sorted(existing_topics(admin, definition))
     described = admin.client.describe_topics(TopicCollection(names)) if names else {}
     parts = [
         (name, part.id)

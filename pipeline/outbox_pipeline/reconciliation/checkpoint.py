@@ -314,7 +314,8 @@ class Checkpoint:
         self.delivered += len(proven)
         for group in stored.groups:
             given_up = group.outcome in (Outcome.WRITTEN_OFF, Outcome.SUPERSEDED)
-            rows = group.positions & (self.sought if given_up else self.positions(Outcome.EXPIRED))
+            undecided = self.positions(Outcome.EXPIRED) | self.in_flight
+            rows = group.positions & (self.sought if given_up else undecided)
             self.record(group.outcome, group.topic, group.reason, rows, group.since)
 
     def note_deletions(self, deleted: int, at: float) -> None:

@@ -3,11 +3,10 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from datetime import datetime
-from hashlib import blake2b
 from math import inf
 
 import psycopg
@@ -17,8 +16,7 @@ from psycopg import sql
 from outbox_connectors.definition import CaptureShard, Definition
 from outbox_connectors.record import time_text
 from outbox_pipeline import sql as statements
-from outbox_pipeline.ids.spool import ID_BYTES, Spool, temporary_spool
-from outbox_pipeline.reconciliation.checkpoint import EVERYTHING, Checkpoint, Mark
+from outbox_pipeline.reconciliation.checkpoint import EVERYTHING, Checkpoint, Mark, TopicProgress
 from outbox_pipeline.reconciliation.position_set import PositionSet
 from outbox_pipeline.reconciliation.reconciler import APPLICATION, UNKEPT, Reconciler
 from outbox_pipeline.reconciliation.records import RecordIds
@@ -27,6 +25,8 @@ from outbox_pipeline.reconciliation.rows import Rows, open_session, read_state
 from outbox_pipeline.reconciliation.standing import OutboxRow, Outcome, Standing
 from outbox_pipeline.servers import postgres, shard_filter
 from outbox_pipeline.servers.outbox_shape import OutboxShape, beside_parameters
+
+OnRecords = Callable[[list[Message], list[Message]], None]
 
 
 @dataclass(frozen=True, slots=True)
@@ -38,7 +38,6 @@ class Comparison:
     _checkpoint: Checkpoint
     standing: Standing
     duplicated: int  # records beyond the first of their row
-    unexpected: int  # distinct ids of records without a row in the range
 
     @property
     def written(self) -> int:
@@ -67,7 +66,8 @@ def compare(
     wait: float = 0.0,
     final: bool = False,
     tick: Callable[[], object] | None = None,
-    on_records: Callable[[list[Message]], None] | None = None,
+    on_records: OnRecords | None = None,
+    other_topics: Iterable[str] = (),
     lock_holder: int | None = None,
 ) -> Iterator[Comparison]:
     """Compare the rows of the outbox and its history with the whole of their topics. Stores nothing.
@@ -76,13 +76,14 @@ def compare(
     `shard`. They are read from one snapshot, which is held until the block ends.
 
     It waits up to `wait` seconds for rows in flight. `final` says that the publisher is stopped, so that no
-    row is in flight. `on_records` gets every record that has an id. For `tick` and `lock_holder` see
-    `Reconciler`, whose checkpoint decides what the topics no longer show. Raises OutboxError.
+    row is in flight. `on_records` gets the records of these rows and the other records with an id, also those
+    of `other_topics`. For `tick` and `lock_holder` see `Reconciler`,
+    whose checkpoint decides what the topics no longer show. Raises OutboxError.
     """
     whole = definition.whole
     with Reconciler(whole, store=False) as reconciler:
         stored = reconciler.stored_checkpoint()
-    with postgres.as_admin(whole, APPLICATION) as conn, temporary_spool() as strangers:
+    with postgres.as_admin(whole, APPLICATION) as conn:
         try:
             shape = open_session(conn, whole, 0)
             shape.require("comparing rows with Kafka", "id")
@@ -93,7 +94,7 @@ def compare(
             routing = Routing.of(whole, shape)
             if since:
                 routing = replace(routing, form=replace(routing.form, since=time_text(since).encode()))
-            run = _Run(whole, rows, routing, strangers, on_records)
+            run = _Run(whole, rows, routing, on_records, other_topics)
             run.compare(stored, wait, final, tick, lock_holder)
             found = run.result(stored)
         except psycopg.Error as error:
@@ -119,15 +120,15 @@ class _Run:
         definition: Definition,
         rows: Rows,
         routing: Routing,
-        strangers: Spool,
-        on_records: Callable[[list[Message]], None] | None,
+        on_records: OnRecords | None,
+        other_topics: Iterable[str],
     ) -> None:
         self._definition, self._rows, self._routing = definition, rows, routing
-        self._strangers, self._on_records, self._matched = strangers, on_records, 0
+        self._on_records, self._matched = on_records, 0
         self._lsn = rows.log_end()
         by_topic = rows.by_topic(-EVERYTHING, EVERYTHING)
         self._all = PositionSet.union(by_topic.values())
-        self._checkpoint = Checkpoint()
+        self._checkpoint = Checkpoint(topics={name: TopicProgress() for name in other_topics})
         self._checkpoint.admit(by_topic, self._all.last if self._all else 0)
 
     def compare(
@@ -160,11 +161,9 @@ class _Run:
 
     def _observe(self, batch: RecordIds, with_row: list[int]) -> None:
         self._matched += len(with_row)
-        if len(with_row) < len(batch.ids):
-            others = set(range(len(batch.ids))).difference(with_row)
-            self._strangers.add(blake2b(batch.ids[at], digest_size=ID_BYTES).digest() for at in others)
         if self._on_records:
-            self._on_records(batch.messages)
+            others = sorted(set(range(len(batch.ids))).difference(with_row))
+            self._on_records([batch.messages[at] for at in with_row], [batch.messages[at] for at in others])
 
     def result(self, stored: Checkpoint | None) -> Comparison:
         checkpoint, rows = self._checkpoint, self._rows
@@ -176,5 +175,4 @@ class _Run:
         emptied = rows.state.deleted and not self._all and not rows.is_relayed()
         if stored.unkept_at if stored and stored.position else emptied:
             standing = replace(standing, unavailable=UNKEPT[0], remedy=UNKEPT[1])
-        unexpected = sum(len(set(bucket)) for bucket in self._strangers.buckets())
-        return Comparison(rows, self._all, checkpoint, standing, duplicated, unexpected)
+        return Comparison(rows, self._all, checkpoint, standing, duplicated)

@@ -46,8 +46,7 @@ class Routing:
     def of(cls, definition: Definition, shape: OutboxShape) -> Routing:
         """Derive it from the connector's configuration. Pure."""
         config = {} if definition.rabbitmq else render_for_oldest(definition)
-        rerouting = (key for key in definition.connect.config if key == "transforms" or ".route." in key)
-        key = why_topics_unknown(config, definition) if definition.connect.adopted else next(rerouting, "")
+        key = why_topics_unknown(config, definition) if config else ""
         doubt = key and f"the connector's property {key} may send records to other topics"
         if "{aggregate_type}" in definition.kafka.topic and "aggregate_type" not in shape.columns:
             doubt = "outbox.columns.aggregate_type is not set, so the topic of a row is not known"

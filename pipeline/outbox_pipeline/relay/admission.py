@@ -33,7 +33,7 @@ from outbox_pipeline.connect import wire_guard
 from outbox_pipeline.errors import AccessDenied, Failed, Refused, Unreachable
 from outbox_pipeline.ids import publisher
 from outbox_pipeline.provision import tables
-from outbox_pipeline.relay import progress, relay_objects
+from outbox_pipeline.relay import inherited_rows, progress, relay_objects
 from outbox_pipeline.relay.names import RelayNames, relay_names
 from outbox_pipeline.relay.settings import Mode, RelaySettings, progress_config
 from outbox_pipeline.relay.wakeup import Waiter
@@ -162,7 +162,7 @@ def admit(conn: Connection, definition: Definition, names: RelayNames, published
     Raises Refused if rows could be published twice, and Unreachable if a server does not respond.
     """
     found = shards_ahead(conn, names, published)
-    publisher.admit_relay(conn, definition, restored=bool(found))
+    inherited_rows.admit_relay(conn, definition, restored=bool(found))
     catch_up = sql.SQL(statements.get("relay_adopt_batch_number")).format(batch=names.qualified(names.batch))
     for shard, n in found.items():
         conn.execute(catch_up, {"shard": shard, "n": n})

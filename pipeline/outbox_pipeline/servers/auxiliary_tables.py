@@ -19,12 +19,11 @@ CREATED: Final[Mapping[str, tuple[str, ...]]] = {
     "checkpoint": ("checkpoint_create",),
     "dedup": ("dedup_create", "dedup_create_index"),
     "expired": ("expired_create",),
-    "gap": ("gap_create", "gap_create_index"),
+    "gap": ("gap_create",),
 }
 # The tables that a command creates when it needs them.
 _ON_DEMAND: Final = ("road", "relay", "relay_batch", "dead_letter", "history", "history_default", "replay")
 SUFFIXES: Final = ("default", *CREATED, *_ON_DEMAND)
-_INDEXES: Final = {"gap_index": "gap_under_way"}  # placeholder -> suffix
 
 
 def name(outbox: TableName, suffix: str) -> TableName:
@@ -38,6 +37,5 @@ def ddl(outbox: TableName, suffix: str) -> tuple[sql.Composed, ...]:
     In them `{table}` is that table, and any suffix, such as `{gap}`, is the table of that suffix.
     """
     places = {one: sql.Identifier(outbox.schema, name(outbox, one).name) for one in SUFFIXES}
-    places |= {place: sql.Identifier(name(outbox, index).name) for place, index in _INDEXES.items()}
     places["table"] = places[suffix]
     return tuple(sql.SQL(statements.get(one)).format(**places) for one in CREATED[suffix])

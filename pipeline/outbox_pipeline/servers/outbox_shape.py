@@ -13,7 +13,6 @@ from __future__ import annotations
 import re
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
-from datetime import datetime
 from enum import StrEnum
 from hashlib import sha256
 from typing import Final, LiteralString
@@ -317,68 +316,10 @@ def packed_value(kind: IdKind, value: EventId) -> bytes:
     return packed(kind, str(value).encode()) or b""
 
 
-def values(
-    conn: Connection, shape: OutboxShape, ids: Sequence[bytes], pages: Mapping[str, str] = EVERY_ROW
-) -> list[UUID] | list[int] | list[str]:
-    """Convert packed event ids back to values of the id column, for use in a query.
-
-    A packed id is 16 bytes: a UUID, a zero-padded number, or the hash of a text id. UUIDs and numbers are
-    converted without a query. A hash cannot be reversed, so text ids are found by scanning the outbox, and
-    those not found are omitted. `pages` limits that scan to a range of ctids.
-    """
-    kind = shape.id_kind
-    if kind is IdKind.UUID:
-        return [UUID(bytes=one) for one in ids]
-    if kind is IdKind.NUMBER:
-        return [int.from_bytes(one[8:], "big", signed=True) for one in ids]
-    found = texts(conn, shape, ids, pages)
-    return [found[one] for one in ids if one in found]
-
-
-def find(
-    conn: Connection,
-    shape: OutboxShape,
-    table: sql.Identifier,
-    ids: Sequence[bytes],
-    since: datetime | None,
-) -> list[object]:
-    """Look up event ids in `table`, and return the ids that were found.
-
-    Pass each id in its 16-byte form (see `packed_value`). Events that occurred before `since` are
-    ignored.
-
-    The type of the returned ids depends on the type of the id column:
-
-    - A uuid column gives UUID objects.
-    - An integer column gives ints.
-    - A text column gives the 16-byte hashes that were passed in, not the original text.
-    """
-    if shape.id_kind is IdKind.TEXT:
-        return list(texts(conn, shape, ids, table=table, since=since))
-    asked = {"ids": values(conn, shape, ids), "since": since}
-    return [row[0] for row in conn.execute(shape.statement("ids_find", table=table), asked)]
-
-
-def texts(
-    conn: Connection,
-    shape: OutboxShape,
-    ids: Sequence[bytes],
-    pages: Mapping[str, str] = EVERY_ROW,
-    *,
-    table: sql.Identifier | None = None,
-    since: datetime | None = None,
-) -> dict[bytes, str]:
-    """Scan the outbox to find the original text ids for the 16-byte hashes in `ids`.
-
-    Returns `{hash: text id}` for each hash that matches a row. Events that occurred before `since` are
-    ignored.
-
-    `pages` limits the scan to a range of ctids: `from_row` is inclusive and `to_row` is exclusive. If
-    `table` is given, it is scanned instead of the outbox.
-    """
-    query = shape.statement("ids_find_packed", **({"table": table} if table else {}))
-    asked = {"ids": list(ids), "since": since, **pages}
-    return {bytes(one): text for one, text in conn.execute(query, asked)} if ids else {}
+def texts(conn: Connection, shape: OutboxShape, ids: Sequence[bytes]) -> dict[bytes, str]:
+    """Scan the outbox for the text ids whose 16-byte hashes are `ids`, and return `{hash: text id}`."""
+    query = shape.statement("ids_find_packed")
+    return {bytes(one): text for one, text in conn.execute(query, {"ids": list(ids)})} if ids else {}
 
 
 def id_text(kind: IdKind, one: bytes, known: Mapping[bytes, str]) -> str:

@@ -48,10 +48,10 @@ def present_gaps(facts: Facts, *, compared: bool) -> list[Gap]:
         return []
     codes = [found.code for found in findings_of(facts) if found.severity is Severity.CRITICAL]
     skipping = [] if compared else [code for code in codes if code in _SKIPPING]
-    gaps = [Gap(code, _SKIPPING[code].format(facts.names), None, None) for code in skipping]
+    gaps = [Gap(code, _SKIPPING[code].format(facts.names)) for code in skipping]
     if _DIVERGED.intersection(codes):
         cause = f"the stored offset {lsn.text(offset or 0)} was from before a restore or failover"
-        gaps.append(Gap(VerdictKey.HISTORY_DIVERGED, cause, None, None, position=offset))
+        gaps.append(Gap(VerdictKey.HISTORY_DIVERGED, cause, position=offset))
     return gaps
 
 
@@ -83,7 +83,7 @@ class GapMemory:
                 postgres.as_admin(self._definition, APPLICATION_NAME) as conn,
             ):
                 for gap in new.values():
-                    gap_table.begin(conn, self._definition, gap, seen.server.clock)
+                    gap_table.record(conn, self._definition, gap)
                 self._kept = {}
         note = "this process may not store that events were skipped, and forgets it when it ends"
         gaps = (*known.values(), *new.values())

@@ -153,12 +153,11 @@ def test_rows_whose_records_have_expired_are_not_published_again(existing: Exist
     existing.run("apply", "--no-wait")
     existing.run("relay", "--init", "--archive", "--shards", "1")
 
-    for command in (("recover", "--settle", "0"), ("switch", "--to", "relay")):
-        refused = existing.run(*command, exits=ExitCode.REFUSED).err
-        assert "7 rows (column position: 1 to 7)" in refused
-    assert (
-        "0 events published" in existing.run("recover", "--settle=0", "--delivered-until=7", exits=None).out
-    )
+    recovered = existing.run("--json", "recover", exits=ExitCode.WARNING).document()
+    assert (recovered["published"], recovered["audit"]["unknown_count"]) == (0, 7)
+    refused = existing.run("switch", "--to", "relay", exits=ExitCode.REFUSED).err
+    assert "7 rows (column position: 1 to 7)" in refused
+    assert "0 events published" in existing.run("recover", "--delivered-until=7").out
     existing.run("switch", "--to", "relay", "--delivered-until", "7")
     existing.write(5)
     existing.run("switch", "--to", "cdc")

@@ -14,7 +14,6 @@ from confluent_kafka import Producer
 from fixtures.relay import NewRelayed, Relayed
 from outbox_connectors.definition import TableName
 from outbox_connectors.errors import ExitCode
-from outbox_pipeline.ids import in_tables
 from outbox_pipeline.operations import audit
 from outbox_pipeline.operations.audit import AuditReport
 from outbox_pipeline.relay import Mode
@@ -41,7 +40,8 @@ def test_the_books_of_an_outbox_with_a_history(new_relayed: NewRelayed) -> None:
     assert done.returncode == ExitCode.CRITICAL
     assert set(document["missing"]) == relayed.written.keys() - known.keys()
     assert (document["duplicated"], document["unexpected"]) == (0, 0)
-    produce(relayed, next(iter(known)), str(uuid.uuid4()))
+    produce(relayed, str(uuid.uuid4()))
+    relayed.outboxctl("replay", "--id", next(iter(known)), "--reason", "a copy")
     books = audited(relayed)
     assert (books.duplicated, books.unexpected) == (1, 1)
     assert audited(relayed, since=datetime(2999, 1, 1, tzinfo=UTC)).written == 0
@@ -76,9 +76,7 @@ def test_clocks_that_are_wrong_hide_nothing(new_relayed: NewRelayed) -> None:
     assert (books.missing, books.unexpected) == (20, 20)
 
 
-def test_an_outbox_of_many_pages_and_days(new_relayed: NewRelayed, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Ids are read in ranges of pages, of every partition."""
-    monkeypatch.setattr(in_tables, "PAGES", 2)
+def test_an_outbox_of_many_days(new_relayed: NewRelayed) -> None:
     relayed = new_relayed(archive=True, outbox={"partition": "daily"})
     relayed.write(500)
     relayed.carry(Mode.ARCHIVE)

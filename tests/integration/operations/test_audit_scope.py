@@ -19,6 +19,12 @@ from support.secret_files import from_file
 from support.waiting import PATIENCE_SECONDS, until
 
 IDS = {"uuid": "00000000-0000-4000-8000-00000000000{}", "bigint": "{}", "text": "event/{}"}
+ONE_MORE_TRANSFORMATION = {
+    "transforms": "outbox,tag",
+    "transforms.tag.type": "org.apache.kafka.connect.transforms.InsertHeader",
+    "transforms.tag.header": "service",
+    "transforms.tag.value.literal": "orders",
+}
 
 
 class Shop:
@@ -95,15 +101,18 @@ def test_the_scope_of_ids_and_wrong_options(shop: Shop) -> None:
         assert (answer.code, answer.err.count("\n")) == (ExitCode.USAGE, 1)
 
 
-def test_a_neighbours_equal_id_does_not_hide_a_lost_event(shop: Shop) -> None:
+@pytest.mark.parametrize("config", [{}, ONE_MORE_TRANSFORMATION], ids=["plain", "transformed"])
+def test_a_neighbours_equal_id_does_not_hide_a_lost_event(shop: Shop, config: dict[str, str]) -> None:
+    shop.pipeline = shop.pipeline.changed(connect={"config": config})
     shop.write(1, "payment")
     shop.write(2, "order", lost=True)
     shop.publish(2, "invoice")
     found = shop.audit()
-    assert (found["missing"], found["other_topics"]) == (["2"], [shop.topic_of("invoice")])
+    assert (found["code"], found["missing"]) == (ExitCode.CRITICAL, ["2"])
     shop.pipeline.sql("SELECT pg_create_logical_replication_slot({slot}, 'pgoutput')")
-    pruned = shop.pipeline.run("--json", "prune", "--dry-run").document()
+    pruned = shop.pipeline.run("--json", "prune").document()
     assert (pruned["rows"], pruned["unproven"]) == (1, 1)
+    assert shop.pipeline.sql("SELECT id FROM events") == [(2,)]
 
 
 def test_only_aggregates_hides_a_neighbours_topics(shop: Shop) -> None:

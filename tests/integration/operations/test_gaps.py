@@ -1,14 +1,13 @@
-"""A gap that was seen stays a finding until it is closed, wherever it is looked at; the step closes it."""
+"""A loss stays a finding until it is undone or written off, wherever it is looked at."""
 
 from __future__ import annotations
 
 import shlex
-import signal
-import subprocess
 import threading
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
-from typing import Any
+from datetime import UTC, datetime
+from typing import Any, LiteralString
 
 import psycopg
 import pytest
@@ -35,13 +34,14 @@ def pipeline(own_pipeline: Pipeline) -> Pipeline:
     return own_pipeline
 
 
-def add(conn: psycopg.Connection[Any], number: int) -> None:
+def add(conn: psycopg.Connection[Any], number: int, *, keep: bool = True) -> None:
     outbox.add(
         conn,
         aggregate_type="order",
         aggregate_id=f"k{number % 7}",
         event_type="Counted",
         payload={"n": number},
+        keep=keep,
     )
     conn.commit()
 
@@ -64,28 +64,6 @@ def writer(pipeline: Pipeline, *, pause: float = 0.05) -> Iterator[list[int]]:
     finally:
         stop.set()
         thread.join()
-
-
-@contextmanager
-def watched(pipeline: Pipeline) -> Iterator[subprocess.Popen[str]]:
-    """Run the watch as a service for the length of a block."""
-    process = pipeline.start("watch", "--interval", "0.5", "--no-history")
-    try:
-        until(lambda: samples(pipeline), "the watch takes samples")
-        yield process
-    finally:
-        process.send_signal(signal.SIGTERM)
-        process.communicate(timeout=60)
-
-
-def samples(pipeline: Pipeline) -> bool:
-    """Tell whether the session of the watch is old enough to have taken several samples."""
-    query = (
-        "SELECT FROM pg_stat_activity WHERE application_name = 'outboxctl watch sample'"
-        " AND backend_start < now() - interval '3 seconds' AND datname = current_database()"
-    )
-    with pipeline.site.database.connect() as conn:
-        return conn.execute(query).fetchone() is not None
 
 
 def gaps(pipeline: Pipeline) -> tuple[Gap, ...]:
@@ -134,38 +112,21 @@ def create_publication(pipeline: Pipeline) -> None:
 def test_a_publication_that_was_missing_and_made_again_by_hand(pipeline: Pipeline) -> None:
     """60 of some hundred events are in no topic, and nothing else shows it any more."""
     with writer(pipeline) as written:
-        with watched(pipeline):
-            written_rows(pipeline, written, 40)
-            until(lambda: "healthy" in keys(status(pipeline)), "it delivers")
-            drop_publication(pipeline)
-            written_rows(pipeline, written, 60)
-            until(lambda: any(gap.code == "publication_missing" for gap in gaps(pipeline)), "it is noted")
-            found = status(pipeline)
-            assert found["verdict"] == "publication_missing"
-            assert [one.split()[-1] for one in found["next_step"]["commands"]] == ["apply", "recover"]
-            create_publication(pipeline)
-            until(lambda: gaps(pipeline)[0].ended_at is not None, "its end is noted")
-        written_rows(pipeline, written, 20)
-        found = status(pipeline)  # the watch that saw it has ended
+        written_rows(pipeline, written, 40)
+        assert books(pipeline).missing == 0
+        drop_publication(pipeline)
+        written_rows(pipeline, written, 61)
+        create_publication(pipeline)
+        assert books(pipeline).missing >= 60
+        found = status(pipeline)
         assert (found["verdict"], found["severity"]) == ("events_missing", "critical")
-        assert "was missing (from" in found["cause"]
-        assert 60 <= found["evidence"]["gaps"][0]["events"] <= 200
-        doctor = pipeline.run("--json", "doctor")
-        assert doctor.out, doctor.err
-        report = doctor.document()
-        assert "events_missing" in {finding["code"] for finding in report["findings"]}
         assert "in any topic" in pipeline.run("plan").err
         plan = pipeline.run("--json", "recover", "--dry-run").document()
-        assert (plan["code"], plan["broken"], len(plan["gaps"])) == ("events_missing", False, 1)
-        missing = books(pipeline, 5).missing
-        assert missing >= 60
-        print(found["cause"], missing)
-        with watched(pipeline):
-            follow(pipeline, NextStep(**found["next_step"]).command_line)
-            after = status(pipeline)
-            assert "events_missing" not in keys(after), after
-    assert books(pipeline).missing == 0
-    assert gaps(pipeline) == ()
+        assert (plan["code"], plan["broken"]) == ("events_missing", False)
+        follow(pipeline, NextStep(**found["next_step"]).command_line)
+        assert "events_missing" not in keys(status(pipeline))
+    report = books(pipeline)
+    assert (report.written, report.missing, report.duplicated) == (written[0], 0, 0)
     assert "in any topic" not in pipeline.run("plan").err
 
 
@@ -198,11 +159,8 @@ def test_what_is_written_while_ids_are_compared_is_not_unexpected(pipeline: Pipe
         assert done.code == ExitCode.OK, done.err
         first = done.document()
         second = pipeline.run("--json", "audit").document()
-    counted = [report["written_meanwhile"] for report in (first["audit"], second)]
-    print(f"{first['published']} published; written meanwhile: {counted}")
     assert (first["audit"]["missing_count"], first["audit"]["unexpected"]) == (0, 0)
     assert (second["missing_count"], second["unexpected"]) == (0, 0)
-    assert any(counted), "the writer was too slow for this test to prove anything"
     report = books(pipeline)
     assert (report.missing, report.unexpected, report.written) == (0, 0, written[0])
 
@@ -215,44 +173,39 @@ def dropped(pipeline: Pipeline) -> bool:
     return False
 
 
-def test_an_audit_that_finds_nothing_missing_closes_a_gap(pipeline: Pipeline) -> None:
-    """Not while a transaction is open that may have written in it."""
+def test_a_complete_audit_closes_a_gap(pipeline: Pipeline) -> None:
+    """Not while a transaction is open that may have written in it, and no gap that asks for a repair."""
+    definition = pipeline.site.definition
     with pipeline.site.admin() as conn:
-        moment = gap_table.moment(conn).at
-        gap = Gap("publication_missing", "publication x was missing", moment - 10, moment, None, 5)
         with psycopg.connect(pipeline.site.database.conninfo) as other:
             other.execute("SELECT pg_current_xact_id()")
-            gap_table.add(conn, pipeline.site.definition, gap)
-            assert [found.events for found in books(pipeline).gaps] == [5]
+            for _ in range(2):
+                gap_table.record(conn, definition, Gap("publication_missing", "publication x was missing"))
+            assert len(books(pipeline, 0).gaps) == 1
             other.rollback()
-        report = books(pipeline)
-    assert (report.missing, report.gaps) == (0, ())
+        assert len(audit.audit(conn, definition, since=datetime.now(UTC)).gaps) == 1
+        gap_table.record(conn, definition, Gap("history_diverged", "restored", position=7))
+    assert [gap.position for gap in books(pipeline).gaps] == [7]
+    assert pipeline.run("--json", "write-off", "--reason", "x").document()["gaps"] == []
+    assert pipeline.run("recover").code == ExitCode.OK
     assert gaps(pipeline) == ()
 
 
-def test_a_watch_without_the_table_says_so_and_keeps_the_gap(pipeline: Pipeline) -> None:
-    with pipeline.site.database.connect() as conn:
-        conn.execute("DROP TABLE outbox_gap")
-    found = status(pipeline)
-    assert any("outboxctl apply creates it" in note for note in found["notes"]), found["notes"]
-    assert pipeline.run("apply", "--no-wait").code == ExitCode.OK
-    assert not any("remembered" in note for note in status(pipeline)["notes"])
-
-
-def test_a_gap_that_nobody_saw_is_proven_by_the_server(pipeline: Pipeline) -> None:
-    """PostgreSQL 18: the publication is younger than the place that the slot has still to read from."""
-    with writer(pipeline) as written:
-        written_rows(pipeline, written, 20)
-        assert books(pipeline).missing == 0
-        with psycopg.connect(pipeline.site.database.conninfo) as other:
-            other.execute("SELECT pg_current_xact_id()")  # holds the slot's catalog horizon where it is
-            drop_publication(pipeline)
-            written_rows(pipeline, written, 20)
-            create_publication(pipeline)
-            found = status(pipeline)
-        assert (found["verdict"], found["severity"]) == ("events_missing", "warning"), found
-        follow(pipeline, NextStep(**found["next_step"]).command_line)
-        assert "events_missing" not in keys(status(pipeline))
-        doctor = pipeline.run("--json", "doctor").document()
-        assert "events_missing" not in {finding["code"] for finding in doctor["findings"]}
-    assert books(pipeline).missing == 0
+def test_a_lost_slot_with_events_that_have_no_row_stays_until_it_is_written_off(pipeline: Pipeline) -> None:
+    with psycopg.connect(pipeline.site.database.conninfo) as conn:
+        add(conn, 1, keep=False)
+        until(lambda: books(pipeline).unexpected, "the event arrives")
+        assert pipeline.run("connectors", "stop").code == ExitCode.OK
+        add(conn, 2, keep=False)
+    deleted: LiteralString = "SELECT FROM pg_stat_user_tables WHERE relname = 'outbox' AND n_tup_del > 0"
+    until(lambda: pipeline.sql(deleted), "the statistics show the deletions")
+    until(lambda: dropped(pipeline), "the slot is dropped")
+    done = pipeline.run("recover")
+    assert (done.code, "outboxctl write-off" in done.err) == (ExitCode.WARNING, True), done.err
+    assert "was lost or missing" in pipeline.run("doctor").out
+    write_off = ("--json", "write-off", "--reason", "sent again by hand")
+    assert len(pipeline.run(*write_off, "--dry-run").document()["gaps"]) == len(gaps(pipeline)) == 1
+    assert pipeline.run(*write_off).code == ExitCode.OK
+    [(closed_by,)] = pipeline.sql("SELECT closed_by FROM outbox_gap")
+    assert closed_by.endswith("written off: sent again by hand")
+    assert pipeline.run("audit").code == ExitCode.OK

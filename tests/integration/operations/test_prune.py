@@ -73,7 +73,7 @@ def run(relayed: Relayed, *, dry_run: bool = False) -> PruneResult:
 
 @pytest.mark.slow
 def test_old_rows_leave_and_young_ones_stay(relayed: Relayed, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(prune, "BATCH_ROWS", 70)
+    monkeypatch.setattr(prune, "BATCH_PAGES", 2)
     delivered_by_a_connector(relayed, 300)
     assert run(relayed).rows == 0
     age(relayed, "8 days", 200)
@@ -98,25 +98,21 @@ def test_what_no_topic_has_stays(relayed: Relayed) -> None:
         assert relayed.left() == 10
         refused = relayed.outboxctl("--json", "prune")
     assert refused.returncode == ExitCode.REFUSED
-    assert "no topic has them" in json.loads(refused.stdout)["error"]["problem"]
+    assert "none of them is known to be delivered" in json.loads(refused.stdout)["error"]["problem"]
 
 
 @pytest.mark.slow
-def test_the_slot_has_to_agree(relayed: Relayed, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_without_a_slot_only_delivered_rows_leave(relayed: Relayed) -> None:
     delivered_by_a_connector(relayed, 30)
-    age(relayed, "8 days", 30)
-    monkeypatch.setattr(prune, "CONFIRM_SECONDS", 0.0)
-    with pytest.raises(Refused, match="is confirmed up to"):
-        run(relayed)
+    relayed.write(4)
+    age(relayed, "8 days", 34)
     with relayed.connect() as conn:
         conn.execute("SELECT pg_drop_replication_slot(%s)", (relayed.definition.postgres.slot,))
     assert run(relayed).rows == 0  # as far as is written down the outbox is the relay's: nothing is delivered
     with relayed.connect() as conn:
         conn.execute("UPDATE outbox_road SET road = 'cdc'")
-    with pytest.raises(Refused, match="is missing") as refused:
-        run(relayed)
-    assert "recover" in refused.value.remedy
-    assert relayed.left() == 30
+    done = run(relayed)
+    assert (done.rows, done.unproven, relayed.left()) == (30, 4, 4)
 
 
 @pytest.mark.slow
@@ -181,20 +177,20 @@ def open_transaction(conn: psycopg.Connection, kind: str) -> None:
 
 
 def test_a_prune_stops_when_a_snapshot_gets_old(relayed: Relayed, monkeypatch: pytest.MonkeyPatch) -> None:
-    delivered_by_a_connector(relayed, 50)
-    age(relayed, "8 days", 50)
-    monkeypatch.setattr(prune, "BATCH_ROWS", 20)
+    delivered_by_a_connector(relayed, 200)
+    age(relayed, "8 days", 200)
+    monkeypatch.setattr(prune, "BATCH_PAGES", 1)
 
     def and_then_old(text: str) -> None:
-        print(text)
-        monkeypatch.setattr(prune, "OLD_SNAPSHOT_SECONDS", 0.0)
+        if text.endswith("rows deleted"):
+            monkeypatch.setattr(prune, "OLD_SNAPSHOT_SECONDS", 0.0)
 
     with confirmed(relayed), relayed.connect() as reader, relayed.site.admin() as conn:
         reader.execute("BEGIN ISOLATION LEVEL REPEATABLE READ")
         reader.execute("SELECT count(*) FROM outbox")
         done = prune.prune(conn, relayed.definition, datetime.now(UTC), say=and_then_old)
         reader.execute("COMMIT")
-    assert (done.rows, relayed.left()) == (20, 30)
+    assert 0 < done.rows == 200 - relayed.left() < 200
     assert "has held a snapshot" in done.stopped
 
 
@@ -230,7 +226,7 @@ def test_clocks_that_are_wrong_prove_nothing(relayed: Relayed) -> None:
     with confirmed(relayed):
         done = run(relayed)
         assert (done.rows, done.unproven) == (20, 10)  # delivered, and old by their own clock
-        with pytest.raises(Refused, match="no topic has them"):
+        with pytest.raises(Refused, match="none of them is known to be delivered"):
             run(relayed)
     assert relayed.left() == 40
 

@@ -17,7 +17,7 @@ from outbox_pipeline.errors import Refused
 from outbox_pipeline.ids import publisher
 from outbox_pipeline.ids.publisher import Publisher
 from outbox_pipeline.operations import recover
-from outbox_pipeline.relay import admission
+from outbox_pipeline.relay import admission, inherited_rows
 from support.waiting import PATIENCE_SECONDS
 
 SETTINGS = relay.RelaySettings(until_empty=True)
@@ -180,10 +180,10 @@ def test_what_somebody_else_wrote_into_the_topics_is_no_proof(relayed: Relayed) 
     assert producer.flush(30) == 0
     relayed.write(7)
     with relayed.site.admin() as conn:
-        assert publisher.published(conn, relayed.definition) == 0
+        assert inherited_rows.published(conn, relayed.definition) == 0
     assert start(relayed) == 7
     with relayed.site.admin() as conn:
-        assert publisher.published(conn, relayed.definition) == 0
+        assert inherited_rows.published(conn, relayed.definition) == 0
 
 
 def test_the_guard_says_what_is_missing_before_it_asks_for_proof(relayed: Relayed) -> None:

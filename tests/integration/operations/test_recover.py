@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from itertools import pairwise
+from typing import Any
 
 import psycopg
 import pytest
@@ -14,7 +15,7 @@ from outbox_connectors.errors import ExitCode
 from outbox_connectors.record import EventFields
 from outbox_pipeline import outbox
 from outbox_pipeline.connect.registration import is_working
-from outbox_pipeline.operations import audit, recover, slot_contents
+from outbox_pipeline.operations import audit, cutover, recover, slot_contents
 from outbox_pipeline.operations.audit import AuditReport
 from outbox_pipeline.servers import topics
 from outbox_pipeline.servers.topic_reader import arrival
@@ -39,7 +40,7 @@ class Aggregates:
         self.number = 0
         self.ids: set[str] = set()
 
-    def write(self, count: int) -> None:
+    def write(self, count: int, *, keep: bool = True) -> None:
         with psycopg.connect(self.pipeline.site.database.conninfo) as conn:
             for _ in range(count):
                 self.number += 1
@@ -49,6 +50,7 @@ class Aggregates:
                     aggregate_id=f"k{self.number % 3}",
                     event_type="Counted",
                     payload={"n": self.number},
+                    keep=keep,
                 )
                 self.ids.add(str(made))
 
@@ -162,6 +164,27 @@ def test_a_slot_with_an_event_that_has_no_row_is_not_skipped(pipeline: Pipeline)
     assert (refused.code, f"event {bad} is in the slot" in refused.err) == (ExitCode.REFUSED, True)
 
 
+def test_nor_one_that_is_written_after_the_plan(pipeline: Pipeline, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Once the cause is removed, the connector delivers that event."""
+    fail_on_a_colliding_type(pipeline)
+    late, establish = Aggregates(pipeline), cutover.establish
+
+    def write_first(*arguments: Any, **options: Any) -> int:
+        late.write(1, keep=False)
+        return establish(*arguments, **options)
+
+    monkeypatch.setattr(cutover, "establish", write_first)
+    refused = pipeline.run("recover")
+    assert (refused.code, f"event {min(late.ids)} is in the slot" in refused.err) == (ExitCode.REFUSED, True)
+    kafka = pipeline.site.definition.kafka
+    with pipeline.client() as client:
+        name = pipeline.site.definition.connect.connector
+        routed = {"transforms.outbox.route.topic.replacement": kafka.topic_of("order")}
+        client.put_config(name, {**(client.config(name) or {}), **routed})
+    reader = Relayed(pipeline.site, pipeline.folder / "none.yaml")
+    until(lambda: late.ids <= {arrival(message).header("id") for message in reader.read()}, "it arrives")
+
+
 def test_nor_is_it_skipped_if_the_table_has_custom_columns(pipeline: Pipeline) -> None:
     fail_on_a_colliding_type(pipeline, keep=False)
     pipeline.sql("DELETE FROM outbox")
@@ -181,7 +204,7 @@ def test_a_slot_that_lost_its_log(pipeline: Pipeline) -> None:
     lose_the_log(pipeline)
     written.write(10)
     with pipeline.site.admin() as conn, pipeline.client() as client, pytest.MonkeyPatch.context() as patch:
-        patch.setattr(recover, "publish_undelivered", _interrupted)
+        patch.setattr(recover, "missing_ids", _interrupted)
         with pytest.raises(KeyboardInterrupt):
             recover.recover(conn, client, pipeline.site.definition, say=print)
     written.write(10)
@@ -240,7 +263,7 @@ def test_an_offset_beyond_the_end_of_the_log(pipeline: Pipeline) -> None:
     assert pipeline.run("connectors", "resume").code == ExitCode.REFUSED
     done = pipeline.run("recover")
     assert done.code == ExitCode.OK, done.err
-    assert "10 events published; written 16  delivered 20  missing 0" in done.out
+    assert "10 events published; written 16  delivered 16  missing 0" in done.out
     assert "unexpected 4" in done.out
     assert "beyond the end of the log" in done.err
     check(pipeline, written)

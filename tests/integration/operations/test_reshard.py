@@ -18,21 +18,18 @@ from contextlib import contextmanager
 from typing import Any
 
 import pytest
-from confluent_kafka import OFFSET_END, TopicPartition
 
 from fixtures.provision import Answer, Pipeline
 from outbox_connectors.definition import Definition
 from outbox_connectors.errors import ExitCode, Failed
-from outbox_pipeline import outbox
 from outbox_pipeline.ids import gap_table
-from outbox_pipeline.ids.gaps import Gap, GapCode
-from outbox_pipeline.operations import connector_start, cutover, recover, replay, reshard
+from outbox_pipeline.ids.gaps import EVENTS_MISSING, Gap
+from outbox_pipeline.operations import connector_start, cutover, reshard
 from outbox_pipeline.provision import pipeline_lock
 from outbox_pipeline.servers import slots
 from programs.reshard_killed_at import POINTS
 from programs.switch_killed_at import after_call
 from support.free_port import free_port
-from support.kafka_admin import administrator
 from support.loaded_pipeline import TESTS, LoadedPipeline, check
 from support.run_length import LONG, sized
 from support.waiting import PATIENCE_SECONDS, until
@@ -174,14 +171,13 @@ def test_gaps_survive_a_reshard_and_an_interrupted_recovery(own_pipeline: Pipeli
     with under_load(one) as site, one.site.admin() as conn:
 
         def damage() -> None:
-            gap = Gap(GapCode.NOT_ARRIVED, "events did not arrive", None, gap_table.moment(conn).at)
-            gap_table.add(conn, old, gap)
+            gap_table.record(conn, old, Gap(EVENTS_MISSING, "events did not arrive"))
             site.writer.await_more(25)
             slots.drop(conn, new.shards[1].postgres.slot)
 
         with after_call(reshard, "cut_over", 1, damage):
             assert "outboxctl recover" in refusal(one, "reshard", "2")
-        assert [gap.code for gap in gap_table.open_gaps(conn, new)] == [GapCode.NOT_ARRIVED]
+        assert [gap.code for gap in gap_table.open_gaps(conn, new)] == [EVENTS_MISSING]
         with after_call(cutover, "establish", 1, fail):
             assert two.run("recover").code == ExitCode.FAILED
         assert "a recovery was unfinished" in refusal(two, "reshard", "2")
@@ -201,33 +197,6 @@ def test_prune_deletes_what_all_shards_have_delivered(own_pipeline: Pipeline) ->
         return pipeline.sql("SELECT count(*) FROM outbox") == [(0,)]
 
     until(pruned, "an empty outbox", pause_seconds=1)
-
-
-def test_retention_is_judged_by_the_records_of_all_shards(own_pipeline: Pipeline) -> None:
-    pipeline = own_pipeline.changed(postgres={"shards": 2})
-    definition = pipeline.site.definition
-    done(pipeline, "apply", "--no-wait")
-    with pipeline.client() as client, pipeline.site.admin() as conn:
-        for shard in definition.shards:
-            client.delete(shard.connect.connector)
-            slots.drop(conn, shard.postgres.slot)
-        with conn.transaction():
-            first, *others = (
-                outbox.add(conn, aggregate_type="order", aggregate_id=str(n), event_type="Placed", payload={})
-                for n in range(20)
-            )
-        replay.replay(conn, definition, replay.Selection([first]), "a record that expires", say=print)
-        admin, topic = administrator(definition.kafka.client), definition.kafka.topic_of("order")
-        partitions = admin.list_topics(timeout=PATIENCE_SECONDS).topics[topic].partitions
-        for deletion in admin.delete_records(
-            [TopicPartition(topic, n, OFFSET_END) for n in partitions]
-        ).values():
-            deletion.result(PATIENCE_SECONDS)
-        replay.replay(conn, definition, replay.Selection([first]), "the only record left", say=print)
-        missing = [
-            one for shard in definition.shards for one in recover.undelivered_ids(conn, shard, None, None)
-        ]
-    assert sorted(missing) == sorted(one.bytes for one in others)
 
 
 def refuse_all(pipeline: Pipeline) -> None:
@@ -256,7 +225,6 @@ def test_commands_know_all_shards(own_pipeline: Pipeline) -> None:
         drop_slot(site, second)
         assert verdict(pipeline, "slot_missing")["cause"].startswith("shard 2 of 2: ")
         assert f"shard 2 of 2: slot {second.postgres.slot} does not exist" in pipeline.run("doctor").out
-        assert second.postgres.slot in refusal(pipeline.changed(outbox={"keep": "1s"}), "prune")
         assert "outboxctl recover" in refusal(pipeline, "reshard", "1")
         assert done(pipeline, "--json", "recover").document()["published"] > 0
         assert pipeline.sql(reader) == session

@@ -15,9 +15,8 @@ from fixtures.provision import PASSWORD, NewSite, Site
 from fixtures.stack import Stack
 from outbox_connectors import record
 from outbox_pipeline import provision
-from outbox_pipeline.ids import gap_table
 from outbox_pipeline.operations.maintenance import create_partitions
-from outbox_pipeline.provision import known_gaps, publications, tables
+from outbox_pipeline.provision import publications, tables
 from outbox_pipeline.servers import admin_rights, slots
 from outbox_pipeline.servers.plan import State, text_of
 from outbox_pipeline.watch.rules import quoting
@@ -267,18 +266,6 @@ def test_a_comment_on_the_publication_is_kept(site: Site) -> None:
         provision.apply_postgres(conn, definition)
         comments = conn.execute("SELECT obj_description(oid, 'pg_publication') FROM pg_publication")
         assert comments.fetchall() == [("ask Kim",)]
-
-
-def test_a_read_only_session_reports_a_gap_that_it_cannot_record(applied: Site) -> None:
-    definition = applied.definition
-    name = sql.Identifier(definition.postgres.publication)
-    with applied.admin() as conn:
-        gap_table.create(conn, definition)
-        conn.execute(sql.SQL("DROP PUBLICATION {0}; CREATE PUBLICATION {0} FOR TABLE outbox").format(name))
-        conn.execute("SET default_transaction_read_only = on")
-        found = known_gaps.findings(conn, definition)
-        skips_rows = conn.info.server_version >= 180_000
-    assert any("read-only" in finding.cause for finding in found) is skips_rows
 
 
 def test_printed_sql_quotes_every_reserved_word(server: Stack) -> None:

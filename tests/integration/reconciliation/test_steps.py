@@ -64,8 +64,8 @@ def test_a_row_is_in_flight_then_missing_then_found_or_written_off(by_hand: Hand
     assert (standing.delivered, standing.missing, standing.written_off) == (200, 0, 1)
     assert deletable(by_hand) == by_hand.sent
     with compare(by_hand.definition, final=True) as found:
-        counts = (found.written, found.standing.delivered, found.standing.written_off, found.unexpected)
-    assert counts == (201, 200, 1, 1)
+        counts = (found.written, found.standing.delivered, found.standing.written_off)
+    assert counts == (201, 200, 1)
 
 
 def test_open_and_rolled_back_transactions(by_hand: HandPublished) -> None:

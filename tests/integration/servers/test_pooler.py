@@ -40,6 +40,7 @@ CHANGING = (
     ("relay", "--init"),
     ("relay", "--until-empty"),
     ("recover",),
+    ("write-off", "--reason", "test"),
     ("switch", "--to", "relay"),
     ("prune",),
     ("replay", "--id", str(uuid.UUID(int=7)), "--reason", "test"),

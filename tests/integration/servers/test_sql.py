@@ -74,6 +74,7 @@ WORDS = {
     "columns": sql.SQL("position"),
     "texts": sql.SQL(""),
     "moment": sql.SQL("now()"),
+    "deletable": sql.SQL("true"),
     "relayed_at": sql.SQL("NULL"),
     "cause": sql.SQL("NULL"),
     "expired": sql.SQL("outbox_expired"),
@@ -91,13 +92,9 @@ def test_every_statement_is_understood(site: Site) -> None:
         conn.execute(
             "CREATE TABLE x (id bigint, event_id uuid, consumer text, reason text, selection text,"
             " events bigint, road text, why text, only_row boolean, since timestamptz, slot text,"
-            " code text, cause text, began_after timestamptz, ended_at timestamptz, inserted_before bigint,"
-            " position bigint,"
-            " end_xid bigint, closed_at timestamptz, closed_by text)"
+            " code text, cause text, position bigint, closed_at timestamptz, closed_by text)"
         )  # what other names stand for
-        conn.execute(
-            "CREATE UNIQUE INDEX ON x (slot, code) WHERE ended_at IS NULL AND closed_at IS NULL"
-        )  # for the ON CONFLICT of gap_begin
+        conn.execute("CREATE TEMPORARY TABLE outboxctl_found (outboxctl_id uuid)")
         schema.apply(conn, [*schema.steps(), *job_tables.steps(), *webhook_tables.steps()])
         for statement in relay_ddl(row_format.read(conn, site.definition)):
             conn.execute(statement)

@@ -15,7 +15,7 @@ from outbox_pipeline.connect.client import ConnectorStatus, SourceOffset, TaskSt
 from outbox_pipeline.connect.offset_changes import plan_reset
 from outbox_pipeline.connect.offsets import Positions, refuse_unsafe_start
 from outbox_pipeline.errors import Refused
-from outbox_pipeline.ids.gaps import Gap, GapCode
+from outbox_pipeline.ids.gaps import Gap
 from outbox_pipeline.provision import doctor
 from outbox_pipeline.servers import lsn, slots
 from outbox_pipeline.servers.admin_rights import Rights
@@ -174,9 +174,7 @@ def watched(slot: str, offset: str, mode: str) -> Finding | None:
         config=positions(slot, offset, mode).config,
     )
     if offset == "of another history":
-        sample = replace(
-            sample, gaps=(Gap(GapCode.HISTORY_DIVERGED, "", None, None, position=at[0] if at else None),)
-        )
+        sample = replace(sample, gaps=(Gap("history_diverged", "", position=at[0] if at else None),))
     present = later(sample, 3)
     facts = facts_of(history_of([sample, present]), present, Thresholds())
     found = [finding for rule in RULES if (finding := rule(facts)) is not None]

@@ -22,6 +22,7 @@ REFUSED = (
     "render",
     "connectors list",
     "recover",
+    "write-off --reason test",
     "reshard 2",
     "failover-check --standby host=b",
     "switch --to cdc",

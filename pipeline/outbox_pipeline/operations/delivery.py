@@ -1,0 +1,83 @@
+"""How a command asks the reconciliation whether rows were delivered, and waits for the answer."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Iterable
+from contextlib import suppress
+from functools import cache
+from itertools import chain, islice
+from typing import Final
+
+import psycopg
+from psycopg.rows import TupleRow
+
+from outbox_connectors.connector.ownership import has_heartbeat_table
+from outbox_connectors.definition import Definition
+from outbox_pipeline.connect import heartbeat_check
+from outbox_pipeline.reconciliation import OutboxRow, Outcome, Reconciler, Standing
+from outbox_pipeline.reconciliation.standing import CATCHING_UP
+from outbox_pipeline.servers import heartbeats, slots
+
+Connection = psycopg.Connection[TupleRow]
+Say = Callable[[str], None]
+
+DELETABLE: Final = (Outcome.DELIVERED, Outcome.SUPERSEDED, Outcome.WRITTEN_OFF)
+NOT_KNOWN: Final = (Outcome.UNKNOWN, Outcome.EXPIRED)
+STEP_SECONDS = 5.0  # between two lines of progress
+
+
+def ticker(conn: Connection, definition: Definition) -> Callable[[], None]:
+    """Return a function that sends a tick through each slot, so that an idle one confirms its rows.
+
+    No tick is written where it could harm the connector, or where the session may not write.
+    """
+
+    @cache
+    def shards() -> list[Definition]:
+        live = (one for one in definition.shards if slots.read(conn, one.postgres.slot) is not None)
+        return [one for one in live if has_heartbeat_table(one) and not heartbeat_check.why_not(one)]
+
+    def tick() -> None:
+        errors = psycopg.errors
+        with suppress(errors.InsufficientPrivilege, errors.ReadOnlySqlTransaction, errors.UndefinedTable):
+            for shard in shards():
+                heartbeats.write(conn, shard)
+
+    return tick
+
+
+def catch_up(
+    reconciler: Reconciler, seconds: float, say: Say, tick: Callable[[], None] | None = None
+) -> Standing:
+    """Move the checkpoint to the present, and say every few seconds what that waits for.
+
+    Waits up to `seconds` for the publisher and for open transactions, and for the comparison itself as long
+    as it makes progress. Raises Unreachable.
+    """
+    deadline, began, reached = time.monotonic() + seconds, None, None
+    while True:
+        left = deadline - time.monotonic()
+        waits = left > 1
+        standing = reconciler.step(min(STEP_SECONDS, left) if waits else STEP_SECONDS, wait=waits, tick=tick)
+        began = began or standing.at
+        if standing.unavailable or not standing.waiting_for or (standing.proven_at or 0.0) >= began:
+            return standing
+        say(f"{standing.delivered:,} events found on Kafka; waiting for {standing.waiting_for}")
+        before, reached = reached, (standing.position, standing.delivered)
+        if deadline - time.monotonic() <= 1 and (standing.waiting_for != CATCHING_UP or reached == before):
+            return standing
+
+
+def reasons(standing: Standing) -> tuple[str, ...]:
+    """Return a line for each reason that is known for missing and unknown rows."""
+    return tuple(
+        f"{group.count:,} {group.outcome} in topic {group.topic}: {group.reason}"
+        for group in standing.groups
+        if group.reason and group.outcome not in DELETABLE
+    )
+
+
+def first_ids(batches: Iterable[list[OutboxRow]], count: int) -> list[str]:
+    """Return the ids of the first `count` rows as text."""
+    return [str(row.id) for row in islice(chain.from_iterable(batches), count)]

@@ -1,0 +1,185 @@
+"""`audit`, `recover`, `prune` and `write-off` agree on what is missing; a ledger of ids judges them."""
+
+from __future__ import annotations
+
+from concurrent.futures import ThreadPoolExecutor
+from threading import Event
+from typing import Any
+
+import pytest
+from confluent_kafka import OFFSET_END, TopicPartition
+
+from fixtures.consumer import create_topic
+from fixtures.provision import Pipeline
+from fixtures.relay import NewRelayed, Relayed
+from outbox_connectors.errors import ExitCode
+from outbox_pipeline import outbox
+from outbox_pipeline.operations import audit
+from outbox_pipeline.relay import Mode
+from outbox_pipeline.servers.topic_reader import arrival
+from support.kafka_admin import administrator
+from support.waiting import PATIENCE_SECONDS, until
+
+LONG_WAIT = ("--settle", "100000")  # a command that sat this out would end the test
+
+
+def run(relayed: Relayed, *arguments: str, exits: int = ExitCode.OK) -> dict[str, Any]:
+    done = Pipeline(relayed.site, relayed.path.parent).run("--json", *arguments)
+    assert done.code == exits, done.out + done.err
+    return done.document()
+
+
+@pytest.fixture
+def connected(own_pipeline: Pipeline) -> Relayed:
+    """A pipeline with a connector and a compacted topic `price`, and a ledger."""
+    compacted = {"price": {"config": {"cleanup.policy": "compact"}}}
+    pipeline = own_pipeline.changed(kafka={"aggregates": compacted})
+    found = Relayed(pipeline.site, pipeline.folder / "none.yaml")
+    run(found, "apply", "--no-wait")
+    return found
+
+
+def skip(connected: Relayed, *keys: str, aggregate_type: str = "order") -> list[str]:
+    """Write events that the connector never sees, and leave no trace of the cause."""
+    events, name = (
+        connected.events(keys, aggregate_type=aggregate_type),
+        connected.definition.postgres.publication,
+    )
+    with connected.connect() as conn:
+        conn.execute(f"ALTER PUBLICATION {name} DROP TABLE outbox".encode())
+        with conn.transaction():
+            outbox.add_many(conn, events)
+        conn.execute(f"ALTER PUBLICATION {name} ADD TABLE outbox".encode())
+    return [str(event.id) for event in events]
+
+
+def expire(relayed: Relayed, aggregate_type: str) -> None:
+    admin, topic = (
+        administrator(relayed.definition.kafka.client),
+        relayed.definition.kafka.topic_of(aggregate_type),
+    )
+    partitions = admin.list_topics(timeout=PATIENCE_SECONDS).topics[topic].partitions
+    for deletion in admin.delete_records([TopicPartition(topic, n, OFFSET_END) for n in partitions]).values():
+        deletion.result(PATIENCE_SECONDS)
+
+
+def recreate(relayed: Relayed, aggregate_type: str) -> None:
+    admin, topic = (
+        administrator(relayed.definition.kafka.client),
+        relayed.definition.kafka.topic_of(aggregate_type),
+    )
+    admin.delete_topics([topic])[topic].result(PATIENCE_SECONDS)
+    until(lambda: topic not in admin.list_topics(timeout=PATIENCE_SECONDS).topics, "the topic is gone")
+    create_topic(relayed.site.database.server, topic)
+
+
+def age_history(relayed: Relayed) -> None:
+    with relayed.connect() as conn:
+        conn.execute("UPDATE outbox_history SET relayed_at = relayed_at - interval '8 days'")
+
+
+def ids_in(relayed: Relayed, table: str) -> set[str]:
+    with relayed.connect() as conn:
+        return {one for (one,) in conn.execute(f"SELECT id::text FROM {table}".encode())}  # noqa: S608
+
+
+@pytest.mark.slow
+def test_one_row_that_a_working_connector_skipped(connected: Relayed) -> None:
+    """Superseded rows of a compacted topic, which are not on Kafka either, stay unpublished."""
+    connected.write(50)
+    lost = skip(connected, "other")
+    superseded = skip(connected, "k0", "k1", aggregate_type="price")
+    connected.write(2, aggregate_type="price")
+    found = run(connected, "audit", *LONG_WAIT, exits=ExitCode.CRITICAL)
+    assert (found["missing"], found["in_flight"], found["superseded"]) == (lost, 0, 2)
+    doctor = run(connected, "doctor", exits=ExitCode.CRITICAL)
+    assert "events_missing" in {finding["code"] for finding in doctor["findings"]}
+    assert "1 event is not in any topic" in str(run(connected, "plan"))
+    assert "must be repaired first" in str(run(connected, "reshard", "2", exits=ExitCode.REFUSED))
+    planned = run(connected, "recover", "--dry-run")
+    assert (planned["broken"], planned["missing"]) == (False, lost)
+    assert connected.ledger().missing == 3
+
+    assert run(connected, "recover", *LONG_WAIT)["published"] == 1
+    on_kafka = [arrival(message).header("id") for message in connected.read()]
+    assert sorted(filter(None, on_kafka)) == sorted(connected.written.keys() - superseded)
+    assert "not in any topic" not in str(run(connected, "plan"))
+    assert run(connected, "recover", *LONG_WAIT)["published"] == 0
+
+
+@pytest.mark.slow
+def test_prune_beside_a_stopped_connector(connected: Relayed) -> None:
+    connected.write(20)
+    run(connected, "audit", *LONG_WAIT)
+    delivered = set(connected.written)
+    run(connected, "connectors", "stop")
+    connected.write(5)
+    pipeline = Pipeline(connected.site, connected.path.parent).changed(outbox={"keep": "1s"})
+    until(lambda: pipeline.sql("SELECT max(occurred_at) < now() - interval '1s' FROM outbox") == [(True,)])
+    done = pipeline.run("prune")
+    assert done.code == ExitCode.OK, done.err
+    assert "waiting for" in done.err
+    assert ids_in(connected, "outbox") == connected.written.keys() - delivered
+
+
+def test_a_recreated_topic_beside_a_trimmed_one(new_relayed: NewRelayed) -> None:
+    """What retention took from one topic is not published again, and excuses nothing in another."""
+    relayed = new_relayed(archive=True, kafka={"aggregates": {"payment": {}}})
+    relayed.write(5, aggregate_type="payment")
+    payments = set(relayed.written)
+    relayed.write(30)
+    relayed.carry(Mode.ARCHIVE)
+    expire(relayed, "payment")
+    recreate(relayed, "order")
+    age_history(relayed)
+    run(relayed, "prune", exits=ExitCode.REFUSED)
+
+    done = run(relayed, "recover", *LONG_WAIT, exits=ExitCode.WARNING)
+    assert (done["published"], set(done["audit"]["unknown"])) == (30, payments)
+    ledger = relayed.ledger()
+    assert (ledger.delivered, ledger.missing, ledger.duplicated, ledger.out_of_order) == (30, 5, 0, 0)
+    assert run(relayed, "prune")["unproven"] == 5
+    assert ids_in(relayed, "outbox_history") == payments
+    assert run(relayed, "write-off", "--only-unknown", "--reason", "consumers have them")["events"] == 5
+    assert run(relayed, "prune")["rows"] == 5
+
+
+@pytest.mark.slow
+def test_events_are_written_off_one_by_one_or_all(new_relayed: NewRelayed) -> None:
+    relayed = new_relayed(archive=True)
+    relayed.write(4)
+    relayed.carry(Mode.ARCHIVE)
+    first, *others = relayed.written
+    recreate(relayed, "order")
+    relayed.write(1)
+    relayed.carry(Mode.ARCHIVE)
+    *_, delivered = relayed.written
+    write_off = ("write-off", "--reason", "test orders")
+    assert run(relayed, *write_off, "--dry-run")["ids"] == [first, *others]
+    run(relayed, "write-off", "--reason", " ", exits=ExitCode.USAGE)
+    run(relayed, *write_off, "--id", "17", exits=ExitCode.USAGE)
+    run(relayed, *write_off, "--id", first, "--id", delivered, exits=ExitCode.REFUSED)
+    assert run(relayed, *write_off, "--only-unknown")["events"] == 0
+    assert run(relayed, "audit", exits=ExitCode.CRITICAL)["missing"] == [first, *others]
+
+    assert run(relayed, *write_off, "--id", first)["events"] == 1
+    assert run(relayed, "audit", exits=ExitCode.CRITICAL)["missing"] == others
+    assert run(relayed, *write_off)["events"] == 3
+    assert run(relayed, *write_off)["events"] == 0
+    done = run(relayed, "recover")
+    assert (done["published"], done["audit"]["written_off"], relayed.ledger().delivered) == (0, 4, 1)
+
+
+def test_an_audit_sees_a_topic_that_is_created_while_it_waits(new_relayed: NewRelayed) -> None:
+    relayed, waits = new_relayed(archive=True), Event()
+    relayed.write(1)
+    relayed.carry(Mode.ARCHIVE)
+    relayed.write(3, aggregate_type="invoice")
+    with relayed.site.admin() as conn, ThreadPoolExecutor(1) as pool:
+        audited = pool.submit(
+            audit.audit, conn, relayed.definition, settle_seconds=PATIENCE_SECONDS, say=lambda _: waits.set()
+        )
+        assert waits.wait(PATIENCE_SECONDS)
+        relayed.carry(Mode.ARCHIVE)
+        report = audited.result()
+    assert (report.written, report.delivered, report.missing) == (4, 4, 0)
