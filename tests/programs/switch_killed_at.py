@@ -17,11 +17,10 @@ from unittest import mock
 from outbox_connectors.loading import load
 from outbox_pipeline import provision
 from outbox_pipeline.connect.client import ConnectClient
-from outbox_pipeline.ids import publisher
-from outbox_pipeline.ids.publisher import Publisher
 from outbox_pipeline.operations import switch
 from outbox_pipeline.relay import worker
-from outbox_pipeline.servers import postgres
+from outbox_pipeline.servers import postgres, publisher
+from outbox_pipeline.servers.publisher import Publisher
 
 # A point is behind a call of the switch: what it is called on, its name, and which call of it.
 POINTS: Final[dict[str, dict[str, tuple[Any, str, int]]]] = {

@@ -14,8 +14,8 @@ import pytest
 
 from fixtures.pipeline_under_watch import Scene
 from outbox_pipeline.connect import failed_tasks
-from outbox_pipeline.ids import gap_table
-from outbox_pipeline.ids.gaps import Gap
+from outbox_pipeline.servers import gap_table
+from outbox_pipeline.servers.gaps import Gap
 from outbox_pipeline.watch.actions.restarts import ATTEMPTS, FailedTaskRestarts
 from outbox_pipeline.watch.facts import facts_of
 from outbox_pipeline.watch.verdict import VerdictKey

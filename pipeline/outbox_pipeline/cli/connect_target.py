@@ -21,8 +21,7 @@ from outbox_pipeline.connect import offsets
 from outbox_pipeline.connect.client import ConnectClient, ConnectorStatus
 from outbox_pipeline.connect.offsets import Positions
 from outbox_pipeline.errors import OutboxError, UsageError
-from outbox_pipeline.ids import gap_table
-from outbox_pipeline.servers import postgres
+from outbox_pipeline.servers import gap_table, postgres
 
 
 @dataclass(frozen=True, slots=True)

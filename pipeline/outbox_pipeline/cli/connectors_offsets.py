@@ -23,9 +23,8 @@ from outbox_pipeline.connect.client import SourceOffset
 from outbox_pipeline.connect.offset_changes import OffsetChange, plan_reset, plan_set
 from outbox_pipeline.connect.offsets import Positions
 from outbox_pipeline.errors import OutboxError
-from outbox_pipeline.ids import gap_table
-from outbox_pipeline.ids.gaps import OFFSET_MOVED, Gap
-from outbox_pipeline.servers import lsn, postgres
+from outbox_pipeline.servers import gap_table, lsn, postgres
+from outbox_pipeline.servers.gaps import OFFSET_MOVED, Gap
 from outbox_pipeline.servers.slots import LiveSlot
 
 accept_loss_option = click.option(

@@ -14,8 +14,8 @@ from outbox_connectors.record_format import headers_of
 from outbox_connectors.service.standard_output import reader_gone
 from outbox_pipeline.cli import Invocation, output, pass_invocation
 from outbox_pipeline.cli.finite_range import FiniteRange
-from outbox_pipeline.ids.relay_names import internal_topics
 from outbox_pipeline.servers import topic_reader as reading
+from outbox_pipeline.servers.relay_names import internal_topics
 
 
 @click.command()

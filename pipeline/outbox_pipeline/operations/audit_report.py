@@ -9,7 +9,7 @@ from dataclasses import dataclass, field
 from typing import Any, Final
 
 from outbox_connectors.errors import ExitCode
-from outbox_pipeline.ids.gaps import Gap
+from outbox_pipeline.servers.gaps import Gap
 
 MAX_LISTED: Final = 10_000
 

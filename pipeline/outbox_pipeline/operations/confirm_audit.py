@@ -13,11 +13,11 @@ from datetime import datetime
 
 from outbox_connectors.definition import Definition
 from outbox_pipeline.errors import Failed, UsageError
-from outbox_pipeline.ids import in_tables
-from outbox_pipeline.ids.spool import Spool, temporary_spool
+from outbox_pipeline.operations import in_tables
 from outbox_pipeline.operations.audit import POLL_SECONDS, InboxTable, count_applied, id_texts
 from outbox_pipeline.operations.audit_report import MAX_LISTED, AuditReport
 from outbox_pipeline.operations.delivery import Connection
+from outbox_pipeline.operations.spool import Spool, temporary_spool
 from outbox_pipeline.provision.tables import identifier
 from outbox_pipeline.relay import relay_objects
 from outbox_pipeline.relay.names import relay_names

@@ -17,10 +17,9 @@ from outbox_pipeline.connect import canary
 from outbox_pipeline.connect.answers import SourceOffset
 from outbox_pipeline.connect.client import ConnectClient
 from outbox_pipeline.errors import Refused
-from outbox_pipeline.ids import gap_table
 from outbox_pipeline.provision import delivery_check
 from outbox_pipeline.provision.debezium_connector import HALTED
-from outbox_pipeline.servers import lsn, slots, time_limits
+from outbox_pipeline.servers import gap_table, lsn, slots, time_limits
 
 Say = Callable[[str], None]
 

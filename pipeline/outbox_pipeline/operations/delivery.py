@@ -55,7 +55,7 @@ def catch_up(
     Waits up to `seconds` for the publisher and for open transactions, and for the comparison itself as long
     as it makes progress. Raises Unreachable.
     """
-    deadline, began, reached = time.monotonic() + seconds, None, None
+    deadline, began, reached = time.monotonic() + seconds, 0.0, (-1, -1)
     while True:
         left = deadline - time.monotonic()
         waits = left > 1

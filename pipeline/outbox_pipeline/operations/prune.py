@@ -22,15 +22,14 @@ from outbox_connectors.clients import table_locks
 from outbox_connectors.definition import Definition
 from outbox_pipeline import sql as statements
 from outbox_pipeline.errors import Refused
-from outbox_pipeline.ids import publisher
-from outbox_pipeline.ids.publisher import Publisher
 from outbox_pipeline.operations import delivery
 from outbox_pipeline.provision import dedup_table, preflight, tables
 from outbox_pipeline.reconciliation import Reconciler, compare
 from outbox_pipeline.relay import relay_objects
 from outbox_pipeline.relay.names import RelayNames, relay_names
-from outbox_pipeline.servers import outbox_shape, shard_layout
+from outbox_pipeline.servers import outbox_shape, publisher, shard_layout
 from outbox_pipeline.servers.outbox_shape import EVERY_ROW, OutboxShape
+from outbox_pipeline.servers.publisher import Publisher
 
 Connection = psycopg.Connection[TupleRow]
 Say = Callable[[str], None]
@@ -198,7 +197,7 @@ def _deletable(run: _Run) -> Iterator[sql.Composable]:
         yield sql.SQL(_FOUND).format(id=run.shape.places()["id"])
     finally:
         if not conn.broken:
-            conn.execute("DROP TABLE pg_temp.outboxctl_found")
+            conn.execute(statements.get("prune_drop_found"))
 
 
 def _prune_outbox(run: _Run) -> None:

@@ -40,9 +40,6 @@ from outbox_pipeline.connect.answers import SourceOffset
 from outbox_pipeline.connect.client import ConnectClient
 from outbox_pipeline.connect.detaching import detach
 from outbox_pipeline.errors import Refused
-from outbox_pipeline.ids import gap_table, publisher
-from outbox_pipeline.ids.gaps import EVENTS_MISSING, RECOVERY_UNFINISHED, Gap
-from outbox_pipeline.ids.publisher import Publisher
 from outbox_pipeline.operations import audit, connector_start, cutover, delivery, replay, slot_contents
 from outbox_pipeline.operations.audit import AuditReport
 from outbox_pipeline.operations.replay import Selection
@@ -51,10 +48,20 @@ from outbox_pipeline.provision.pipeline import apply_while_stopped
 from outbox_pipeline.reconciliation import Outcome, compare
 from outbox_pipeline.relay import dead_letters, relay_objects
 from outbox_pipeline.relay.names import relay_names
-from outbox_pipeline.servers import outbox_shape, row_format, shard_layout, slots, wide_publications
+from outbox_pipeline.servers import (
+    gap_table,
+    outbox_shape,
+    publisher,
+    row_format,
+    shard_layout,
+    slots,
+    wide_publications,
+)
+from outbox_pipeline.servers.gaps import EVENTS_MISSING, RECOVERY_UNFINISHED, Gap
 from outbox_pipeline.servers.outbox_shape import EventId
 from outbox_pipeline.servers.plan import ObjectPlan
 from outbox_pipeline.servers.positions import RECOVERABLE
+from outbox_pipeline.servers.publisher import Publisher
 
 Connection = psycopg.Connection[TupleRow]
 Say = Callable[[str], None]

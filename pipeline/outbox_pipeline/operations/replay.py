@@ -29,8 +29,6 @@ from outbox_pipeline import sql as statements
 from outbox_pipeline.connect import wire_guard
 from outbox_pipeline.connect.client import ConnectClient
 from outbox_pipeline.errors import Failed, UsageError
-from outbox_pipeline.ids import publisher
-from outbox_pipeline.ids.publisher import Publisher
 from outbox_pipeline.provision import preflight
 from outbox_pipeline.relay import relay_objects
 from outbox_pipeline.relay.names import RelayNames, relay_names
@@ -39,6 +37,7 @@ from outbox_pipeline.relay.settings import producer_config
 from outbox_pipeline.servers import (
     expired_records,
     outbox_shape,
+    publisher,
     row_format,
     time_limits,
     topics,
@@ -47,6 +46,7 @@ from outbox_pipeline.servers import (
 from outbox_pipeline.servers.expired_records import ExpiryCount, GroupPartition
 from outbox_pipeline.servers.kafka import administrator, new_client
 from outbox_pipeline.servers.outbox_shape import EventId
+from outbox_pipeline.servers.publisher import Publisher
 from outbox_pipeline.servers.row_format import RowFormat
 from outbox_pipeline.servers.topics import TopicNames
 

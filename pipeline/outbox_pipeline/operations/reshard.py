@@ -32,8 +32,6 @@ from outbox_pipeline.connect import canary, registration, restart_guard
 from outbox_pipeline.connect.client import ConnectClient
 from outbox_pipeline.connect.detaching import detach
 from outbox_pipeline.errors import Failed, Refused, UsageError
-from outbox_pipeline.ids import gap_table, publisher
-from outbox_pipeline.ids.publisher import Publisher
 from outbox_pipeline.operations import connector_start, cutover, recover
 from outbox_pipeline.provision import (
     debezium_connector,
@@ -48,10 +46,11 @@ from outbox_pipeline.provision import (
     tables,
 )
 from outbox_pipeline.provision.pipeline import apply_slots_and_topics, refuse_blocked, steps
-from outbox_pipeline.servers import lsn, shard_layout, slots, time_limits
+from outbox_pipeline.servers import gap_table, lsn, publisher, shard_layout, slots, time_limits
 from outbox_pipeline.servers.plan import State
 from outbox_pipeline.servers.positions import APPLY, RECOVER
 from outbox_pipeline.servers.postgres import server_major
+from outbox_pipeline.servers.publisher import Publisher
 from outbox_pipeline.servers.shard_layout import ShardPhase
 
 Connection = psycopg.Connection[TupleRow]

@@ -14,12 +14,11 @@ from outbox_connectors.definition import Definition
 from outbox_connectors.profile import render_for_oldest
 from outbox_pipeline import sql as statements
 from outbox_pipeline.connect.client import ConnectClient
-from outbox_pipeline.ids import record_sample
 from outbox_pipeline.provision import captured_table
 from outbox_pipeline.provision import tables as outbox_tables
 from outbox_pipeline.relay import relay_objects
 from outbox_pipeline.relay.names import relay_names
-from outbox_pipeline.servers import row_format
+from outbox_pipeline.servers import record_sample, row_format
 from outbox_pipeline.servers.outbox_shape import Connection
 from outbox_pipeline.servers.topic_reader import topic_pattern
 

@@ -40,8 +40,6 @@ from outbox_pipeline.connect import wire_guard
 from outbox_pipeline.connect.client import ConnectClient
 from outbox_pipeline.connect.detaching import detach
 from outbox_pipeline.errors import Failed, Refused
-from outbox_pipeline.ids import gap_table, publisher
-from outbox_pipeline.ids.publisher import Publisher
 from outbox_pipeline.operations import connector_start, cutover, delivery, slot_contents
 from outbox_pipeline.provision import pipeline_lock, preflight, tables
 from outbox_pipeline.reconciliation import Comparison, compare
@@ -50,8 +48,9 @@ from outbox_pipeline.relay.names import RelayNames, identifiers, relay_names
 from outbox_pipeline.relay.wakeup import Waiter
 from outbox_pipeline.relay.worker import RelayWorker
 from outbox_pipeline.relay.worker_session import read_settings
-from outbox_pipeline.servers import outbox_shape, row_format, shard_layout, slots
+from outbox_pipeline.servers import gap_table, outbox_shape, publisher, row_format, shard_layout, slots
 from outbox_pipeline.servers.outbox_shape import EventId
+from outbox_pipeline.servers.publisher import Publisher
 from outbox_pipeline.servers.row_format import RowFormat
 
 Connection = psycopg.Connection[TupleRow]

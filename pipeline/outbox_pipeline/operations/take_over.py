@@ -18,14 +18,13 @@ from psycopg.rows import class_row
 
 from outbox_connectors.definition import Definition, TableName
 from outbox_pipeline.errors import Failed, Refused, UsageError
-from outbox_pipeline.ids import publisher
-from outbox_pipeline.ids.publisher import Publisher
 from outbox_pipeline.provision import pipeline_lock, tables
 from outbox_pipeline.relay import relay_objects
 from outbox_pipeline.relay.names import relay_names
-from outbox_pipeline.servers import outbox_shape, trust, wide_publications
+from outbox_pipeline.servers import outbox_shape, publisher, trust, wide_publications
 from outbox_pipeline.servers.outbox_shape import Connection, OutboxShape
 from outbox_pipeline.servers.plan import on_one_line
+from outbox_pipeline.servers.publisher import Publisher
 
 BATCH_ROWS = 5000
 QUIET_SECONDS = 5.0  # how long the table is watched for a poller that still runs

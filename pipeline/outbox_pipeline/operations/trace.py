@@ -24,13 +24,13 @@ from outbox_connectors.definition import Definition, Encoding
 from outbox_connectors.errors import Unreachable
 from outbox_connectors.profile import render_for_oldest
 from outbox_connectors.record import partition_of
-from outbox_pipeline.ids.record_id import HeaderNames, packed_id
-from outbox_pipeline.ids.relay_names import relay_names
 from outbox_pipeline.reconciliation import Outcome, Reconciler
 from outbox_pipeline.servers import outbox_shape
 from outbox_pipeline.servers.offset_reader import OffsetReader, Partition
 from outbox_pipeline.servers.outbox_shape import EventId, IdKind, OutboxShape
+from outbox_pipeline.servers.record_id import HeaderNames, packed_id
 from outbox_pipeline.servers.record_search import RecordSearch, record_search
+from outbox_pipeline.servers.relay_names import relay_names
 from outbox_pipeline.servers.topic_reader import Arrival, arrival, text, topic_pattern
 
 Connection = psycopg.Connection[TupleRow]

@@ -23,9 +23,8 @@ from outbox_pipeline.connect.client import (
 from outbox_pipeline.connect.configuration import differences
 from outbox_pipeline.connect.registration import await_restart, foreign, is_working, require_debezium
 from outbox_pipeline.errors import Failed
-from outbox_pipeline.ids import gap_table
 from outbox_pipeline.provision import exactly_once
-from outbox_pipeline.servers import postgres
+from outbox_pipeline.servers import gap_table, postgres
 from outbox_pipeline.servers.plan import FieldChange, ObjectPlan, State, blocked
 from outbox_pipeline.servers.positions import never_started
 

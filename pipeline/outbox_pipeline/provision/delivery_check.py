@@ -22,9 +22,8 @@ from outbox_connectors.definition import Definition
 from outbox_pipeline.connect import canary
 from outbox_pipeline.connect.client import ConnectClient, ConnectorStatus
 from outbox_pipeline.errors import Failed
-from outbox_pipeline.ids import gap_table
 from outbox_pipeline.provision import debezium_connector
-from outbox_pipeline.servers import slots, time_limits
+from outbox_pipeline.servers import gap_table, slots, time_limits
 from outbox_pipeline.servers.postgres import server_major
 
 STEADY_SECONDS = 15.0

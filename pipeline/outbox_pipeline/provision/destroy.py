@@ -20,8 +20,6 @@ from outbox_connectors.definition import Definition, TableName
 from outbox_pipeline import sql as statements
 from outbox_pipeline.connect.client import ConnectClient
 from outbox_pipeline.errors import Failed, OutboxError, Refused, Unreachable
-from outbox_pipeline.ids import publisher
-from outbox_pipeline.ids.relay_names import relay_names
 from outbox_pipeline.provision import (
     debezium_connector,
     event_topics,
@@ -33,8 +31,9 @@ from outbox_pipeline.provision import (
     roles,
     tables,
 )
-from outbox_pipeline.servers import admin_rights, shard_layout, slots, topics
+from outbox_pipeline.servers import admin_rights, publisher, shard_layout, slots, topics
 from outbox_pipeline.servers.positions import PLUGIN
+from outbox_pipeline.servers.relay_names import relay_names
 
 CONNECT, KAFKA = "connect", "kafka"  # the systems that can be skipped
 HOLDS_EVENTS = "it holds events; --data removes it"

@@ -22,7 +22,6 @@ from outbox_pipeline import provision
 from outbox_pipeline.connect import heartbeat_check, offsets, registration
 from outbox_pipeline.connect.client import ConnectClient, ConnectorStatus
 from outbox_pipeline.errors import OutboxError
-from outbox_pipeline.ids import gap_table
 from outbox_pipeline.provision import (
     captured_table,
     debezium_connector,
@@ -35,7 +34,7 @@ from outbox_pipeline.provision import (
     table_capture,
     topic_replicas,
 )
-from outbox_pipeline.servers import captured_tables, postgres, shard_layout, slots
+from outbox_pipeline.servers import captured_tables, gap_table, postgres, shard_layout, slots
 from outbox_pipeline.servers.plan import ObjectPlan, State
 from outbox_pipeline.servers.positions import APPLY, RECOVERY, PositionCode
 from outbox_pipeline.servers.postgres import server_major

@@ -13,10 +13,9 @@ from psycopg.rows import TupleRow
 
 from outbox_connectors.definition import Definition
 from outbox_connectors.findings import Finding, Severity
-from outbox_pipeline.ids import gap_table, gaps
 from outbox_pipeline.provision import tables
 from outbox_pipeline.reconciliation import Reconciler
-from outbox_pipeline.servers import slots
+from outbox_pipeline.servers import gap_table, gaps, slots
 from outbox_pipeline.servers.plan import Plan
 from outbox_pipeline.servers.positions import RECOVER, RECOVERY
 

@@ -20,7 +20,6 @@ from outbox_connectors.service import background_thread
 from outbox_pipeline import sql as statements
 from outbox_pipeline.connect.client import ConnectClient
 from outbox_pipeline.errors import AccessDenied, Failed, OutboxError, Refused, Unreachable
-from outbox_pipeline.ids import publisher
 from outbox_pipeline.provision import (
     checkpoint_table,
     debezium_connector,
@@ -41,6 +40,7 @@ from outbox_pipeline.provision import (
 )
 from outbox_pipeline.servers import (
     admin_rights,
+    publisher,
     shard_layout,
     slots,
     topics,

@@ -11,10 +11,10 @@ from typing import Final
 from outbox_connectors.definition import Definition
 from outbox_connectors.findings import Finding, NextStep, Severity
 from outbox_pipeline.errors import AccessDenied
-from outbox_pipeline.ids.relay_names import RelayNames
 from outbox_pipeline.provision import event_topics
 from outbox_pipeline.servers import time_limits, topics
 from outbox_pipeline.servers.kafka import administrator
+from outbox_pipeline.servers.relay_names import RelayNames
 from outbox_pipeline.servers.topic_reader import Reader, topic_pattern
 from outbox_pipeline.servers.topics import TopicState
 

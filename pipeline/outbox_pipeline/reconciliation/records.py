@@ -23,11 +23,11 @@ from outbox_connectors import record
 from outbox_connectors.clients.kafka_refusals import missing_acl
 from outbox_connectors.clients.record_headers import HEADER_ERRORS, ask_headers, give_up_headers, read_headers
 from outbox_connectors.definition import Encoding, Kafka
-from outbox_pipeline.ids.record_id import HeaderNames, id_text, occurred_before, unwrapped
 from outbox_pipeline.servers import time_limits, topics
 from outbox_pipeline.servers.kafka import administrator, client_settings, log, new_client, unreachable
 from outbox_pipeline.servers.offset_reader import GONE, OffsetReader, Partition
 from outbox_pipeline.servers.outbox_shape import IdKind
+from outbox_pipeline.servers.record_id import HeaderNames, id_text, occurred_before, unwrapped
 
 BATCH_RECORDS: Final = 20_000
 # How long to wait at the last stable offset for another producer's transaction to end.

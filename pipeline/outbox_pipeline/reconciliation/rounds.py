@@ -16,7 +16,6 @@ from outbox_connectors.connector.wire_form import why_topics_unknown
 from outbox_connectors.definition import Definition, Encoding
 from outbox_connectors.profile import render_for_oldest
 from outbox_pipeline.errors import Unreachable
-from outbox_pipeline.ids.record_id import HeaderNames
 from outbox_pipeline.reconciliation.checkpoint import EVERYTHING, Checkpoint, Mark, TopicProgress
 from outbox_pipeline.reconciliation.position_set import PositionSet
 from outbox_pipeline.reconciliation.records import KafkaClients, RecordForm, RecordIds
@@ -26,6 +25,7 @@ from outbox_pipeline.servers import time_limits
 from outbox_pipeline.servers.client_pool import ClientPool, PerCluster
 from outbox_pipeline.servers.offset_reader import GONE, Partition
 from outbox_pipeline.servers.outbox_shape import OutboxShape
+from outbox_pipeline.servers.record_id import HeaderNames
 
 WINDOW: Final = 250_000  # positions for each query
 POLL_SECONDS: Final = 0.1

@@ -31,14 +31,13 @@ from outbox_connectors.definition import Definition
 from outbox_pipeline import sql as statements
 from outbox_pipeline.connect import wire_guard
 from outbox_pipeline.errors import AccessDenied, Failed, Refused, Unreachable
-from outbox_pipeline.ids import publisher
 from outbox_pipeline.provision import tables
 from outbox_pipeline.relay import inherited_rows, progress, relay_objects
 from outbox_pipeline.relay.names import RelayNames, relay_names
 from outbox_pipeline.relay.settings import Mode, RelaySettings, progress_config
 from outbox_pipeline.relay.wakeup import Waiter
 from outbox_pipeline.relay.worker_session import RelaySession, read_settings
-from outbox_pipeline.servers import admin_rights, postgres, row_format, time_limits, topics
+from outbox_pipeline.servers import admin_rights, postgres, publisher, row_format, time_limits, topics
 from outbox_pipeline.servers.kafka import administrator, new_client, unreachable
 from outbox_pipeline.servers.plan import ChangeKind, State
 

@@ -9,10 +9,9 @@ from psycopg.rows import TupleRow
 
 from outbox_connectors.definition import Definition
 from outbox_pipeline.errors import Refused
-from outbox_pipeline.ids import gap_table, publisher
-from outbox_pipeline.ids.publisher import Publisher
 from outbox_pipeline.reconciliation import OutboxRow, Outcome, compare
-from outbox_pipeline.servers import outbox_shape
+from outbox_pipeline.servers import gap_table, outbox_shape, publisher
+from outbox_pipeline.servers.publisher import Publisher
 
 Connection = psycopg.Connection[TupleRow]
 TO_RELAY = "run outboxctl switch --to relay: it removes the already published rows from the outbox"

@@ -8,13 +8,13 @@ from typing import Final
 from psycopg import sql
 
 from outbox_connectors.definition import Payload
-from outbox_pipeline.ids.relay_names import RelayNames, relay_names, shard_of
 from outbox_pipeline.servers.outbox_shape import (
     OutboxShape,
     beside_parameters,
     column_list,
     without_parameters,
 )
+from outbox_pipeline.servers.relay_names import RelayNames, relay_names, shard_of
 from outbox_pipeline.servers.row_format import RowFormat
 
 __all__ = [

@@ -19,7 +19,6 @@ from outbox_connectors.definition import Definition, TopicSpec
 from outbox_pipeline import sql as statements
 from outbox_pipeline.connect import wire_guard
 from outbox_pipeline.errors import Refused
-from outbox_pipeline.ids import publisher
 from outbox_pipeline.provision import checkpoint_table, event_topics, indexes, tables
 from outbox_pipeline.provision.pipeline import (
     ProvisioningStep,
@@ -32,7 +31,7 @@ from outbox_pipeline.provision.pipeline import (
 )
 from outbox_pipeline.relay.names import DEFAULT_SHARDS, RelayNames, identifiers, index_key, relay_names
 from outbox_pipeline.relay.worker_session import read_settings
-from outbox_pipeline.servers import outbox_shape, row_format, topics, wide_publications
+from outbox_pipeline.servers import outbox_shape, publisher, row_format, topics, wide_publications
 from outbox_pipeline.servers.outbox_shape import OutboxShape
 from outbox_pipeline.servers.plan import FieldChange, ObjectPlan, Plan, State, blocked, text_of
 from outbox_pipeline.servers.row_format import RowFormat

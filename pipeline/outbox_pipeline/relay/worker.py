@@ -22,7 +22,6 @@ import psycopg
 from outbox_connectors.definition import Definition
 from outbox_connectors.service import backoff
 from outbox_pipeline.errors import AccessDenied, Failed, Unreachable
-from outbox_pipeline.ids import publisher
 from outbox_pipeline.relay import admission, refusals
 from outbox_pipeline.relay.batch_numbers import Progress, resume
 from outbox_pipeline.relay.counters import RelayCounters
@@ -38,7 +37,7 @@ from outbox_pipeline.relay.shards import moves
 from outbox_pipeline.relay.unwritable_topics import UnwritableTopics
 from outbox_pipeline.relay.wakeup import PollingDelay, Waiter
 from outbox_pipeline.relay.worker_session import RelaySession
-from outbox_pipeline.servers import postgres
+from outbox_pipeline.servers import postgres, publisher
 
 REBALANCE_SECONDS: Final = 2.5  # between two checks of the number of workers
 START_SECONDS: Final = 5.0  # startup period in which all configured workers are assumed to be running

@@ -1,7 +1,7 @@
 """Remember the losses that the reconciliation cannot: those of rows that cannot be compared.
 
 A repaired slot or publication shows no trace of the rows that it skipped. Where there are no rows to compare,
-for example with `keep=False`, the fault itself is therefore stored as a gap (see `ids.gaps`).
+for example with `keep=False`, the fault itself is therefore stored as a gap (see `servers.gaps`).
 """
 
 from __future__ import annotations
@@ -14,9 +14,8 @@ import psycopg
 from outbox_connectors.definition import Capture, Definition
 from outbox_connectors.findings import Severity
 from outbox_pipeline.errors import OutboxError
-from outbox_pipeline.ids import gap_table
-from outbox_pipeline.ids.gaps import Gap
-from outbox_pipeline.servers import lsn, postgres
+from outbox_pipeline.servers import gap_table, lsn, postgres
+from outbox_pipeline.servers.gaps import Gap
 from outbox_pipeline.watch.assess import findings_of
 from outbox_pipeline.watch.facts import Facts
 from outbox_pipeline.watch.rules.relay import relayed

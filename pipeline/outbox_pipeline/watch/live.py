@@ -24,9 +24,8 @@ from outbox_pipeline.connect import failed_tasks
 from outbox_pipeline.connect.client import ConnectClient
 from outbox_pipeline.connect.heartbeat_check import HeartbeatCheck
 from outbox_pipeline.errors import OutboxError, Refused, Unreachable
-from outbox_pipeline.ids import gap_table, publisher
-from outbox_pipeline.ids.publisher import Publisher
-from outbox_pipeline.servers import postgres
+from outbox_pipeline.servers import gap_table, postgres, publisher
+from outbox_pipeline.servers.publisher import Publisher
 from outbox_pipeline.watch import pacing, publishing, served_status
 from outbox_pipeline.watch.across_shards import assess_all
 from outbox_pipeline.watch.actions import scheduled

@@ -7,7 +7,7 @@ monitoring, so commands that make changes use `ids.publisher` instead. Performs 
 
 from __future__ import annotations
 
-from outbox_pipeline.ids.publisher import SWITCH_TO_RELAY, Publisher, slot_seen
+from outbox_pipeline.servers.publisher import SWITCH_TO_RELAY, Publisher, slot_seen
 from outbox_pipeline.watch.sources.relay_sample import RelaySample
 from outbox_pipeline.watch.sources.sample import PostgresSample
 

@@ -17,10 +17,10 @@ from fixtures.provision import Pipeline, run_outboxctl
 from outbox_connectors.errors import ExitCode
 from outbox_connectors.findings import NextStep
 from outbox_pipeline import outbox
-from outbox_pipeline.ids import gap_table
-from outbox_pipeline.ids.gaps import Gap
 from outbox_pipeline.operations import audit
 from outbox_pipeline.operations.audit import AuditReport
+from outbox_pipeline.servers import gap_table
+from outbox_pipeline.servers.gaps import Gap
 from support.waiting import PATIENCE_SECONDS, until
 
 pytestmark = [pytest.mark.stack, pytest.mark.slow, pytest.mark.timeout(600)]

@@ -14,10 +14,10 @@ from outbox_connectors.errors import ExitCode
 from outbox_pipeline import provision, relay
 from outbox_pipeline.connect.client import ConnectClient
 from outbox_pipeline.errors import Refused
-from outbox_pipeline.ids import publisher
-from outbox_pipeline.ids.publisher import Publisher
 from outbox_pipeline.operations import recover
 from outbox_pipeline.relay import admission, inherited_rows
+from outbox_pipeline.servers import publisher
+from outbox_pipeline.servers.publisher import Publisher
 from support.waiting import PATIENCE_SECONDS
 
 SETTINGS = relay.RelaySettings(until_empty=True)

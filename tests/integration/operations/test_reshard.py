@@ -22,11 +22,10 @@ import pytest
 from fixtures.provision import Answer, Pipeline
 from outbox_connectors.definition import Definition
 from outbox_connectors.errors import ExitCode, Failed
-from outbox_pipeline.ids import gap_table
-from outbox_pipeline.ids.gaps import EVENTS_MISSING, Gap
 from outbox_pipeline.operations import connector_start, cutover, reshard
 from outbox_pipeline.provision import pipeline_lock
-from outbox_pipeline.servers import slots
+from outbox_pipeline.servers import gap_table, slots
+from outbox_pipeline.servers.gaps import EVENTS_MISSING, Gap
 from programs.reshard_killed_at import POINTS
 from programs.switch_killed_at import after_call
 from support.free_port import free_port

@@ -20,10 +20,10 @@ from fixtures.rabbitmq import EXCHANGE, NEEDS_RABBITMQ, QUEUE, ToRabbitMQ, proce
 from fixtures.stack import Stack
 from outbox_connectors.errors import ExitCode
 from outbox_pipeline import outbox
-from outbox_pipeline.ids import gap_table, publisher
-from outbox_pipeline.ids.relay_names import relay_names
 from outbox_pipeline.relay import Mode
 from outbox_pipeline.relay.worker_session import RelaySession
+from outbox_pipeline.servers import gap_table, publisher
+from outbox_pipeline.servers.relay_names import relay_names
 from support import pages
 from support.waiting import PATIENCE_SECONDS, until
 

@@ -9,9 +9,9 @@ import pytest
 
 from outbox_connectors.errors import ExitCode
 from outbox_pipeline.cli.audit import show
-from outbox_pipeline.ids.gaps import Gap, described
-from outbox_pipeline.ids.spool import Spool, temporary_spool
 from outbox_pipeline.operations.audit_report import AuditReport
+from outbox_pipeline.operations.spool import Spool, temporary_spool
+from outbox_pipeline.servers.gaps import Gap, described
 
 
 def ids(*numbers: int) -> list[bytes]:

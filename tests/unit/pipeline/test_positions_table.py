@@ -15,10 +15,10 @@ from outbox_pipeline.connect.client import ConnectorStatus, SourceOffset, TaskSt
 from outbox_pipeline.connect.offset_changes import plan_reset
 from outbox_pipeline.connect.offsets import Positions, refuse_unsafe_start
 from outbox_pipeline.errors import Refused
-from outbox_pipeline.ids.gaps import Gap
 from outbox_pipeline.provision import doctor
 from outbox_pipeline.servers import lsn, slots
 from outbox_pipeline.servers.admin_rights import Rights
+from outbox_pipeline.servers.gaps import Gap
 from outbox_pipeline.servers.plan import ObjectPlan, State
 from outbox_pipeline.servers.positions import (
     APPLY,

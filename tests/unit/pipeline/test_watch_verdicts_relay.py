@@ -7,7 +7,7 @@ from dataclasses import replace
 import pytest
 
 from outbox_connectors.findings import Severity
-from outbox_pipeline.ids.publisher import SWITCH_TO_RELAY, slot_seen
+from outbox_pipeline.servers.publisher import SWITCH_TO_RELAY, slot_seen
 from outbox_pipeline.watch.facts import facts_of
 from outbox_pipeline.watch.output import stages
 from outbox_pipeline.watch.sources.relay_sample import RelaySample, StoredPublisher

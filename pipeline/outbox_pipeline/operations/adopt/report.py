@@ -15,12 +15,11 @@ from outbox_pipeline import provision
 from outbox_pipeline.connect import offsets
 from outbox_pipeline.connect.client import ConnectClient
 from outbox_pipeline.errors import Refused
-from outbox_pipeline.ids import gap_table, record_sample
 from outbox_pipeline.operations.adopt import corrections
 from outbox_pipeline.operations.adopt.description import Description
 from outbox_pipeline.operations.adopt.survey import Survey
 from outbox_pipeline.provision import event_topics, heartbeat_table, publications, tables
-from outbox_pipeline.servers import lsn, row_format, trust
+from outbox_pipeline.servers import gap_table, lsn, record_sample, row_format, trust
 from outbox_pipeline.servers.outbox_shape import Connection, read_planned
 from outbox_pipeline.servers.plan import ObjectPlan, State
 

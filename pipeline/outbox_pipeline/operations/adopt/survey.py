@@ -14,10 +14,9 @@ from outbox_connectors.record_format import COLUMN_OPTIONS
 from outbox_connectors.text.masking import holds_reference, is_secret
 from outbox_pipeline.connect.client import ConnectClient
 from outbox_pipeline.errors import Refused, UsageError
-from outbox_pipeline.ids import record_sample
 from outbox_pipeline.provision import captured_table, publications
 from outbox_pipeline.provision.publications import LivePublication
-from outbox_pipeline.servers import outbox_shape, slots, topics, trust
+from outbox_pipeline.servers import outbox_shape, record_sample, slots, topics, trust
 from outbox_pipeline.servers.outbox_shape import Connection
 from outbox_pipeline.servers.postgres import server_major
 from outbox_pipeline.servers.topic_reader import Arrival, Reader, topic_pattern

@@ -13,7 +13,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from itertools import pairwise
 
-from outbox_pipeline.ids.gaps import Gap
+from outbox_pipeline.servers.gaps import Gap
 from outbox_pipeline.servers.positions import LogMark, contradicts
 from outbox_pipeline.watch.facts import Facts
 from outbox_pipeline.watch.past.points import Point

@@ -14,11 +14,10 @@ from psycopg import sql as composed
 from outbox_connectors.definition import HEARTBEAT_SUFFIX, OutboxColumns, TableName
 from outbox_pipeline import sql
 from outbox_pipeline.errors import AccessDenied, Refused, Unreachable
-from outbox_pipeline.ids import gap_table
-from outbox_pipeline.ids.gaps import read_gap
-from outbox_pipeline.ids.relay_names import RelayNames
-from outbox_pipeline.servers import outbox_shape, shard_filter, shard_layout, trust
+from outbox_pipeline.servers import gap_table, outbox_shape, shard_filter, shard_layout, trust
+from outbox_pipeline.servers.gaps import read_gap
 from outbox_pipeline.servers.outbox_shape import OutboxShape
+from outbox_pipeline.servers.relay_names import RelayNames
 from outbox_pipeline.watch.sources.relay import RelaySource, first
 from outbox_pipeline.watch.sources.sample import (
     GapTable,

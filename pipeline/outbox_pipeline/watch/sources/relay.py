@@ -13,8 +13,8 @@ from psycopg import sql as composed
 
 from outbox_connectors.clients.amqp_message import UNROUTABLE
 from outbox_pipeline import sql
-from outbox_pipeline.ids.relay_names import RelayNames, shard_of
 from outbox_pipeline.servers.outbox_shape import OutboxShape
+from outbox_pipeline.servers.relay_names import RelayNames, shard_of
 from outbox_pipeline.watch.sources.relay_sample import DEAD_LETTERS_COUNTED, RelaySample, StoredPublisher
 
 

@@ -11,9 +11,9 @@ from dataclasses import dataclass, field
 
 from outbox_connectors.connector.drift import Drift
 from outbox_connectors.definition import Capture, CaptureShard
-from outbox_pipeline.ids.gaps import Gap
 from outbox_pipeline.reconciliation import Standing
 from outbox_pipeline.servers.expired_records import Expiries, GroupOffset, GroupPartition
+from outbox_pipeline.servers.gaps import Gap
 from outbox_pipeline.servers.shard_layout import ShardLayout
 from outbox_pipeline.servers.shell_commands import CommandTarget
 from outbox_pipeline.servers.unread_records import Unread
@@ -216,7 +216,7 @@ class Publication:
 
 @dataclass(frozen=True, slots=True)
 class GapTable:
-    """The table of gaps (see `ids.gaps`), and those of the slot that are open."""
+    """The table of gaps (see `servers.gaps`), and those of the slot that are open."""
 
     writable: bool = False
     open: tuple[Gap, ...] = ()

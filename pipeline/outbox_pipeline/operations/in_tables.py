@@ -12,7 +12,7 @@ from psycopg.rows import TupleRow
 
 from outbox_pipeline import sql as statements
 from outbox_pipeline.errors import Failed
-from outbox_pipeline.ids.spool import Spool
+from outbox_pipeline.operations.spool import Spool
 from outbox_pipeline.servers.outbox_shape import OutboxShape
 
 Connection = psycopg.Connection[TupleRow]

@@ -21,8 +21,8 @@ from psycopg.rows import TupleRow
 from outbox_connectors.definition import Definition
 from outbox_pipeline import sql as statements
 from outbox_pipeline.errors import Refused
-from outbox_pipeline.ids.relay_names import relay_names
 from outbox_pipeline.servers import slots, trust
+from outbox_pipeline.servers.relay_names import relay_names
 
 Connection = psycopg.Connection[TupleRow]
 # The reason during and after a switch. It is stored and compared later, so it must not be reworded.

@@ -13,7 +13,7 @@ from typing import TypeAlias
 
 from confluent_kafka import Message
 
-from outbox_pipeline.ids.spool import ID_BYTES, Spool, temporary_spool
+from outbox_pipeline.operations.spool import ID_BYTES, Spool, temporary_spool
 
 # Maps a record and its outbox id to its possible inbox ids. The inbox must contain at least one of them.
 # The result is empty if the consumer ignores the record.

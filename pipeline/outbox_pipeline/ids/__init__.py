@@ -1,1 +1,0 @@
-"""Read millions of event ids from tables and topics, store them on disk, and compare them in parts."""

@@ -1,0 +1,2 @@
+-- Drop this session's table of found ids.
+DROP TABLE pg_temp.outboxctl_found
