@@ -1,0 +1,14 @@
+"""Settings for trying the service out. The database's host and login come from PGHOST, PGUSER and so on."""
+
+import os
+from pathlib import Path
+
+BASE_DIR = Path(__file__).parent.parent
+SECRET_KEY = os.environ.get("SECRET_KEY", "only for trying it out")
+ALLOWED_HOSTS = ["localhost", "127.0.0.1"]
+ROOT_URLCONF = "config.urls"
+DATABASES = {"default": {"ENGINE": "django.db.backends.postgresql", "NAME": "ticketshop"}}
+DEFAULT_AUTO_FIELD = "django.db.models.BigAutoField"
+
+INSTALLED_APPS = ["orders", "outbox_pipeline.frameworks.django"]
+OUTBOX = {"DEFINITION": BASE_DIR / "outbox.yaml", "CONSUMERS": ["orders.billing:billing"]}

@@ -1,0 +1,96 @@
+"""The example services run as their guides say, and the guides show their code."""
+
+from __future__ import annotations
+
+import ast
+import re
+from collections.abc import Callable
+from contextlib import ExitStack
+from pathlib import Path
+
+import httpx
+import pytest
+
+from fixtures.stack import Database, Stack
+from support import example_services, pages
+from support.free_port import free_port
+from support.pages import ROOT
+from support.waiting import PATIENCE_SECONDS, until
+
+OURS = re.compile(r"outbox|inbox|include_name|OrderPlaced|billing", re.IGNORECASE)
+WHOLLY_OURS = ("events.py", "billing.py")
+
+
+def code_lines(path: Path) -> list[str]:
+    text = path.read_text("utf-8")
+    docstring = ast.get_docstring(ast.parse(text), clean=False)
+    return [line.strip() for line in text.replace(f'"""{docstring}"""', "").splitlines() if line.strip()]
+
+
+def service_files(example: str) -> list[Path]:
+    return [path for path in (ROOT / "examples" / example).rglob("*.py") if not path.name.startswith("test_")]
+
+
+@pytest.mark.parametrize("example", example_services.NAMES)
+def test_at_most_25_lines_concern_us(example: str) -> None:
+    """Events and handlers count whole, apart from imports that any service has."""
+    lines = [
+        line
+        for path in service_files(example)
+        for line in code_lines(path)
+        if OURS.search(line) or (path.name in WHOLLY_OURS and not line.startswith(("import ", "from ")))
+    ]
+    assert len(lines) <= 25, "\n".join(lines)
+
+
+@pytest.mark.parametrize("example", example_services.NAMES)
+def test_the_guide_shows_the_code_of_the_example(example: str) -> None:
+    shown = {
+        line.strip() for block in pages.code(f"how-to/{example}", "python") for line in block.splitlines()
+    }
+    assert shown - {line for path in service_files(example) for line in code_lines(path)} == {""}
+
+
+def answers(client: httpx.Client) -> bool:
+    try:
+        return client.get("/invoices").is_success
+    except httpx.TransportError:
+        return False
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("example", "publisher"), [("fastapi", "relay"), ("django", "relay"), ("django", "cdc")]
+)
+def test_each_order_gets_one_invoice(
+    stack: Stack, new_database: Callable[[Stack], Database], tmp_path: Path, example: str, publisher: str
+) -> None:
+    service, port = example_services.copy(example, tmp_path, new_database(stack)), free_port()
+    (block,) = pages.code(f"how-to/{example}", "sh")
+    with ExitStack() as running:
+        if publisher == "cdc":
+            block = re.sub(r"pytest.*\n.*relay --init\n.*relay &", "outboxctl apply --no-wait", block)
+            running.callback(service.run, "outboxctl destroy --yes --data")
+        for line in block.replace("8000", str(port)).splitlines():
+            if line.endswith("&"):
+                running.enter_context(service.running(line.removesuffix("&")))
+            else:
+                service.run(line)
+        address = f"http://127.0.0.1:{port}"
+        client = running.enter_context(
+            httpx.Client(base_url=address, timeout=PATIENCE_SECONDS, trust_env=False)
+        )
+        until(lambda: answers(client))
+
+        orders = {}
+        for total in (f"{number}.10" for number in range(1, 21)):
+            body = {"total": total}
+            sent = (
+                client.post("/orders", json=body)
+                if example == "fastapi"
+                else client.post("/orders", data=body)
+            )
+            orders[sent.json()["id"]] = total
+        until(lambda: len(client.get("/invoices").json()) >= len(orders))
+        invoices = client.get("/invoices").json()
+    assert sorted((one["order_id"], one["total"]) for one in invoices) == sorted(orders.items())
