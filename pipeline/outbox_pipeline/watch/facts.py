@@ -435,13 +435,15 @@ def _group(
     seen = [p for p in points if group.name in p.groups]
     lag = [p.groups[group.name].lag for p in seen]
     stalls = (_stall(group.name, partition, one, seen) for partition, one in unread.items() if one.records)
+    stuck = max(filter(None, stalls), key=lambda one: one.seconds, default=None)
+    age = _lag_seconds(group.name, points, now)  # from sums, in which a busy partition hides a quiet one
     return GroupFacts(
         group=group,
         lag=now.lag,
-        lag_seconds=_lag_seconds(group.name, points, now),
+        lag_seconds=age if age is None or stuck is None else max(age, stuck.seconds),
         still_seconds=_waiting(group.name, points),
         growing=len(lag) > 2 and lag == sorted(lag) and lag[-1] > lag[0],
-        stuck=max(filter(None, stalls), key=lambda one: one.seconds, default=None),
+        stuck=stuck,
     )
 
 
