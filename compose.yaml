@@ -260,6 +260,7 @@ services:
     volumes:
       - *definition
       - password-watch:/passwords/watch:ro
+    mem_limit: 512m  # also for the commands of `docker compose exec`
     ports:
       - 127.0.0.1:${OUTBOX_WATCH_PORT:-29187}:9187
     healthcheck:

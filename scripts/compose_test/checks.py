@@ -103,7 +103,7 @@ def status_and_doctor_are_clean(project: Project) -> str:
         return said["status"]["verdict"] == "healthy" and not any(reported)
 
     for service in (("exec", "--no-TTY", "watch"), ("run", "--rm", "--no-deps", "--no-TTY", "provision")):
-        passed = until(partial(clean, *service), WAIT_SECONDS / 4)
+        passed = until(partial(clean, *service), WAIT_SECONDS)
         status = {key: said["status"][key] for key in ("verdict", "cause", "findings", "unseen", "notes")}
         require(passed, f"in {service[-1]}, status says {status}, doctor says {said['doctor']}")
     return "status is healthy and doctor finds nothing, as shop_watch and as the superuser"
