@@ -19,6 +19,7 @@ from benchmarks import (
     connector_configs,
     consumers,
     durable_inbox,
+    exactly_once,
     inbox_claims,
     latency,
     orm_handlers,
@@ -59,6 +60,7 @@ NEEDS = {
     "audit": _NO_CONNECT,
     "rabbitmq": (),  # starts a stack of its own
     "scale-out": (),  # starts a stack of its own
+    "exactly-once": (),  # starts stacks of its own
     "watch": (),  # starts a stack of its own
     "cli": (),
 }
@@ -126,6 +128,10 @@ def _measured(
     if "scale-out" in parts:
         with _timed("scale-out", took):
             figures = scale_out.measure(options.name, size.scale_out_events, log)
+        yield figures
+    if "exactly-once" in parts:
+        with _timed("exactly-once", took):
+            figures = exactly_once.measure(options.name, 3, size.latency_seconds, size.backlog_events, log)
         yield figures
     if "watch" in parts:
         with _timed("watch", took):

@@ -49,13 +49,13 @@ class TemporaryPipeline:
 
     def await_delivery(self) -> None:
         """Wait until the topic has as many records as `write` has committed events."""
+        problem = f"events are missing in {self.topic}"
+        wait_until(lambda: self.end() >= self.written, problem, DELIVERY_SECONDS, every=0.1)
+
+    def end(self) -> int:
+        """Return the sum of the topic's end offsets."""
         partitions = [(self.topic, number) for number in range(PARTITIONS)]
-        wait_until(
-            lambda: sum(self.offsets.offsets(partitions, OFFSET_END).values()) >= self.written,
-            f"events are missing in {self.topic}",
-            DELIVERY_SECONDS,
-            every=0.1,
-        )
+        return sum(self.offsets.offsets(partitions, OFFSET_END).values())
 
     def walsenders(self) -> list[int]:
         """Return the process ids of the walsenders."""
