@@ -197,7 +197,7 @@ def test_a_lost_slot_with_events_that_have_no_row_stays_until_it_is_written_off(
         until(lambda: books(pipeline).unexpected, "the event arrives")
         assert pipeline.run("connectors", "stop").code == ExitCode.OK
         add(conn, 2, keep=False)
-    deleted: LiteralString = "SELECT FROM pg_stat_user_tables WHERE relname = 'outbox' AND n_tup_del > 0"
+    deleted: LiteralString = "SELECT 1 FROM pg_stat_user_tables WHERE relname = 'outbox' AND n_tup_del > 0"
     until(lambda: pipeline.sql(deleted), "the statistics show the deletions")
     until(lambda: dropped(pipeline), "the slot is dropped")
     done = pipeline.run("recover")
