@@ -163,7 +163,7 @@ def _on_servers(
         "durable": lambda: durable_inbox.measure(servers, size.durable_rounds, size.durable_jobs, log),
         "webhooks": lambda: webhook_throughput.measure(servers, size.webhook_rounds, log),
         "inbox": lambda: inbox_claims.measure(servers, size.inbox_rounds, size.inbox_rows, log),
-        "writes": lambda: orm_writes.measure(servers, size.inbox_rounds, log),
+        "writes": lambda: orm_writes.measure(servers, 3 * size.inbox_rounds, log),
         "relay": lambda: relay_throughput.measure(
             servers, size.relay_rounds, size.relay_events, size.relay_latency_seconds, log
         ),

@@ -28,13 +28,13 @@ from outbox_connectors import loading
 from outbox_pipeline import outbox
 from outbox_pipeline.provision import tables
 
-DATABASE, TABLE, EVENTS = "billing", "outbox_of_orm", 1000
+DATABASE, TABLE, EVENTS = "billing", "outbox_of_orm", 300
 OWN, OURS = "the ORM's own INSERT", "outbox.add"
 SQLALCHEMY, ASYNCPG, DJANGO = (f"an event through {x}" for x in ("Session", "AsyncSession", "Django"))
 GOALS = tuple(Goal(work, OURS, at_least=0.9) for work in (SQLALCHEMY, ASYNCPG, DJANGO))
 DEFINITION = f"""
 pipeline: bench
-postgres: {{connector: {{host: db, database: billing, user: cdc, password: unused}}}}
+postgres: {{connector: {{host: db, database: billing, user: cdc, password: "${{env:UNUSED}}"}}}}
 outbox: {{table: public.{TABLE}}}
 kafka: {{client: {{bootstrap.servers: unused}}}}
 connect: {{url: "http://unused"}}

@@ -147,6 +147,10 @@ class AsyncHandlerConnection(_GuardedConnection, psycopg.AsyncConnection[Any]):
     execute = _noted(psycopg.AsyncConnection.execute)
     commit = rollback = close = set_autocommit = set_read_only = _refuse
 
+    def expect_await(self, coroutine: Coroutine[Any, Any, Any]) -> None:
+        """Note a call such as `outbox.add_async`, which the handler has to await like a statement."""
+        self.state.statements.append(coroutine)
+
     @asynccontextmanager
     async def transaction(
         self, savepoint_name: str | None = None, force_rollback: bool = False

@@ -16,6 +16,7 @@ import pytest
 import sqlalchemy as sa
 from django.db import connection
 from psycopg import sql
+from sqlalchemy.ext.asyncio import async_sessionmaker
 from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column
 
 import outbox_consumers
@@ -23,7 +24,7 @@ from fixtures.pooler import PGBOUNCER, pgbouncer
 from fixtures.stack import Database
 from outbox_connectors import loading
 from outbox_connectors.definition import Payload, TableName
-from outbox_consumers import DurableInbox, Job
+from outbox_consumers import Consumer, DurableInbox, Event, Job
 from outbox_consumers.errors import InboxUnusable
 from outbox_consumers.inbox import job_tables, schema
 from outbox_pipeline import outbox
@@ -258,6 +259,27 @@ def test_a_session_does_not_commit_after_a_forgotten_await(shop: Database) -> No
     assert counts(shop)[0] == 1
     with mock.patch.object(outbox, "add_async") as replaced:
         assert isinstance(replaced, mock.AsyncMock)
+
+
+@pytest.mark.parametrize("kind", ["psycopg", "AsyncSession on asyncpg"])
+def test_a_handler_fails_after_a_forgotten_await(shop: Database, kind: str) -> None:
+    kept, events = [], [Event("Placed", awaits, id=uuid4()) for awaits in (False, True)]
+
+    async def placed(conn: object, event: Event) -> None:
+        kept.append(outbox.add_async(conn, {}, **FIELDS, dedup_key=event.id))
+        if event.data:
+            await kept[-1]
+
+    with application(kind, shop.conninfo) as app, app.transaction():
+        orm: dict[str, Any] = {"sessions": async_sessionmaker(app.held.bind)} if app.asynchronous else {}
+        consumer = Consumer("billing", kafka={"bootstrap.servers": "unused:1"}, topics=["orders"], **orm)
+        consumer.handler("Placed")(placed)
+        if not app.asynchronous:
+            app.held.cursor_factory = psycopg.Cursor
+        result = app.wait((consumer.test_async if app.asynchronous else consumer.test)(events, app.held))
+    kept[0].close()
+    assert (result.failed, result.processed, counts(shop)) == (1, 1, [1, 1, 1, 0])
+    assert "await" in str(result.errors[0])
 
 
 @pytest.fixture

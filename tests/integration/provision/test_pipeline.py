@@ -123,6 +123,7 @@ def test_destroy_lists_the_tables_beside_the_outbox_and_keeps_the_applications(u
     own = [
         "outbox",
         "outbox_dedup",
+        "outbox_checkpoint",
         "outbox_dead_letter",
         "outbox_relay_batch",
         "outbox_relay",

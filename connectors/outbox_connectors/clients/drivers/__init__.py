@@ -105,7 +105,7 @@ async def async_transaction_of(
 
 
 def must_be_awaited(function: F) -> F:
-    """Make a SQLAlchemy session refuse to commit while a call of this coroutine function is not awaited.
+    """Keep a SQLAlchemy session or a handler from committing while a call of this function is not awaited.
 
     The drivers have no hook before a commit. There, Python's warning "was never awaited" is all.
     """
@@ -113,9 +113,12 @@ def must_be_awaited(function: F) -> F:
     @wraps(function)
     def call(*arguments: Any, **options: Any) -> Any:
         coroutine = function(*arguments, **options)
+        held: Any
         for held in (*arguments[:2], options.get("conn")):  # the second, if the function is a method
             if (kind := _known(held.__class__)) and kind.adapter == "sqlalchemy":
                 _adapter(kind.adapter).expect_await(held, coroutine)
+            elif kind and hasattr(held, "expect_await"):  # the connection of a handler
+                held.expect_await(coroutine)
         return coroutine
 
     # It remains a coroutine function for those who ask, such as unittest.mock.
