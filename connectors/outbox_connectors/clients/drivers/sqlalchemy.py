@@ -106,7 +106,8 @@ def _not_started(session: Session) -> list[Any]:
     return [one for one in calls if inspect.getcoroutinestate(one) == inspect.CORO_CREATED]
 
 
-def _refuse_commit_without_await(session: Session) -> None:
+def refuse_commit_without_await(session: Session) -> None:
+    """Raise UsageError if one of our coroutines was made for this session and has not started."""
     for coroutine in _not_started(session):
         raise UsageError(
             f"{coroutine.__name__}() was not awaited, so your data would be committed without it",
@@ -119,7 +120,7 @@ def _forget_calls(session: Session, transaction: SessionTransaction) -> None:
         session.info.pop(_CALLS)  # Python then warns of those that were never awaited
 
 
-event.listen(Session, "before_commit", _refuse_commit_without_await)
+event.listen(Session, "before_commit", refuse_commit_without_await)
 event.listen(Session, "after_transaction_end", _forget_calls)
 
 

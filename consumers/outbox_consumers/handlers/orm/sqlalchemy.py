@@ -25,6 +25,7 @@ from sqlalchemy.util.concurrency import in_greenlet
 
 from outbox_connectors.clients.drivers import UserTransaction, transaction_of
 from outbox_connectors.clients.drivers.protocol import not_postgresql
+from outbox_connectors.clients.drivers.sqlalchemy import refuse_commit_without_await
 from outbox_consumers.errors import Skip, TransactionEndedByHandler, UsageError
 from outbox_consumers.handlers.orm.transaction import OrmTransaction, Status, libpq_dsn, no_connection
 from outbox_consumers.handlers.runner import Runner, resolved
@@ -320,7 +321,9 @@ class SqlAlchemyTransaction(OrmTransaction):
         session, self._unfinished = self._session, False
         if skipped and (not session.is_active or self._failed()):
             session.rollback()
-        elif session.in_transaction():
+            return
+        refuse_commit_without_await(session)  # also if the handler has begun no transaction
+        if session.in_transaction():
             session.expire_on_commit = False
             session.commit()
 
