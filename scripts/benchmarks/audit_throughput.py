@@ -31,7 +31,6 @@ from outbox_pipeline.servers import postgres
 
 SPEED, MEMORY = "audit: outbox and topic", "audit: memory"
 VARIANT = "rows and records"
-TOPIC = "bench.audit.order"
 GOALS = (
     Goal(SPEED, VARIANT, at_least=200_000, absolute=True),
     Goal(MEMORY, VARIANT, at_most=300, absolute=True),
@@ -65,7 +64,7 @@ def measure(servers: Servers, rounds: int, events: int, log: Log) -> list[Figure
     definition = loads(text, source="bench", environ=os.environ)
     with psycopg.connect(servers.dsn("shop"), autocommit=True) as conn:
         log(f"audit: {events:,} events")
-        _fill(conn, definition, events)
+        fill(conn, definition, events)
         speeds, sizes = [], []
         for number in range(rounds):
             log(f"audit, round {number + 1} of {rounds}")
@@ -79,13 +78,15 @@ def measure(servers: Servers, rounds: int, events: int, log: Log) -> list[Figure
     ]
 
 
-def _fill(conn: psycopg.Connection[Any], definition: Definition, events: int) -> None:
+def fill(conn: psycopg.Connection[Any], definition: Definition, events: int) -> None:
+    """Create the outbox and the topic of `definition`, with the same events in both."""
+    topic = definition.kafka.topic_of("order")
     conn.execute("DROP TABLE IF EXISTS outbox CASCADE")
     for statement in tables.ddl(definition.outbox, datetime.now(UTC).date()):
         conn.execute(statement)
     conn.execute(FILL, (events,))
     admin = AdminClient(dict(definition.kafka.client))
-    for future in admin.create_topics([NewTopic(TOPIC, 6, 1)]).values():
+    for future in admin.create_topics([NewTopic(topic, 6, 1)]).values():
         future.result()
     producer = Producer({**definition.kafka.client, "linger.ms": 50, "queue.buffering.max.messages": 500_000})
     rest: list[tuple[str, str | bytes | None]] = [
@@ -101,7 +102,7 @@ def _fill(conn: psycopg.Connection[Any], definition: Definition, events: int) ->
         headers = [("id", str(one).encode()), *rest]
         while True:
             try:
-                producer.produce(TOPIC, b'{"total": 42}', f"k{number % 1000}".encode(), headers=headers)
+                producer.produce(topic, b'{"total": 42}', f"k{number % 1000}".encode(), headers=headers)
                 break
             except BufferError:
                 producer.poll(0.1)
@@ -131,7 +132,7 @@ def _audited(text: str, events: int) -> tuple[float, float]:
     return 2 * events / found["seconds"], found["megabytes"]
 
 
-def _peak_kilobytes() -> int:
+def peak_kilobytes() -> int:
     """Read this process's peak memory; getrusage would also count the parent before the fork."""
     for line in Path("/proc/self/status").read_text().splitlines():
         if line.startswith("VmHWM:"):
@@ -146,7 +147,7 @@ def main() -> None:
     with postgres.connect(definition.postgres.admin, application_name="bench") as conn:
         result = audit.audit(conn, definition)
     seconds = time.perf_counter() - began
-    megabytes = _peak_kilobytes() / 1024
+    megabytes = peak_kilobytes() / 1024
     print(json.dumps({**result.document(), "seconds": seconds, "megabytes": megabytes}))
 
 

@@ -26,6 +26,7 @@ from benchmarks import (
     orm_writes,
     plain_loops,
     rabbitmq_relay,
+    reconciliation_cost,
     relay_throughput,
     scale_out,
     startup,
@@ -58,6 +59,7 @@ NEEDS = {
     "writes": ("postgres",),
     "relay": _NO_CONNECT,
     "audit": _NO_CONNECT,
+    "reconciliation": _NO_CONNECT,
     "rabbitmq": (),  # starts a stack of its own
     "scale-out": (),  # starts a stack of its own
     "exactly-once": (),  # starts stacks of its own
@@ -167,6 +169,9 @@ def _on_servers(
         "relay": lambda: relay_throughput.measure(
             servers, size.relay_rounds, size.relay_events, size.relay_latency_seconds, log
         ),
+        "reconciliation": lambda: reconciliation_cost.measure(
+            servers, size.audit_rounds, size.audit_events, log
+        ),
         "audit": lambda: audit_throughput.measure(
             servers, size.audit_rounds, audit_throughput.wanted_events(size.audit_events), log
         ),
@@ -236,6 +241,7 @@ def _options(argv: Sequence[str] | None) -> argparse.Namespace:
 
 GOALS = (
     *audit_throughput.GOALS,
+    *reconciliation_cost.GOALS,
     *relay_throughput.GOALS,
     *rabbitmq_relay.GOALS,
     Goal(latency.work(99), connector_configs.OURS, at_most=0.1),

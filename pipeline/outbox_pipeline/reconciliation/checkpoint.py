@@ -23,7 +23,7 @@ from outbox_pipeline.reconciliation.standing import (
 
 FORMAT: Final = 1  # of the stored document
 EVERYTHING: Final = 2**63 - 1  # beyond every position and every LSN
-MARKS: Final = 16
+MARKS: Final = 24
 TALLY_SECONDS: Final = 60.0
 UNKEPT_SECONDS: Final = 600.0
 _RECOVERED: Final = "-1/"  # how pg_locks names a prepared transaction after a restart
@@ -52,6 +52,7 @@ class TopicProgress:
     id: str = ""  # empty: the topic does not exist
     offsets: list[int] = field(default_factory=list)  # the next to read
     trimmed: list[int] = field(default_factory=list)  # rows up to this position may have expired unread
+    routed: bool = False  # a row's record was found here, so the connector does send the rows here
 
 
 @dataclass(slots=True)
@@ -146,7 +147,7 @@ class Checkpoint:
         before = self.topics[name]
         proven = rows.up_to(self.position) - self.in_flight - self.positions(*Outcome)
         self.delivered = max(0, self.delivered - len(proven))
-        self.topics[name] = TopicProgress()
+        self.topics[name] = TopicProgress(routed=before.routed)
         for mark in self.marks:
             mark.ends.pop(name, None)
         if topic_id == before.id:
@@ -166,10 +167,16 @@ class Checkpoint:
     # -- marks
 
     def add_mark(self, mark: Mark) -> None:
-        """Add the newest mark. Old ones are kept, since they are the first to be settled and confirmed."""
-        if sum(one.lsn is None for one in self.marks) >= MARKS // 2:
-            self.marks.pop()
-        self.marks.append(mark)
+        """Add the newest mark, and thin out the others so that marks of every age remain."""
+        marks, target = self.marks, self.target
+        marks.append(mark)
+        if len(marks) > MARKS:
+            gaps = {
+                at: (marks[at + 1].at - marks[at - 1].at) / max(mark.at - marks[at - 1].at, 1e-6)
+                for at in range(1, len(marks) - 1)
+                if marks[at] is not target
+            }
+            del marks[min(gaps, key=gaps.__getitem__)]
 
     def settle(self, writers: Collection[str], lsn: int) -> None:
         """Settle the marks whose writers have ended. `lsn` must have been read after `writers`."""
@@ -181,8 +188,6 @@ class Checkpoint:
         settled = [mark for mark in self.marks if mark.lsn is not None]
         for mark in settled[:-1]:
             mark.ends = {}
-        surplus = {id(mark) for mark in settled[MARKS - 1 : -1]}
-        self.marks = [mark for mark in self.marks if id(mark) not in surplus]
 
     @property
     def target(self) -> Mark | None:
@@ -230,6 +235,12 @@ class Checkpoint:
         self.forget(new)
         return new
 
+    def show_routed(self, name: str, doubt: str, at: float) -> None:
+        """Note that a row's record was found in its topic, which ends the `doubt` of `judge`."""
+        self.topics[name].routed = True
+        for group in [one for one in self.groups if (one.topic, one.reason) == (name, doubt) and doubt]:
+            self.record(Outcome.MISSING, name, "", group.positions, at)
+
     def advance(self, name: str, partition: int, offset: int) -> None:
         """Note that no record before `offset` needs to be read."""
         offsets = self.topics[name].offsets
@@ -258,7 +269,9 @@ class Checkpoint:
 
     def judge(self, name: str, due: PositionSet, at: float, doubt: str = "") -> None:
         """Decide rows that are due and were not found. `doubt` is why their records may be elsewhere."""
-        expired = due.up_to(max(self.topics[name].trimmed, default=0))
+        topic = self.topics[name]
+        doubt = "" if topic.routed else doubt
+        expired = due.up_to(max(topic.trimmed, default=0))
         reason = f"the older records of topic {name} have no ids, or were removed before they were compared"
         self.record(Outcome.EXPIRED, name, reason, expired, at)
         self.record(Outcome.UNKNOWN if doubt else Outcome.MISSING, name, doubt, due - expired, at)

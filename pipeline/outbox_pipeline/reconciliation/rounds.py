@@ -92,7 +92,7 @@ class Round:
     observe: Callable[[RecordIds, list[int]], None] | None = None
     keeps_messages: bool = False
     earlier: Checkpoint | None = None  # of the same rows; it may have read what retention has removed since
-    _found: PositionSet = field(default_factory=PositionSet)
+    _found: dict[str, int] = field(default_factory=dict)  # the lowest row found in each topic
 
     @property
     def by_batch_numbers(self) -> bool:
@@ -207,7 +207,9 @@ class Round:
                 continue
             span = (-EVERYTHING, EVERYTHING) if self.observe else (sought.first, sought.last)
             numbers, places = self._rows_of(name, batch, len(batch.ids), span)
-            self._found |= self.checkpoint.find(PositionSet.of(numbers))
+            if found := self.checkpoint.find(PositionSet.of(numbers)):
+                self._found[name] = min(found.first, self._found.get(name, EVERYTHING))
+                self.checkpoint.show_routed(name, self.routing.doubt, self.rows.state.at)
             if self.observe:
                 self.observe(batch, places)
         for at, batch in batches.items():
@@ -233,9 +235,11 @@ class Round:
         checkpoint, at = self.checkpoint, self.rows.state.at
         if checkpoint.sought:
             checkpoint.forget(self.rows.dead_letters() & checkpoint.sought)  # they are reported as such
-        if self._found:
-            for group in [one for one in checkpoint.groups if one.outcome in UNRESOLVED and one.positions]:
-                self._without_compacted(group.topic, group.positions, self._found.first, first_time=False)
+        for group in [one for one in checkpoint.groups if one.outcome is Outcome.MISSING and one.positions]:
+            if group.topic in self._found:
+                self._without_compacted(
+                    group.topic, group.positions, self._found[group.topic], first_time=False
+                )
         passed = max(map(checkpoint.passed, target.confirmed), default=-EVERYTHING)
         candidates = checkpoint.in_flight if checkpoint.relayed else checkpoint.in_flight.up_to(passed)
         for part in candidates.parts(WINDOW if self.rows.state.sequence else EVERYTHING):

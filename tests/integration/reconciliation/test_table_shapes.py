@@ -1,0 +1,102 @@
+"""The reconciliation of partitioned tables, and of tables that applications have made."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import LiteralString
+
+import pytest
+
+from fixtures.relay import NewRelayed, Relayed
+from outbox_connectors.definition import Definition, OutboxColumns, TableName
+from outbox_pipeline.reconciliation import Outcome, Reconciler, compare
+from support.hand_published import HandPublished
+from support.waiting import PATIENCE_SECONDS
+
+pytestmark = pytest.mark.slow
+
+
+def adopted(by_hand: HandPublished, id_type: LiteralString) -> Definition:
+    by_hand.run(
+        f'CREATE TABLE "Events" ("Id" {id_type}, kind text, "100% key" int, at timestamptz DEFAULT clock_timestamp())'
+    )
+    columns = OutboxColumns(id="Id", aggregate_type="kind", aggregate_id="100% key", occurred_at="at")
+    outbox = replace(by_hand.definition.outbox, table=TableName("public", "Events"), columns=columns)
+    return replace(by_hand.definition, outbox=outbox)
+
+
+def write(by_hand: HandPublished, count: int) -> list[tuple[str, str, str]]:
+    insert = """INSERT INTO "Events" VALUES (DEFAULT, 'order', 7) RETURNING kind, '7', "Id"::text"""
+    return [by_hand.run(insert)[0] for _ in range(count)]
+
+
+def missing(definition: Definition, outcome: Outcome = Outcome.MISSING) -> list[str]:
+    with compare(definition, final=True) as found:
+        return [str(row.id) for batch in found.rows(outcome) for row in batch]
+
+
+@pytest.mark.parametrize(
+    "id_type",
+    ["uuid PRIMARY KEY DEFAULT gen_random_uuid()", """text DEFAULT 'é,"{' || gen_random_uuid()"""],
+    ids=["uuid", "text without an index"],
+)
+def test_a_table_without_a_position_is_compared_only_at_once(
+    relayed: Relayed, id_type: LiteralString
+) -> None:
+    by_hand = HandPublished(relayed)
+    definition = adopted(by_hand, id_type)
+    rows = write(by_hand, 9)
+    by_hand.run(
+        """UPDATE "Events" SET kind = kind WHERE "Id"::text = %s""", rows[0][2]
+    )  # moves it to the end
+    by_hand.produce([*rows[2:], rows[2], ("order", "7", "\0 no id of a row")])
+    assert missing(definition) == [rows[0][2], rows[1][2]]
+    with Reconciler(definition) as reconciler:
+        assert "no column that a sequence fills" in reconciler.step().unavailable
+        assert reconciler.deletable() is None
+
+
+def test_serial_ids_of_an_earlier_life_prove_nothing(relayed: Relayed) -> None:
+    by_hand = HandPublished(relayed)
+    definition = adopted(by_hand, "bigserial PRIMARY KEY")
+    by_hand.produce(write(by_hand, 3))
+    with Reconciler(definition) as reconciler:
+        assert by_hand.decided(reconciler).delivered == 3
+        by_hand.produce([("order", "7", "4")])  # before the row is written
+        by_hand.decided(reconciler)
+        write(by_hand, 1)
+        assert by_hand.decided(reconciler).missing_ids == ("4",)
+        by_hand.run('TRUNCATE "Events" RESTART IDENTITY')
+        write(by_hand, 5)
+        assert by_hand.decided(reconciler).missing_ids == ("1", "2", "3", "4", "5")
+        assert reconciler.deletable() is None  # a writer could choose a lower id
+
+
+def test_rows_of_a_former_poller_are_not_missing(relayed: Relayed) -> None:
+    by_hand = HandPublished(relayed)
+    definition = adopted(by_hand, "bigserial PRIMARY KEY")
+    by_hand.produce([(kind, key, "") for kind, key, _ in write(by_hand, 2)])
+    by_hand.produce(write(by_hand, 1))
+    write(by_hand, 1)
+    assert (missing(definition, Outcome.EXPIRED), missing(definition)) == (["1", "2"], ["4"])
+
+
+def test_a_transformation_leaves_rows_unknown_until_one_is_found_in_their_topic(relayed: Relayed) -> None:
+    by_hand = HandPublished(relayed)
+    connect = replace(by_hand.definition.connect, config={"transforms": "outbox"})
+    lost = by_hand.write(2)
+    with Reconciler(replace(by_hand.definition, connect=connect)) as reconciler:
+        assert by_hand.decided(reconciler).unknown == 2
+        by_hand.write(1)
+        by_hand.publish(without=lost)
+        assert by_hand.decided(reconciler).missing_ids == tuple(lost)
+
+
+def test_daily_partitions(new_relayed: NewRelayed) -> None:
+    by_hand = HandPublished(new_relayed(outbox={"partition": "daily"}))
+    ids = by_hand.write(20)
+    by_hand.run("UPDATE outbox SET occurred_at = now() - '40 days'::interval WHERE position % 2 = 0")
+    by_hand.publish(without=ids[:2])
+    with Reconciler(by_hand.definition) as reconciler:
+        standing = reconciler.step(PATIENCE_SECONDS, wait=True, tick=by_hand.confirm)
+    assert (standing.delivered, standing.missing_ids) == (18, tuple(ids[:2]))
