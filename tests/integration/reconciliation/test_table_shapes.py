@@ -18,7 +18,7 @@ pytestmark = pytest.mark.slow
 
 def adopted(by_hand: HandPublished, id_type: LiteralString) -> Definition:
     by_hand.run(
-        f'CREATE TABLE "Events" ("Id" {id_type}, kind text, "100% key" int, at timestamptz DEFAULT clock_timestamp())'
+        f'CREATE TABLE "Events" ("Id" {id_type}, kind text, "100% key" int, at timestamptz DEFAULT now())'
     )
     columns = OutboxColumns(id="Id", aggregate_type="kind", aggregate_id="100% key", occurred_at="at")
     outbox = replace(by_hand.definition.outbox, table=TableName("public", "Events"), columns=columns)
