@@ -98,23 +98,22 @@ def fill(conn: psycopg.Connection[Any], definition: Definition, events: int) -> 
         ("causation_id", None),
         ("headers", None),
     ]
-    for number, one in enumerate(_ids(conn)):
+    for one, key in _ids(conn):
         headers = [("id", str(one).encode()), *rest]
         while True:
             try:
-                producer.produce(topic, b'{"total": 42}', f"k{number % 1000}".encode(), headers=headers)
+                producer.produce(topic, b'{"total": 42}', key, headers=headers)
                 break
             except BufferError:
                 producer.poll(0.1)
     producer.flush()
 
 
-def _ids(conn: psycopg.Connection[Any]) -> Iterator[UUID]:
+def _ids(conn: psycopg.Connection[Any]) -> Iterator[tuple[UUID, str]]:
     with conn.transaction(), conn.cursor("ids", binary=True) as cursor:
         cursor.itersize = 20_000
-        cursor.execute("SELECT id FROM outbox")
-        for (one,) in cursor:
-            yield one
+        cursor.execute("SELECT id, aggregate_id FROM outbox")
+        yield from cursor
 
 
 def _audited(text: str, events: int) -> tuple[float, float]:
