@@ -1,0 +1,121 @@
+"""One row among many is kept from Kafka: it is named, and `recover` publishes exactly that one.
+
+The load has overlapping and rolled-back transactions, random ids, and another producer on the topic. The long
+form writes a million events at 2,000 a second, and also holds the watch and `status` to their times.
+"""
+
+from __future__ import annotations
+
+import threading
+import time
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing, contextmanager
+from pathlib import Path
+from typing import Any
+from uuid import uuid4
+
+import pytest
+from confluent_kafka import Producer
+
+from fixtures.stack import Stack
+from outbox_pipeline.reconciliation import Reconciler, Standing
+from outbox_pipeline.watch.verdict import VerdictKey
+from support.operated_pipeline import Mode, OperatedPipeline
+from support.run_length import LONG, sized
+from support.waiting import PATIENCE_SECONDS, until
+
+EVENTS, RATE, WRITERS, ROWS = sized(2000, 1_000_000), 2000, 4, 50
+NAMED_WITHIN_SECONDS = 30.0
+INSERT = """
+INSERT INTO outbox (id, aggregate_type, aggregate_id, event_type, event_version, payload, occurred_at)
+SELECT gen_random_uuid(), 'order', (random() * 999)::int::text, 'Placed', 1, '{}', now()
+FROM generate_series(1, %s) RETURNING id::text
+"""
+
+
+@pytest.fixture
+def pipeline(stack: Stack, tmp_path: Path) -> Iterator[OperatedPipeline]:
+    with closing(OperatedPipeline(stack, tmp_path, Mode.CONNECTOR)) as found:
+        found.set_up()
+        yield found
+
+
+@contextmanager
+def load(pipeline: OperatedPipeline) -> Iterator[None]:
+    """Write at RATE while the block runs. Each transaction stays open while the others commit."""
+    stop, pace = threading.Event(), WRITERS * ROWS / RATE
+    stranger = Producer({"bootstrap.servers": pipeline.stack.kafka})
+
+    def write() -> None:
+        with pipeline.database.connect() as conn:
+            began, number = time.monotonic(), 0
+            while not stop.is_set():
+                number += 1
+                with conn.transaction(force_rollback=True):
+                    [(gone,)] = conn.execute(INSERT, (1,))
+                with conn.transaction():
+                    ids = [row[0] for row in conn.execute(INSERT, (ROWS,))]
+                    stop.wait(began + number * pace - time.monotonic())
+                pipeline.written.extend(ids)
+                headers: Any = [("id", gone if number % 2 else str(uuid4()))]
+                stranger.produce(pipeline.topic, b"{}", "1", headers=headers)
+
+    with ThreadPoolExecutor(WRITERS) as pool:
+        writers = [pool.submit(write) for _ in range(WRITERS)]
+        try:
+            yield
+        finally:
+            stop.set()
+    assert [writer.result() for writer in writers] == [None] * WRITERS
+    assert stranger.flush(PATIENCE_SECONDS) == 0
+
+
+def lose_one(pipeline: OperatedPipeline) -> str:
+    """Write a row that the slot does not send. No other session ever sees the table unpublished."""
+    with pipeline.database.connect() as conn, conn.transaction():
+        alter = f"ALTER PUBLICATION {pipeline.definition.postgres.publication} {{}} TABLE outbox"
+        conn.execute(alter.format("DROP").encode())
+        [(lost,)] = conn.execute(INSERT, (1,))
+        conn.execute(alter.format("ADD").encode())
+    return str(lost)
+
+
+def await_written(pipeline: OperatedPipeline, count: int) -> None:
+    for mark in (*range(0, count, 10 * RATE), count):
+        until(lambda mark=mark: len(pipeline.written) >= mark, f"{mark:,} events")
+
+
+def stored(pipeline: OperatedPipeline) -> Standing:
+    with Reconciler(pipeline.definition, store=False) as reconciler:
+        return reconciler.standing()
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(sized(600, 1800))
+def test_one_lost_event_is_named_and_published(pipeline: OperatedPipeline) -> None:
+    with load(pipeline):
+        await_written(pipeline, EVENTS // 2)
+        # From cron: nothing has compared any row yet.
+        first = lose_one(pipeline)
+        found = pipeline.status() if LONG else pipeline.await_verdict(VerdictKey.EVENTS_MISSING)
+        assert (found["verdict"], found["reconciliation"]["missing_ids"]) == (
+            VerdictKey.EVENTS_MISSING,
+            [first],
+        )
+        assert first in found["cause"]
+
+        pipeline.kill("watch")
+        pipeline.start("watch")
+        await_written(pipeline, EVENTS)
+        second, at = lose_one(pipeline), time.monotonic()
+        until(lambda: stored(pipeline).missing > 1, "the watch to find the loss")
+        seconds = time.monotonic() - at
+    print(f"{len(pipeline.written):,} events; the watch named the lost one after {seconds:.1f} s")
+    assert not LONG or seconds <= NAMED_WITHIN_SECONDS
+    assert stored(pipeline).missing_ids == (first, second)
+
+    assert pipeline.run("--json", "recover", "--yes").document()["published"] == 2
+    assert pipeline.missing([first, second, *pipeline.written]) == []
+    until(lambda: stored(pipeline).delivered == len(pipeline.written) + 2, "the count of all events")
+    assert stored(pipeline).missing == 0
