@@ -52,6 +52,7 @@ class TopicProgress:
     id: str = ""  # empty: the topic does not exist
     offsets: list[int] = field(default_factory=list)  # the next to read
     trimmed: list[int] = field(default_factory=list)  # rows up to this position may have expired unread
+    earlier_life: list[int] = field(default_factory=list)  # the records before these are of earlier rows
     routed: bool = False  # a row's record was found here, so the connector does send the rows here
 
 
@@ -65,6 +66,15 @@ class Group:
     since: float
     positions: PositionSet = field(default_factory=PositionSet)
     unlisted: int = 0
+
+
+@dataclass(slots=True)
+class Witness:
+    """A recent row. If it is unchanged, a rewrite or a restore of the table has kept the rows' positions."""
+
+    position: int
+    fingerprint: str
+    at: float
 
 
 @dataclass(slots=True)
@@ -95,26 +105,41 @@ class Checkpoint:
     marks: list[Mark] = field(default_factory=list)  # oldest first
     proven_at: float | None = None
     server: str = ""  # changes with every restart, failover and restore
-    numbering: list[int] = field(default_factory=list)  # see `follow`
+    numbering: list[int] = field(default_factory=list)  # the table's oid, its file, its sequence's file
+    witness: Witness | None = None
     relayed: bool = False
     tally: Tally = field(default_factory=Tally)
     unkept_at: float | None = None  # when rows were last seen to be deleted before they could be compared
 
     # -- the servers' identity
 
-    def follow(self, server: str, numbering: Sequence[int], last: int, *, ids_repeat: bool) -> None:
-        """Give up whatever no longer holds on this server.
-
-        `numbering` is the table's oid, its file and its sequence's file; `last` is the sequence's value. If
-        the rows were numbered anew, all are compared again. If `ids_repeat` then, the records of the earlier
-        rows are not read again, because they would pass for those of the new rows.
-        """
+    def follow_server(self, server: str) -> None:
+        """Drop the marks of another server: their LSNs and transactions may be those of another history."""
         if server != self.server:
-            self.server, self.marks = server, []  # LSNs and transactions may be those of another history
-        before, self.numbering = self.numbering, list(numbering)
-        refiled = bool(before) and before[1] != numbering[1] and before[2] != numbering[2]
-        if last >= self.position and not refiled:
-            return
+            self.server, self.marks = server, []
+
+    def may_be_renumbered(self, numbering: Sequence[int], last: int) -> bool:
+        """Return whether the sequence, now at `last`, went back, or both it and the table have new files."""
+        before = self.numbering
+        return last < self.position or (
+            bool(before) and before[1] != numbering[1] and before[2] != numbering[2]
+        )
+
+    def rewind(self, last: int) -> None:
+        """Give up the positions above `last`, which have no rows and which the sequence will give out again."""
+        known = self.in_flight | self.positions(*Outcome)
+        again = known - known.up_to(last)
+        for group in self.groups:
+            group.unlisted += len(group.positions & again) if group.outcome is Outcome.MISSING else 0
+        self.forget(again)
+        self.position, self.marks = min(self.position, last), []
+
+    def start_over(self, numbering: Sequence[int], *, ids_repeat: bool) -> None:
+        """Compare all rows again, because they were numbered anew.
+
+        If `ids_repeat`, the records of the earlier rows are not read: they would pass for those of new rows.
+        """
+        before = self.numbering
         for group in self.groups:
             lost = (
                 len(group.positions) if group.outcome is Outcome.MISSING and before[0] == numbering[0] else 0
@@ -122,11 +147,19 @@ class Checkpoint:
             group.positions, group.unlisted = PositionSet(), group.unlisted + lost
         self.groups = [group for group in self.groups if group.unlisted]
         self.position, self.delivered, self.in_flight = 0, 0, PositionSet()
-        self.marks, self.proven_at, self.tally = [], None, Tally()
+        self.marks, self.proven_at, self.tally, self.witness = [], None, Tally(), None
         for topic in self.topics.values():
             topic.trimmed = [0] * len(topic.trimmed)
             if not (ids_repeat and before[0] == numbering[0]):
                 topic.offsets = [0] * len(topic.offsets)
+            topic.earlier_life = list(topic.offsets)
+
+    def for_comparison(self) -> Checkpoint:
+        """Return an empty checkpoint that skips the records of an earlier life of the sequence."""
+        lives = (
+            (name, one.id, one.earlier_life) for name, one in self.topics.items() if any(one.earlier_life)
+        )
+        return Checkpoint(topics={name: TopicProgress(of, list(at), [0] * len(at)) for name, of, at in lives})
 
     def follow_publisher(self, *, relayed: bool) -> None:
         """Note who publishes. A relay that takes over publishes every row that is left in the outbox."""
@@ -154,7 +187,7 @@ class Checkpoint:
             self.in_flight |= proven  # most of their records are still there
         elif proven:
             self.record(Outcome.MISSING, name, f"topic {name} was deleted", proven, at)
-        elif not rows and any(before.offsets):
+        elif not rows and self.numbering and any(before.offsets):  # a comparison has no numbering
             reason = f"topic {name} was deleted, and the outbox no longer has its rows"
             self.groups.append(Group(Outcome.MISSING, name, reason, at, unlisted=sum(before.offsets)))
 
@@ -420,6 +453,7 @@ class Checkpoint:
         ]
         found.topics = {name: TopicProgress(**one) for name, one in document["topics"].items()}
         found.marks = [Mark(**one) for one in document["marks"]]
+        found.witness = document["witness"] and Witness(**document["witness"])
         found.tally = Tally(**document["tally"])
         return found
 

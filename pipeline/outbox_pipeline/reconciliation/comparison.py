@@ -94,9 +94,9 @@ def compare(
             routing = Routing.of(whole, shape)
             if since:
                 routing = replace(routing, form=replace(routing.form, since=time_text(since).encode()))
-            run = _Run(whole, rows, routing, on_records, other_topics)
-            run.compare(stored, wait, final, tick, lock_holder)
-            found = run.result(stored)
+            run = _Run(whole, rows, routing, on_records, other_topics, stored)
+            run.compare(wait, final, tick, lock_holder)
+            found = run.result()
         except psycopg.Error as error:
             raise postgres.failure(error) from error
         yield found
@@ -122,18 +122,20 @@ class _Run:
         routing: Routing,
         on_records: OnRecords | None,
         other_topics: Iterable[str],
+        stored: Checkpoint | None,
     ) -> None:
         self._definition, self._rows, self._routing = definition, rows, routing
         self._on_records, self._matched = on_records, 0
         self._lsn = rows.log_end()
         by_topic = rows.by_topic(-EVERYTHING, EVERYTHING)
         self._all = PositionSet.union(by_topic.values())
-        self._checkpoint = Checkpoint(topics={name: TopicProgress() for name in other_topics})
+        self._stored, self._checkpoint = stored, (stored or Checkpoint()).for_comparison()
+        for name in other_topics:
+            self._checkpoint.topics.setdefault(name, TopicProgress())
         self._checkpoint.admit(by_topic, self._all.last if self._all else 0)
 
     def compare(
         self,
-        stored: Checkpoint | None,
         wait: float,
         final: bool,
         tick: Callable[[], object] | None,
@@ -147,7 +149,7 @@ class _Run:
                 rows.state = read_state(rows.conn, definition, rows.shape)
                 keep = self._on_records is not None
                 this = Round(
-                    definition, self._routing, checkpoint, rows, kafka, inf, self._observe, keep, stored
+                    definition, self._routing, checkpoint, rows, kafka, inf, self._observe, keep, self._stored
                 )
                 vouched = [EVERYTHING] * definition.postgres.shards if final else this.vouched(lock_holder)
                 mark = Mark(rows.state.at, vouched, this.ends(), checkpoint.position, [], self._lsn)
@@ -165,8 +167,8 @@ class _Run:
             others = sorted(set(range(len(batch.ids))).difference(with_row))
             self._on_records([batch.messages[at] for at in with_row], [batch.messages[at] for at in others])
 
-    def result(self, stored: Checkpoint | None) -> Comparison:
-        checkpoint, rows = self._checkpoint, self._rows
+    def result(self) -> Comparison:
+        checkpoint, rows, stored = self._checkpoint, self._rows, self._stored
         duplicated = max(0, self._matched - checkpoint.delivered)
         if stored:
             checkpoint.learn_from(stored)

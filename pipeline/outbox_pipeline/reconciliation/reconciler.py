@@ -210,20 +210,31 @@ class Reconciler:
             state = rows.state
             self._obstacle = obstacle(state, self._definition, rows.shape)
             self._load(rows)
-            if not self._obstacle and state.last is not None:
-                repeat = rows.shape.id_kind is not IdKind.UUID
-                last = state.last if state.last >= self._checkpoint.position else rows.last_position()
-                self._checkpoint.follow(state.server, state.numbering, last, ids_repeat=repeat)
-                if (not state.always or not self._checkpoint.position) and rows.is_ahead_of_sequence():
-                    why = f"rows have positions that sequence {state.sequence} has not reached"
-                    self._obstacle = (
-                        why,
-                        f"let only the sequence number the rows (setval); until then {_AUDIT}",
-                    )
+            self._checkpoint.follow_server(state.server)
+            self._obstacle = self._obstacle or self._follow_sequence(rows)
             yield rows
         except psycopg.Error as error:
             self.close()
             raise postgres.failure(error) from error
+
+    def _follow_sequence(self, rows: Rows) -> tuple[str, str] | None:
+        """Start over if the rows were numbered anew. Returns an obstacle if the sequence is behind its rows."""
+        checkpoint, state = self._checkpoint, rows.state
+        last = state.last or 0
+        if last < checkpoint.position:
+            last = rows.last_position()  # the checkpoint may be newer than `state`
+        doubted = checkpoint.may_be_renumbered(state.numbering, last)
+        if (doubted or not state.always or not checkpoint.position) and rows.is_ahead_of_sequence():
+            why = f"rows have positions that sequence {state.sequence} has not reached"
+            return why, f"let only the sequence number the rows (setval); until then {_AUDIT}"
+        if doubted:
+            witness = checkpoint.witness
+            if witness and witness.fingerprint and witness.fingerprint == rows.fingerprint(witness.position):
+                checkpoint.rewind(last)
+            else:
+                checkpoint.start_over(state.numbering, ids_repeat=rows.shape.id_kind is not IdKind.UUID)
+        checkpoint.numbering = list(state.numbering)
+        return None
 
     def _connected(self) -> Rows:
         definition = self._definition

@@ -7,6 +7,8 @@ import time
 from collections import defaultdict
 from collections.abc import Collection, Generator, Mapping, Sequence
 from dataclasses import dataclass, field
+from hashlib import sha256
+from itertools import groupby
 from typing import Any, Final
 
 from confluent_kafka import (
@@ -48,6 +50,7 @@ class RecordForm:
 
     names: HeaderNames
     key: Encoding
+    payloads: bool = False  # whether to take a digest of each value
     since: bytes = b""  # if set, records of events that occurred earlier are left out
 
     def key_text(self, key: bytes) -> bytes:
@@ -61,6 +64,7 @@ class RecordIds:
 
     ids: list[bytes] = field(default_factory=list)
     keys: list[bytes] = field(default_factory=list)
+    digests: list[bytes] = field(default_factory=list)  # see `RecordForm`; empty for a record without value
     messages: list[Message] = field(default_factory=list)  # only if they were asked for
     next_offset: int = 0
     begins_without_id: bool = False  # the record at offset 0 has none
@@ -186,18 +190,20 @@ class _Reading:
 
     def take(self, messages: Sequence[Message]) -> list[tuple[KafkaError, str]]:
         """Add the records to the batches, and return the errors among them."""
-        failures = []
+        failures, good = [], messages
+        if any(map(Message.error, messages)):
+            good = [message for message in messages if message.error() is None]
+            for message in messages:
+                if (error := message.error()) and error.code() == KafkaError._PARTITION_EOF:
+                    at = (message.topic() or "", message.partition() or 0)
+                    self.at_end.add(at)
+                    self._reached[at] = message.offset() or 0
+                elif error:
+                    failures.append((error, message.topic() or ""))
         records: defaultdict[Any, list[Message]] = defaultdict(list)
-        for message in messages:
-            error = message.error()
-            if error is None:
-                records[message.topic(), message.partition()].append(message)
-            elif error.code() == KafkaError._PARTITION_EOF:
-                at = (message.topic() or "", message.partition() or 0)
-                self.at_end.add(at)
-                self._reached[at] = message.offset() or 0
-            else:
-                failures.append((error, message.topic() or ""))
+        for topic, of_topic in groupby(good, Message.topic):
+            for partition, run in groupby(of_topic, Message.partition):
+                records[topic, partition] += run
         for at, some in records.items():
             end, following = self.ends.get(at, 0), (some[-1].offset() or 0) + 1
             self._reached[at] = max(following, self._reached.get(at, 0))
@@ -233,6 +239,9 @@ class _Reading:
                 kept.append(message)
         keys: list[Any] = [message.key() or b"" for message in kept]
         batch.keys += keys if form.key is Encoding.PLAIN else map(form.key_text, keys)
+        if form.payloads:
+            values: list[Any] = [message.value() for message in kept]
+            batch.digests += (sha256(value).digest() if value else b"" for value in values)
         if self._keep:
             batch.messages += kept
 

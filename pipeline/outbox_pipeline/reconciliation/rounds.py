@@ -16,7 +16,7 @@ from outbox_connectors.connector.wire_form import why_topics_unknown
 from outbox_connectors.definition import Definition, Encoding
 from outbox_connectors.profile import render_for_oldest
 from outbox_pipeline.errors import Unreachable
-from outbox_pipeline.reconciliation.checkpoint import EVERYTHING, Checkpoint, Mark, TopicProgress
+from outbox_pipeline.reconciliation.checkpoint import EVERYTHING, Checkpoint, Mark, TopicProgress, Witness
 from outbox_pipeline.reconciliation.position_set import PositionSet
 from outbox_pipeline.reconciliation.records import KafkaClients, RecordForm, RecordIds
 from outbox_pipeline.reconciliation.rows import Rows, confirmed, own_slots
@@ -24,12 +24,13 @@ from outbox_pipeline.reconciliation.standing import UNRESOLVED, Outcome
 from outbox_pipeline.servers import time_limits
 from outbox_pipeline.servers.client_pool import ClientPool, PerCluster
 from outbox_pipeline.servers.offset_reader import GONE, Partition
-from outbox_pipeline.servers.outbox_shape import OutboxShape
+from outbox_pipeline.servers.outbox_shape import IdKind, OutboxShape
 from outbox_pipeline.servers.record_id import HeaderNames
 
 WINDOW: Final = 250_000  # positions for each query
 POLL_SECONDS: Final = 0.1
 TICK_SECONDS: Final = 1.0
+WITNESS_SECONDS: Final = 60.0
 # Transactions overlap, so a row may be committed this long before a row with a lower position.
 OVERLAP_MILLISECONDS: Final = 1000
 POOLS: Final[PerCluster[ClientPool[KafkaClients]]] = PerCluster(ClientPool)
@@ -50,7 +51,11 @@ class Routing:
         doubt = key and f"the connector's property {key} may send records to other topics"
         if "{aggregate_type}" in definition.kafka.topic and "aggregate_type" not in shape.columns:
             doubt = "outbox.columns.aggregate_type is not set, so the topic of a row is not known"
-        return cls(RecordForm(HeaderNames.of(config, shape), definition.record.key), doubt)
+        # A serial id comes again after a restore or a restart of its sequence, often with the same key.
+        record = definition.record
+        verbatim = record.value is Encoding.PLAIN and not (record.expand_json or record.envelope or doubt)
+        payloads = shape.id_kind is IdKind.NUMBER and verbatim and "payload" in shape.columns
+        return cls(RecordForm(HeaderNames.of(config, shape), record.key, payloads), doubt)
 
 
 @contextmanager
@@ -140,6 +145,10 @@ class Round:
             if not found and last < target.position:
                 last = min((self.rows.first_after(last) or EVERYTHING) - 1, target.position)
             checkpoint.admit(found, last)
+            at = self.rows.state.at
+            if found and (checkpoint.witness is None or at > checkpoint.witness.at + WITNESS_SECONDS):
+                newest = max(rows.last for rows in found.values())
+                checkpoint.witness = Witness(newest, self.rows.fingerprint(newest), at)
             if time.monotonic() > self.deadline:
                 break
         return checkpoint.position >= target.position
@@ -200,6 +209,7 @@ class Round:
             whole = by_topic[at[0]]
             whole.ids += batch.ids
             whole.keys += batch.keys
+            whole.digests += batch.digests
             whole.messages += batch.messages if self.keeps_messages else ()
         for name, batch in by_topic.items():
             sought = self.checkpoint.sought
@@ -219,7 +229,9 @@ class Round:
         self, name: str, batch: RecordIds, count: int, span: tuple[int, int]
     ) -> tuple[list[int], list[int]]:
         keyed = self.rows.compares_keys and self.routing.form.key is not Encoding.OTHER
-        return self.rows.match(name, batch.ids[:count], batch.keys[:count] if keyed else None, *span)
+        return self.rows.match(
+            name, batch.ids[:count], batch.keys[:count] if keyed else [], batch.digests[:count], span
+        )
 
     def _narrow_trimmed(self, at: Partition, batch: RecordIds) -> None:
         """Rows that were written after those of the oldest remaining records cannot have expired."""

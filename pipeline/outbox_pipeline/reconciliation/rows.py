@@ -27,6 +27,11 @@ from outbox_pipeline.servers.relay_names import relay_names
 BATCH_ROWS: Final = 5000
 # Key columns whose text in PostgreSQL is also the text in the record.
 _KEY_TYPES: Final = ("text", "character varying", "uuid", "smallint", "integer", "bigint")
+# The bytes of a record's value, by the type of the payload column.
+_CONTENT: Final[Mapping[str, LiteralString]] = {
+    "bytea": "{payload}",
+    **dict.fromkeys(("jsonb", "json", "text", "character varying"), "convert_to({payload}::text, 'UTF8')"),
+}
 
 
 @dataclass(frozen=True, slots=True)
@@ -114,7 +119,14 @@ class Rows:
         tables = [(self._outbox, sql.SQL("NULL::timestamptz"))]
         if "history" in state.present:
             tables.append((names.qualified(names.history), sql.SQL("relayed_at")))
-        places = {"number": number, "condition": condition or sql.SQL("true")}
+        payload = shape.live.get(shape.columns.get("payload", ""))
+        compared = shape.id_kind is IdKind.NUMBER and self.compares_keys
+        content = sql.SQL(_CONTENT.get(payload.base_type if payload and compared else "", "NULL::bytea"))
+        places = {
+            "number": number,
+            "content": content.format(**shape.places()),
+            "condition": condition or sql.SQL("true"),
+        }
         self._rows = sql.SQL(" UNION ALL ").join(
             shape.statement("reconcile_rows", table=table, relayed_at=at, **places) for table, at in tables
         )
@@ -154,6 +166,10 @@ class Rows:
         found: int | None = self._one("reconcile_read_next", {"after": number})[0]
         return found
 
+    def fingerprint(self, number: int) -> str:
+        """Read a digest of one row, or "" if it does not exist."""
+        return str(self._one("reconcile_read_fingerprint", {"number": number})[0] or "")
+
     def is_ahead_of_sequence(self) -> bool:
         """Return whether a row has a position that the sequence has not given out."""
         beyond = self.first_after(self.last_position())
@@ -191,20 +207,26 @@ class Rows:
         return found
 
     def match(
-        self, topic: str, ids: Sequence[bytes], keys: Sequence[bytes] | None, first: int, last: int
+        self,
+        topic: str,
+        ids: Sequence[bytes],
+        keys: Sequence[bytes],
+        digests: Sequence[bytes],
+        span: tuple[int, int],
     ) -> tuple[list[int], list[int]]:
-        """Find the rows of a topic's records, among the numbers from `first` to `last`.
+        """Find the rows of a topic's records, among the numbers from the first to the last of `span`.
 
-        `ids` are valid values of the id column, as UTF-8. Returns the rows' numbers, and for each the index
-        of its record.
+        `ids` are valid values of the id column, as UTF-8. `keys` and `digests` (SHA-256 of the payloads) are
+        compared unless they are empty. Returns the rows' numbers, and for each the index of its record.
         """
         values = {
             "ids": self._id_array(ids),
-            "keys": keys and ",".join(map(bytes.hex, keys)) + ",",
+            "keys": ",".join(map(bytes.hex, keys)) + "," if keys else None,
+            "digests": ",".join(map(bytes.hex, digests)) if digests else None,
             "template": self._definition.kafka.topic,
             "topic": topic,
-            "first": first,
-            "last": last,
+            "first": span[0],
+            "last": span[1],
         }
         if self.state.ids_indexed:
             numbers, places = self._one("reconcile_match_by_index", values)

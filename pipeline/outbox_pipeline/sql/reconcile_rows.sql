@@ -2,6 +2,6 @@
 SELECT
     ({number})::bigint AS number, {id} AS id, {aggregate_type}::text AS kind, {aggregate_id}::text AS key,
     {position}::bigint AS position, {occurred_at} AS occurred_at, {payload} IS NULL AS tombstone,
-    {relayed_at} AS relayed_at
+    {content} AS content, {relayed_at} AS relayed_at
 FROM {table}
 WHERE {condition}

@@ -10,6 +10,7 @@ import pytest
 from fixtures.relay import NewRelayed, Relayed
 from outbox_connectors.definition import Definition, OutboxColumns, TableName
 from outbox_pipeline.reconciliation import Outcome, Reconciler, compare
+from outbox_pipeline.servers import auxiliary_tables
 from support.hand_published import HandPublished
 from support.waiting import PATIENCE_SECONDS
 
@@ -22,6 +23,8 @@ def adopted(by_hand: HandPublished, id_type: LiteralString) -> Definition:
     )
     columns = OutboxColumns(id="Id", aggregate_type="kind", aggregate_id="100% key", occurred_at="at")
     outbox = replace(by_hand.definition.outbox, table=TableName("public", "Events"), columns=columns)
+    with by_hand.relayed.connect() as conn:
+        conn.execute(auxiliary_tables.ddl(outbox.table, "checkpoint")[0])
     return replace(by_hand.definition, outbox=outbox)
 
 
@@ -62,6 +65,8 @@ def test_serial_ids_of_an_earlier_life_prove_nothing(relayed: Relayed) -> None:
     by_hand.produce(write(by_hand, 3))
     with Reconciler(definition) as reconciler:
         assert by_hand.decided(reconciler).delivered == 3
+        by_hand.run('ALTER TABLE "Events" ALTER "Id" TYPE int; ALTER SEQUENCE "Events_Id_seq" AS int')
+        assert by_hand.decided(reconciler).delivered == 3  # new files, and the same rows
         by_hand.produce([("order", "7", "4")])  # before the row is written
         by_hand.decided(reconciler)
         write(by_hand, 1)
@@ -70,6 +75,16 @@ def test_serial_ids_of_an_earlier_life_prove_nothing(relayed: Relayed) -> None:
         write(by_hand, 5)
         assert by_hand.decided(reconciler).missing_ids == ("1", "2", "3", "4", "5")
         assert reconciler.deletable() is None  # a writer could choose a lower id
+    assert missing(definition) == ["1", "2", "3", "4", "5"]
+
+
+def test_a_record_with_a_serial_id_must_have_the_payload_of_its_row(relayed: Relayed) -> None:
+    by_hand = HandPublished(relayed)
+    definition = adopted(by_hand, "bigserial PRIMARY KEY")
+    by_hand.produce(write(by_hand, 3))
+    by_hand.run("""ALTER TABLE "Events" ADD payload jsonb""")
+    by_hand.run("""UPDATE "Events" SET payload = (ARRAY['{}', '[]'])["Id"]::jsonb""")
+    assert missing(definition) == ["2"]
 
 
 def test_rows_of_a_former_poller_are_not_missing(relayed: Relayed) -> None:
@@ -83,7 +98,9 @@ def test_rows_of_a_former_poller_are_not_missing(relayed: Relayed) -> None:
 
 def test_a_transformation_leaves_rows_unknown_until_one_is_found_in_their_topic(relayed: Relayed) -> None:
     by_hand = HandPublished(relayed)
-    connect = replace(by_hand.definition.connect, config={"transforms": "outbox"})
+    connect = replace(
+        by_hand.definition.connect, config={"transforms": "outbox,r", "transforms.r.type": "a.Router"}
+    )
     lost = by_hand.write(2)
     with Reconciler(replace(by_hand.definition, connect=connect)) as reconciler:
         assert by_hand.decided(reconciler).unknown == 2

@@ -205,7 +205,7 @@ def test_the_reconciliation_reads_every_shape(site: Site, shape: str | None) -> 
         event_id = b"0" * 32 if found.id_kind is IdKind.UUID else b"1"
         for indexed in (True, False):
             rows = Rows(conn, definition, found, replace(state, ids_indexed=indexed))
-            assert rows.match("topic", [event_id], [b""], 1, 9) == ([], [])
+            assert rows.match("topic", [event_id], [b""], [b"digest"], (1, 9)) == ([], [])
         with conn.transaction():
             assert not any(
                 (rows.by_topic(1, 9), list(rows.listed(one)), rows.first_after(0), rows.dead_letters())

@@ -117,6 +117,7 @@ class World:
 ACTIONS = ("begin", "commit", "rollback", "show", "send", "lose", "confirm", "store", "kill", "step")
 
 
+@pytest.mark.slow
 @given(st.lists(st.tuples(st.sampled_from(ACTIONS), st.integers(0, 5)), min_size=40, max_size=150))
 def test_exactly_the_lost_rows_become_missing(history: list[tuple[str, int]]) -> None:
     world = World()
@@ -153,7 +154,8 @@ def test_a_prepared_transaction_from_before_a_restart_settles_nothing() -> None:
 
 def test_another_server_keeps_the_rows_and_drops_the_marks() -> None:
     checkpoint = Checkpoint(position=5, server="a", numbering=[1, 1, 2], marks=[Mark(1, [], {}, 9, [], 77)])
-    checkpoint.follow("b", [1, 8, 2], 9, ids_repeat=False)  # also after VACUUM FULL
+    checkpoint.follow_server("b")
+    assert not checkpoint.may_be_renumbered([1, 8, 2], 9)  # VACUUM FULL
     assert (checkpoint.position, checkpoint.marks) == (5, [])
 
 
@@ -162,7 +164,7 @@ def test_records_of_an_earlier_life_of_serial_ids_are_not_read(
     ids_repeat: bool, table: int, offset: int
 ) -> None:
     checkpoint = Checkpoint(position=5, numbering=[1, 1, 2], topics={"t": TopicProgress("id", [40], [0])})
-    checkpoint.follow("", [table, 8, 9], 6, ids_repeat=ids_repeat)
+    checkpoint.start_over([table, 8, 9], ids_repeat=ids_repeat)
     assert (checkpoint.position, checkpoint.topics["t"].offsets) == (0, [offset])
 
 
