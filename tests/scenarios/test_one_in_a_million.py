@@ -11,6 +11,7 @@ import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, contextmanager
+from functools import partial
 from pathlib import Path
 from typing import Any
 from uuid import uuid4
@@ -82,8 +83,14 @@ def lose_one(pipeline: OperatedPipeline) -> str:
 
 
 def await_written(pipeline: OperatedPipeline, count: int) -> None:
-    for mark in (*range(0, count, 10 * RATE), count):
-        until(lambda mark=mark: len(pipeline.written) >= mark, f"{mark:,} events")
+    """Wait for as long as the writers make progress."""
+    before = 0
+    while before < count:
+        before = until(partial(_more_than, pipeline, before), "more events")
+
+
+def _more_than(pipeline: OperatedPipeline, count: int) -> int:
+    return len(pipeline.written) if len(pipeline.written) > count else 0
 
 
 def stored(pipeline: OperatedPipeline) -> Standing:
@@ -115,7 +122,7 @@ def test_one_lost_event_is_named_and_published(pipeline: OperatedPipeline) -> No
     assert not LONG or seconds <= NAMED_WITHIN_SECONDS
     assert stored(pipeline).missing_ids == (first, second)
 
-    assert pipeline.run("--json", "recover", "--yes").document()["published"] == 2
+    assert pipeline.run("--json", "recover").document()["published"] == 2
     assert pipeline.missing([first, second, *pipeline.written]) == []
     until(lambda: stored(pipeline).delivered == len(pipeline.written) + 2, "the count of all events")
     assert stored(pipeline).missing == 0

@@ -126,7 +126,7 @@ class Checkpoint:
         )
 
     def rewind(self, last: int) -> None:
-        """Give up the positions above `last`, which have no rows and which the sequence will give out again."""
+        """Give up the positions above `last`, which have no rows and will be given out again."""
         known = self.in_flight | self.positions(*Outcome)
         again = known - known.up_to(last)
         for group in self.groups:

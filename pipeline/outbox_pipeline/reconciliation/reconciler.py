@@ -218,7 +218,7 @@ class Reconciler:
             raise postgres.failure(error) from error
 
     def _follow_sequence(self, rows: Rows) -> tuple[str, str] | None:
-        """Start over if the rows were numbered anew. Returns an obstacle if the sequence is behind its rows."""
+        """Start over if the rows were numbered anew. Returns an obstacle if the sequence lags."""
         checkpoint, state = self._checkpoint, rows.state
         last = state.last or 0
         if last < checkpoint.position:
