@@ -34,7 +34,7 @@ from outbox_consumers.failures.dead_letter import DeadLetters
 from outbox_consumers.failures.parked import Parked
 from outbox_consumers.handlers.transaction import HandlerTransaction
 from outbox_consumers.inbox.claims import Inbox
-from outbox_consumers.loop import loop, unpark
+from outbox_consumers.loop import concurrent_loop, loop, unpark
 from outbox_consumers.loop.group_member import GroupMember
 
 # step -> (class, method, kill before or after it). In the order of the loop.
@@ -179,7 +179,7 @@ def main(arguments: Sequence[str]) -> None:
     reference, step, nth = arguments
     sys.path.insert(0, str(Path.cwd()))
     app = application.load(reference)
-    for module in (loop, unpark):  # successive kills may hit one event, which is not to blame for them
+    for module in (loop, concurrent_loop, unpark):  # successive kills may hit one innocent event
         vars(module)["MAX_CRASHES"] = sys.maxsize
     run: Callable[[], None] = app.run
     if step:

@@ -18,11 +18,12 @@ from fixtures.stack import Database, Stack, run
 from outbox_connectors.errors import ExitCode
 from support.commit_cutter import CommitCutter
 from support.consumer_storm import PATIENCE, Storm, Writer
-from support.run_length import SEED, sized
+from support.run_length import LONG, SEED, sized
 
 SECONDS = sized(0.0, 120.0)
 EVENTS = sized(4_000, 100_000)
 RATE = sized(100, 850)  # events per second, until every kind of fault has occurred
+VARIANTS = [("consumer", 8), ("classic", 1), *([("consumer", 1), ("classic", 8)] if LONG else [])]
 
 pytestmark = [
     pytest.mark.slow,
@@ -36,7 +37,7 @@ def bench(broker: Stack, database: Database, pipeline_name: str) -> Iterator[Ben
     run(broker.name, "up", "postgres", "kafka")  # the storm kills them
 
 
-@pytest.mark.parametrize(("protocol", "concurrency"), [("consumer", 1), ("classic", 1), ("classic", 8)])
+@pytest.mark.parametrize(("protocol", "concurrency"), VARIANTS)
 def test_a_storm_over_a_group_loses_repeats_and_reorders_nothing(
     bench: Bench, tmp_path: Path, protocol: str, concurrency: int
 ) -> None:

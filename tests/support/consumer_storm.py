@@ -21,7 +21,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import IO, Any, ClassVar
 
 import psycopg
 import pytest
@@ -38,7 +38,6 @@ from support.waiting import until
 
 PATIENCE = 300.0
 PROGRAMS = Path(__file__).parents[1] / "programs"
-MEMBERS = 5
 SESSION_MS, HEARTBEAT_MS = 1500, 300
 ACCIDENTS = (
     *("freeze", "leave", "kill") * 2,
@@ -109,15 +108,16 @@ class Writer:
             self._produce(self._chance.choice(self._recent))
             self.repeated += 1
 
+    def _content(self, key: str, n: int) -> tuple[bytes, object]:
+        return b"Placed", {"n": n}
+
     def _produce(self, event_id: uuid.UUID) -> None:
         key, n = self.sent[event_id]
-        headers: list[tuple[str, str | bytes | None]] = [
-            ("id", str(event_id).encode()),
-            ("event_type", b"Placed"),
-        ]
+        kind, data = self._content(key, n)
+        headers: list[tuple[str, str | bytes | None]] = [("id", str(event_id).encode()), ("event_type", kind)]
         while True:
             try:
-                self._producer.produce(self._topic, json.dumps({"n": n}).encode(), key, headers=headers)
+                self._producer.produce(self._topic, json.dumps(data).encode(), key, headers=headers)
             except BufferError:
                 self._producer.poll(0.1)
             else:
@@ -164,7 +164,9 @@ class Ledger:
 
 @dataclass(slots=True)
 class Storm:
-    """Five members of one group, each a process as users run it, behind a proxy that cuts COMMITs."""
+    """The members of one group, each a process as users run it, behind a proxy that cuts COMMITs."""
+
+    UNREACHABLE: ClassVar[Sequence[int]] = (ExitCode.UNREACHABLE,)  # exit codes while a server is away
 
     bench: Bench
     protocol: str
@@ -172,6 +174,8 @@ class Storm:
     cutter: CommitCutter
     chance: random.Random
     concurrency: int = 1
+    size: int = 5
+    accidents: Sequence[str] = ACCIDENTS
     members: dict[str, subprocess.Popen[bytes]] = field(default_factory=dict)
     frozen: dict[str, subprocess.Popen[bytes]] = field(default_factory=dict)
     happened: Counter[str] = field(default_factory=Counter)
@@ -184,7 +188,7 @@ class Storm:
     def blow(self, end: float) -> None:
         """Cause all accidents in random order, again and again until the time `end`; at least one."""
         while True:
-            accidents = list(ACCIDENTS)
+            accidents = list(self.accidents)
             self.chance.shuffle(accidents)
             for accident in accidents:
                 getattr(self, accident)()
@@ -232,7 +236,7 @@ class Storm:
         member = self.members.pop(name)
         member.terminate()
         # One that is told to leave before it has begun ends as any process, or for a server that is away.
-        code, fine = member.wait(PATIENCE), (0, -signal.SIGTERM, ExitCode.UNREACHABLE)
+        code, fine = member.wait(PATIENCE), (0, -signal.SIGTERM, *self.UNREACHABLE)
         assert code in fine, (self.folder / f"{name}.log").read_text()[-2000:]
 
     def kill(self) -> None:
@@ -256,7 +260,7 @@ class Storm:
 
     def fill(self) -> None:
         """Start the members that are not there, as a supervisor would."""
-        for number in range(MEMBERS):
+        for number in range(self.size):
             name = f"member{number}"
             if self._has_ended(name):
                 self.members[name] = self._start(name)
@@ -264,7 +268,7 @@ class Storm:
     def _has_ended(self, name: str) -> bool:
         """Say whether a member is to be started; its only good reason to end is a server it cannot reach."""
         code = self.members[name].poll() if name in self.members else ExitCode.UNREACHABLE
-        assert code in (None, ExitCode.UNREACHABLE), (self.folder / f"{name}.log").read_text()[-2000:]
+        assert code in (None, *self.UNREACHABLE), (self.folder / f"{name}.log").read_text()[-2000:]
         return code is not None
 
     def thaw(self) -> int:
@@ -287,7 +291,7 @@ class Storm:
 
     def _complete(self) -> bool:
         self.fill()
-        return len(self._known_members() or ()) == MEMBERS
+        return len(self._known_members() or ()) == self.size
 
     def _more_than(self, done: int) -> int:
         applied = self.applied()
@@ -296,7 +300,7 @@ class Storm:
     def _some_member(self) -> str:
         """Choose a member that lives and is not frozen; one at least always comes back."""
         self.fill()
-        until(lambda: self.thaw() < MEMBERS)
+        until(lambda: self.thaw() < self.size)
         return self.chance.choice(sorted(self.members.keys() - self.frozen.keys()))
 
     def _kill_server(self, service: str) -> None:
@@ -324,6 +328,10 @@ class Storm:
         }
         if self.protocol == "classic":
             kafka |= {"session.timeout.ms": SESSION_MS, "heartbeat.interval.ms": HEARTBEAT_MS}
+        with (self.folder / f"{name}.log").open("ab") as log:
+            return self._process(kafka, log)
+
+    def _process(self, kafka: dict[str, Any], log: IO[bytes]) -> subprocess.Popen[bytes]:
         server: dict[str, Any] = dict(conninfo_to_dict(self.bench.dsn))
         proxy = {"host": "127.0.0.1", "port": self.cutter.port, "sslmode": "disable", "gssencmode": "disable"}
         environ = {
@@ -333,8 +341,7 @@ class Storm:
             "STORM_TOPIC": self.bench.topic,
         }
         command = [str(Path(sys.executable).with_name("outboxctl")), "consume", "storm_consumer:app"]
-        with (self.folder / f"{name}.log").open("ab") as log:
-            return subprocess.Popen(command, cwd=PROGRAMS, env=os.environ | environ, stdout=log, stderr=log)
+        return subprocess.Popen(command, cwd=PROGRAMS, env=os.environ | environ, stdout=log, stderr=log)
 
     def _shorten_session(self) -> None:
         """The broker decides how soon a member of the new protocol is missed."""

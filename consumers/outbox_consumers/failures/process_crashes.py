@@ -77,6 +77,7 @@ class ProcessCrashes:
             return
         crashed = self._run(conn, "remove_crashed_members", member=self._member).fetchall()
         if crashed:
+            self._run(conn, "clear_finished_attempts")
             self.suspects = self._batch_size
             log.warning(
                 "found %d crashed process(es) of this consumer; handling events one by one to find the cause",
@@ -129,4 +130,5 @@ _STATEMENTS: Final = (
     "find_attempt",
     "count_attempt",
     "clear_attempts",
+    "clear_finished_attempts",
 )

@@ -78,7 +78,7 @@ class ConcurrentLoop(Loop):
             self._ended += lanes.collect(0.0 if self._may_start() else BUSY_POLL_SECONDS)
         while self._ended:
             self._settle(self._ended.pop(0))
-        self._source.store(self._schedule.advance())
+        self._store()
         self._state.database = not self._outage
 
     def _idle_seconds(self, now: float) -> float:
@@ -88,6 +88,10 @@ class ConcurrentLoop(Loop):
         if self._outage.waiting():
             return min(POLL_SECONDS, self._outage.retry_at - now)
         return self._schedule.seconds_until_due(now, self._backlog.seconds_until_due(now, POLL_SECONDS))
+
+    def _store(self) -> None:
+        if finished := self._schedule.advance():
+            self._source.store(finished)
 
     def _drop(self, partitions: Collection[Partition]) -> None:
         super()._drop(partitions)
@@ -267,7 +271,7 @@ class ConcurrentLoop(Loop):
         for call in [call for call in self._ended if call.error is None and call in self._entries]:
             self._ended.remove(call)
             self._settle(call)
-        self._source.store(self._schedule.advance())
+        self._store()
 
     def _wait_for(self, calls: set[Call], seconds: float) -> bool:
         """Wait for the calls that have begun. One that still waits for a lane is withdrawn, and will not."""

@@ -1,0 +1,143 @@
+"""The example services under kills and rebalances: no invoice is lost, doubled or out of order.
+
+The copies differ from the examples only in Kafka's settings, so that the group misses a member sooner.
+"""
+
+from __future__ import annotations
+
+import json
+import random
+import signal
+import subprocess
+import sys
+import time
+import uuid
+from collections.abc import Iterator
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+import pytest
+from confluent_kafka import Producer
+from psycopg import sql
+
+from fixtures.consumer import Bench, create_topic
+from fixtures.stack import Database, Stack, run
+from outbox_connectors.errors import ExitCode
+from outbox_consumers.testing import crash_matrix
+from support import example_services
+from support.commit_cutter import CommitCutter
+from support.consumer_storm import ACCIDENTS, PATIENCE, Ledger, Storm, Writer
+from support.run_length import LONG, SEED, sized
+from support.waiting import PATIENCE_SECONDS
+
+SECONDS = sized(0.0, 120.0)
+STEPS = ("fetched", "handled", "claimed", "about to commit", "committed", "about to store", "stored")
+UVICORN_START_FAILED = 3
+
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(SECONDS + 5 * PATIENCE)]
+
+
+@dataclass(frozen=True, slots=True)
+class Example:
+    package: str
+    invoices: str
+    migrate: str
+    serve: str
+
+
+EXAMPLES = {
+    "fastapi": Example("store", "invoice", "alembic upgrade head", "-m uvicorn store.api:api --port 0"),
+    "django": Example("orders", "orders_invoice", "python manage.py migrate", "manage.py consume"),
+}
+
+
+@dataclass(frozen=True, slots=True)
+class Shop:
+    example: Example
+    folder: Path
+    environ: dict[str, str]
+    bench: Bench
+
+
+class OrderWriter(Writer):
+    def _content(self, key: str, n: int) -> tuple[bytes, object]:
+        return b"OrderPlaced", {"order_id": int(key[1:]), "total": str(n)}
+
+
+def ledger_of(bench: Bench, sent: dict[uuid.UUID, tuple[str, int]]) -> Ledger:
+    ids = {content: event_id for event_id, content in sent.items()}
+    effects = [(ids[key, n], key, n) for key, n in bench.query("SELECT key, n FROM effect ORDER BY place")]
+    return Ledger(sent, effects, bench.query("SELECT count(*) FROM inbox_dead_letter")[0][0])
+
+
+def faults(ledger: Ledger) -> tuple[int, ...]:
+    print(f"seed={SEED} {ledger}")
+    return ledger.missing, ledger.twice, ledger.out_of_order, ledger.dead
+
+
+@pytest.fixture(params=EXAMPLES)
+def shop(request: pytest.FixtureRequest, broker: Stack, database: Database, tmp_path: Path) -> Iterator[Shop]:
+    example, service = EXAMPLES[request.param], example_services.copy(request.param, tmp_path, database)
+    service.run(example.migrate)
+    billing = service.folder / example.package / "billing.py"
+    settings = 'import json\nkafka |= json.loads(os.environ["STORM_KAFKA"])\nbilling = Consumer('
+    billing.write_text(billing.read_text().replace("billing = Consumer(", settings))
+    producer = Producer({"bootstrap.servers": broker.kafka, "log_level": 0})
+    bench = Bench(broker, database, create_topic(broker, service.topic, 6), 6, producer)
+    view = sql.SQL("CREATE VIEW effect (place, key, n) AS SELECT id, 'k' || order_id, total::int FROM {}")
+    bench.run(view.format(sql.Identifier(example.invoices)).as_string())
+    yield Shop(
+        example, service.folder, service.environ | {"DJANGO_SETTINGS_MODULE": "config.settings"}, bench
+    )
+    if LONG:
+        run(broker.name, "up", "postgres", "kafka")  # the storm kills them
+
+
+def test_the_crash_matrix(shop: Shop) -> None:
+    writer = OrderWriter(shop.bench, 0, random.Random(SEED), keys=7)
+    crashes = crash_matrix(
+        f"{shop.example.package}.billing:billing",
+        lambda: not ledger_of(shop.bench, writer.sent).missing,
+        steps=STEPS,
+        nths=(1, 2) if LONG else (1,),
+        environ=shop.environ | {"STORM_KAFKA": json.dumps({"group.instance.id": "one"})},
+        folder=shop.folder,
+        patience=PATIENCE_SECONDS,
+        before_each=lambda step: writer.finish(len(writer.sent) + sized(50, 2500)),
+    )
+    assert all(crash.killed for crash in crashes), crashes
+    assert faults(ledger_of(shop.bench, writer.sent)) == (0, 0, 0, 0)
+
+
+def test_a_storm(shop: Shop, tmp_path: Path) -> None:
+    class ShopStorm(Storm):
+        UNREACHABLE = (ExitCode.UNREACHABLE, *([UVICORN_START_FAILED, 1] if LONG else []))
+
+        def _process(self, kafka: dict[str, Any], log: Any) -> subprocess.Popen[bytes]:
+            proxy = {"PGHOST": "127.0.0.1", "PGPORT": str(self.cutter.port), "PGSSLMODE": "disable"}
+            environ = shop.environ | proxy | {"STORM_KAFKA": json.dumps(kafka)}
+            command = [sys.executable, *shop.example.serve.split()]
+            return subprocess.Popen(command, cwd=shop.folder, env=environ, stdout=log, stderr=log)
+
+    chance, environ = random.Random(SEED), shop.bench.server.environ
+    writer = OrderWriter(shop.bench, sized(50, 300), random.Random(chance.random()))
+    accidents = ACCIDENTS if LONG else ("kill", "leave", "freeze", "kill", "cut_before", "cut_after")
+    with CommitCutter(environ["PGHOST"], int(environ["PGPORT"])).running() as cutter:
+        storm = ShopStorm(shop.bench, "classic", tmp_path, cutter, chance, size=3, accidents=accidents)
+        try:
+            writer.start()
+            storm.begin()
+            storm.calm()
+            storm.drain(1)
+            storm.blow(time.monotonic() + SECONDS)
+            writer.finish(sized(1000, 30_000))
+            storm.calm()
+            storm.drain(len(writer.sent))
+            codes = storm.end()
+        finally:
+            writer.stop()
+            storm.destroy()
+    assert faults(ledger_of(shop.bench, writer.sent)) == (0, 0, 0, 0)
+    assert set(codes) <= {0, -signal.SIGTERM}
+    assert writer.repeated > 0
