@@ -112,8 +112,19 @@ def run(
     return float(done.stdout.split()[-1])
 
 
-def fill(servers: Servers, topic: str, events: int, partitions: int = PARTITIONS, keys: int = 5000) -> None:
-    """Create a topic with `events` distinct records, formatted as the connector writes them."""
+def fill(
+    servers: Servers,
+    topic: str,
+    events: int,
+    partitions: int = PARTITIONS,
+    keys: int = 5000,
+    *,
+    nulls: bool = True,
+) -> None:
+    """Create a topic with `events` distinct records, formatted as the connector writes them.
+
+    `nulls=False` leaves out the headers without a value, on which FastStream's parser fails.
+    """
     kafka = loading.load(DEFINITION_FILE, servers.environ).kafka
     topics.create(kafka, [TopicSpec(topic, partitions, 1, {})])
     failed: list[object] = []
@@ -127,7 +138,8 @@ def fill(servers: Servers, topic: str, events: int, partitions: int = PARTITIONS
         }
     )
     for record in _records(topic, events, keys):
-        producer.produce(record.topic, record.value, record.key, headers=list(record.headers))
+        headers = [one for one in record.headers if nulls or one[1] is not None]
+        producer.produce(record.topic, record.value, record.key, headers=headers)
         producer.poll(0)
     if producer.flush(TIMEOUT_SECONDS) or failed:
         raise KafkaException(f"records not written to {topic}: {failed[:1]}")

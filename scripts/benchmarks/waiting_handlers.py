@@ -40,7 +40,7 @@ Handle: TypeAlias = Callable[[str, str, str], Awaitable[None]]  # id, key, paylo
 def measure(servers: Servers, rounds: int, log: Log) -> list[Figure]:
     """Consume the same records with every variant in turn."""
     consumers.prepare(servers)
-    consumers.fill(servers, TOPIC, EVENTS, partitions=1, keys=KEYS)
+    consumers.fill(servers, TOPIC, EVENTS, partitions=1, keys=KEYS, nulls=False)
     rates = defaultdict[str, list[float]](list)
     for number in range(rounds):
         for variant in rotated((BY_HAND, OURS, FASTSTREAM), number):

@@ -18,6 +18,7 @@ import psycopg
 from psycopg import pq
 from psycopg._cursor_base import BaseCursor
 from psycopg.abc import PQGen
+from psycopg.generators import execute
 from psycopg.sql import Composable
 
 from outbox_consumers.errors import TransactionEndedByHandler, UsageError
@@ -117,6 +118,16 @@ class _GuardedConnection(psycopg.BaseConnection[Any]):
         state = self.state
         if not state.guarded:
             setting, state.setting = state.setting, False
+            if (
+                not (setting or self._autocommit or self._pipeline)
+                and self.pgconn.transaction_status == _IDLE
+            ):
+                self.pgconn.send_query(self._get_tx_start_command() + b";" + OPEN_GUARD)  # one round trip
+                result = (yield from execute(self.pgconn))[-1]
+                if result.status != pq.ExecStatus.COMMAND_OK:
+                    raise psycopg.errors.error_from_result(result, encoding=self.pgconn._encoding)
+                state.guarded = True
+                return
             yield from super()._start_query()
             if not setting:
                 yield from self._exec_command(OPEN_GUARD)

@@ -139,7 +139,7 @@ class ConsumerSession:
             raise UnprovenTransaction("cannot commit: no transaction is open")
         if status not in (Status.INTRANS, Status.INERROR) or self._conn is None:
             raise psycopg.OperationalError(f"cannot commit: the transaction status is {status.name}")
-        cursor = cursor_of(self._conn).execute(first + b"COMMIT", prepare=False)
+        cursor = psycopg.Cursor(self._conn).execute(first + b"COMMIT", prepare=False)
         while cursor.nextset():
             pass
         if cursor.statusmessage != "COMMIT":

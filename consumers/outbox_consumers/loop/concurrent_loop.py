@@ -35,6 +35,7 @@ log = logging.getLogger("outbox_consumers")
 
 FINISH_SECONDS: Final = 20.0  # for running handlers, at a stop and when their partition is revoked
 BUSY_POLL_SECONDS: Final = 0.01  # between two polls while some lanes work and others are free
+QUEUED_CALLS, QUEUED_SECONDS = 16, 0.005  # so many calls keep the lanes busy for at least so long
 
 
 @dataclass(slots=True)
@@ -74,6 +75,8 @@ class ConcurrentLoop(Loop):
             self._state.held = len(self._backlog) + self._schedule.held()
         if not self._outage.waiting() and not self._stopping():
             self._start()
+        if len(lanes.calls) > lanes.size + QUEUED_CALLS:
+            time.sleep(QUEUED_SECONDS)  # cheaper than waking for every call that ends
         if lanes.calls:
             self._ended += lanes.collect(0.0 if self._may_start() else BUSY_POLL_SECONDS)
         while self._ended:
