@@ -15,10 +15,16 @@ from contextlib import suppress
 from typing import Any, cast
 
 import psycopg
+from psycopg import pq
 from psycopg._cursor_base import BaseCursor
+from psycopg._queries import PostgresQuery
+from psycopg.adapt import Transformer
 
+from outbox_connectors.clients.drivers import Rows
+from outbox_connectors.clients.drivers.protocol import Values
 from outbox_connectors.service import background_thread
 from outbox_consumers.handlers.connection import call_has_ended
+from outbox_consumers.handlers.plain import PlainTransaction
 from outbox_consumers.handlers.runner import Runner
 from outbox_consumers.handlers.session import ConsumerSession, Database, connect
 from outbox_consumers.inbox.claims import cursor_of
@@ -188,6 +194,31 @@ async def _result_of(future: Future[Any]) -> Any:
     return future.result()
 
 
+class _PooledTransaction(PlainTransaction):
+    """Sends our own statements with one blocking call of libpq.
+
+    psycopg's cursor releases the GIL eight times for a statement. Among many threads, each is a thread switch.
+    """
+
+    def execute(self, statement: bytes, values: Values, *, prepare: bool = False) -> Rows:
+        if not self.begun:
+            return super().execute(statement, values, prepare=prepare)
+        adapter = Transformer(self.cursor)
+        query = PostgresQuery(adapter)
+        query.convert(statement, values)
+        binary, pgconn = pq.Format.BINARY, self.connection.pgconn
+        result = _checked(pgconn.exec_params(query.query, query.params, query.types, query.formats, binary))
+        adapter.set_pgresult(result)
+        return adapter.load_rows(0, result.ntuples, tuple)
+
+
+def _checked(result: pq.abc.PGresult) -> pq.abc.PGresult:
+    if result.status in (pq.ExecStatus.COMMAND_OK, pq.ExecStatus.TUPLES_OK):
+        return result
+    error = psycopg.errors.error_from_result(result)
+    raise error if error.sqlstate else psycopg.OperationalError(str(error))
+
+
 class PooledSession(ConsumerSession):
     """A session that holds a connection only from the first statement of a transaction to its end."""
 
@@ -209,6 +240,10 @@ class PooledSession(ConsumerSession):
         """Return a cursor for own statements. The transaction begins with the first statement of anybody."""
         return cursor_of(self.connection())
 
+    def transaction(self, *, shared: bool = False) -> PlainTransaction:
+        """Return a transaction that has no connection yet."""
+        return _PooledTransaction(self, shared=shared)
+
     def usable(self) -> bool:
         """Return whether the database could be reached the last time that it was needed."""
         return self._reached
@@ -217,6 +252,9 @@ class PooledSession(ConsumerSession):
         """Commit as `ConsumerSession` does, and give the connection back."""
         super().commit(first)
         self.close()
+
+    def _last_tag(self, conn: psycopg.Connection[Any], statements: bytes) -> str | None:
+        return (_checked(conn.pgconn.exec_(statements)).command_status or b"").decode()
 
     def rollback(self) -> None:
         """Roll back and give the connection back. Never raises."""

@@ -139,11 +139,14 @@ class ConsumerSession:
             raise UnprovenTransaction("cannot commit: no transaction is open")
         if status not in (Status.INTRANS, Status.INERROR) or self._conn is None:
             raise psycopg.OperationalError(f"cannot commit: the transaction status is {status.name}")
-        cursor = psycopg.Cursor(self._conn).execute(first + b"COMMIT", prepare=False)
+        if (tag := self._last_tag(self._conn, first + b"COMMIT")) != "COMMIT":
+            raise UnprovenTransaction(f"PostgreSQL answered COMMIT with {tag}")
+
+    def _last_tag(self, conn: psycopg.Connection[Any], statements: bytes) -> str | None:
+        cursor = cursor_of(conn).execute(statements, prepare=False)
         while cursor.nextset():
             pass
-        if cursor.statusmessage != "COMMIT":
-            raise UnprovenTransaction(f"PostgreSQL answered COMMIT with {cursor.statusmessage}")
+        return cursor.statusmessage
 
     def rollback(self) -> None:
         """Roll back the open transaction, or close the connection if the rollback fails. Never raises.
