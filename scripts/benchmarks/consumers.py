@@ -112,19 +112,8 @@ def run(
     return float(done.stdout.split()[-1])
 
 
-def fill(
-    servers: Servers,
-    topic: str,
-    events: int,
-    partitions: int = PARTITIONS,
-    keys: int = 5000,
-    *,
-    nulls: bool = True,
-) -> None:
-    """Create a topic with `events` distinct records, formatted as the connector writes them.
-
-    `nulls=False` leaves out the headers without a value, on which FastStream's parser fails.
-    """
+def fill(servers: Servers, topic: str, events: int, partitions: int = PARTITIONS, keys: int = 5000) -> None:
+    """Create a topic with `events` distinct records, formatted as the connector writes them."""
     kafka = loading.load(DEFINITION_FILE, servers.environ).kafka
     topics.create(kafka, [TopicSpec(topic, partitions, 1, {})])
     failed: list[object] = []
@@ -138,8 +127,7 @@ def fill(
         }
     )
     for record in _records(topic, events, keys):
-        headers = [one for one in record.headers if nulls or one[1] is not None]
-        producer.produce(record.topic, record.value, record.key, headers=headers)
+        producer.produce(record.topic, record.value, record.key, headers=list(record.headers))
         producer.poll(0)
     if producer.flush(TIMEOUT_SECONDS) or failed:
         raise KafkaException(f"records not written to {topic}: {failed[:1]}")

@@ -40,7 +40,7 @@ Handle: TypeAlias = Callable[[str, str, str], Awaitable[None]]  # id, key, paylo
 def measure(servers: Servers, rounds: int, log: Log) -> list[Figure]:
     """Consume the same records with every variant in turn."""
     consumers.prepare(servers)
-    consumers.fill(servers, TOPIC, EVENTS, partitions=1, keys=KEYS, nulls=False)
+    consumers.fill(servers, TOPIC, EVENTS, partitions=1, keys=KEYS)
     rates = defaultdict[str, list[float]](list)
     for number in range(rounds):
         for variant in rotated((BY_HAND, OURS, FASTSTREAM), number):
@@ -88,7 +88,11 @@ async def _by_hand(name: str, topic: str, bootstrap: str, dsn: str, meter: Meter
 
 
 async def _faststream(name: str, topic: str, bootstrap: str, dsn: str, meter: Meter) -> None:
-    broker = KafkaBroker(bootstrap, logger=None)
+    async def without_nulls(record: Any, parse: Callable[[Any], Awaitable[Any]]) -> Any:
+        record.headers = [one for one in record.headers if one[1] is not None]  # or the parser fails
+        return await parse(record)
+
+    broker = KafkaBroker(bootstrap, logger=None, parser=without_nulls)
 
     # Within one partition, FastStream runs handlers at once only if it acknowledges before they run.
     @broker.subscriber(topic, group_id=name, auto_offset_reset="earliest", max_workers=CONCURRENCY)

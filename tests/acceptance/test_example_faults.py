@@ -87,9 +87,8 @@ def shop(request: pytest.FixtureRequest, broker: Stack, database: Database, tmp_
     bench = Bench(broker, database, create_topic(broker, service.topic, 6), 6, producer)
     view = sql.SQL("CREATE VIEW effect (place, key, n) AS SELECT id, 'k' || order_id, total::int FROM {}")
     bench.run(view.format(sql.Identifier(example.invoices)).as_string())
-    yield Shop(
-        example, service.folder, service.environ | {"DJANGO_SETTINGS_MODULE": "config.settings"}, bench
-    )
+    django = {"DJANGO_SETTINGS_MODULE": "config.settings"} if request.param == "django" else {}
+    yield Shop(example, service.folder, service.environ | django, bench)
     if LONG:
         run(broker.name, "up", "postgres", "kafka")  # the storm kills them
 

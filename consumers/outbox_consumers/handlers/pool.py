@@ -195,9 +195,9 @@ async def _result_of(future: Future[Any]) -> Any:
 
 
 class _PooledTransaction(PlainTransaction):
-    """Sends our own statements with one blocking call of libpq.
+    """Waits for our own statements inside libpq.
 
-    psycopg's cursor releases the GIL eight times for a statement. Among many threads, each is a thread switch.
+    psycopg's cursor releases the GIL eight times for a statement. With many threads, each is a switch.
     """
 
     def execute(self, statement: bytes, values: Values, *, prepare: bool = False) -> Rows:
@@ -207,16 +207,20 @@ class _PooledTransaction(PlainTransaction):
         query = PostgresQuery(adapter)
         query.convert(statement, values)
         binary, pgconn = pq.Format.BINARY, self.connection.pgconn
-        result = _checked(pgconn.exec_params(query.query, query.params, query.types, query.formats, binary))
+        pgconn.send_query_params(query.query, query.params, query.types, query.formats, binary)
+        result = _last_result(pgconn)
         adapter.set_pgresult(result)
         return adapter.load_rows(0, result.ntuples, tuple)
 
 
-def _checked(result: pq.abc.PGresult) -> pq.abc.PGresult:
-    if result.status in (pq.ExecStatus.COMMAND_OK, pq.ExecStatus.TUPLES_OK):
-        return result
-    error = psycopg.errors.error_from_result(result)
-    raise error if error.sqlstate else psycopg.OperationalError(str(error))
+def _last_result(pgconn: pq.abc.PGconn) -> pq.abc.PGresult:
+    """Raise the first error. libpq's `exec` gives the last, which hides why the server ended the session."""
+    results = list(iter(pgconn.get_result, None))
+    for result in results:
+        if result.status == pq.ExecStatus.FATAL_ERROR:
+            error = psycopg.errors.error_from_result(result)
+            raise error if error.sqlstate else psycopg.OperationalError(str(error))
+    return results[-1]
 
 
 class PooledSession(ConsumerSession):
@@ -254,7 +258,8 @@ class PooledSession(ConsumerSession):
         self.close()
 
     def _last_tag(self, conn: psycopg.Connection[Any], statements: bytes) -> str | None:
-        return (_checked(conn.pgconn.exec_(statements)).command_status or b"").decode()
+        conn.pgconn.send_query(statements)
+        return (_last_result(conn.pgconn).command_status or b"").decode()
 
     def rollback(self) -> None:
         """Roll back and give the connection back. Never raises."""

@@ -239,8 +239,12 @@ def test_a_window_shorter_than_the_topic_s_retention_is_refused(
     assert json.loads(outboxctl(capsys, "inbox", "maintain", app_module, "--json"))["window_seconds"] is None
 
 
-@pytest.mark.parametrize("stale", ["dead_letter", "process", "skip"])
-def test_events_from_before_the_window_go_where_the_consumer_wants_them(bench: Bench, stale: Any) -> None:
+@pytest.mark.parametrize(
+    ("stale", "concurrency"), [("dead_letter", 1), ("process", 1), ("skip", 1), ("dead_letter", 4)]
+)
+def test_events_from_before_the_window_go_where_the_consumer_wants_them(
+    bench: Bench, stale: Any, concurrency: int
+) -> None:
     with bench.database.connect() as conn:
         conn.execute(retention.create_day("inbox", (NOW - 20 * DAY).date()))
         expire(conn)
@@ -248,7 +252,7 @@ def test_events_from_before_the_window_go_where_the_consumer_wants_them(bench: B
     bench.send({"n": 2}, id=uuid4())
     bench.send({"n": 3})
     bench.flush()
-    with running(bench.applying(stale=stale)) as app:
+    with running(bench.applying(stale=stale, concurrency=concurrency)) as app:
         until(lambda: sum((app.counters.processed, app.counters.dead_letters, app.counters.duplicates)) == 3)
     assert sorted(bench.effects()) == ([1, 2, 3] if stale == "process" else [2, 3])
     with bench.database.connect() as conn:

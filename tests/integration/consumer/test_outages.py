@@ -20,15 +20,16 @@ ENDS = (
 )
 
 
+@pytest.mark.parametrize("concurrency", [1, 4])
 def test_the_consumer_waits_for_a_server_that_became_a_standby(
-    bench: Bench, monkeypatch: pytest.MonkeyPatch
+    bench: Bench, concurrency: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Also by a consumer that suspects its next events, since a process of it has died."""
     monkeypatch.setattr(ProcessCrashes, "find_crashed", lambda self, _: setattr(self, "suspects", 1000))
     name = sql.Identifier(bench.database.name)
     bench.send_many(5)
     bench.flush()
-    with running(bench.applying()) as app, bench.database.connect() as conn:
+    with running(bench.applying(concurrency=concurrency)) as app, bench.database.connect() as conn:
         until(lambda: len(bench.effects()) == 5, "the first events")
         conn.execute(sql.SQL("ALTER DATABASE {} SET default_transaction_read_only = on").format(name))
         conn.execute(ENDS, (bench.database.name, "outbox consumer%"))

@@ -153,9 +153,13 @@ def test_an_error_that_only_looks_temporary_does_not_block_other_keys(bench: Ben
     assert bench.query("SELECT attempts > 0 FROM inbox_job") == [(not isinstance(fault, QueryCanceled),)]
 
 
-@pytest.mark.parametrize("on_failure", ["park", "dead_letter"])
-def test_a_handler_that_outlasts_the_idle_timeout_fails(bench: Bench, on_failure: OnFailure) -> None:
-    app = bench.app(idle_timeout=0.5, retry=RetryStrategy(max_attempts=2, exponential_wait=0))
+@pytest.mark.parametrize(("on_failure", "concurrency"), [("park", 1), ("dead_letter", 1), ("dead_letter", 4)])
+def test_a_handler_that_outlasts_the_idle_timeout_fails(
+    bench: Bench, on_failure: OnFailure, concurrency: int
+) -> None:
+    app = bench.app(
+        idle_timeout=0.5, concurrency=concurrency, retry=RetryStrategy(max_attempts=2, exponential_wait=0)
+    )
 
     @app.handler("Placed", on_failure=on_failure)
     def placed(conn: psycopg.Connection[Any], event: Event) -> None:

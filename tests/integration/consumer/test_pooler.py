@@ -60,8 +60,11 @@ def test_members_that_share_two_server_connections_lose_and_repeat_nothing(bench
     bench.applied_once()
 
 
-def test_settings_of_a_transaction_end_with_it(bench: Bench, pooled: str) -> None:
-    app = bench.app(dsn=pooled, pooler=True, lock_timeout=7, idle_timeout=8)
+@pytest.mark.parametrize("concurrency", [1, 4])
+def test_settings_of_a_transaction_end_with_it(bench: Bench, concurrency: int, pooled: str) -> None:
+    app = bench.app(
+        dsn=pooled, pooler=True, lock_timeout=7, idle_timeout=8, concurrency=concurrency, pool_size=2
+    )
     told: list[tuple[Any, ...] | None] = []
 
     @app.handler("Placed")

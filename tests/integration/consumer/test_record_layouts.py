@@ -181,12 +181,15 @@ def avro(number: int) -> bytes:
     return b"\0\0\0\0\7" + body.getvalue()
 
 
-def test_avro_waits_for_its_registry(bench: Bench, registry_stub: tuple[str, threading.Event]) -> None:
+@pytest.mark.parametrize("concurrency", [1, 4])
+def test_avro_waits_for_its_registry(
+    bench: Bench, concurrency: int, registry_stub: tuple[str, threading.Event]
+) -> None:
     url, available = registry_stub
     send(bench, avro(1), avro(1), b"this is not Avro", avro(2)[:-3], avro(3))
-    with running(bench.applying(record=documented("avro", url))) as app:
+    with running(bench.applying(record=documented("avro", url), concurrency=concurrency)) as app:
         until(lambda: app.counters.failures >= 2)
         assert bench.query("SELECT FROM inbox") == []
         available.set()
-        until(lambda: app.counters.processed == 2)
-    assert (bench.effects(), app.counters.duplicates, app.counters.dead_letters) == ([1, 3], 1, 2)
+        until(lambda: app.counters.processed + app.counters.duplicates + app.counters.dead_letters == 5)
+    assert (sorted(bench.effects()), app.counters.duplicates, app.counters.dead_letters) == ([1, 3], 1, 2)
