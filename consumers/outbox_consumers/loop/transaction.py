@@ -90,8 +90,10 @@ class EventTransaction:
             if cut is not None:
                 self._claims.give_back(transaction, [*free[handled:], *waiting[len(parked) :]])
         self._count(free[:handled])
-        self._counters.parked += len(parked)
-        self._counters.duplicates += len(done) - handled - len(parked)
+        # Counted first: lanes share the counters, and a call within `+=` would let another thread in.
+        newly_parked, duplicates = len(parked), len(done) - handled - len(parked)
+        self._counters.parked += newly_parked
+        self._counters.duplicates += duplicates
         return Committed(cut, seconds, transaction.stateful)
 
     def unusual(self, conn: psycopg.Connection[Any], events: Sequence[Event]) -> set[bytes]:
