@@ -14,6 +14,7 @@ import pytest
 from fixtures.stack import Database, Stack
 from fixtures.verdicts import LOOK_SECONDS, QUICK, Stage, renamed
 from outbox_connectors.findings import Severity
+from outbox_pipeline import sql as statements
 from outbox_pipeline.watch.sources.sample import PostgresSample
 from outbox_pipeline.watch.thresholds import MIB
 from outbox_pipeline.watch.verdict import Verdict, VerdictKey
@@ -56,6 +57,21 @@ def test_pinned_by_a_prepared_transaction(stage: Stage) -> None:
     assert len(found) == 1
     assert "order's 17" in found[0]
     assert "ROLLBACK PREPARED" not in str(verdict.next_step)
+
+
+def test_a_writer_of_the_outbox_keeps_its_name_when_it_is_prepared(stage: Stage) -> None:
+    """The reconciliation and the relay wait for writers by name."""
+
+    def writers() -> list[tuple[str]]:
+        return stage.admin.execute(statements.get("relay_read_writers"), {"table": "outbox"}).fetchall()
+
+    with psycopg.connect(stage.database.conninfo) as conn:
+        conn.execute("INSERT INTO outbox DEFAULT VALUES")
+        before = writers()
+        conn.execute("PREPARE TRANSACTION 'writer'")
+    prepared = writers()
+    stage.execute("COMMIT PREPARED 'writer'")
+    assert (len(before), prepared, writers()) == (1, before, [])
 
 
 def _follow(stage: Stage, step: str) -> list[tuple[object, ...]]:
