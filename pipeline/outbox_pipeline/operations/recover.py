@@ -40,13 +40,12 @@ from outbox_pipeline.connect.answers import SourceOffset
 from outbox_pipeline.connect.client import ConnectClient
 from outbox_pipeline.connect.detaching import detach
 from outbox_pipeline.errors import Refused
-from outbox_pipeline.operations import audit, connector_start, cutover, delivery, replay, slot_contents
+from outbox_pipeline.operations import audit, connector_start, cutover, missing_rows, slot_contents
 from outbox_pipeline.operations.audit import AuditReport
-from outbox_pipeline.operations.replay import Selection
 from outbox_pipeline.provision import missing_events, pipeline_lock, preflight, tables
 from outbox_pipeline.provision.pipeline import apply_while_stopped
 from outbox_pipeline.reconciliation import Outcome, compare
-from outbox_pipeline.relay import dead_letters, relay_objects
+from outbox_pipeline.relay import relay_objects
 from outbox_pipeline.relay.names import relay_names
 from outbox_pipeline.servers import (
     gap_table,
@@ -60,13 +59,13 @@ from outbox_pipeline.servers import (
 from outbox_pipeline.servers.gaps import EVENTS_MISSING, RECOVERY_UNFINISHED, Gap
 from outbox_pipeline.servers.outbox_shape import EventId
 from outbox_pipeline.servers.plan import ObjectPlan
-from outbox_pipeline.servers.positions import RECOVERABLE
+from outbox_pipeline.servers.positions import RECOVER, RECOVERABLE
 from outbox_pipeline.servers.publisher import Publisher
 
 Connection = psycopg.Connection[TupleRow]
 Say = Callable[[str], None]
 
-RATE = 5000.0  # events per second
+RATE = missing_rows.RATE
 # A working connector confirms within this time: Connect stores offsets, and then Debezium confirms them,
 # every offset.flush.interval.ms, which is 60 s by default.
 SETTLE_SECONDS = 150.0
@@ -341,19 +340,20 @@ def recover(
     """Repair the pipeline and publish the outbox events that are missing from Kafka.
 
     It is safe to call this function again after an interruption. Events of the same aggregate are
-    published in order. Each missing event takes about 100 bytes of memory.
+    published in order. Each missing event takes about 400 bytes of memory.
 
     `since` leaves out the events before that time, and `delivered_until` the rows up to that position.
 
     Raises Failed, Refused or Unreachable.
     """
+    say = _without_repetitions(say)
     with pipeline_lock.hold(conn, definition.pipeline, say=say):
         found = plan(conn, client, definition)
         say(found.cause)
         published, dead = 0, dict[str, str]()
         relayed = publisher.read_current(conn, definition) is Publisher.RELAY
-        publish = partial(_publish, conn, rate=rate, say=say, dead=None if relayed else dead)
-        missing = partial(missing_ids, conn, since=since, after=delivered_until)
+        publish = partial(missing_rows.publish, conn, rate=rate, say=say, dead=None if relayed else dead)
+        missing = partial(missing_rows.find, conn, since=since, after=delivered_until)
         if not relayed:
             publisher.store_connector(conn, definition, "recover")
         for shard in found.lost:  # the slot may have held events that have no row
@@ -369,7 +369,9 @@ def recover(
         if len(found.repaired) < len(definition.shards):
             say("comparing the rows with the topics")
             cause = found.cause if found.code == EVENTS_MISSING else "not delivered"
-            published += publish(definition, cause, missing(definition, wait=settle_seconds))
+            rows = missing(definition, wait=settle_seconds)
+            with missing_rows.not_overtaken(conn, client, definition, rows, say) as still_missing:
+                published += publish(definition, cause, still_missing)
         report = audit.audit(
             conn,
             definition,
@@ -434,6 +436,11 @@ def _start(
         gap_table.mark_repaired(conn, definition)
 
 
+def _without_repetitions(say: Say) -> Say:
+    """Leave out what provisioning says about objects that need nothing, and its advice to recover."""
+    return lambda text: None if text.endswith((": present", f"then: {RECOVER}")) else say(text)
+
+
 def _record(conn: Connection, shard: Definition, gap: Gap) -> None:
     with suppress(psycopg.errors.InsufficientPrivilege):
         gap_table.record(conn, shard, gap)
@@ -476,69 +483,3 @@ def _create_slot(conn: Connection, definition: Definition, say: Say) -> None:
 def _is_unfinished(stored: SourceOffset | None) -> bool:
     """Return whether the stored offset is the placeholder that marks an unfinished recovery."""
     return stored is not None and stored.resume_at == UNFINISHED_OFFSET
-
-
-def missing_ids(
-    conn: Connection,
-    definition: Definition,
-    *,
-    since: datetime | None = None,
-    after: int | None = None,
-    until: int | None = None,
-    wait: float | None = None,
-) -> list[EventId]:
-    """Return the ids of the missing rows of a pipeline or shard, above position `after` and up to `until`.
-
-    With `wait`, the publisher is running, and has so many seconds to confirm its rows. Without, the caller
-    has stopped it, and every row that is not on Kafka now is missing. Raises Unreachable.
-    """
-    with compare(
-        definition,
-        since=since,
-        after=after,
-        shard=definition.shard,
-        final=wait is None,
-        wait=wait or 0.0,
-        tick=None if wait is None else delivery.ticker(conn, definition),
-        lock_holder=conn.info.backend_pid,
-    ) as found:
-        rows = (row for some in found.rows(Outcome.MISSING) for row in some)
-        return [row.id for row in rows if until is None or (row.position or 0) <= until]
-
-
-def publish_missing(
-    conn: Connection, definition: Definition, cause: str, *, since: datetime | None, say: Say
-) -> int:
-    """Publish the missing rows of a shard whose connector is stopped, and return their number."""
-    ids = missing_ids(conn, definition, since=since)
-    return _publish(conn, definition, cause, ids, rate=RATE, say=say, dead={})
-
-
-def _publish(
-    conn: Connection,
-    definition: Definition,
-    cause: str,
-    ids: list[EventId],
-    *,
-    rate: float,
-    say: Say,
-    dead: dict[str, str] | None,
-) -> int:
-    """Publish rows in order, record `cause` in the replay log, and return how many were published.
-
-    A row that can never be published is moved to the dead letters, and its id and the reason are added to
-    `dead`. Without `dead`, it raises Failed.
-    """
-    say(definition.about(f"{len(ids):,} rows are not in any topic"))
-    if not ids:
-        return 0
-
-    def set_aside(event_id: str, why: str) -> None:
-        dead_letters.add(conn, definition, event_id, why)
-        say(f"dead letter {event_id}: {why}")
-        if dead is not None:
-            dead[event_id] = why
-
-    aside = None if dead is None else set_aside
-    reason = f"recover: {cause}"
-    return replay.replay(conn, definition, Selection(ids), reason, rate=rate, say=say, undeliverable=aside)

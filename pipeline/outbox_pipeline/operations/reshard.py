@@ -32,7 +32,7 @@ from outbox_pipeline.connect import canary, registration, restart_guard
 from outbox_pipeline.connect.client import ConnectClient
 from outbox_pipeline.connect.detaching import detach
 from outbox_pipeline.errors import Failed, Refused, UsageError
-from outbox_pipeline.operations import connector_start, cutover, recover
+from outbox_pipeline.operations import connector_start, cutover, missing_rows, recover
 from outbox_pipeline.provision import (
     debezium_connector,
     destroy,
@@ -291,7 +291,7 @@ def _drain(
         detach(
             conn, client, shard, lambda _: client.set_offset(name, recover.UNFINISHED_OFFSET), again="reshard"
         )
-        recover.publish_missing(conn, shard, found.cause, since=since, say=say)
+        missing_rows.publish_all(conn, shard, found.cause, since=since, say=say)
         return
     status = client.status(name)
     if status is None or not registration.is_working(status):

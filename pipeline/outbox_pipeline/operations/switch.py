@@ -275,7 +275,7 @@ def to_cdc(conn: Connection, client: ConnectClient, definition: Definition, *, s
     - The slot is missing, and the outbox may still contain rows that the connector published earlier.
     """
     relayed = check_to_cdc(conn, client, definition)
-    with pipeline_lock.hold(conn, definition.pipeline, say=say), _workers_kept_out(relayed):
+    with pipeline_lock.hold(conn, definition.pipeline, say=say), workers_kept_out(conn, relayed.names):
         found = relayed.run("switch_read_cutover")
         until = found[0] if found else None
         slot = slots.find_any(conn, definition)
@@ -335,23 +335,23 @@ def _keep_connector(
 
 
 @contextmanager
-def _workers_kept_out(relayed: _RelayedOutbox) -> Iterator[None]:
+def workers_kept_out(conn: Connection, names: RelayNames) -> Iterator[None]:
     """Terminate the relay workers' database sessions and lock the workers out until the context exits."""
-    lock = {"lock": relayed.names.lock}
+    lock = {"lock": names.lock}
     deadline = time.monotonic() + WORKERS_EXIT_SECONDS
     while True:
-        row = relayed.conn.execute(statements.get("switch_block_relay_start"), lock).fetchone()
+        row = conn.execute(statements.get("switch_block_relay_start"), lock).fetchone()
         if row and row[0]:
             break
         if time.monotonic() > deadline:
             raise Failed("the relay's workers keep reconnecting", remedy="stop the relay first")
-        relayed.conn.execute(statements.get("switch_end_workers"), lock)
+        conn.execute(statements.get("switch_end_workers"), lock)
         time.sleep(0.05)
     try:
         yield
     finally:
-        if not relayed.conn.closed and not relayed.conn.broken:
-            relayed.conn.execute(statements.get("switch_allow_relay_start"), lock)
+        if not conn.closed and not conn.broken:
+            conn.execute(statements.get("switch_allow_relay_start"), lock)
 
 
 def _set_cutover(relayed: _RelayedOutbox, say: Say) -> int:

@@ -3,19 +3,20 @@
 from __future__ import annotations
 
 from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
 from threading import Event
 from typing import Any
 
 import pytest
 from confluent_kafka import OFFSET_END, TopicPartition
 
-from fixtures.consumer import create_topic
 from fixtures.provision import Pipeline
 from fixtures.relay import NewRelayed, Relayed
 from outbox_connectors.errors import ExitCode
 from outbox_pipeline import outbox
-from outbox_pipeline.operations import audit
+from outbox_pipeline.operations import audit, missing_rows
 from outbox_pipeline.relay import Mode
+from outbox_pipeline.servers import topics
 from outbox_pipeline.servers.topic_reader import arrival
 from support.kafka_admin import administrator
 from support.waiting import PATIENCE_SECONDS, until
@@ -63,14 +64,15 @@ def expire(relayed: Relayed, aggregate_type: str) -> None:
         deletion.result(PATIENCE_SECONDS)
 
 
-def recreate(relayed: Relayed, aggregate_type: str) -> None:
+def recreate(relayed: Relayed, aggregate_type: str, config: dict[str, str] | None = None) -> None:
     admin, topic = (
         administrator(relayed.definition.kafka.client),
         relayed.definition.kafka.topic_of(aggregate_type),
     )
     admin.delete_topics([topic])[topic].result(PATIENCE_SECONDS)
     until(lambda: topic not in admin.list_topics(timeout=PATIENCE_SECONDS).topics, "the topic is gone")
-    create_topic(relayed.site.database.server, topic)
+    kafka = relayed.definition.kafka
+    topics.create(kafka, [replace(kafka.defaults, name=topic, config=config or {})])
 
 
 def age_history(relayed: Relayed) -> None:
@@ -105,6 +107,27 @@ def test_one_row_that_a_working_connector_skipped(connected: Relayed) -> None:
     assert sorted(filter(None, on_kafka)) == sorted(connected.written.keys() - superseded)
     assert "not in any topic" not in str(run(connected, "plan"))
     assert run(connected, "recover", *LONG_WAIT)["published"] == 0
+
+
+@pytest.mark.slow
+def test_a_key_that_is_written_during_a_recovery_is_not_taken_back(
+    connected: Relayed, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    old, other = skip(connected, "k0", "other", aggregate_type="price")
+    not_overtaken = missing_rows.not_overtaken
+
+    def write_first(*arguments: Any) -> Any:
+        connected.write(1, aggregate_type="price")
+        until(lambda: connected.ledger().missing == 2, "the newer record")
+        return not_overtaken(*arguments)
+
+    monkeypatch.setattr(missing_rows, "not_overtaken", write_first)
+    done = run(connected, "recover", *LONG_WAIT)
+    assert (done["published"], done["audit"]["superseded"]) == (1, 1)
+    on_kafka = {arrival(message).header("id") for message in connected.read()}
+    assert (old in on_kafka, other in on_kafka) == (False, True)
+    connected.write(1)
+    run(connected, "audit", *LONG_WAIT)
 
 
 @pytest.mark.slow
@@ -168,6 +191,19 @@ def test_events_are_written_off_one_by_one_or_all(new_relayed: NewRelayed) -> No
     assert run(relayed, *write_off)["events"] == 0
     done = run(relayed, "recover")
     assert (done["published"], done["audit"]["written_off"], relayed.ledger().delivered) == (0, 4, 1)
+
+
+@pytest.mark.slow
+def test_a_relay_waits_while_a_compacted_topic_is_refilled(new_relayed: NewRelayed) -> None:
+    relayed = new_relayed(archive=True)
+    relayed.write(6, keys=3)
+    relayed.carry(Mode.ARCHIVE)
+    recreate(relayed, "order", {"cleanup.policy": "compact"})
+    done = Pipeline(relayed.site, relayed.path.parent).run("recover")
+    assert (done.code, "pausing the publisher" in done.err) == (ExitCode.OK, True), done.err
+    relayed.write(3, keys=3)
+    relayed.carry(Mode.ARCHIVE)
+    assert relayed.ledger().clean
 
 
 def test_an_audit_sees_a_topic_that_is_created_while_it_waits(new_relayed: NewRelayed) -> None:

@@ -15,7 +15,7 @@ from outbox_connectors.errors import ExitCode
 from outbox_connectors.record import EventFields
 from outbox_pipeline import outbox
 from outbox_pipeline.connect.registration import is_working
-from outbox_pipeline.operations import audit, cutover, recover, slot_contents
+from outbox_pipeline.operations import audit, cutover, missing_rows, recover, slot_contents
 from outbox_pipeline.operations.audit import AuditReport
 from outbox_pipeline.servers import topics
 from outbox_pipeline.servers.topic_reader import arrival
@@ -204,7 +204,7 @@ def test_a_slot_that_lost_its_log(pipeline: Pipeline) -> None:
     lose_the_log(pipeline)
     written.write(10)
     with pipeline.site.admin() as conn, pipeline.client() as client, pytest.MonkeyPatch.context() as patch:
-        patch.setattr(recover, "missing_ids", _interrupted)
+        patch.setattr(missing_rows, "find", _interrupted)
         with pytest.raises(KeyboardInterrupt):
             recover.recover(conn, client, pipeline.site.definition, say=print)
     written.write(10)

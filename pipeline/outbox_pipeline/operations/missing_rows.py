@@ -1,0 +1,122 @@
+"""Find the rows that the reconciliation calls missing, and publish them."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
+from datetime import datetime
+
+from outbox_connectors.definition import Definition
+from outbox_pipeline.connect.client import ConnectClient
+from outbox_pipeline.errors import Failed
+from outbox_pipeline.operations import delivery, replay, switch
+from outbox_pipeline.operations.delivery import Connection, Say
+from outbox_pipeline.reconciliation import OutboxRow, Outcome, compare
+from outbox_pipeline.relay import dead_letters
+from outbox_pipeline.servers import publisher, time_limits, topics
+from outbox_pipeline.servers.kafka import administrator
+from outbox_pipeline.servers.publisher import Publisher
+from outbox_pipeline.servers.relay_names import relay_names
+
+RATE = 5000.0  # events per second
+POLL_SECONDS = 0.1
+
+
+def find(
+    conn: Connection,
+    definition: Definition,
+    *,
+    since: datetime | None = None,
+    after: int | None = None,
+    until: int | None = None,
+    wait: float | None = None,
+) -> list[OutboxRow]:
+    """Return the missing rows of a pipeline or shard, above position `after` and up to `until`, in order.
+
+    With `wait`, the publisher is running, and has so many seconds to confirm its rows. Without, the caller
+    has stopped it, and every row that is not on Kafka now is missing. Raises Unreachable.
+    """
+    with compare(
+        definition,
+        since=since,
+        after=after,
+        shard=definition.shard,
+        final=wait is None,
+        wait=wait or 0.0,
+        tick=None if wait is None else delivery.ticker(conn, definition),
+        lock_holder=conn.info.backend_pid,
+    ) as found:
+        rows = (row for some in found.rows(Outcome.MISSING) for row in some)
+        return [row for row in rows if until is None or (row.position or 0) <= until]
+
+
+@contextmanager
+def not_overtaken(
+    conn: Connection, client: ConnectClient, definition: Definition, rows: list[OutboxRow], say: Say
+) -> Iterator[list[OutboxRow]]:
+    """Yield those of `rows` that may be published beside a running publisher.
+
+    In a compacted topic, a row that follows a newer record of its key would take the key back. If such a
+    topic is among them, the publisher is paused until the block ends, and the rows are compared once more.
+    """
+    names = sorted({row.topic for row in rows})
+    configs = topics.configs(administrator(definition.kafka), names, time_limits.KAFKA_OFFSETS)
+    if not any("compact" in (config["cleanup.policy"].value or "") for config in configs.values()):
+        yield rows
+        return
+    say("pausing the publisher: rows of a compacted topic must not follow newer ones")
+    with ExitStack() as paused:
+        if publisher.read_current(conn, definition) is Publisher.RELAY:
+            paused.enter_context(switch.workers_kept_out(conn, relay_names(definition)))
+        else:
+            for shard in definition.shards:
+                paused.callback(client.resume, shard.connect.connector)
+                _pause(client, shard.connect.connector)
+        wanted = {row.id for row in rows}
+        again = find(conn, definition, after=min(row.position or 0 for row in rows) - 1)
+        yield [row for row in again if row.id in wanted]
+
+
+def _pause(client: ConnectClient, name: str) -> None:
+    client.pause(name)
+    deadline = time.monotonic() + time_limits.SLOT_DETACH
+    while (status := client.status(name)) and any(task.state == "RUNNING" for task in status.tasks):
+        if time.monotonic() > deadline:
+            raise Failed("the task does not pause", where=f"connector {name}", remedy="run the command again")
+        time.sleep(POLL_SECONDS)
+
+
+def publish(
+    conn: Connection,
+    definition: Definition,
+    cause: str,
+    rows: list[OutboxRow],
+    *,
+    rate: float = RATE,
+    say: Say,
+    dead: dict[str, str] | None,
+) -> int:
+    """Publish rows in order, record `cause` in the replay log, and return how many were published.
+
+    A row that can never be published is moved to the dead letters, and its id and the reason are added to
+    `dead`. Without `dead`, it raises Failed.
+    """
+    say(definition.about(f"{len(rows):,} rows are not in any topic"))
+    if not rows:
+        return 0
+
+    def set_aside(event_id: str, why: str) -> None:
+        dead_letters.add(conn, definition, event_id, why)
+        say(f"dead letter {event_id}: {why}")
+        if dead is not None:
+            dead[event_id] = why
+
+    selection, aside = replay.Selection([row.id for row in rows]), None if dead is None else set_aside
+    reason = f"recover: {cause}"
+    return replay.replay(conn, definition, selection, reason, rate=rate, say=say, undeliverable=aside)
+
+
+def publish_all(conn: Connection, shard: Definition, cause: str, *, since: datetime | None, say: Say) -> int:
+    """Publish the missing rows of a shard whose connector is stopped, and return their number."""
+    return publish(conn, shard, cause, find(conn, shard, since=since), say=say, dead={})
