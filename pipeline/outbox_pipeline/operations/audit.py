@@ -27,7 +27,7 @@ from outbox_pipeline.provision import preflight
 from outbox_pipeline.provision.tables import identifier
 from outbox_pipeline.reconciliation import Comparison, Outcome, Reconciler, compare
 from outbox_pipeline.relay import dead_letters, relay_objects
-from outbox_pipeline.servers import gap_table, outbox_shape
+from outbox_pipeline.servers import gap_table, outbox_shape, publisher
 from outbox_pipeline.servers.gaps import EVENTS_MISSING, Gap
 from outbox_pipeline.servers.kafka import administrator
 from outbox_pipeline.servers.outbox_shape import IdKind, OutboxShape
@@ -75,7 +75,8 @@ def audit(
     with ExitStack() as opened:
         expected = opened.enter_context(expected_events(inbox.inbox_ids)) if inbox else None
         records = _Records.of(conn, definition, shape, expected, opened.enter_context(temporary_spool()))
-        say("comparing the rows with the topics")
+        if not publisher.outbox_is_empty(conn, definition):
+            say("comparing the rows with the topics")
         with compare(
             definition,
             since=since,
@@ -90,6 +91,11 @@ def audit(
         records.count(report)
         if inbox and expected:
             _await_applied(conn, shape, report, inbox, expected, settle_seconds)
+    with suppress(*_MAY_NOT_WRITE):
+        rowless = _remember(conn, definition, report, say)
+        if rowless and since is None and after is None:
+            report.missing += rowless
+            report.reasons += (f"{rowless:,} missing events have no row any more: see outboxctl write-off",)
     if report.missing or report.unknown:
         report.why_open = "not every event was found"
     elif since is not None or after is not None:
@@ -97,7 +103,6 @@ def audit(
     elif unavailable:
         report.why_open = f"{unavailable}; to accept the loss, run outboxctl write-off"
     with suppress(*_MAY_NOT_WRITE):
-        _remember(conn, definition, report, say)
         if not report.why_open:
             gap_table.close(conn, definition, (gap for gap in checked if not gap.needs_repair), by)
     with suppress(psycopg.errors.InsufficientPrivilege):
@@ -123,18 +128,26 @@ def _report(found: Comparison) -> AuditReport:
     )
 
 
-def _remember(conn: Connection, definition: Definition, report: AuditReport, say: Say) -> None:
-    """Bring the checkpoint to what the audit found; what the checkpoint cannot hold becomes a gap."""
+def _remember(conn: Connection, definition: Definition, report: AuditReport, say: Say) -> int:
+    """Bring the checkpoint to what the audit found, and count its missing events without a row.
+
+    What the checkpoint cannot hold becomes a gap.
+    """
     lost = report.missing - report.in_flight
     with Reconciler(definition, lock_holder=conn.info.backend_pid) as reconciler:
         if not (lost or reconciler.standing().missing):
-            return
+            return 0
         standing = delivery.catch_up(
             reconciler, delivery.STEP_SECONDS, say, delivery.ticker(conn, definition)
         )
+        usable = reconciler.stored_checkpoint() is not None
+        with_row = sum(map(len, reconciler.rows(Outcome.MISSING))) if usable else standing.missing
+        # Another process may have moved the checkpoint between these questions.
+        rowless = max(0, min(standing.missing, reconciler.standing().missing) - with_row)
     if lost and not (standing.stored and (standing.missing or standing.in_flight)):
         gap = Gap(EVENTS_MISSING, f"an audit found {lost:,} events missing")
         gap_table.record(conn, definition.shards[0], gap)
+    return rowless
 
 
 @dataclass(frozen=True, slots=True)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import time
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
+from dataclasses import replace
 from datetime import datetime
 
 from outbox_connectors.definition import Definition
@@ -105,6 +106,8 @@ def publish(
     say(definition.about(f"{len(rows):,} rows are not in any topic"))
     if not rows:
         return 0
+    if not definition.connect.adopted:
+        _create_topics(definition, rows, say)
 
     def set_aside(event_id: str, why: str) -> None:
         dead_letters.add(conn, definition, event_id, why)
@@ -115,6 +118,17 @@ def publish(
     selection, aside = replay.Selection([row.id for row in rows]), None if dead is None else set_aside
     reason = f"recover: {cause}"
     return replay.replay(conn, definition, selection, reason, rate=rate, say=say, undeliverable=aside)
+
+
+def _create_topics(definition: Definition, rows: list[OutboxRow], say: Say) -> None:
+    """Create the topics that the publisher would have created for these rows."""
+    kafka = definition.kafka
+    names = topics.TopicNames(administrator(kafka))
+    named = {one.name: one for one in kafka.aggregates.values()}
+    possible = [name for name in dict.fromkeys(row.topic for row in rows) if not names.why_impossible(name)]
+    absent = (name for name, state in topics.inspect(kafka, possible).items() if state is None)
+    for name in topics.create(kafka, [named.get(one) or replace(kafka.defaults, name=one) for one in absent]):
+        say(f"topic {name}: created")
 
 
 def publish_all(conn: Connection, shard: Definition, cause: str, *, since: datetime | None, say: Say) -> int:

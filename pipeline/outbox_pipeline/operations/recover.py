@@ -270,7 +270,8 @@ def _preflight(conn: Connection, client: ConnectClient, definition: Definition, 
 
     def topics() -> None:
         shape = outbox_shape.read(conn, definition.outbox)
-        preflight.event_topics(definition, preflight.aggregate_types(conn, shape, table))
+        types = preflight.aggregate_types(conn, shape, table)
+        preflight.event_topics(definition, types, creates=not definition.connect.adopted)
 
     # Without the table nothing else can be checked.
     provision.check(conn, client, definition, repaired_before=repaired, error=Refused)

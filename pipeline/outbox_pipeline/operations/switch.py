@@ -111,14 +111,14 @@ def to_relay(
     with pipeline_lock.hold(conn, definition.pipeline, say=say):
         shard_layout.refuse_other(conn, definition)  # a reshard may have held the lock
         moved = 0 if delivered_until is None else _archive_until(relayed, delivered_until)
-        moved += _archive_published(relayed, final=False)
+        moved += _archive_published(relayed, refuses=True)
         say(f"{moved:,} published rows moved to the history table")
         if publisher.read_current(conn, definition) is not Publisher.RELAY:
             # The offset belongs to the slot, which is dropped too.
             for shard in definition.shards:
                 detach(conn, client, shard, client.reset_offsets, again="switch")
                 say(f"connector {shard.connect.connector} is stopped")
-            moved += _archive_published(relayed, final=True)  # the connector publishes nothing any more
+            moved += _archive_published(relayed, refuses=False)  # the connector publishes nothing any more
             say(f"{moved:,} published rows moved to the history table; the relay publishes the others")
         if slots.find_any(conn, definition):
             # Until the slot is dropped, the connector remains the stored publisher.
@@ -233,14 +233,17 @@ def _archive_until(relayed: _RelayedOutbox, position: int) -> int:
     return moved
 
 
-def _archive_published(relayed: _RelayedOutbox, *, final: bool) -> int:
-    """Move the rows that the relay must not publish to the history table, and return their number."""
+def _archive_published(relayed: _RelayedOutbox, *, refuses: bool) -> int:
+    """Move the rows that the relay must not publish to the history table, and return their number.
+
+    If it `refuses`, an unknown row raises Refused. That is decided before the connector is stopped.
+    """
     conn, definition = relayed.conn, relayed.definition
     ((first,),) = conn.execute(relayed.rows.shape.statement("switch_read_first_position"), {})
     if first is None:
         return 0
-    with compare(definition, after=first - 1, final=final, lock_holder=conn.info.backend_pid) as found:
-        if publisher.read_current(conn, definition) is not Publisher.RELAY:
+    with compare(definition, after=first - 1, final=True, lock_holder=conn.info.backend_pid) as found:
+        if refuses and publisher.read_current(conn, definition) is not Publisher.RELAY:
             _refuse_unknown(relayed, found)
         return sum(_archive(relayed, [row.id for row in rows]) for rows in found.rows(*delivery.DELETABLE))
 

@@ -121,10 +121,10 @@ def aggregate_types(
 # -- Kafka ---------------------------------------------------------------------------------------------
 
 
-def event_topics(definition: Definition, types: Iterable[str] = ()) -> None:
+def event_topics(definition: Definition, types: Iterable[str] = (), *, creates: bool = False) -> None:
     """Check that all event topics are readable and that the topics for the aggregate `types` are writable.
 
-    A missing topic is accepted only if the broker creates topics automatically, or if it cannot exist: the
+    A missing topic is accepted only if the caller `creates` it or the broker does, or if it cannot exist: the
     rows of such a type are refused one by one. Raises Refused and Unreachable.
     """
     admin, defaults = administrator(definition.kafka), definition.kafka.defaults
@@ -134,7 +134,7 @@ def event_topics(definition: Definition, types: Iterable[str] = ()) -> None:
     named = {spec.name for spec in definition.kafka.aggregates.values()}  # Kafka hides forbidden topics
     allowed = _allowed(admin, sorted(existing_topics(admin, definition) | written | named))
     missing = sorted(name for name in written if allowed[name] is None)
-    if missing and not _creates_topics(admin):
+    if missing and not (creates or _creates_topics(admin)):
         servers = shell_word(definition.kafka.client.get("bootstrap.servers", "localhost:9092"))
         raise Refused(
             f"topic {missing[0]} does not exist, and the broker does not create topics automatically",

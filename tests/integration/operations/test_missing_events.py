@@ -87,9 +87,9 @@ def ids_in(relayed: Relayed, table: str) -> set[str]:
 
 @pytest.mark.slow
 def test_one_row_that_a_working_connector_skipped(connected: Relayed) -> None:
-    """Superseded rows of a compacted topic, which are not on Kafka either, stay unpublished."""
+    """Its topic does not exist yet. Superseded rows, which are not on Kafka either, stay unpublished."""
     connected.write(50)
-    lost = skip(connected, "other")
+    lost = skip(connected, "other", aggregate_type="invoice")
     superseded = skip(connected, "k0", "k1", aggregate_type="price")
     connected.write(2, aggregate_type="price")
     found = run(connected, "audit", *LONG_WAIT, exits=ExitCode.CRITICAL)
@@ -118,7 +118,8 @@ def test_a_key_that_is_written_during_a_recovery_is_not_taken_back(
 
     def write_first(*arguments: Any) -> Any:
         connected.write(1, aggregate_type="price")
-        until(lambda: connected.ledger().missing == 2, "the newer record")
+        newest = list(connected.written)[-1]
+        until(lambda: newest in {arrival(one).header("id") for one in connected.read()}, "the newer record")
         return not_overtaken(*arguments)
 
     monkeypatch.setattr(missing_rows, "not_overtaken", write_first)
@@ -187,10 +188,13 @@ def test_events_are_written_off_one_by_one_or_all(new_relayed: NewRelayed) -> No
 
     assert run(relayed, *write_off, "--id", first)["events"] == 1
     assert run(relayed, "audit", exits=ExitCode.CRITICAL)["missing"] == others
+    with relayed.connect() as conn:
+        conn.execute("DELETE FROM outbox_history WHERE id = ANY (%s::uuid[])", (others,))
+    assert "no row any more" in str(run(relayed, "recover", exits=ExitCode.CRITICAL))
     assert run(relayed, *write_off)["events"] == 3
     assert run(relayed, *write_off)["events"] == 0
     done = run(relayed, "recover")
-    assert (done["published"], done["audit"]["written_off"], relayed.ledger().delivered) == (0, 4, 1)
+    assert (done["published"], done["audit"]["written_off"], relayed.ledger().delivered) == (0, 1, 1)
 
 
 @pytest.mark.slow
