@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import gc
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, replace
@@ -176,3 +177,4 @@ def opened(name: str, dsn: str, **options: Any) -> Iterator[Orm]:
             yield Orm(name, sessionmaker(engine))
         finally:
             engine.dispose()
+    gc.collect()  # a connection that was left open fails this test, and not a later one

@@ -8,10 +8,11 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 from contextlib import suppress
+from contextvars import ContextVar
 from typing import Any, Final
 
+from sqlalchemy import Column, Integer, MetaData, Table, Text, func, select, text
 from sqlalchemy import event as events
-from sqlalchemy import func, select, text
 from sqlalchemy.exc import DBAPIError, IntegrityError
 from sqlalchemy.ext.asyncio import AsyncSession
 from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column
@@ -47,6 +48,20 @@ class Entry(Base):
     account: Mapped[int] = mapped_column(primary_key=True)
 
 
+TENANT: Final = ContextVar("tenant", default="none")
+
+
+class OutcomeOfTenant(Base):
+    __table__ = Table(
+        "outcome",
+        MetaData(),
+        Column("place", Integer, primary_key=True),
+        Column("handler", Text),
+        Column("n", Integer),
+        Column("seen", Text, default=lambda: TENANT.get()),
+    )
+
+
 def case(**traits: bool) -> Callable[[F], F]:
     def add(function: F) -> F:
         CASES[function.__name__] = Case(function, **traits)
@@ -67,6 +82,29 @@ def new_account(event: Event) -> Account:
 @case()
 def adds(session: Session, event: Event) -> None:
     write(session, event)
+
+
+@case()
+def reads_what_earlier_events_added(session: Session, event: Event) -> None:
+    mine = select(func.count()).where(Outcome.handler == event.type)
+    write(session, event, session.scalar(mine) if is_third(event) else None)
+
+
+@case()
+def adds_a_duplicate_and_hides_errors(session: Session, event: Event) -> None:
+    if event.data["n"] == 3:
+        try:
+            write(session, event, session.scalar(select(1)))
+        except IntegrityError:
+            session.rollback()
+    else:
+        session.add(new_account(event))
+
+
+@case()
+def adds_with_a_default_from_its_context(session: Session, event: Event) -> None:
+    TENANT.set(str(event.data["n"]))
+    session.add(OutcomeOfTenant(handler=event.type, n=event.data["n"]))
 
 
 @case()

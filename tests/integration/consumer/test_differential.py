@@ -19,7 +19,7 @@ import psycopg
 import pytest
 from psycopg.pq import TransactionStatus
 from psycopg.rows import tuple_row
-from sqlalchemy import text
+from sqlalchemy import NullPool, text
 from uuid_utils.compat import uuid7
 
 from fixtures.consumer import Bench, running
@@ -280,7 +280,9 @@ ORM_PATHS: Final[dict[str, Callable[[Bench, Cases, str, Orm], Rows]]] = {
 )
 def test_handlers_behave_as_in_the_usual_transaction_of_their_orm(bench: Bench, name: str, path: str) -> None:
     bench.run(TABLES)
-    with opened(name, bench.dsn) as orm:
+    # An application closes its pool before its event loop ends. Here, there is none to close.
+    options = {"poolclass": NullPool} if path == "run_async" and name.startswith("async") else {}
+    with opened(name, bench.dsn, **options) as orm:
         cases = {name: one for name, one in orm.cases.items() if path != "app.test" or not one.needs_commit}
         assert len(cases) >= 20
         wanted, found = orm_reference(bench, orm, cases), ORM_PATHS[path](bench, cases, path, orm)

@@ -27,6 +27,7 @@ from outbox_connectors.clients.drivers import UserTransaction, transaction_of
 from outbox_connectors.clients.drivers.protocol import not_postgresql
 from outbox_connectors.clients.drivers.sqlalchemy import refuse_commit_without_await
 from outbox_consumers.errors import Skip, TransactionEndedByHandler, UsageError
+from outbox_consumers.handlers.orm.pending_rows import PendingRows
 from outbox_consumers.handlers.orm.transaction import OrmTransaction, Status, libpq_dsn, no_connection
 from outbox_consumers.handlers.runner import Runner, resolved
 from outbox_consumers.handlers.session import Database
@@ -205,6 +206,29 @@ class SqlAlchemyTransaction(OrmTransaction):
         self._connection: Any = None
         self._session: Any = None  # of the running handler
         self._used = self._wrote = False  # since that handler's last commit() or rollback()
+        self._engine = owner.orm.engine
+        self._pending = PendingRows()
+
+    @property
+    def begun(self) -> bool:
+        return bool(self._pending) or super().begun
+
+    def _commit(self) -> None:
+        if self._pending:
+            self._io(self._flush_pending)
+        super()._commit()
+
+    def _flush_pending(self) -> None:
+        """Insert what earlier handlers have added. If that fails, their events are tried alone."""
+        running, self._session = self._session, None
+        try:
+            self._begin()
+            self._pending.flush(self._connection)
+        except Exception as error:
+            self._refusal = error  # the running handler may take it for its own, and catch it
+            raise
+        finally:
+            self._session = running
 
     def _io(self, work: Callable[[], T]) -> T:
         if not self._asynchronous or in_greenlet():
@@ -250,7 +274,7 @@ class SqlAlchemyTransaction(OrmTransaction):
             cursor.close()
 
     def _end(self, *, commit: bool) -> None:
-        connection, self._connection = self._connection, None
+        connection, self._connection, self._pending = self._connection, None, PendingRows()
         if connection is None:
             return
         event.remove(connection, "before_cursor_execute", self._before_statement)
@@ -323,7 +347,10 @@ class SqlAlchemyTransaction(OrmTransaction):
             session.rollback()
             return
         refuse_commit_without_await(session)  # also if the handler has begun no transaction
-        if session.in_transaction():
+        may_wait = self._shared and not (self._used or self._stateful)
+        if may_wait and self._pending.take_from(session, self._engine):
+            session.rollback()  # of nothing
+        elif session.in_transaction():
             session.expire_on_commit = False
             session.commit()
 
@@ -333,15 +360,18 @@ class SqlAlchemyTransaction(OrmTransaction):
             raise UsageError(
                 "a session was used after its handler had returned", remedy="finish in the handler"
             )
-        if bind is not self._connection and bind is not self._owner.orm.engine and not self._in_test(bind):
+        if bind is not self._connection and bind is not self._engine and not self._in_test(bind):
             raise UsageError(
                 f"a handler's session uses another database ({bind.engine.url.database}) than the inbox",
                 remedy="use a session of its own for that database, and only to read",
             )
         if self._asynchronous and not in_greenlet():  # the handler itself asks, not a statement
             return bind
-        self._begin_for_handler()
-        self._used = True
+        if self._pending:
+            self._flush_pending()
+        if not self._used:
+            self._begin_for_handler()
+            self._used = True
         if not self._connection.in_transaction():  # `outbox.add` refuses a session outside a transaction
             self._connection.begin()
         return self._connection

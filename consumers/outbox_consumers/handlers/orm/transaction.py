@@ -93,7 +93,6 @@ class OrmTransaction(HandlerTransaction):
         self._raw: Any = None  # the driver's connection, once the transaction has begun
         self._callbacks: list[Callable[[], object]] = []  # for after the commit
         self._stateful = self._role = False
-        self._in_handler = False
         self._marked = False  # there is a savepoint to which the running handler can return
         self._refusal: Exception | None = None  # of something that the running handler did
         self._active_at, self._longest_pause = 0.0, 0.0
@@ -244,8 +243,8 @@ class OrmTransaction(HandlerTransaction):
 
     def _status(self) -> pq.TransactionStatus:
         """Return UNKNOWN if the connection is lost."""
-        if hasattr(self._raw, "info"):
-            return Status.UNKNOWN if self._raw.closed else Status(self._raw.info.transaction_status)
+        if (libpq := getattr(self._raw, "pgconn", None) or getattr(self._raw, "info", None)) is not None:
+            return Status.UNKNOWN if self._raw.closed else Status(libpq.transaction_status)
         if self._raw.is_closed():
             return Status.UNKNOWN
         return Status.INTRANS if self._raw.is_in_transaction() else Status.IDLE
