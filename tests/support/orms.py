@@ -103,7 +103,7 @@ class Orm:
                 runner.run(self.sessions.kw["bind"].dispose())
         return failed
 
-    def in_a_test(self, work: Callable[[Any], None]) -> None:
+    def in_a_test(self, work: Callable[[Any], object]) -> None:
         """Call `work` with a synchronous session, or Django's connection, and roll back what it did."""
         if self.name == "django":
             with transaction.atomic():

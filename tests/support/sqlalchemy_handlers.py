@@ -260,7 +260,8 @@ def streams(session: Session, event: Event) -> None:
 
 @case()
 def adds_before_the_commit(session: Session, event: Event) -> None:
-    write(session, event)
+    if is_third(event):
+        write(session, event)
     events.listen(session, "before_commit", lambda same: write(same, event, "listener"))
 
 
@@ -287,6 +288,13 @@ def closes_after_a_flush(session: Session, event: Event) -> None:
     write(session, event)
     session.flush()
     session.close()
+
+
+@case(refused=True)
+def resets_or_invalidates(session: Session, event: Event) -> None:
+    write(session, event)
+    session.flush()
+    session.reset() if is_third(event) else session.invalidate()
 
 
 @case(refused=True)
@@ -347,6 +355,29 @@ async def times_out_in_a_statement(session: AsyncSession, event: Event) -> None:
     if is_third(event):
         async with asyncio.timeout(0.05):
             await session.execute(select(func.pg_sleep(30)))
+
+
+@case(awaited=True, refused=True)
+async def forgets_to_await(session: AsyncSession, event: Event) -> None:
+    write(session, event)
+    session.info["forgotten"] = session.execute(select(1))
+
+
+@case(awaited=True, refused=True, needs_commit=True)
+async def leaves_a_statement_running(session: AsyncSession, event: Event) -> None:
+    write(session, event)
+    task = asyncio.create_task(session.execute(select(func.pg_sleep(0.01))))
+    task.add_done_callback(lambda done: done.cancelled() or done.exception())
+    await asyncio.sleep(0)
+
+
+@case(awaited=True, refused=True, needs_commit=True)
+async def fails_while_statements_run(session: AsyncSession, event: Event) -> None:
+    async def fail() -> None:
+        raise LookupError
+
+    write(session, event)
+    await asyncio.gather(session.execute(select(1)), session.execute(select(2)), fail())
 
 
 def awaiting(function: Callable[..., Any]) -> Callable[..., Any]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import logging
 import ssl
 import threading
@@ -16,7 +17,8 @@ from django.db import connection, transaction
 from psycopg.conninfo import conninfo_to_dict
 from sqlalchemy import StaticPool, create_engine, select
 from sqlalchemy import event as events
-from sqlalchemy.ext.asyncio import async_sessionmaker, create_async_engine
+from sqlalchemy.exc import InvalidRequestError
+from sqlalchemy.ext.asyncio import AsyncSession, async_sessionmaker, create_async_engine
 from sqlalchemy.orm import Session, sessionmaker
 from uuid_utils.compat import uuid7
 
@@ -121,6 +123,31 @@ def test_a_handler_that_idles_too_long_fails_instead_of_looking_like_an_outage(
     assert outcomes(bench) == []
 
 
+@pytest.mark.parametrize("name", ["async asyncpg", "async psycopg"])
+def test_a_cancellation_at_any_step_leaves_the_pool_clean(bench: Bench, name: str) -> None:
+    """A connection whose BEGIN was cancelled would turn the next event's commit into that of a savepoint."""
+    bench.run(TABLES)
+    with opened(name, bench.dsn, pool_size=1, max_overflow=0) as orm:
+        app = app_of(bench, orm.sessions, concurrency=2)
+
+        @app.handler("Placed", on_failure="dead_letter")
+        async def placed(session: AsyncSession, event: Event) -> None:
+            sqlalchemy_handlers.write(session, event)
+            if event.data["n"] % 2:
+                task = asyncio.create_task(session.flush())
+                for _ in range(event.data["n"] // 2 + 1):
+                    await asyncio.sleep(0)
+                task.cancel()
+                await asyncio.wait([task])
+                raise Reject("cancelled")
+
+        bench.send_many(30, keys=1)
+        with running(app):
+            until(lambda: app.counters.processed + app.counters.dead_letters >= 30)
+    assert outcomes(bench) == list(range(0, 30, 2))
+    assert bench.query("SELECT count(*) FROM inbox") == [(30,)]
+
+
 def test_callbacks_run_once_after_the_real_commit(bench: Bench, orm: Orm) -> None:
     app, seen = app_of(bench, orm.sessions), list[tuple[int, bool]]()
 
@@ -210,6 +237,8 @@ def test_a_session_leaves_no_setting_behind_and_is_useless_afterwards(bench: Ben
             assert conn.exec_driver_sql("SHOW lock_timeout").scalar() == "0"
         with pytest.raises(UsageError, match="after its handler had returned"):
             kept[0].execute(select(1))
+        with pytest.raises(InvalidRequestError, match="permanently closed"):
+            kept[0].add(sqlalchemy_handlers.Outcome())
     finally:
         engine.dispose()
     assert outcomes(bench) == [0, 1, 2, 3, 4]
@@ -229,6 +258,25 @@ def test_objects_that_are_only_added_are_inserted_together(bench: Bench) -> None
         bench.query("SELECT count(DISTINCT cmin::text), count(*) FROM outcome GROUP BY xmin::text")
         == [(1, 5)] * 2
     )
+
+
+def test_a_handler_that_commits_a_second_session_is_told(
+    bench: Bench, caplog: pytest.LogCaptureFixture
+) -> None:
+    bench.run(TABLES)
+    with opened("sync psycopg", bench.dsn) as orm:
+        app = app_of(bench, orm.sessions)
+
+        @app.handler(bench.topic)
+        def placed(session: Session, event: Event) -> None:
+            session.commit()
+            assert "session of its own" not in caplog.text
+            with orm.sessions.begin() as second:
+                orm.write(second, event)
+
+        orm.in_a_test(lambda held: app.test([Event(bench.topic, {"n": 1})], held))
+    assert outcomes(bench) == [1]
+    assert f"{bench.topic} commits a session of its own" in caplog.text
 
 
 def test_a_plain_consumer_says_that_django_writes_elsewhere(

@@ -45,6 +45,7 @@ class PendingRows:
         """Insert the objects, and forget them even if that fails."""
         objects, self._objects = self._objects, []
         with Session(connection, join_transaction_mode="control_fully", expire_on_commit=False) as session:
+            vars(session)["outbox_committed"] = False  # not the handler's own
             session.add_all(objects)
             session.commit()
 
@@ -55,7 +56,7 @@ def _has_no_hooks(session: Any, engine: Engine) -> bool:
         engine._has_events
         or getattr(session, "execution_options", None)
         or session.info
-        or any(_package_of(one) != "outbox_connectors" for one in listeners)  # ours only look at `info`
+        or any(_package_of(one) not in ("outbox_connectors", "outbox_consumers") for one in listeners)
         or any(getattr(type(session), name) is not getattr(Session, name) for name in _METHODS)
     )
 

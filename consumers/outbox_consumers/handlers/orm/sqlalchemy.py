@@ -9,10 +9,10 @@ from __future__ import annotations
 import copy
 import inspect
 import logging
-from collections.abc import Awaitable, Callable, Iterator
-from contextlib import contextmanager, suppress
+from collections.abc import Awaitable, Callable, Coroutine, Iterator
+from contextlib import contextmanager, nullcontext, suppress
 from dataclasses import dataclass
-from functools import partial
+from functools import cache, partial
 from typing import Any, Final, TypeVar
 
 from sqlalchemy import Connection, Engine, event
@@ -26,9 +26,16 @@ from sqlalchemy.util.concurrency import in_greenlet
 from outbox_connectors.clients.drivers import UserTransaction, transaction_of
 from outbox_connectors.clients.drivers.protocol import not_postgresql
 from outbox_connectors.clients.drivers.sqlalchemy import refuse_commit_without_await
-from outbox_consumers.errors import Skip, TransactionEndedByHandler, UsageError
+from outbox_consumers.errors import (
+    HandlerInterrupted,
+    Skip,
+    TransactionEndedByHandler,
+    UnprovenTransaction,
+    UsageError,
+)
 from outbox_consumers.handlers.orm.pending_rows import PendingRows
 from outbox_consumers.handlers.orm.transaction import OrmTransaction, Status, libpq_dsn, no_connection
+from outbox_consumers.handlers.other_connections import RUNNING
 from outbox_consumers.handlers.runner import Runner, resolved
 from outbox_consumers.handlers.session import Database
 from outbox_consumers.handlers.statements import writes
@@ -37,7 +44,9 @@ log = logging.getLogger("outbox_consumers")
 
 T = TypeVar("T")
 _LIBPQ_NAMES: Final = {"database": "dbname", "ssl": "sslmode"}  # by asyncpg's
-_OVERRIDDEN: Final = ("_commit_impl", "_rollback_impl", "close")  # methods of the Connection
+_OVERRIDDEN: Final = ("_commit_impl", "_rollback_impl", "close", "_execute_context")  # of the Connection
+_CLOSING: Final = ("close", "reset", "invalidate")  # methods of a Session
+_TO_AWAIT: Final = ("execute", "scalar", "scalars", "merge", "delete", "rollback", "run_sync")
 
 
 class SqlAlchemy:
@@ -149,6 +158,10 @@ def _wrong_test(asynchronous: bool) -> UsageError:
     )
 
 
+def _used_afterwards() -> UsageError:
+    return UsageError("a session was used after its handler had returned", remedy="finish in the handler")
+
+
 class _Awaiting:
     """The Runner of code in SQLAlchemy's greenlet."""
 
@@ -189,9 +202,26 @@ class _AfterRealCommit(_ListenerCollection[Any]):
 
     def __call__(self, *arguments: Any, **_: Any) -> None:
         (session,) = arguments
+        session.outbox_committed = True
         if self:
             session.expire_on_commit = False  # listeners read objects, which by then have no session
             session.outbox_callbacks += [partial(one, session) for one in self]
+
+
+@event.listens_for(Session, "before_commit")
+def _warn_of_other_session(session: Session) -> None:
+    running = RUNNING.get()
+    if running is not None and not hasattr(session, "outbox_committed"):
+        _warn_once(running[0])
+
+
+@cache
+def _warn_once(event_type: str) -> None:
+    log.warning(
+        "the handler of %s commits a session of its own, outside the transaction of its event, so a retry "
+        "or a crash repeats its writes; use the session that the handler receives",
+        event_type,
+    )
 
 
 class SqlAlchemyTransaction(OrmTransaction):
@@ -207,7 +237,12 @@ class SqlAlchemyTransaction(OrmTransaction):
         self._session: Any = None  # of the running handler
         self._used = self._wrote = False  # since that handler's last commit() or rollback()
         self._engine = owner.orm.engine
-        self._pending = PendingRows()
+        self._pending, self._flushing = PendingRows(), False
+        # A handler's tasks may use its session at once, or outlive it.
+        self._busy = 0  # operations on the connection that have not returned
+        self._preparing = False  # a task is getting the connection ready
+        self._abandoned = False  # an operation outlived its handler, so the connection cannot be trusted
+        self._coroutines: list[Coroutine[Any, Any, Any]] = []  # that the running handler has to await
 
     @property
     def begun(self) -> bool:
@@ -220,7 +255,7 @@ class SqlAlchemyTransaction(OrmTransaction):
 
     def _flush_pending(self) -> None:
         """Insert what earlier handlers have added. If that fails, their events are tried alone."""
-        running, self._session = self._session, None
+        self._flushing = True
         try:
             self._begin()
             self._pending.flush(self._connection)
@@ -228,7 +263,7 @@ class SqlAlchemyTransaction(OrmTransaction):
             self._refusal = error  # the running handler may take it for its own, and catch it
             raise
         finally:
-            self._session = running
+            self._flushing = False
 
     def _io(self, work: Callable[[], T]) -> T:
         if not self._asynchronous or in_greenlet():
@@ -246,8 +281,13 @@ class SqlAlchemyTransaction(OrmTransaction):
                 connection = source.connect()
             except Exception as error:
                 raise no_connection(error) from error
+            if self._abandoned:
+                connection.close()
+                raise _used_afterwards()
         self._connection = connection
-        vars(connection).update(zip(_OVERRIDDEN, (self._keep, self._discard, lambda: None), strict=True))
+        counted = partial(self._counted, connection._execute_context)
+        replacements = (self._keep, self._discard, lambda: None, counted)
+        vars(connection).update(zip(_OVERRIDDEN, replacements, strict=True))
         event.listen(connection, "before_cursor_execute", self._before_statement)
         self._adapter = transaction_of(connection, "sessions=", allow_autocommit=True)
         if self._adapter.autocommit:
@@ -261,6 +301,9 @@ class SqlAlchemyTransaction(OrmTransaction):
         return self._adapter
 
     def _script(self, text: str) -> None:
+        self._counted(self._send, text)
+
+    def _send(self, text: str) -> None:
         pooled = self._connection.connection
         if self._connection.dialect.driver == "asyncpg":  # whose cursor takes one statement only
             if not self._raw.is_in_transaction():
@@ -285,16 +328,18 @@ class SqlAlchemyTransaction(OrmTransaction):
         try:
             if commit:
                 (connection.get_transaction() or connection.begin()).commit()
-            elif self._raw is not None and self._status() == Status.UNKNOWN:
-                connection.invalidate()
-            elif not connection.invalidated:
+                if self._status() != Status.IDLE:  # asyncpg makes a savepoint of a transaction in another
+                    raise UnprovenTransaction("the connection is still in a transaction after its commit")
+            elif not (self._abandoned or connection.invalidated):
                 connection.connection.rollback()
-        except BaseException as error:
+        except Exception as error:
             if commit:
                 raise
             log.warning("closing the database connection: %s", error)
             connection.invalidate()
         finally:
+            if self._abandoned or (self._raw is not None and self._status() != Status.IDLE):
+                connection.invalidate()
             with suppress(SQLAlchemyError):
                 connection.close()
 
@@ -302,31 +347,35 @@ class SqlAlchemyTransaction(OrmTransaction):
 
     @contextmanager
     def _calling(self) -> Iterator[object]:
-        given = self._owner.orm.maker(join_transaction_mode="control_fully")
+        given = self._owner.orm.maker(join_transaction_mode="control_fully", close_resets_only=False)
         session = self._session = given.sync_session if self._asynchronous else given
-        session.outbox_callbacks = []
+        session.outbox_callbacks, session.outbox_committed = [], False
         session.dispatch.after_commit.for_modify(session.dispatch).__class__ = _AfterRealCommit
         session.get_bind = partial(self._get_bind, session, session.get_bind)
-        close, session.close = session.close, partial(self._close, session, session.close)
-        self._unfinished = True
+        close = session.close
+        vars(session).update(dict.fromkeys(_CLOSING, partial(self._close, session, session.reset)))
+        if self._asynchronous:
+            vars(given).update({name: partial(self._noted, getattr(given, name)) for name in _TO_AWAIT})
         try:
-            try:
+            with self._finishing() if not self._asynchronous else nullcontext():
                 yield given
-            except Skip:
-                if self._unfinished:
-                    self._io(partial(self._finish, skipped=True))
-                self._callbacks += session.outbox_callbacks
-                raise
-            if self._unfinished and self._asynchronous:
+            if self._session is not None:
                 raise self._owner.orm.wrong_handler("the handler")
-            if self._unfinished:
-                self._finish()
-            self._callbacks += session.outbox_callbacks
         finally:
             self._session, self._used, self._wrote = None, False, False
             with suppress(Exception):  # it fails only if the transaction has, which the caller learns
                 self._io(close) if session.in_transaction() else close()
-            session.close = close
+            for name in _CLOSING:
+                delattr(session, name)
+
+    @contextmanager
+    def _finishing(self) -> Iterator[None]:
+        try:
+            yield
+        except Skip:
+            self._finish(skipped=True)
+            raise
+        self._finish()
 
     def _await(self, result: Awaitable[object]) -> object:
         if not self._asynchronous:
@@ -336,30 +385,88 @@ class SqlAlchemyTransaction(OrmTransaction):
         return self._owner.runner.call(self._awaited(result))
 
     async def _awaited(self, result: object) -> object:
-        result = await resolved(result)
-        await greenlet_spawn(self._finish)
-        return result
+        """The session is taken from the handler's tasks here, in the event loop, where none of them runs."""
+        try:
+            try:
+                result = await resolved(result)
+            except Skip:
+                await greenlet_spawn(self._finish, skipped=True)
+                raise
+            await greenlet_spawn(self._finish)
+            return result
+        finally:
+            self._session = None
+            self._abandoned |= self._busy > 0
+            for coroutine in self._not_started():
+                coroutine.close()
+            self._coroutines.clear()
+
+    def _noted(self, method: Callable[..., Any], *arguments: Any, **options: Any) -> Any:
+        self._coroutines.append(coroutine := method(*arguments, **options))
+        return coroutine
+
+    def _not_started(self) -> list[Coroutine[Any, Any, Any]]:
+        return [one for one in self._coroutines if inspect.getcoroutinestate(one) == inspect.CORO_CREATED]
+
+    def _counted(self, work: Callable[..., T], *arguments: Any, **options: Any) -> T:
+        """Use the connection. If that is cancelled, nobody knows its state, and it must not be used again."""
+        self._busy += 1
+        try:
+            return work(*arguments, **options)
+        except Exception:
+            raise
+        except BaseException:
+            self._abandoned = True
+            self._refusal = HandlerInterrupted(
+                "a handler went on after one of its statements was cancelled, which ends the transaction",
+                remedy="let the time-out propagate, or use SET LOCAL statement_timeout in a savepoint",
+            )
+            raise
+        finally:
+            self._busy -= 1
+
+    def _explain(self, error: BaseException) -> None:
+        if not self._abandoned:  # or else the handler has lost the connection, and there is no outage
+            super()._explain(error)
+
+    def _require_finished(self) -> None:
+        if self._refusal is not None:
+            raise self._refusal
+        if self._busy or self._not_started():
+            raise UsageError(
+                "an asynchronous handler returned without awaiting one of its statements",
+                remedy="write `await session.execute(...)`, and wait for the tasks that use the session",
+            )
 
     def _finish(self, *, skipped: bool = False) -> None:
         """Flush the session as its commit would, so that an error is raised for the event that caused it."""
-        session, self._unfinished = self._session, False
+        session = self._session
+        self._require_finished()
         if skipped and (not session.is_active or self._failed()):
             session.rollback()
-            return
-        refuse_commit_without_await(session)  # also if the handler has begun no transaction
-        may_wait = self._shared and not (self._used or self._stateful)
-        if may_wait and self._pending.take_from(session, self._engine):
-            session.rollback()  # of nothing
-        elif session.in_transaction():
-            session.expire_on_commit = False
-            session.commit()
+        else:
+            refuse_commit_without_await(session)  # also if the handler has begun no transaction
+            may_wait = self._shared and not (self._used or self._stateful)
+            if may_wait and self._pending.take_from(session, self._engine):
+                session.rollback()  # of nothing
+            elif session.in_transaction() or (session.autobegin and not session.outbox_committed):
+                session.expire_on_commit = False
+                session.commit()
+        self._require_finished()
+        self._callbacks += session.outbox_callbacks
+        self._session = None
 
     def _get_bind(self, session: Any, get_bind: Callable[..., Any], *arguments: Any, **options: Any) -> Any:
         bind = get_bind(*arguments, **options)
-        if session is not self._session:
+        if self._preparing:
             raise UsageError(
-                "a session was used after its handler had returned", remedy="finish in the handler"
+                "two tasks use a handler's session at once, which SQLAlchemy does not support",
+                remedy="await one statement after the other",
             )
+        if session is not self._session:
+            raise _used_afterwards()
+        if self._refusal is not None:
+            raise self._refusal
         if bind is not self._connection and bind is not self._engine and not self._in_test(bind):
             raise UsageError(
                 f"a handler's session uses another database ({bind.engine.url.database}) than the inbox",
@@ -368,19 +475,28 @@ class SqlAlchemyTransaction(OrmTransaction):
         if self._asynchronous and not in_greenlet():  # the handler itself asks, not a statement
             return bind
         if self._pending:
-            self._flush_pending()
+            self._prepare(self._flush_pending)
         if not self._used:
-            self._begin_for_handler()
-            self._used = True
+            self._prepare(self._begin_for_handler)
+        if session is not self._session:
+            raise _used_afterwards()
+        self._used = True
         if not self._connection.in_transaction():  # `outbox.add` refuses a session outside a transaction
             self._connection.begin()
         return self._connection
+
+    def _prepare(self, work: Callable[[], None]) -> None:
+        self._preparing = True
+        try:
+            self._counted(work)
+        finally:
+            self._preparing = False
 
     def _in_test(self, bind: object) -> bool:
         return self._database is None and isinstance(bind, Connection)
 
     def _before_statement(self, connection: Connection, cursor: object, statement: str, *_: object) -> None:
-        if self._session is not None and connection is self._connection:
+        if self._session is not None and connection is self._connection and not self._flushing:
             self._inspect(statement)
             self._used, self._wrote = True, self._wrote or writes(statement)
 
@@ -390,7 +506,8 @@ class SqlAlchemyTransaction(OrmTransaction):
 
     def _discard(self) -> None:
         """Take the place of ROLLBACK. It does not raise, which would hide the error that led here."""
-        if self._used and self._status() != Status.UNKNOWN and not self._undo_handler():
+        usable = self._used and not self._abandoned and self._status() != Status.UNKNOWN
+        if usable and not self._undo_handler():
             self._refusal = TransactionEndedByHandler("a handler rolled back, so it has to be called alone")
         self._used = self._wrote = False
 

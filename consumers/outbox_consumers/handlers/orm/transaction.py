@@ -29,7 +29,7 @@ from outbox_consumers.errors import (
     UsageError,
 )
 from outbox_consumers.handlers.connection import CLOSE_GUARD, OPEN_GUARD
-from outbox_consumers.handlers.retry import is_database_error
+from outbox_consumers.handlers.retry import is_database_error, is_transient
 from outbox_consumers.handlers.runner import Runner
 from outbox_consumers.handlers.session import Database
 from outbox_consumers.handlers.statements import StatementKind, kind_of
@@ -207,7 +207,8 @@ class OrmTransaction(HandlerTransaction):
     def _explain(self, error: BaseException) -> None:
         if self._raw is None or not (is_database_error(error) or isinstance(error, ConnectionError)):
             return
-        if self._status() == Status.UNKNOWN:
+        # After a commit that the server refused, the pool may have closed a connection that was in order.
+        if self._status() == Status.UNKNOWN and (sqlstate_of(error) is None or is_transient(error)):
             self._note_activity()
             if self._database is not None and 0 < self._database.idle_timeout <= self._longest_pause:
                 text = "the handler kept its transaction idle for longer than idle_timeout"
