@@ -1,0 +1,82 @@
+"""What a look knows about delivery when it may not compare, may not write or cannot reach Kafka."""
+
+from __future__ import annotations
+
+from contextlib import closing
+from dataclasses import replace
+
+import psycopg
+
+from fixtures.relay import Relayed
+from outbox_connectors.definition import Definition, Secret
+from outbox_pipeline.reconciliation import Standing
+from outbox_pipeline.watch.assess import findings_of
+from outbox_pipeline.watch.facts import facts_of
+from outbox_pipeline.watch.gap_memory import GapMemory
+from outbox_pipeline.watch.sampling import Sampler
+from outbox_pipeline.watch.sources.reconciliation import ReconciliationSource
+from outbox_pipeline.watch.thresholds import Thresholds
+from support.free_port import free_port
+from support.hand_published import HandPublished
+from support.waiting import PATIENCE_SECONDS, until
+from support.watch_samples import history_of
+
+
+def stepped(definition: Definition) -> Standing:
+    with closing(ReconciliationSource(definition)) as source:
+        source.begin()
+        return source.result(PATIENCE_SECONDS)
+
+
+def switched_off(definition: Definition) -> Definition:
+    return replace(definition, watch=replace(definition.watch, reconcile=False))
+
+
+def test_missing_events_are_remembered_without_a_comparison(relayed: Relayed) -> None:
+    by_hand = HandPublished(relayed)
+    lost = by_hand.write(3)
+    by_hand.decided()
+    by_hand.publish()
+    off = stepped(switched_off(by_hand.definition))
+    assert (off.missing_ids, off.unavailable) == (tuple(lost), "watch.reconcile is false")
+
+    nowhere = replace(by_hand.definition.kafka, client={"bootstrap.servers": f"127.0.0.1:{free_port()}"})
+    with closing(ReconciliationSource(replace(by_hand.definition, kafka=nowhere))) as source:
+        source.begin()
+        assert until(lambda: source.result(0.1).missing_ids, "the stored result") == tuple(lost)
+        blind = source.result(PATIENCE_SECONDS)
+    assert (blind.missing, blind.waiting_for.startswith("a server")) == (3, True)
+
+
+def test_a_role_that_may_only_read_compares_and_writes_nothing(relayed: Relayed) -> None:
+    by_hand = HandPublished(relayed)
+    by_hand.write(5)
+    by_hand.publish()
+    postgres = by_hand.definition.postgres
+    admin = Secret(psycopg.conninfo.make_conninfo(postgres.admin.value, options="-c role=pg_read_all_data"))
+    with closing(
+        ReconciliationSource(replace(by_hand.definition, postgres=replace(postgres, admin=admin)))
+    ) as source:
+        source.settle(PATIENCE_SECONDS, tick=True)
+        standing = source.result(PATIENCE_SECONDS)
+    assert (standing.delivered, standing.in_flight, standing.stored) == (5, 0, False)
+    assert by_hand.run("SELECT * FROM outbox_checkpoint") == []
+
+
+def test_a_fault_is_stored_as_a_gap_where_rows_are_not_compared(relayed: Relayed) -> None:
+    by_hand = HandPublished(relayed)
+    definition = switched_off(by_hand.definition)
+
+    def causes() -> dict[str, str]:
+        """Look as a new process does."""
+        with Sampler.of(definition, only_postgres=True) as sampler:
+            sample = replace(sampler.take(longest_seconds=PATIENCE_SECONDS), standing=stepped(definition))
+        facts = GapMemory(definition).noted(facts_of(history_of([sample]), sample, Thresholds()))
+        return {found.code: found.cause for found in findings_of(facts)}
+
+    assert "publication_missing" in causes()
+    with relayed.connect() as conn:
+        conn.execute(f"CREATE PUBLICATION {definition.postgres.publication} FOR TABLE outbox".encode())
+    repaired = causes()
+    assert "publication_missing" not in repaired
+    assert f"publication {definition.postgres.publication} was missing" in repaired["events_missing"]
