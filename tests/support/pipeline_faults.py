@@ -235,16 +235,17 @@ def create_topic(scene: Scene, topic: str) -> None:
 def topic_deleted(scene: Scene) -> Repair:
     delete_topic(scene, scene.definition.kafka.topic_of("order"))
 
+    def recovered() -> bool:
+        done = scene.outboxctl("recover")
+        if "outboxctl write-off" in done.stderr:  # the records of rows that were pruned went with the topic
+            succeed(scene, "write-off", "--reason", "pruned before the topic was deleted")
+        return done.returncode == 0
+
     def repair() -> None:
         succeed(scene, "apply")
-        recovered_or_written_off(scene)
+        until(recovered, "recover", pause_seconds=1.0)
 
     return repair
-
-
-def recovered_or_written_off(scene: Scene) -> None:
-    """Publish a deleted topic's rows again. The records of rows that were pruned are lost with it."""
-    succeed(scene, "recover")
 
 
 def small_topic_recreated(scene: Scene) -> Repair:

@@ -10,6 +10,7 @@ import psycopg
 from fixtures.relay import Relayed
 from outbox_connectors.definition import Definition, Secret
 from outbox_pipeline.reconciliation import Standing
+from outbox_pipeline.servers import gap_table
 from outbox_pipeline.watch.assess import findings_of
 from outbox_pipeline.watch.facts import facts_of
 from outbox_pipeline.watch.gap_memory import GapMemory
@@ -74,6 +75,8 @@ def test_a_fault_is_stored_as_a_gap_where_rows_are_not_compared(relayed: Relayed
         facts = GapMemory(definition).noted(facts_of(history_of([sample]), sample, Thresholds()))
         return {found.code: found.cause for found in findings_of(facts)}
 
+    with relayed.connect() as conn:
+        gap_table.create(conn, definition)
     assert "publication_missing" in causes()
     with relayed.connect() as conn:
         conn.execute(f"CREATE PUBLICATION {definition.postgres.publication} FOR TABLE outbox".encode())
