@@ -28,7 +28,7 @@ from fixtures.pipeline_under_watch import Scene
 from outbox_pipeline import outbox
 from support.event_ledger import OVERDUE_SECONDS, READING_SECONDS, WAITING_SECONDS, EventLedger
 from support.free_port import free_port
-from support.pipeline_faults import KINDS, pruned
+from support.pipeline_faults import KINDS, pruned, topic_deleted
 from support.run_length import SEED, sized
 from support.waiting import PATIENCE_SECONDS, until
 
@@ -153,7 +153,7 @@ def drive(scene: Scene, lasting: Lasting, answers: Answers, ledger: EventLedger)
         span = [time.time(), float("inf")]
         if kind.loses:
             lasting.spans.append(span)
-        if kind.silent or kind.removes:
+        if kind.silent or kind.removes or kind.start is topic_deleted:
             await_readers(answers, ledger)
             until(lambda: not answers.known["missing"], "the end of the fault before")
         repair = kind.start(scene)
