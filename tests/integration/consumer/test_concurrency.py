@@ -135,6 +135,25 @@ def test_failures_keep_the_order_of_each_key(bench: Bench, policy: Any) -> None:
     bench.applied_in_order()
 
 
+def test_a_time_limit_that_ends_a_first_statement_harms_no_other_event(bench: Bench) -> None:
+    """The limit strikes while the handler waits for a connection, connects, begins or executes."""
+    app, tried = bench.app(concurrency=8, pool_size=2), set[int]()
+
+    @app.handler("Placed")
+    async def placed(conn: psycopg.AsyncConnection[Any], event: Event) -> None:
+        if (n := event.data["n"]) % 3 == 0 and n not in tried:
+            tried.add(n)
+            async with asyncio.timeout(n % 30 / 1000):
+                await conn.execute("SELECT pg_sleep(0.1)")
+        await asyncio.gather(conn.execute("SELECT"), write(conn, event))
+
+    send(bench, [str(n % 20) for n in range(90)])
+    with running(app):
+        until(lambda: app.counters.processed == 90)
+    bench.applied_once()
+    bench.applied_in_order()
+
+
 def test_on_failure_stop_ends_the_consumer_before_the_event(bench: Bench) -> None:
     app = bench.app(concurrency=4, retry=RetryStrategy(max_attempts=1))
     app.handler("Placed", on_failure="stop")(lambda conn, event: 1 / (event.data["n"] - 2))
