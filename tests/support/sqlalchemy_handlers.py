@@ -377,7 +377,7 @@ async def fails_while_statements_run(session: AsyncSession, event: Event) -> Non
         raise LookupError
 
     write(session, event)
-    await asyncio.gather(session.execute(select(1)), session.execute(select(2)), fail())
+    await asyncio.gather(session.execute(select(1)), session.execute(select(1)), fail())
 
 
 def awaiting(function: Callable[..., Any]) -> Callable[..., Any]:
