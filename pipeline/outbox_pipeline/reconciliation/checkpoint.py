@@ -109,6 +109,8 @@ class Checkpoint:
     witness: Witness | None = None
     relayed: bool = False
     tally: Tally = field(default_factory=Tally)
+    surplus: int | None = 0  # rows inserted beyond what the sequence gave out; None: the count means nothing
+    unvouched: int = 0  # there may be rows up to this position that were never compared
     unkept_at: float | None = None  # when rows were last seen to be deleted before they could be compared
 
     # -- the servers' identity
@@ -133,6 +135,7 @@ class Checkpoint:
             group.unlisted += len(group.positions & again) if group.outcome is Outcome.MISSING else 0
         self.forget(again)
         self.position, self.marks = min(self.position, last), []
+        self.surplus = None
 
     def start_over(self, numbering: Sequence[int], *, ids_repeat: bool) -> None:
         """Compare all rows again, because they were numbered anew.
@@ -147,6 +150,7 @@ class Checkpoint:
             group.positions, group.unlisted = PositionSet(), group.unlisted + lost
         self.groups = [group for group in self.groups if group.unlisted]
         self.position, self.delivered, self.in_flight = 0, 0, PositionSet()
+        self.surplus, self.unvouched = None, 0
         self.marks, self.proven_at, self.tally, self.witness = [], None, Tally(), None
         for topic in self.topics.values():
             topic.trimmed = [0] * len(topic.trimmed)
@@ -363,6 +367,20 @@ class Checkpoint:
             undecided = self.positions(Outcome.EXPIRED) | self.in_flight
             rows = group.positions & (self.sought if given_up else undecided)
             self.record(group.outcome, group.topic, group.reason, rows, group.since)
+
+    def note_insertions(self, inserted: int, last: int, at: float) -> None:
+        """Look for rows behind the checkpoint: every other row takes a new value of the sequence.
+
+        `inserted` is PostgreSQL's count, which can only be too low. `last` is the sequence's value after it.
+        """
+        if self.surplus is None or inserted - last <= self.surplus:
+            return
+        if self.relayed or not self.position:
+            self.surplus = None
+            return
+        reason = "inserted with positions that had been passed; outboxctl audit compares them"
+        self.groups.append(Group(Outcome.UNKNOWN, "", reason, at, unlisted=inserted - last - self.surplus))
+        self.surplus, self.unvouched = inserted - last, self.position
 
     def note_deletions(self, deleted: int, at: float) -> None:
         """Look for rows that were deleted before they could be compared. `deleted` is PostgreSQL's count."""

@@ -91,6 +91,8 @@ def compare(
             conn.execute(statements.get("audit_set_snapshot"))
             condition = _condition(shape, since, before, after, shard)
             rows = Rows(conn, whole, shape, read_state(conn, whole, shape), condition)
+            if rows.share_positions():  # then only their physical places tell the rows apart
+                rows, stored = Rows(conn, whole, shape, replace(rows.state, sequence=None), condition), None
             routing = Routing.of(whole, shape)
             if since:
                 routing = replace(routing, form=replace(routing.form, since=time_text(since).encode()))
@@ -146,7 +148,9 @@ class _Run:
         deadline = inf
         with borrowed(POOLS.of(definition.kafka), definition) as kafka:
             for _ in pauses(inf, tick, lambda: not checkpoint.relayed):
-                rows.state = read_state(rows.conn, definition, rows.shape)
+                rows.state = replace(
+                    read_state(rows.conn, definition, rows.shape), sequence=rows.state.sequence
+                )
                 keep = self._on_records is not None
                 this = Round(
                     definition, self._routing, checkpoint, rows, kafka, inf, self._observe, keep, self._stored

@@ -21,7 +21,7 @@ from psycopg.types.json import Jsonb
 from outbox_connectors.definition import Definition
 from outbox_pipeline import sql as statements
 from outbox_pipeline.errors import Failed, Refused
-from outbox_pipeline.reconciliation.checkpoint import Checkpoint, Mark
+from outbox_pipeline.reconciliation.checkpoint import EVERYTHING, Checkpoint, Mark
 from outbox_pipeline.reconciliation.position_set import PositionSet
 from outbox_pipeline.reconciliation.rounds import POOLS, Round, Routing, borrowed, pauses
 from outbox_pipeline.reconciliation.rows import Rows, ServerState, open_session, read_state, unreadable
@@ -130,6 +130,8 @@ class Reconciler:
             mark = Mark(
                 state.at, this.vouched(self._lock_holder), this.ends(), rows.last_position(), rows.writers()
             )
+            if state.always:
+                checkpoint.note_insertions(state.inserted, mark.position, state.at)
             checkpoint.add_mark(mark)
             checkpoint.settle(mark.writers, rows.log_end())
             if (target := checkpoint.target) and this.admit(target):
@@ -157,10 +159,15 @@ class Reconciler:
     def deletable(self) -> sql.Composable | None:
         """Return the SQL condition for rows that are delivered, superseded or written off.
 
-        Returns None if the checkpoint cannot vouch for every row, since writers could insert behind it.
+        Returns None if the checkpoint cannot vouch for every row, since rows may have appeared behind it.
         """
         with self._loaded() as rows:
-            if self._obstacle or not rows.state.always:
+            if self._obstacle or not rows.state.always or rows.share_positions():
+                return None
+            if (
+                self._checkpoint.unvouched
+                and (rows.first_after(0) or EVERYTHING) <= self._checkpoint.unvouched
+            ):
                 return None
             last, kept = (
                 sql.Literal(self._checkpoint.position),
@@ -325,4 +332,8 @@ class Reconciler:
 def _substance(document: dict[str, Any]) -> dict[str, Any]:
     """Leave out what changes with time alone, so that an idle pipeline writes nothing."""
     marks = sorted({mark["position"] for mark in document["marks"]})
-    return {**document, "marks": marks, "proven_at": document["proven_at"] is not None}
+    return {
+        **document,
+        "marks": marks,
+        "proven_at": document["proven_at"] is not None,
+    }

@@ -25,6 +25,7 @@ from outbox_pipeline.servers.outbox_shape import Connection, IdKind, OutboxShape
 from outbox_pipeline.servers.relay_names import relay_names
 
 BATCH_ROWS: Final = 5000
+_SCAN_POSITIONS: Final = 2_000_000
 # Key columns whose text in PostgreSQL is also the text in the record.
 _KEY_TYPES: Final = ("text", "character varying", "uuid", "smallint", "integer", "bigint")
 # The bytes of a record's value, by the type of the payload column.
@@ -50,6 +51,7 @@ class ServerState:
     leaves: Sequence[int]
     ids_indexed: bool
     deleted: int
+    inserted: int
     sequence: str | None  # None unless a sequence numbers the rows in the order of their INSERTs
     always: bool  # writers cannot choose the position
     last: int | None  # the sequence's value; None without the privilege
@@ -64,6 +66,7 @@ class RowGroup:
     shard: int  # from 0
     archived: bool
     numbers: PositionSet
+    count: int  # more than the numbers if rows share a position
 
 
 def read_state(conn: Connection, definition: Definition, shape: OutboxShape) -> ServerState:
@@ -197,7 +200,7 @@ class Rows:
             for kind, shard, archived, numbers in cursor.stream(
                 self._statement("reconcile_read_groups"), values
             ):
-                yield RowGroup(self._topic(kind), shard, archived, PositionSet.of(numbers))
+                yield RowGroup(self._topic(kind), shard, archived, PositionSet.of(numbers), len(numbers))
 
     def by_topic(self, first: int, last: int) -> dict[str, PositionSet]:
         """Read the rows with numbers from `first` to `last`."""
@@ -205,6 +208,16 @@ class Rows:
         for group in self.groups(first, last):
             found[group.topic] |= group.numbers
         return found
+
+    def share_positions(self) -> bool:
+        """Return whether two rows have the same position, which only `setval` or a writer can bring about."""
+        first = self.first_after(-EVERYTHING) if self.state.sequence else None
+        while first is not None:
+            groups = list(self.groups(first, first + _SCAN_POSITIONS))
+            if sum(one.count for one in groups) > len(PositionSet.union(one.numbers for one in groups)):
+                return True
+            first = first + _SCAN_POSITIONS + 1 if groups else self.first_after(first)
+        return False
 
     def match(
         self,

@@ -65,6 +65,10 @@ SELECT
         )
     ) AS ids_indexed,
     (SELECT coalesce(sum(pg_stat_get_tuples_deleted(oid)), 0)::bigint FROM leaves WHERE suffix = '') AS deleted,
+    -- A dead letter that is requeued keeps its position, so it does not count.
+    (SELECT coalesce(sum(pg_stat_get_tuples_inserted(oid)), 0)::bigint FROM tables WHERE suffix = '')
+        - (SELECT coalesce(sum(pg_stat_get_tuples_deleted(oid)), 0)::bigint FROM tables WHERE suffix = 'dead_letter')
+        AS inserted,
     (SELECT seqrelid::regclass::text FROM numbered) AS sequence,
     coalesce((SELECT always FROM numbered), false) AS always,
     (

@@ -230,6 +230,28 @@ def test_a_restored_or_renumbered_outbox_claims_no_more_than_it_has(by_hand: Han
         assert reconciler.deletable() is None
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("position", [3, 6], ids=["of another row", "of a rollback"])
+def test_a_row_behind_the_checkpoint_is_not_taken_for_delivered(
+    by_hand: HandPublished, position: int
+) -> None:
+    by_hand.write(5)
+    with by_hand.relayed.connect() as conn, conn.transaction(force_rollback=True):
+        outbox.add_many(conn, by_hand.relayed.events(["gone"]))
+    by_hand.publish()
+    with Reconciler(by_hand.definition) as reconciler:
+        by_hand.decided(reconciler)
+        [(late,)] = by_hand.run(
+            "INSERT INTO outbox OVERRIDING SYSTEM VALUE"
+            " VALUES (gen_random_uuid(), 'order', 'k2', 'Late', 1, '{}', now(), %s) RETURNING id::text",
+            position,
+        )
+        until(lambda: reconciler.step().unknown == 1, "the statistics of the row")
+        assert reconciler.deletable() is None
+    with compare(by_hand.definition, final=True) as found:
+        assert (found.written, found.standing.missing_ids) == (6, (late,))
+
+
 def _missing(by_hand: HandPublished, reconciler: Reconciler) -> list[Any]:
     by_hand.decided(reconciler)
     return [row for batch in reconciler.rows(Outcome.MISSING) for row in batch]
