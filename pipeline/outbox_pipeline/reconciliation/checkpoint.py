@@ -457,7 +457,7 @@ class Checkpoint:
         """Read what `document` has written. Raises LookupError, TypeError or ValueError for anything else."""
         if document["format"] != FORMAT:
             raise ValueError(f"its format is {document['format']!r}, not {FORMAT}")
-        found = cls(**{one.name: document[one.name] for one in fields(cls)})
+        found = cls(**{one.name: document[one.name] for one in fields(cls) if one.name in document})
         found.in_flight = PositionSet.decoded(document["in_flight"])
         found.groups = [
             Group(
