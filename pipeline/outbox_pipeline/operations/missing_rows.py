@@ -13,7 +13,7 @@ from outbox_pipeline.connect.client import ConnectClient
 from outbox_pipeline.errors import Failed
 from outbox_pipeline.operations import delivery, replay, switch
 from outbox_pipeline.operations.delivery import Connection, Say
-from outbox_pipeline.reconciliation import OutboxRow, Outcome, compare
+from outbox_pipeline.reconciliation import OutboxRow, Outcome, compaction, compare
 from outbox_pipeline.relay import dead_letters
 from outbox_pipeline.servers import publisher, time_limits, topics
 from outbox_pipeline.servers.kafka import administrator
@@ -61,9 +61,7 @@ def not_overtaken(
     In a compacted topic, a row that follows a newer record of its key would take the key back. If such a
     topic is among them, the publisher is paused until the block ends, and the rows are compared once more.
     """
-    names = sorted({row.topic for row in rows})
-    configs = topics.configs(administrator(definition.kafka), names, time_limits.KAFKA_OFFSETS)
-    if not any("compact" in (config["cleanup.policy"].value or "") for config in configs.values()):
+    if not (rows and compaction.compacted_topics(definition, rows)):
         yield rows
         return
     say("pausing the publisher: rows of a compacted topic must not follow newer ones")
@@ -104,6 +102,12 @@ def publish(
     `dead`. Without `dead`, it raises Failed.
     """
     say(definition.about(f"{len(rows):,} rows are not in any topic"))
+    if rows and (held := {row.id for row in compaction.possibly_superseded(conn, definition, rows)}):
+        say(
+            f"warning: {len(held):,} of them are not published: their compacted topic has a record of the "
+            "key that may be newer; decide with outboxctl replay or outboxctl write-off"
+        )
+        rows = [row for row in rows if row.id not in held]
     if not rows:
         return 0
     if not definition.connect.adopted:

@@ -233,7 +233,7 @@ class Rows:
         compared unless they are empty. Returns the rows' numbers, and for each the index of its record.
         """
         values = {
-            "ids": self._id_array(ids),
+            "ids": self.id_array(ids),
             "keys": ",".join(map(bytes.hex, keys)) + "," if keys else None,
             "digests": ",".join(map(bytes.hex, digests)) if digests else None,
             "template": self._definition.kafka.topic,
@@ -249,7 +249,8 @@ class Rows:
                 numbers, places = self._one("reconcile_match_by_scan", values)
         return numbers or [], places or []
 
-    def _id_array(self, ids: Sequence[bytes]) -> str | list[str]:
+    def id_array(self, ids: Sequence[bytes]) -> str | list[str]:
+        """Return the ids of records as a parameter for an array of the id column's type."""
         if self.shape.id_kind is not IdKind.TEXT:
             return "{" + b",".join(ids).decode() + "}"
         encoding = self.conn.info.encoding  # what the database cannot hold is the id of no row

@@ -82,10 +82,11 @@ def books(pipeline: Pipeline) -> AuditReport:
 
 
 def records(pipeline: Pipeline) -> list[Message]:
-    """Read the events; Debezium's own topic of transactions has the same prefix."""
-    transactions = f"{pipeline.site.definition.topic_prefix}.transaction"
+    """Read the events; the topics of transactions and heartbeats have the same prefix."""
+    definition = pipeline.site.definition
+    others = (f"{definition.topic_prefix}.transaction", definition.heartbeat_topic)
     read = Relayed(pipeline.site, pipeline.folder / "none.yaml").read()
-    return [message for message in read if message.topic() != transactions]
+    return [message for message in read if message.topic() not in others]
 
 
 def as_written(message: Message) -> tuple[object, ...]:

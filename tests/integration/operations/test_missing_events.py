@@ -132,6 +132,24 @@ def test_a_key_that_is_written_during_a_recovery_is_not_taken_back(
 
 
 @pytest.mark.slow
+def test_a_newer_record_counts_although_its_row_is_gone(connected: Relayed) -> None:
+    """An older record whose row is gone holds nothing back."""
+    connected.write(1, keys=1, aggregate_type="price")
+    connected.write(2, keys=2, aggregate_type="price")
+    first, *_ = connected.written
+    overtaken, last = skip(connected, "other", "k0", aggregate_type="price")
+    [newer] = connected.events(["other"], aggregate_type="price")
+    with connected.connect() as conn:
+        with conn.transaction():
+            outbox.add_many(conn, [newer], keep=False)
+        conn.execute("DELETE FROM outbox WHERE id = %s", (first,))
+    done = run(connected, "recover", *LONG_WAIT, exits=ExitCode.CRITICAL)
+    assert (done["published"], done["audit"]["missing"]) == (1, [overtaken])
+    on_kafka = {arrival(message).header("id") for message in connected.read()}
+    assert (overtaken in on_kafka, last in on_kafka) == (False, True)
+
+
+@pytest.mark.slow
 def test_prune_beside_a_stopped_connector(connected: Relayed) -> None:
     connected.write(20)
     run(connected, "audit", *LONG_WAIT)

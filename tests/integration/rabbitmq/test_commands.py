@@ -46,7 +46,7 @@ def test_plan_and_apply_create_outbox_and_exchange(unapplied: ToRabbitMQ) -> Non
     assert site.run("apply", "--dry-run").code == 3
     planned = site.run("--json", "plan").document()["objects"]
     missing = [one["kind"] for one in planned if one["state"] == "missing"]
-    assert missing == ["table", "dedup", "relay", "index", "exchange"]
+    assert missing == ["table", "dedup", "index", "checkpoint", "relay", "index", "exchange"]
     assert "bind queues" in site.run("apply").err
     assert "inequivalent arg 'type'" in site.run("plan", relay={"exchange_type": "fanout"}).out
     assert site.await_verdict("relay_not_running")["unseen"] == []
