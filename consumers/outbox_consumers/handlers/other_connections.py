@@ -7,8 +7,9 @@ from __future__ import annotations
 
 import logging
 import sys
+import threading
 from collections.abc import Callable
-from contextvars import ContextVar
+from contextvars import ContextVar, Token
 from functools import cache
 from typing import Any, Final
 
@@ -22,6 +23,22 @@ log = logging.getLogger("outbox_consumers")
 RUNNING: Final[ContextVar[tuple[str, str | None] | None]] = ContextVar("outbox_handler", default=None)
 # Marks the connection that holds the transaction: another thread has another one of the same alias.
 HOLDS_TRANSACTION: Final = "outbox_transaction"
+# No context follows a handler into a thread that it starts. So a write is suspect if it comes, while a
+# handler runs, from a thread that has never called a handler or served a request.
+_running_in_threads: Final[dict[int, str]] = {}  # event types, by thread
+_thread: Final = threading.local()
+
+
+def begin_call(event_type: str, alias: str | None) -> Token[Any]:
+    """Note that a handler runs. Pass the result to `end_call`."""
+    _running_in_threads[threading.get_ident()] = event_type
+    return RUNNING.set((event_type, alias))
+
+
+def end_call(token: Token[Any]) -> None:
+    """Note that the handler has ended."""
+    _running_in_threads.pop(threading.get_ident(), None)
+    RUNNING.reset(token)
 
 
 def watch() -> None:
@@ -29,6 +46,7 @@ def watch() -> None:
     signals = sys.modules.get("django.db.backends.signals")
     if signals is not None and sys.modules["django.conf"].settings.configured:
         _watch_new(signals.connection_created)
+        _note_thread()
         for connection in sys.modules["django.db"].connections.all(initialized_only=True):
             _watch(connection)
 
@@ -36,6 +54,11 @@ def watch() -> None:
 @cache
 def _watch_new(connection_created: Any) -> None:
     connection_created.connect(_watch)
+    sys.modules["django.core.signals"].request_started.connect(_note_thread)
+
+
+def _note_thread(**_: object) -> None:
+    _thread.known = True
 
 
 def _watch(connection: Any, **_: object) -> None:
@@ -54,6 +77,9 @@ def _inspect(execute: Callable[..., Any], statement: object, values: object, man
                 remedy=f"write to {alias!r} in the handler's thread, or do it in transaction.on_commit()",
             )
         _warn(event_type, connection.alias)
+    elif running is None and not hasattr(_thread, "known") and _running_in_threads and writes(str(statement)):
+        for event_type in list(_running_in_threads.values())[:1]:
+            _warn_of_thread(event_type)
     return execute(statement, values, many, context)
 
 
@@ -63,4 +89,13 @@ def _warn(event_type: str, alias: str) -> None:
         "the handler of %s writes on Django's own connection %r, outside the transaction of its event, so "
         "a retry or a crash repeats the write; pass sessions=django.db.connection instead of dsn=",
         event_type, alias,
+    )  # fmt: skip
+
+
+@cache
+def _warn_of_thread(event_type: str) -> None:
+    log.warning(
+        "the thread %r wrote with Django while the handler of %s ran; if the handler gave it that work, "
+        "the write is outside the transaction of its event, and a retry or a crash repeats it",
+        threading.current_thread().name, event_type,
     )  # fmt: skip

@@ -100,7 +100,7 @@ class HandlerTransaction(ABC):
         if not self.called:
             other_connections.watch()
         self.called += events
-        running = other_connections.RUNNING.set((route.event_type, self.django_alias))
+        running = other_connections.begin_call(route.event_type, self.django_alias)
         try:
             if route.span is None:
                 self._run(route, events)
@@ -118,7 +118,7 @@ class HandlerTransaction(ABC):
         except BaseException as error:
             raise HandlerInterrupted(f"the handler ended with {error!r}") from error
         finally:
-            other_connections.RUNNING.reset(running)
+            other_connections.end_call(running)
         self._verify()
 
     @contextmanager

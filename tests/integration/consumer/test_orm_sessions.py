@@ -8,6 +8,7 @@ import ssl
 import threading
 import time
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, contextmanager
 from typing import Any
 
@@ -277,6 +278,19 @@ def test_a_handler_that_commits_a_second_session_is_told(
         orm.in_a_test(lambda held: app.test([Event(bench.topic, {"n": 1})], held))
     assert outcomes(bench) == [1]
     assert f"{bench.topic} commits a session of its own" in caplog.text
+
+
+def test_a_write_from_a_handler_s_own_thread_is_told(bench: Bench, caplog: pytest.LogCaptureFixture) -> None:
+    def write(event: Event) -> None:
+        django_handlers.write(event)
+        connection.close()
+
+    bench.run(TABLES)
+    with opened("django", bench.dsn) as orm, ThreadPoolExecutor() as threads:
+        app = app_of(bench, orm.sessions)
+        app.handler(bench.topic)(lambda _, event: threads.submit(write, event).result())
+        orm.in_a_test(lambda held: app.test([Event(bench.topic, {"n": 1})]))
+    assert f"wrote with Django while the handler of {bench.topic} ran" in caplog.text
 
 
 def test_a_plain_consumer_says_that_django_writes_elsewhere(
