@@ -13,8 +13,7 @@ from psycopg.rows import TupleRow
 
 from outbox_connectors.definition import Definition
 from outbox_connectors.findings import Finding, Severity
-from outbox_pipeline.provision import tables
-from outbox_pipeline.reconciliation import Reconciler
+from outbox_pipeline.reconciliation.reconciler import stored_missing
 from outbox_pipeline.servers import gap_table, gaps, slots
 from outbox_pipeline.servers.plan import Plan
 from outbox_pipeline.servers.positions import RECOVER, RECOVERY
@@ -25,11 +24,7 @@ SOURCE = "tables OUTBOX_checkpoint and OUTBOX_gap"
 
 def described(conn: Connection, definition: Definition) -> str:
     """Say in one line which events are known to be missing, or may be; "" if none. Changes nothing."""
-    if tables.read(conn, definition.outbox.table) is None:
-        return ""
-    with Reconciler(definition, store=False) as reconciler:
-        missing = reconciler.standing().missing
-    if missing:
+    if missing := stored_missing(conn, definition):
         return f"{missing:,} {'event is' if missing == 1 else 'events are'} not in any topic"
     found = gap_table.open_gaps(conn, definition)
     return gaps.described(found) if found else ""

@@ -31,6 +31,7 @@ from outbox_pipeline.servers.outbox_shape import Connection, IdKind, OutboxShape
 
 APPLICATION: Final = "outboxctl reconciliation"
 STATEMENT_SECONDS: Final = 120.0
+_UNREADABLE: Final = (LookupError, TypeError, ValueError, AttributeError, zlib.error)
 _AUDIT: Final = "outboxctl audit compares the rows all at once"
 UNKEPT: Final = (
     "rows are deleted before they can be compared with Kafka (keep=False)",
@@ -58,6 +59,22 @@ def obstacle(state: ServerState, definition: Definition, shape: OutboxShape) -> 
             f"grant it SELECT on {state.sequence}",
         )
     return None
+
+
+def stored_missing(conn: Connection, definition: Definition) -> int:
+    """Return how many events the stored checkpoint calls missing; 0 if it cannot be read or trusted."""
+    table = auxiliary_tables.name(definition.outbox.table, "checkpoint")
+    name = sql.Identifier(table.schema, table.name)
+    try:
+        untrusted = trust.find_untrusted(conn, [name.as_string(conn)])
+        if any(one.owner != definition.outbox.owner for one in untrusted):
+            return 0
+        query = sql.SQL(statements.get("checkpoint_read")).format(table=name)
+        with conn.transaction():
+            row = conn.execute(query, {"version": None}).fetchone()
+        return Checkpoint.of_document(row[1]).standing(0.0).missing if row else 0
+    except (psycopg.errors.UndefinedTable, psycopg.errors.InsufficientPrivilege, *_UNREADABLE):
+        return 0  # a step says why
 
 
 class Reconciler:
@@ -284,7 +301,7 @@ class Reconciler:
             return
         try:
             self._checkpoint = Checkpoint.of_document(document) if version else Checkpoint()
-        except (LookupError, TypeError, ValueError, AttributeError, zlib.error) as error:
+        except _UNREADABLE as error:
             remedy = "delete its row: all rows are then compared again"
             raise Failed(
                 f"the checkpoint is unreadable: {error}", where=f"table {table}", remedy=remedy
