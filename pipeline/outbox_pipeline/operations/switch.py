@@ -112,14 +112,14 @@ def to_relay(
         shard_layout.refuse_other(conn, definition)  # a reshard may have held the lock
         moved = 0 if delivered_until is None else _archive_until(relayed, delivered_until)
         moved += _archive_published(relayed, refuses=True)
-        say(f"{moved:,} published rows moved to the history table")
+        say(f"{moved:,} delivered, superseded or written-off rows moved to the history table")
         if publisher.read_current(conn, definition) is not Publisher.RELAY:
             # The offset belongs to the slot, which is dropped too.
             for shard in definition.shards:
                 detach(conn, client, shard, client.reset_offsets, again="switch")
                 say(f"connector {shard.connect.connector} is stopped")
             moved += _archive_published(relayed, refuses=False)  # the connector publishes nothing any more
-            say(f"{moved:,} published rows moved to the history table; the relay publishes the others")
+            say(f"{moved:,} delivered, superseded or written-off rows in all; the relay publishes the others")
         if slots.find_any(conn, definition):
             # Until the slot is dropped, the connector remains the stored publisher.
             publisher.write(conn, definition, Publisher.CDC, publisher.SWITCH_TO_RELAY)
