@@ -19,7 +19,7 @@ from uuid import UUID
 from outbox_connectors import record
 from outbox_connectors.definition import Payload
 from outbox_connectors.errors import EventError
-from outbox_connectors.event.payload_classes import to_json
+from outbox_connectors.event.payload_classes import InvalidPayload, check_round_trip, to_json
 from outbox_connectors.record import Json, JsonText, OutboxEvent, Record
 
 _AGGREGATE_TYPE = re.compile(record.AGGREGATE_TYPE_PATTERN)
@@ -182,6 +182,7 @@ def json_text(name: str, value: object, limit: int) -> str:
             text, printed = value.text, jsonb_text(value.text)
         else:
             text = printed = to_json(value)
+            check_round_trip(value, text)
         size = len(_utf8(name, printed))
         if "\\u0000" in text and any("\0" in part for part in _strings(json.loads(text))):
             raise InvalidJson(f"{name} contains a NUL character, which PostgreSQL's jsonb cannot hold")
@@ -189,6 +190,11 @@ def json_text(name: str, value: object, limit: int) -> str:
             _check_size(name, len(jsonb_text(text).encode()), limit)
     except EventError:
         raise
+    except InvalidPayload as error:
+        raise InvalidJson(
+            f"{name} cannot be read back as {type(value).__name__}: {error}",
+            remedy="correct the value or the field, or pass a dict",
+        ) from None
     except TypeError as error:
         raise InvalidJson(f"{name} is not JSON: {error}") from None
     except ValueError as error:

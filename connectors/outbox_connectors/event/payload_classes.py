@@ -12,11 +12,13 @@ import types
 import typing
 from collections import abc
 from collections.abc import Callable, Iterable
+from contextlib import suppress
 from datetime import date, datetime, time
 from decimal import Decimal
 from enum import Enum
 from functools import cache, partial
 from importlib import import_module
+from itertools import starmap
 from typing import Any, Final, TypeAlias
 from uuid import UUID
 
@@ -122,6 +124,49 @@ def reader_of(cls: type) -> Callable[[str | bytes], Any]:
             raise InvalidPayload(f"not JSON: {error}") from None
 
     return read
+
+
+def check_round_trip(value: object, text: str) -> None:
+    """Raise InvalidPayload unless the class of `value` reads `text`, its JSON, as the same value."""
+    cls: type = type(value)
+    if (read := _own_reader(cls)) and (path := _changed(value, read(text), "$")):
+        raise InvalidPayload(f"{path}: would arrive with another value")
+
+
+@cache
+def _own_reader(cls: type) -> Callable[[str], Any] | None:
+    try:
+        return reader_of(cls) if is_payload_class(cls) else None
+    except UsageError:  # no handler can have this class
+        return None
+
+
+def _changed(sent: Any, found: Any, path: str) -> str | None:
+    """Return the path of the first value that differs by more than its type, as a UUID and its text do."""
+    if is_payload_class(type(sent)) and is_payload_class(type(found)):
+        pairs = [
+            (getattr(sent, name, None), getattr(found, name, None), f"{path}.{name}")
+            for name in _written(sent)
+        ]
+    elif sent == found or (type(sent) is float and type(found) is Decimal and sent == float(found)):
+        return None
+    elif isinstance(sent, list | tuple) and isinstance(found, list | tuple) and len(sent) == len(found):
+        pairs = [(one, found[at], f"{path}[{at}]") for at, one in enumerate(sent)]
+    elif isinstance(sent, dict) and isinstance(found, dict) and sent.keys() == found.keys():
+        pairs = [(one, found[key], f"{path}[...]") for key, one in sent.items()]
+    else:
+        with suppress(TypeError, ValueError):
+            if _encode(sent).replace('+00:00"', 'Z"') == _encode(found).replace('+00:00"', 'Z"'):
+                return None
+        return path
+    return next(filter(None, starmap(_changed, pairs)), None)
+
+
+def _written(value: Any) -> Iterable[str]:
+    """Return the names of a payload's fields, without those that pydantic is told to exclude."""
+    if fields := getattr(type(value), "__pydantic_fields__", None):
+        return [name for name, field in fields.items() if not field.exclude]
+    return [*getattr(value, "__struct_fields__", ()), *getattr(value, "__dataclass_fields__", ())]
 
 
 def _read_foreign(cls: Any, text: str | bytes, path: str = "$") -> Any:

@@ -14,7 +14,7 @@ from psycopg import errors
 from uuid_utils.compat import uuid7
 
 from outbox_connectors.clients.drivers import Joined, PackedIds, Steps, run, sqlstate_of, transaction_of
-from outbox_connectors.event.payload_classes import is_encoded
+from outbox_connectors.event.payload_classes import check_round_trip, is_encoded, is_payload_class, to_json
 from outbox_connectors.event.trace_context import current_traceparent
 from outbox_consumers.errors import InboxUnusable, UsageError
 from outbox_consumers.event import Event
@@ -73,6 +73,8 @@ class Job:
                 remedy="pass the value itself, or the string as bytes",
             )
         try:
+            if is_payload_class(type(self.data)):
+                check_round_trip(self.data, to_json(self.data))
             return Event(
                 self.type,
                 self.data,

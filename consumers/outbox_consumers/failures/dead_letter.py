@@ -175,7 +175,9 @@ class DeadLetters:
         self._counters.dead_letters += 1
         self._limiter.note_dead_letter()
         extra = about(event, history.attempts)
-        log.error("dead letter %r after %d attempts: %s", event, history.attempts, error, extra=extra)
+        log.error(
+            "dead letter %r after %d attempts: %s", event, history.attempts, describe(error), extra=extra
+        )
 
     def note_handled(self, events: int) -> None:
         """Count events that were handled successfully.

@@ -13,7 +13,7 @@ from typing import Any, Final
 import psycopg
 
 from outbox_consumers.event import Event, about
-from outbox_consumers.failures.dead_letter import DeadLetters, FailureHistory
+from outbox_consumers.failures.dead_letter import DeadLetters, FailureHistory, describe
 from outbox_consumers.failures.parked import Parked
 from outbox_consumers.handlers.routes import REJECT_STALE, Route
 from outbox_consumers.handlers.session import ConsumerSession
@@ -156,7 +156,7 @@ class EventTransaction:
             self._parked.park(transaction, event, history, error, delay)
         self._counters.parked += 1
         text = "parked %r, trying again in %.1f s; later events with its key wait: %s"
-        log.error(text, event, delay, error, extra=about(event, history.attempts))
+        log.error(text, event, delay, describe(error), extra=about(event, history.attempts))
 
     def _call_handlers(
         self,

@@ -173,5 +173,5 @@ class Unparker:
         self._counters.transient += transient
         log.error(
             "parked %r failed, attempt %d, trying again in %.1f s: %s",
-            parked.event, attempts, delay, failure.error, extra=about(parked.event, attempts),
+            parked.event, attempts, delay, describe(failure.error), extra=about(parked.event, attempts),
         )  # fmt: skip

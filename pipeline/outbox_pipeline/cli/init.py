@@ -42,4 +42,5 @@ def init(invocation: Invocation, pipeline: str, database: str | None, destinatio
         if schema:
             output.line(f"written: {schema}, for your editor")
         output.progress("next: review the definition, then run outboxctl plan and outboxctl apply")
+        output.progress("without Kafka Connect, run outboxctl relay --init and outboxctl relay instead")
     return ExitCode.OK

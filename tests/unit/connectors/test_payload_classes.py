@@ -17,7 +17,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from outbox_connectors.errors import UsageError
-from outbox_connectors.event import jsonb_text
+from outbox_connectors.event import InvalidJson, json_text, jsonb_text
 from outbox_connectors.event.payload_classes import InvalidPayload, reader_of, to_json
 
 Sku = NewType("Sku", str)
@@ -147,3 +147,49 @@ def test_a_type_without_a_json_form_is_refused_at_once() -> None:
 
     with pytest.raises(UsageError, match=r"Timed\.took has the type timedelta"):
         reader_of(Timed)
+
+
+class Lossy(pydantic.BaseModel):
+    out: str | None = pydantic.Field(default=None, serialization_alias="Out")
+    into: str | None = pydantic.Field(default=None, validation_alias="Into")
+    token: pydantic.SecretStr | None = None
+    ratio: float | None = None
+    hidden: int = pydantic.Field(default=0, exclude=True)
+    free: Any = None
+
+
+class Measured(msgspec.Struct):
+    ratio: float | None
+
+
+@dataclass
+class Counted:
+    order_id: Any
+    seen: int = field(init=False, default=0)
+
+    def __post_init__(self) -> None:
+        self.seen = int(isinstance(self.order_id, UUID))
+
+
+@pytest.mark.parametrize(
+    ("payload", "path"),
+    [
+        (Lossy(out="secret"), "out"),
+        (Lossy.model_validate({"Into": "secret"}), "into"),
+        (Lossy(token=pydantic.SecretStr("secret")), "token"),
+        (Lossy(ratio=float("inf")), "ratio"),
+        (Measured(float("nan")), "ratio"),
+        (Counted(UUID(int=1)), "seen"),
+        (Line(Sku("a"), json.loads("null")), "price"),
+    ],
+)
+def test_a_value_that_would_not_survive_is_not_written(payload: object, path: str) -> None:
+    with pytest.raises(InvalidJson, match=rf"cannot be read back as \w+: \$\.{path}: ") as caught:
+        json_text("payload", payload, 1000)
+    assert "secret" not in str(caught.value)
+
+
+def test_a_value_that_only_changes_its_type_is_written() -> None:
+    free = {"id": UUID(int=1), "at": [datetime(2026, 1, 2, tzinfo=UTC)], "pair": (Decimal("0.10"), 2)}
+    for payload in (Lossy(hidden=1, free=free), Everything(free=free), Line(Sku("a"), json.loads("0.1"))):
+        assert json_text("payload", payload, 1000) == to_json(payload)
