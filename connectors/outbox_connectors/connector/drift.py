@@ -112,6 +112,8 @@ def _changed(
             routes = False  # the list still includes the outbox, along with other tables
         if definition.connect.adopted and key in _ERROR_HANDLING:
             routes = False  # it may have run like this for years; `apply` corrects it
+        if definition.connect.adopted and "predicate" in key and not any("predicate" in one for one in live):
+            routes = False  # every event is routed; `apply` adds the predicate along with the heartbeats
         yield Drift(key, _shown(key, have), _shown(key, wanted.get(key)), routes, protecting[key].why)
 
 

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 import pytest
 
 from outbox_connectors.connector.drift import drift
@@ -93,3 +95,11 @@ def test_a_connector_that_apply_did_not_make_means_its_own_values() -> None:
 
 def test_a_reference_is_not_compared() -> None:
     assert drift(DEFINITION, {**OURS, "table.include.list": "${file:/x:tables}"}, 18) == ()
+
+
+def test_an_adopted_connector_routes_its_events_before_it_has_the_predicate() -> None:
+    adopted = replace(DEFINITION, connect=replace(DEFINITION.connect, adopted=True, config=OURS))
+    live = {key: value for key, value in OURS.items() if "predicate" not in key}
+    found = drift(adopted, live, 18)
+    assert "predicates" in {one.key for one in found}
+    assert not any(one.routes for one in found)

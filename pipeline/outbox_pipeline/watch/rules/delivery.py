@@ -186,7 +186,7 @@ def configuration_drift(facts: Facts) -> Finding | None:
     return Finding(
         VerdictKey.CONFIGURATION_DRIFT,
         Severity.CRITICAL if routes else Severity.WARNING,
-        f"connector {facts.names.connector} was changed: {first}{others}; {effect}",
+        f"connector {facts.names.connector} differs from its definition: {first}{others}; {effect}",
         restore(facts, lost=bool(routes)),
         evidence={"drift": [str(one) for one in found[:SHOWN]]},
     )
