@@ -61,7 +61,7 @@ groups:
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: "the connector of pipeline {{ $labels.pipeline }} keeps failing because a message or row is too large; run outboxctl recover to get past it"
+          summary: "the connector of pipeline {{ $labels.pipeline }} keeps failing because a message or row is too large"
           runbook: outboxctl runbook OutboxMessageTooLarge
 
       - alert: OutboxConnectorLeftStopped

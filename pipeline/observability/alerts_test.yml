@@ -231,7 +231,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: critical, pipeline: shop}
             exp_annotations:
-              summary: "the connector of pipeline shop keeps failing because a message or row is too large; run outboxctl recover to get past it"
+              summary: "the connector of pipeline shop keeps failing because a message or row is too large"
               runbook: outboxctl runbook OutboxMessageTooLarge
   - name: OutboxMessageTooLarge keeps quiet
     interval: 1m

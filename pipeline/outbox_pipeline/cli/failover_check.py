@@ -9,6 +9,7 @@ import click
 from psycopg.conninfo import conninfo_to_dict, make_conninfo
 
 from outbox_connectors.definition import Secret
+from outbox_connectors.errors import Unreachable
 from outbox_connectors.findings import Severity
 from outbox_pipeline.cli import Invocation, output, pass_invocation
 from outbox_pipeline.cli.doctor import print_finding
@@ -40,7 +41,10 @@ def failover_check(invocation: Invocation, standby: str) -> int:
         shared = {**conninfo_to_dict(definition.postgres.admin.value), "hostaddr": None}
         address = make_conninfo("", **{**shared, "target_session_attrs": "any", **conninfo_to_dict(standby)})
         there = replace(definition, postgres=replace(definition.postgres, admin=Secret(address)))
-        second = opened.enter_context(postgres.as_admin(there, "outboxctl", only_look=True))
+        try:
+            second = opened.enter_context(postgres.as_admin(there, "outboxctl", only_look=True))
+        except Unreachable as error:
+            raise Unreachable(error.problem, where=error.where, remedy="check --standby") from error
         client = opened.enter_context(ConnectClient(definition.connect)) if definition.connect.url else None
         found = check(primary, second, client, definition)
     target = CommandTarget.of(definition)

@@ -14,14 +14,15 @@ there or later. Transactions are sent whole, in commit order.
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
 
 import psycopg
 from psycopg.rows import class_row
 
-from outbox_connectors.definition import Definition
-from outbox_connectors.findings import Finding, Severity
+from outbox_connectors.connector.config_view import View
+from outbox_connectors.definition import Capture, Definition
+from outbox_connectors.findings import Finding, NextStep, Severity
 from outbox_pipeline import sql
 from outbox_pipeline.connect.client import SourceOffset
 from outbox_pipeline.errors import Refused
@@ -29,6 +30,7 @@ from outbox_pipeline.servers import lsn, slots, time_limits
 from outbox_pipeline.servers.positions import (
     PLUGIN,
     LogMark,
+    PositionCode,
     SlotAndOffset,
     StoredOffset,
     contradicts,
@@ -36,6 +38,7 @@ from outbox_pipeline.servers.positions import (
     judge,
 )
 from outbox_pipeline.servers.postgres import server_major
+from outbox_pipeline.servers.shell_commands import CommandTarget
 from outbox_pipeline.servers.slot_holder import Process, holder_kind
 from outbox_pipeline.servers.slots import LiveSlot
 
@@ -221,7 +224,17 @@ def verdicts(positions: Positions) -> tuple[Finding, ...]:
 
     There is always at least one finding.
     """
-    return judge(state_of(positions))
+    found = judge(state_of(positions))
+    if "connector.class" not in positions.config or View(positions.config, None, None, None).is_for_outbox:
+        return found
+    # For ordinary tables a snapshot is no fault, and nothing can be published again.
+    target = CommandTarget(("--connector",), capture=Capture.TABLES)
+    return tuple(
+        replace(one, severity=Severity.OK, next_step=NextStep())
+        if one.code == PositionCode.SNAPSHOT_AHEAD
+        else replace(one, next_step=target.address(one.next_step))
+        for one in found
+    )
 
 
 def state_of(positions: Positions) -> SlotAndOffset:

@@ -26,6 +26,7 @@ from typing import Any
 import psycopg
 from psycopg.rows import class_row
 
+from outbox_connectors.connector.config_view import View
 from outbox_connectors.profile import FIXES_COMMIT_OFFSETS, Version
 from outbox_pipeline import sql
 from outbox_pipeline.connect.client import ConnectClient, SourceOffset
@@ -123,11 +124,14 @@ def drops_slot(config: Mapping[str, str] | None) -> bool:
 
 def protect_slot(client: ConnectClient, name: str, action: str) -> None:
     """Raise Refused if stopping the connector's task would drop its slot (`slot.drop.on.stop=true`)."""
-    status = client.status(name) if drops_slot(client.config(name)) else None
+    config = client.config(name) or {}
+    status = client.status(name) if drops_slot(config) else None
     if status is not None and status.tasks:
         raise Refused(
             f"{action} of connector {name} refused, rows could be lost: {DROPS_SLOT}",
-            remedy="outboxctl recover  # fixes this setting and publishes the rows written meanwhile",
+            remedy="outboxctl recover  # fixes this setting and publishes the rows written meanwhile"
+            if View(config, None, None, None).is_for_outbox
+            else "plan a new snapshot: even changing this setting stops the task once",
         )
 
 

@@ -138,34 +138,38 @@ def examine_without_outbox(definition: Definition) -> Report:
 
     What cannot be read, because PostgreSQL or Kafka Connect does not answer, is listed as `unseen`.
     """
-    config, name = definition.connect.config, definition.connect.connector
     found: list[Finding] = []
-    unseen = []
+    try:
+        for finding in (
+            _of_tables(definition) if definition.capture is Capture.TABLES else _of_slot(definition)
+        ):
+            found.append(finding)
+    except OutboxError as error:
+        return _report(definition, found, [str(error)])
+    return _report(definition, found, [])
+
+
+def _of_tables(definition: Definition) -> Iterator[Finding]:
+    config, name = definition.connect.config, definition.connect.connector
     with ConnectClient(definition.connect) as client:
-        try:
-            if definition.capture is Capture.TABLES:
-                version = client.debezium_version()
-                found += checks.check(config, debezium=version, own_format=True)
-                found += _status_findings(client.status(name))
-            with postgres.as_admin(definition, "outboxctl", only_look=True) as conn:
-                found += server.findings(server.read(conn))
-                found += _slot_findings(conn, definition)
-                if definition.capture is Capture.TABLES:
-                    found = [one for one in found if one.code not in table_capture.REPLACES]
-                    found += table_capture.findings(captured_tables.read(conn, config))
-                    positions = offsets.read(conn, config, lambda: client.offsets(name), diverged=())
-                    found += [one for one in offsets.verdicts(positions) if _is_fault(one)]
-                elif (slot := slots.read(conn, definition.postgres.slot)) is None or slot.lost:
-                    cause = f"slot {definition.postgres.slot} is missing or lost"
-                    found.append(Finding(PositionCode.SLOT_LOST, Severity.CRITICAL, cause, RECOVERY))
-        except OutboxError as error:
-            unseen.append(str(error))
-    return _report(definition, found, unseen)
+        of_config = checks.check(config, debezium=client.debezium_version(), own_format=True)
+        yield from (one for one in of_config if one.code not in table_capture.REPLACES)
+        yield from _status_findings(client.status(name))
+        with postgres.as_admin(definition, "outboxctl", only_look=True) as conn:
+            yield from (*server.findings(server.read(conn)), *_slot_findings(conn, definition))
+            yield from table_capture.findings(captured_tables.read(conn, config))
+            positions = offsets.read(conn, config, lambda: client.offsets(name), diverged=())
+    yield from (one for one in offsets.verdicts(positions) if one.severity is not Severity.OK)
 
 
-def _is_fault(position: Finding) -> bool:
-    """Return whether a finding about slot and offset is a fault for tables, where a snapshot is none."""
-    return position.severity is not Severity.OK and position.code != PositionCode.SNAPSHOT_AHEAD
+def _of_slot(definition: Definition) -> Iterator[Finding]:
+    name = definition.postgres.slot
+    with postgres.as_admin(definition, "outboxctl", only_look=True) as conn:
+        yield from (*server.findings(server.read(conn)), *_slot_findings(conn, definition))
+        if (slot := slots.read(conn, name)) is None or slot.lost:
+            yield Finding(
+                PositionCode.SLOT_LOST, Severity.CRITICAL, f"slot {name} is missing or lost", RECOVERY
+            )
 
 
 def _report(definition: Definition, found: list[Finding], unseen: list[str]) -> Report:

@@ -32,7 +32,8 @@ _ON_ANY_SLOT: Final = ("status", "watch", "failover-check", "slots", "doctor", "
 POSSIBLE: Final = {Capture.TABLES: (*_ON_ANY_SLOT, "connectors"), Capture.UNKNOWN: _ON_ANY_SLOT}
 NEW_SNAPSHOT: Final = NextStep(
     "the changes in the gap cannot be read again: the reader needs a new snapshot of its tables. Rows that "
-    "were deleted in the gap are not in a snapshot, so rebuild or reconcile whatever was derived from them"
+    "were deleted in the gap are not in a snapshot, so rebuild or reconcile whatever was derived from them; "
+    "see docs/how-to/watch-debezium.md"
 )
 # The libpq parameters that lead to the same server as the same user. None of them is a secret.
 _ADDRESS: Final = (

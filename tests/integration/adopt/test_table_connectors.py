@@ -140,6 +140,31 @@ def test_verdicts(existing: ExistingOutbox) -> None:
     expect(existing, "consumer_down", "--slot", name)
     existing.sql("SELECT pg_drop_replication_slot(%s)", name)
     assert "deleted in the gap" in expect(existing, "slot_missing")["next_step"]["advice"]
+    take_a_new_snapshot(existing, config)
+
+
+def take_a_new_snapshot(existing: ExistingOutbox, config: dict[str, str]) -> None:
+    name = existing.name
+    stop, *others = blocks(read("how-to/watch-debezium").replace("inventory", name))[1].commands()
+    existing.run(*stop.split()[1:])
+    existing.client.put_config(name, config)
+    refused = existing.run("--connector", name, "connectors", "resume", exits=ExitCode.REFUSED).err
+    assert "new snapshot" in refused
+    assert not ONLY_FOR_AN_OUTBOX.search(refused)
+    assert (
+        look(existing, "doctor")["unseen"]
+        == existing.run("--json", "--slot", name, "doctor", exits=None).document()["unseen"]
+        == []
+    )
+    existing.sql("INSERT INTO inventory.customers (name) VALUES ('in the gap')")
+    for line in others:
+        existing.run(*line.split()[1:], *(["--wait", "0"] if "resume" in line else []))
+
+    def arrived() -> bool:
+        existing.reader.follow(re.compile(rf"{name}\.inventory\.customers"))
+        return any(b"in the gap" in (one.value or b"") for one in existing.reader.read(0.5))
+
+    until(arrived, "the row that was written in the gap")
 
 
 def test_the_remedies_of_doctor(existing: ExistingOutbox) -> None:

@@ -108,6 +108,10 @@ def snapshot_session(facts: Facts) -> Holder | None:
     """Return the transaction in which the connector takes a snapshot before it reads the slot, if any."""
     if facts.postgres is None or facts.slot is None or facts.slot.active or not task_runs(facts.connect):
         return None
+    # At every start the connector reads its tables' columns in such a transaction, too.
+    mode = (facts.connect.config or {}).get("snapshot.mode", "initial") if facts.connect else ""
+    if mode in ("no_data", "never") or (mode != "always" and facts.connect and facts.connect.offset_type):
+        return None
     user = facts.names.connector_user
     ours = (
         one
