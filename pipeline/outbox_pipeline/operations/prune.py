@@ -128,6 +128,9 @@ def prune(
         if old_outbox:
             _prune_outbox(run)
     done = run.done
+    if done.rows and not dry_run:
+        with Reconciler(definition) as reconciler:
+            reconciler.recount()
     if done.unproven and not (done.rows or done.partitions or done.stopped):
         raise Refused(
             f"{done.unproven:,} rows are older than outbox.keep, and none of them is known to be delivered",

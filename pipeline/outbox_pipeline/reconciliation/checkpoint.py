@@ -110,6 +110,8 @@ class Checkpoint:
     relayed: bool = False
     tally: Tally = field(default_factory=Tally)
     surplus: int | None = 0  # rows inserted beyond what the sequence gave out; None: the count means nothing
+    admitted: int = 0
+    removed: int | None = 0  # how many of the admitted rows were gone at the last count
     unvouched: int = 0  # there may be rows up to this position that were never compared
     unkept_at: float | None = None  # when rows were last seen to be deleted before they could be compared
 
@@ -150,7 +152,7 @@ class Checkpoint:
             group.positions, group.unlisted = PositionSet(), group.unlisted + lost
         self.groups = [group for group in self.groups if group.unlisted]
         self.position, self.delivered, self.in_flight = 0, 0, PositionSet()
-        self.surplus, self.unvouched = None, 0
+        self.surplus, self.admitted, self.removed, self.unvouched = None, 0, 0, 0
         self.marks, self.proven_at, self.tally, self.witness = [], None, Tally(), None
         for topic in self.topics.values():
             topic.trimmed = [0] * len(topic.trimmed)
@@ -258,6 +260,7 @@ class Checkpoint:
         new = PositionSet.union(rows.values())
         self.tally.positions += position - self.position
         self.tally.rows += len(new)
+        self.admitted += len(new)
         self.in_flight, self.position = self.in_flight | new, position
 
     @property
@@ -341,6 +344,8 @@ class Checkpoint:
             count += len(rows)
             if only is None and group.unlisted:
                 count += group.unlisted
+                if group.outcome is Outcome.UNKNOWN:
+                    self.unvouched, self.removed = 0, None
                 group.outcome, group.reason, group.since = Outcome.WRITTEN_OFF, reason, at
             self.record(Outcome.WRITTEN_OFF, group.topic, reason, rows, at)
         return count
@@ -360,6 +365,7 @@ class Checkpoint:
             one.positions for one in self.groups if one.outcome in vague and one.topic in same
         )
         proven = removed.up_to(stored.position) - stored.in_flight - stored.positions(*Outcome)
+        proven -= proven.up_to(stored.unvouched)
         self.forget(proven)
         self.delivered += len(proven)
         for group in stored.groups:
@@ -378,9 +384,22 @@ class Checkpoint:
         if self.relayed or not self.position:
             self.surplus = None
             return
+        self._doubt_passed_rows(inserted - last - self.surplus, at)
+        self.surplus = inserted - last
+
+    def note_count(self, removed: int, dead_letters: int, at: float) -> None:
+        """Note that the tables hold `removed` fewer rows than were admitted. That number can only grow."""
+        if self.removed is not None and removed < self.removed and not self.relayed:
+            if not self.unvouched:
+                self._doubt_passed_rows(self.removed - removed, at)
+            self.removed = None
+        at_least = removed - dead_letters  # they may come back
+        self.removed = at_least if self.removed is None or self.relayed else max(self.removed, at_least)
+
+    def _doubt_passed_rows(self, count: int, at: float) -> None:
         reason = "inserted with positions that had been passed; outboxctl audit compares them"
-        self.groups.append(Group(Outcome.UNKNOWN, "", reason, at, unlisted=inserted - last - self.surplus))
-        self.surplus, self.unvouched = inserted - last, self.position
+        self.groups.append(Group(Outcome.UNKNOWN, "", reason, at, unlisted=count))
+        self.unvouched = self.position
 
     def note_deletions(self, deleted: int, at: float) -> None:
         """Look for rows that were deleted before they could be compared. `deleted` is PostgreSQL's count."""

@@ -21,7 +21,7 @@ from psycopg.types.json import Jsonb
 from outbox_connectors.definition import Definition
 from outbox_pipeline import sql as statements
 from outbox_pipeline.errors import Failed, Refused
-from outbox_pipeline.reconciliation.checkpoint import EVERYTHING, Checkpoint, Mark
+from outbox_pipeline.reconciliation.checkpoint import Checkpoint, Mark
 from outbox_pipeline.reconciliation.position_set import PositionSet
 from outbox_pipeline.reconciliation.rounds import POOLS, Round, Routing, borrowed, pauses
 from outbox_pipeline.reconciliation.rows import Rows, ServerState, open_session, read_state, unreadable
@@ -178,12 +178,13 @@ class Reconciler:
 
         Returns None if the checkpoint cannot vouch for every row, since rows may have appeared behind it.
         """
+        self.recount()
         with self._loaded() as rows:
-            if self._obstacle or not rows.state.always or rows.share_positions():
-                return None
             if (
-                self._checkpoint.unvouched
-                and (rows.first_after(0) or EVERYTHING) <= self._checkpoint.unvouched
+                self._obstacle
+                or not rows.state.always
+                or self._checkpoint.unvouched
+                or rows.share_positions()
             ):
                 return None
             last, kept = (
@@ -191,6 +192,22 @@ class Reconciler:
                 sql.Literal(self._checkpoint.sought.multirange()),
             )
             return rows.shape.statement("reconcile_deletable", last=last, kept=kept)
+
+    def recount(self) -> None:
+        """Count the rows behind the checkpoint, which must never become more. Call it after deleting rows."""
+        with self._loaded() as rows:
+            if self._obstacle or not rows.state.always:
+                return
+            admitted = self._checkpoint.admitted
+            removed, dead_letters = admitted - rows.count(self._checkpoint.position), len(rows.dead_letters())
+            before = self._checkpoint.removed
+        while True:
+            with self._loaded() as rows:
+                if self._checkpoint.admitted < admitted or self._checkpoint.removed != before:
+                    return  # another process has started over, or has counted
+                self._checkpoint.note_count(removed, dead_letters, rows.state.at)
+                if self._save(rows):
+                    return
 
     def write_off(
         self,

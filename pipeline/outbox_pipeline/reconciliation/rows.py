@@ -209,6 +209,10 @@ class Rows:
             found[group.topic] |= group.numbers
         return found
 
+    def count(self, last: int) -> int:
+        """Count the rows up to the number `last`."""
+        return int(self._one("reconcile_count", {"last": last})[0])
+
     def share_positions(self) -> bool:
         """Return whether two rows have the same position, which only `setval` or a writer can bring about."""
         first = self.first_after(-EVERYTHING) if self.state.sequence else None

@@ -24,6 +24,7 @@ from outbox_pipeline import outbox, provision
 from outbox_pipeline.errors import Failed
 from outbox_pipeline.operations import cutover, maintenance
 from outbox_pipeline.provision import indexes, pipeline
+from outbox_pipeline.reconciliation import Reconciler
 from outbox_pipeline.relay import RelaySettings, admission, relay_objects
 from outbox_pipeline.servers.plan import State
 from support.waiting import until
@@ -70,6 +71,23 @@ def test_writers_pass_while_the_relay_is_set_up(relayed: Relayed, dropped: str) 
         conn.execute(f"DROP {dropped}".encode())
         beside_an_open_transaction(relayed.site, lambda admin: set_up_relay(relayed, admin))
         assert not relay_objects.plan(conn, relayed.definition, relay_objects.SetUpOptions(4)).differences
+
+
+@pytest.mark.slow
+def test_an_outbox_from_before_the_reconciliation_is_upgraded_beside_its_writers(relayed: Relayed) -> None:
+    relayed.write(10)
+    with relayed.site.admin() as conn:
+        conn.execute("DROP INDEX public.outbox_position; DROP TABLE public.outbox_checkpoint")
+
+        def apply(admin: Connection) -> None:
+            steps = tuple(pipeline.table_steps(admin, relayed.definition, print))
+            pipeline.apply_steps(admin, relayed.definition, steps, say=print)
+
+        beside_an_open_transaction(relayed.site, apply)
+        assert not relay_objects.plan(conn, relayed.definition, relay_objects.SetUpOptions(4)).differences
+    with Reconciler(relayed.definition) as reconciler:
+        until(lambda: reconciler.step().in_flight == 12, "the rows from before and during the upgrade")
+        assert reconciler.standing().stored
 
 
 def test_writers_pass_while_partitions_are_created(new_relayed: NewRelayed) -> None:

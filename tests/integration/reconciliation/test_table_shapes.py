@@ -6,9 +6,12 @@ from dataclasses import replace
 from typing import LiteralString
 
 import pytest
+from confluent_kafka import OFFSET_END
 
 from fixtures.relay import NewRelayed, Relayed
 from outbox_connectors.definition import Definition, OutboxColumns, TableName
+from outbox_pipeline.errors import Refused
+from outbox_pipeline.operations import prune
 from outbox_pipeline.reconciliation import Outcome, Reconciler, compare
 from outbox_pipeline.servers import auxiliary_tables
 from support.hand_published import HandPublished
@@ -117,3 +120,26 @@ def test_daily_partitions(new_relayed: NewRelayed) -> None:
     with Reconciler(by_hand.definition) as reconciler:
         standing = reconciler.step(PATIENCE_SECONDS, wait=True, tick=by_hand.confirm)
     assert (standing.delivered, standing.missing_ids) == (18, tuple(ids[:2]))
+
+
+def test_a_row_at_a_pruned_position_of_a_partitioned_outbox_is_not_pruned(new_relayed: NewRelayed) -> None:
+    by_hand = HandPublished(new_relayed(outbox={"partition": "daily"}))
+
+    def pruned() -> int:
+        by_hand.run("UPDATE outbox SET occurred_at = now() - '40 days'::interval WHERE position < 4")
+        with by_hand.relayed.site.admin() as conn:
+            return prune.prune(conn, by_hand.definition, prune.read_clock(conn)).rows
+
+    by_hand.write(5)
+    by_hand.publish()
+    assert pruned() == 3
+    by_hand.run(
+        "INSERT INTO outbox OVERRIDING SYSTEM VALUE"
+        " VALUES (gen_random_uuid(), 'order', 'k1', 'Late', 1, '{}', now(), 2)"
+    )
+    by_hand.trim("order", OFFSET_END)
+    with pytest.raises(Refused, match="none of them is known to be delivered"):
+        pruned()
+    with Reconciler(by_hand.definition) as reconciler:
+        assert (reconciler.standing().unknown, reconciler.write_off("a test row")) == (1, 1)
+    assert pruned() == 1

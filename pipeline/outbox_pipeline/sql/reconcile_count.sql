@@ -1,0 +1,2 @@
+-- Count the rows up to a number.
+SELECT count(*) FROM ({rows}) AS o WHERE number <= %(last)s::bigint
