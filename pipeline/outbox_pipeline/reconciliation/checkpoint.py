@@ -88,9 +88,10 @@ class Tally:
     offsets: int = 0
 
     def shows_unkept_rows(self, deleted: int) -> bool:
-        """Return whether about as many rows were deleted as positions have no row. Pruning deletes more."""
-        plausible = 0 < deleted - self.deleted_before <= 2 * (self.positions - self.rows)
-        return plausible and (self.offsets > self.rows or not self.rows)
+        """Return whether about as many rows were deleted as positions and records have no row."""
+        gone = deleted - self.deleted_before
+        published = gone <= 2 * (self.offsets - self.rows) or not self.rows
+        return 0 < gone <= 2 * (self.positions - self.rows) and published
 
 
 @dataclass(slots=True)
@@ -387,12 +388,15 @@ class Checkpoint:
         self._doubt_passed_rows(inserted - last - self.surplus, at)
         self.surplus = inserted - last
 
-    def note_count(self, removed: int, dead_letters: int, at: float) -> None:
+    def note_count(self, removed: int, dead_letters: int, deleted: int, at: float) -> None:
         """Note that the tables hold `removed` fewer rows than were admitted. That number can only grow."""
         if self.removed is not None and removed < self.removed and not self.relayed:
             if not self.unvouched:
                 self._doubt_passed_rows(self.removed - removed, at)
             self.removed = None
+        if self.removed is not None and removed - dead_letters > self.removed:  # these rows had been compared
+            self.tally = Tally(at, deleted + removed - self.removed)  # the statistics may not show them yet
+            self.unkept_at = None if (self.unkept_at or 0) > at - TALLY_SECONDS else self.unkept_at
         at_least = removed - dead_letters  # they may come back
         self.removed = at_least if self.removed is None or self.relayed else max(self.removed, at_least)
 

@@ -205,7 +205,7 @@ class Reconciler:
             with self._loaded() as rows:
                 if self._checkpoint.admitted < admitted or self._checkpoint.removed != before:
                     return  # another process has started over, or has counted
-                self._checkpoint.note_count(removed, dead_letters, rows.state.at)
+                self._checkpoint.note_count(removed, dead_letters, rows.state.deleted, rows.state.at)
                 if self._save(rows):
                     return
 

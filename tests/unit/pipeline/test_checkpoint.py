@@ -170,11 +170,26 @@ def test_records_of_an_earlier_life_of_serial_ids_are_not_read(
 
 @pytest.mark.parametrize(
     ("rows", "offsets", "deleted", "unkept"),
-    [(0, 0, 10, True), (5, 10, 5, True), (5, 5, 0, False), (5, 50, 0, False), (5, 50, 4000, False)],
-    ids=["all", "some", "rollbacks", "and another producer", "and prune"],
+    [
+        (0, 0, 10, True),
+        (5, 10, 5, True),
+        (5, 5, 0, False),
+        (5, 50, 0, False),
+        (5, 50, 4000, False),
+        (5, 6, 8, False),
+    ],
+    ids=["all", "some", "rollbacks", "and another producer", "and prune", "and a small prune"],
 )
 def test_unkept_rows_are_told_from_rollbacks(rows: int, offsets: int, deleted: int, unkept: bool) -> None:
     assert Tally(positions=10, rows=rows, offsets=offsets).shows_unkept_rows(deleted) is unkept
+
+
+def test_pruned_rows_are_not_unkept_rows() -> None:
+    checkpoint = Checkpoint(tally=Tally(since=1, positions=10))
+    checkpoint.note_deletions(5, 2)
+    checkpoint.note_count(5, 0, 5, 3)
+    checkpoint.note_deletions(5, 4)
+    assert checkpoint.unkept_at is None
 
 
 def test_what_the_slots_have_confirmed() -> None:
