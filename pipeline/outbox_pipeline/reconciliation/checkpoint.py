@@ -24,6 +24,7 @@ from outbox_pipeline.reconciliation.standing import (
 FORMAT: Final = 1  # of the stored document
 EVERYTHING: Final = 2**63 - 1  # beyond every position and every LSN
 MARKS: Final = 24
+HOLE_POSITIONS: Final = 20_000
 TALLY_SECONDS: Final = 60.0
 UNKEPT_SECONDS: Final = 600.0
 _RECOVERED: Final = "-1/"  # how pg_locks names a prepared transaction after a restart
@@ -111,6 +112,10 @@ class Checkpoint:
     relayed: bool = False
     tally: Tally = field(default_factory=Tally)
     surplus: int | None = 0  # rows inserted beyond what the sequence gave out; None: the count means nothing
+    # If writers may take a position long before their INSERT: the recent positions that have no row, and for
+    # each row in flight that has filled one, its position and an LSN after its commit.
+    holes: PositionSet = field(default_factory=PositionSet)
+    late: list[list[int]] = field(default_factory=list)
     admitted: int = 0
     removed: int | None = 0  # how many of the admitted rows were gone at the last count
     unvouched: int = 0  # there may be rows up to this position that were never compared
@@ -137,7 +142,7 @@ class Checkpoint:
         for group in self.groups:
             group.unlisted += len(group.positions & again) if group.outcome is Outcome.MISSING else 0
         self.forget(again)
-        self.position, self.marks = min(self.position, last), []
+        self.position, self.marks, self.holes = min(self.position, last), [], self.holes.up_to(last)
         self.surplus = None
 
     def start_over(self, numbering: Sequence[int], *, ids_repeat: bool) -> None:
@@ -153,6 +158,7 @@ class Checkpoint:
             group.positions, group.unlisted = PositionSet(), group.unlisted + lost
         self.groups = [group for group in self.groups if group.unlisted]
         self.position, self.delivered, self.in_flight = 0, 0, PositionSet()
+        self.holes, self.late = PositionSet(), []
         self.surplus, self.admitted, self.removed, self.unvouched = None, 0, 0, 0
         self.marks, self.proven_at, self.tally, self.witness = [], None, Tally(), None
         for topic in self.topics.values():
@@ -264,6 +270,19 @@ class Checkpoint:
         self.admitted += len(new)
         self.in_flight, self.position = self.in_flight | new, position
 
+    def keep_holes(self, after: int, rows: Mapping[str, PositionSet]) -> None:
+        """Remember which positions above `after` were passed without a row, and forget the older ones."""
+        oldest = self.position - HOLE_POSITIONS
+        passed = PositionSet.of(range(max(after, oldest) + 1, self.position + 1))
+        self.holes = (self.holes - self.holes.up_to(oldest)) | (passed - PositionSet.union(rows.values()))
+
+    def admit_late(self, rows: Mapping[str, PositionSet], lsn: int) -> None:
+        """Add rows that have appeared in `holes`. `lsn` must have been read after them."""
+        new = PositionSet.union(rows.values())
+        self.late = [one for one in self.late if one[0] in self.in_flight] + [[one, lsn] for one in new]
+        self.holes -= new
+        self.admit(rows, self.position)
+
     @property
     def sought(self) -> PositionSet:
         """The rows whose records are looked for."""
@@ -306,7 +325,12 @@ class Checkpoint:
             return PositionSet()
         if archived:
             return rows
-        return rows.up_to(self.passed(target.confirmed[shard])) if target.confirmed else PositionSet()
+        if not target.confirmed:
+            return PositionSet()
+        confirmed = target.confirmed[shard]
+        return rows.up_to(self.passed(confirmed)) - PositionSet.of(
+            one for one, lsn in self.late if lsn > confirmed
+        )
 
     def judge(self, name: str, due: PositionSet, at: float, doubt: str = "") -> None:
         """Decide rows that are due and were not found. `doubt` is why their records may be elsewhere."""
@@ -472,8 +496,9 @@ class Checkpoint:
     def document(self) -> dict[str, Any]:
         """Return a JSON document for `of_document`."""
         groups = [{**_fields(one), "positions": one.positions.encoded()} for one in self.groups]
-        plain = asdict(replace(self, in_flight=PositionSet(), groups=[]))
-        return {**plain, "in_flight": self.in_flight.encoded(), "groups": groups, "format": FORMAT}
+        plain = asdict(replace(self, in_flight=PositionSet(), holes=PositionSet(), groups=[]))
+        sets = {"in_flight": self.in_flight.encoded(), "holes": self.holes.encoded()}
+        return {**plain, **sets, "groups": groups, "format": FORMAT}
 
     @classmethod
     def of_document(cls, document: Mapping[str, Any]) -> Checkpoint:
@@ -482,6 +507,7 @@ class Checkpoint:
             raise ValueError(f"its format is {document['format']!r}, not {FORMAT}")
         found = cls(**{one.name: document[one.name] for one in fields(cls) if one.name in document})
         found.in_flight = PositionSet.decoded(document["in_flight"])
+        found.holes = PositionSet.decoded(document["holes"]) if "holes" in document else PositionSet()
         found.groups = [
             Group(
                 **{

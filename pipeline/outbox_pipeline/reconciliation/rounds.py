@@ -141,12 +141,18 @@ class Round:
     def admit(self, target: Mark) -> bool:
         """Add the rows up to the target as in flight. Returns False if time ran out before."""
         checkpoint = self.checkpoint
+        if holes := checkpoint.holes:
+            filled = self.rows.by_topic(holes.first, holes.last, holes)
+            checkpoint.admit_late(filled, self.rows.log_end())
         while checkpoint.position < target.position:
             last = min(checkpoint.position + WINDOW, target.position)
             found = self.rows.by_topic(checkpoint.position + 1, last)
             if not found and last < target.position:
                 last = min((self.rows.first_after(last) or EVERYTHING) - 1, target.position)
+            after = checkpoint.position
             checkpoint.admit(found, last)
+            if not self.rows.state.always:
+                checkpoint.keep_holes(after, found)
             at = self.rows.state.at
             if found and (checkpoint.witness is None or at > checkpoint.witness.at + WITNESS_SECONDS):
                 newest = max(rows.last for rows in found.values())

@@ -202,10 +202,10 @@ class Rows:
             ):
                 yield RowGroup(self._topic(kind), shard, archived, PositionSet.of(numbers), len(numbers))
 
-    def by_topic(self, first: int, last: int) -> dict[str, PositionSet]:
+    def by_topic(self, first: int, last: int, only: PositionSet | None = None) -> dict[str, PositionSet]:
         """Read the rows with numbers from `first` to `last`."""
         found: defaultdict[str, PositionSet] = defaultdict(PositionSet)
-        for group in self.groups(first, last):
+        for group in self.groups(first, last, only=only):
             found[group.topic] |= group.numbers
         return found
 

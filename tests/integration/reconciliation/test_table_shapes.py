@@ -143,3 +143,20 @@ def test_a_row_at_a_pruned_position_of_a_partitioned_outbox_is_not_pruned(new_re
     with Reconciler(by_hand.definition) as reconciler:
         assert (reconciler.standing().unknown, reconciler.write_off("a test row")) == (1, 1)
     assert pruned() == 1
+
+
+def test_a_row_whose_id_was_taken_long_before_its_insert_is_compared(relayed: Relayed) -> None:
+    by_hand = HandPublished(relayed)
+    definition = adopted(by_hand, "bigserial PRIMARY KEY")
+    by_hand.run("""SELECT nextval('"Events_Id_seq"') FROM generate_series(1, 2)""")
+    by_hand.produce(write(by_hand, 1))
+    with Reconciler(definition) as reconciler:
+        by_hand.decided(reconciler)
+        by_hand.confirm()
+        by_hand.run("""INSERT INTO "Events" VALUES (1, 'order', 7), (2, 'order', 7)""")
+        standing = reconciler.step(PATIENCE_SECONDS)
+        assert (standing.in_flight, standing.missing) == (2, 0)
+    by_hand.produce([("order", "7", "1")])
+    with Reconciler(definition) as reconciler:
+        standing = by_hand.decided(reconciler)
+    assert (standing.delivered, standing.missing_ids) == (2, ("2",))
