@@ -1,7 +1,6 @@
 """`outboxctl`, the command line. Only this package uses click.
 
-Each command function parses its arguments, calls one library function and prints the result. Commands are
-imported only when they are called, so that `outboxctl --help` is fast.
+Commands are imported only when they are called, so that `outboxctl --help` is fast.
 """
 
 from __future__ import annotations
@@ -383,7 +382,6 @@ def as_own_error(error: Exception) -> Exception:
 
 
 def _explain(error: Exception, as_json: bool) -> int:
-    """Report an error in one line; return its exit code."""
     if isinstance(error, click.exceptions.NoArgsIsHelpError):
         error.show()
         return ExitCode.USAGE

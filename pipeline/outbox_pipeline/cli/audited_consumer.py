@@ -1,7 +1,4 @@
-"""Determine which inbox `outboxctl audit` checks, and which events that inbox must contain.
-
-This information comes from the consumer's application object or from command-line options.
-"""
+"""Determine which inbox `outboxctl audit` checks, and which events that inbox must contain."""
 
 from __future__ import annotations
 
@@ -47,7 +44,7 @@ class AuditedConsumer:
         """Return the ids to look up in the inbox, to find out whether the consumer has applied `message`.
 
         A consumer may store an event under an id other than `outbox_id`, so there can be several candidates.
-        Finding one of them is enough. The result is empty if the consumer ignores the record.
+        The result is empty if the consumer ignores the record.
 
         Raises Failed if the consumer's decoder fails on the record.
         """

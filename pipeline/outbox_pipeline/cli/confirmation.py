@@ -15,7 +15,7 @@ def confirm(invocation: Invocation, question: str, what: str) -> bool:
     """Ask a yes/no question on the terminal and return True if the user answers yes.
 
     If stdin is not a terminal or --json is given, raises UsageError instead of asking, so that a script
-    cannot hang or confirm by accident. The error names the command `what` and suggests --yes.
+    cannot hang or confirm by accident.
     """
     if invocation.json or not sys.stdin.isatty():
         raise UsageError(

@@ -177,8 +177,8 @@ def _validate_alone(
 ) -> int:
     """Run outboxctl's checks on a configuration, print the findings and return the exit code.
 
-    Contacts neither Kafka Connect nor PostgreSQL. `given` is the connector's name. `why` tells the user why
-    Connect's own validation was skipped.
+    Contacts neither Kafka Connect nor PostgreSQL. `why` tells the user why Connect's own validation was
+    skipped.
     """
     plan = registration.unregistered(given, config)
     if invocation.json:
@@ -278,7 +278,7 @@ def _refuse_to_replace(
 ) -> None:
     """Raise Refused if a configuration update could break a connector that currently works.
 
-    `before` is the current configuration, and `wanted` is the new one. The update is refused if:
+    The update is refused if:
 
     - Validation found a critical problem in the new configuration.
     - The connector would read from a different source, such as another table.

@@ -186,7 +186,6 @@ def _parked(states: dict[str, dict[str, durable.Count]]) -> list[dict[str, Any]]
 
 
 def _queues(states: dict[str, dict[str, durable.Count]], workers: dict[str, int]) -> list[dict[str, Any]]:
-    """Return job and worker counts per durable inbox."""
     return [
         {
             "consumer": consumer,

@@ -10,7 +10,7 @@ from outbox_connectors.errors import UsageError
 def moment(text: str, option: str = "--since") -> datetime:
     """Parse an ISO 8601 time and convert it to UTC. A time without an offset is assumed to be in UTC.
 
-    Raises UsageError if `text` is invalid. `option` is the option name shown in the error.
+    Raises UsageError if `text` is invalid.
     """
     try:
         found = datetime.fromisoformat(text)

@@ -362,7 +362,6 @@ def render(
 
 
 def _check_resource_names(definition: Definition, clusters: dict[str, str]) -> None:
-    """Raise UsageError if a cluster or connector name is not a valid Kubernetes resource name."""
     for where, name in {**clusters, "connect.connector": definition.connect.connector}.items():
         if not strimzi.is_resource_name(name):
             remedy = "use lower case letters, digits, '-' and '.'"

@@ -29,7 +29,6 @@ _URL_SECRET = re.compile(r"[@?]|(?<!/)/[^/]{20}")
 
 
 def _file_content(reference: str, option: str) -> str:
-    """Return the stripped content of the file given as `@FILE`."""
     try:
         with Path(reference[1:]).open("rb") as file:
             content = file.read(_MAX_FILE_BYTES + 1)

@@ -109,8 +109,8 @@ def _send_elsewhere(
 ) -> int:
     """Insert an event into an outbox table that has custom columns, and print the row.
 
-    `own_id` says whether the user gave --id. Raises UsageError if --id was given but the table generates its
-    own numeric ids. Raises Refused if a NOT NULL column would get no value.
+    Raises UsageError if --id was given but the table generates its own numeric ids. Raises Refused if a NOT
+    NULL column would get no value.
     """
     with postgres.as_admin(definition, "outboxctl send") as conn:
         shape = outbox_shape.read(conn, definition.outbox)

@@ -172,7 +172,6 @@ def _document(answer: Assessment, evidence: bool) -> dict[str, Any]:
 
 
 def _rows(answer: Assessment) -> dict[str, Any]:
-    """Return the raw PostgreSQL and Kafka Connect samples as dictionaries, for --evidence."""
     postgres, connect = answer.facts.postgres, answer.facts.connect
     return {
         "postgres": asdict(postgres) if postgres else None,
@@ -222,7 +221,6 @@ def _print_wrapped(text: str) -> None:
 
 
 def _print_rows(value: object, path: str) -> None:
-    """Print nested values, one per line, such as `slots.0.name = shop_outbox`."""
     if isinstance(value, dict):
         for name, inner in value.items():
             _print_rows(inner, f"{path}.{name}" if path else str(name))

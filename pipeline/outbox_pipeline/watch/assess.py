@@ -181,7 +181,7 @@ def comparing(findings: list[Finding]) -> bool:
 def verdict_of(facts: Facts) -> Verdict:
     """Return the most severe finding as the pipeline's verdict.
 
-    If findings are equally severe, the earlier rule wins. The verdict also lists the other problems.
+    If findings are equally severe, the earlier rule wins.
     """
     by_relay, findings = relay.relayed(facts), findings_of(facts)
     findings.append(relay.in_order(facts) if by_relay else _in_order(facts))
@@ -218,7 +218,6 @@ def _said_once(findings: list[Finding], clause: str) -> list[Finding]:
 
 
 def _in_order(facts: Facts) -> Finding:
-    """Return the finding for a connector without faults: healthy, idle or unproven."""
     postgres = facts.postgres
     if postgres is not None and postgres.server.in_recovery:
         return Finding(

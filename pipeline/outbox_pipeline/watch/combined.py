@@ -88,10 +88,10 @@ class CombinedWatch:
                 )
 
     def _turns_of(self, watch: RunningWatch) -> Turns:
-        """Choose the queue in which a pipeline's monitor, `watch`, waits to take its next sample.
+        """Choose the queue in which a pipeline's monitor waits to take its next sample.
 
-        Each queue lets only a few pipelines be sampled at a time. Pipelines with an unresponsive server
-        share a separate queue, so that they cannot delay the healthy pipelines.
+        Pipelines with an unresponsive server share a separate queue, so that they cannot delay the healthy
+        pipelines.
         """
         answer = watch.state.answer
         return self._silent if answer is not None and answer.facts.sample.unseen else self._answering

@@ -264,10 +264,9 @@ def unconfirmed_bytes(postgres: PostgresSample | None, slot: Slot | None) -> int
 def _undelivered(postgres: PostgresSample | None, slot: Slot | None, present: Point) -> int | None:
     """Return the number of WAL bytes that the connector has not delivered yet.
 
-    The count starts at the slot's confirmed position or at Kafka Connect's stored offset, whichever
-    is further ahead. The stored offset can be ahead because Debezium confirms a position to the slot
-    only when the next record arrives. This was observed on Debezium 3.7.0.Final, with no periodic
-    messages being sent to advance the slot.
+    The count starts at the slot's confirmed position or at Kafka Connect's stored offset, whichever is
+    further ahead. The stored offset can be ahead because Debezium confirms a position to the slot only when
+    the next record arrives. This was observed on Debezium 3.7.0.Final, with no ticks being sent.
     """
     unconfirmed = unconfirmed_bytes(postgres, slot)
     if unconfirmed is None or present.offset is None or present.wal is None:
@@ -278,8 +277,7 @@ def _undelivered(postgres: PostgresSample | None, slot: Slot | None, present: Po
 def _flush_lag(points: Sequence[Point], still_from: Point | None, sender: Sender | None) -> float | None:
     """Return how long the slot has been stalled, according to `flush_lag` in pg_stat_replication.
 
-    `points` are recent samples of the slot. `still_from` is the first sample that shows the slot at
-    its current position.
+    `still_from` is the first sample that shows the slot at its current position.
 
     Returns None if the samples show that the slot has advanced. After an advance, `flush_lag` may be
     far too high: PostgreSQL interpolates it from a measurement that may have been taken before a long
@@ -312,8 +310,8 @@ def _counted_from(points: Sequence[Point], still_from: Point | None, lag: float 
 def _pending(points: Sequence[Point], still_from: Point | None) -> float:
     """Return a lower bound, in seconds, on the age of the oldest row that is still unconfirmed.
 
-    `points` holds the recent samples. The slot has not advanced since the sample `still_from`. The age
-    is counted from the first later sample that shows new outbox rows, and is 0 if no sample does.
+    The slot has not advanced since the sample `still_from`. The age is counted from the first later sample
+    that shows new outbox rows, and is 0 if no sample does.
     """
     present = points[-1]
     if still_from is None or still_from.inserted is None or present.inserted is None:
@@ -324,10 +322,7 @@ def _pending(points: Sequence[Point], still_from: Point | None) -> float:
 
 
 def _ticking(points: Sequence[Point]) -> float:
-    """Return for how many seconds the samples in `points` have continuously shown a ticker.
-
-    A ticker is a database session that sends periodic messages to advance an idle replication slot.
-    """
+    """Return for how many seconds the samples in `points` have continuously shown a ticker."""
     since = points[-1].at
     for point in reversed(points):
         if point.tickers == 0:
@@ -347,8 +342,8 @@ def _offset_still(points: Sequence[Point], still_from: Point | None) -> float | 
 def standing_since(points: Sequence[Point], value: Callable[[Point], int | float | None]) -> Point | None:
     """Return the sample in which a measurement last changed, or first appeared if it never changed.
 
-    `points` holds the samples, oldest first. `value` extracts the measurement from one sample. Samples
-    that lack the measurement are skipped. Returns None if the newest sample lacks it.
+    `points` holds the samples, oldest first. Samples that lack the measurement are skipped. Returns None if
+    the newest sample lacks it.
     """
     present = value(points[-1])
     if present is None:
@@ -411,9 +406,8 @@ def _eta(
 def _gone(points: Sequence[Point], slot: Slot | None, eta: float | None, left: SecondsLeft | None) -> bool:
     """Return whether a lagging replication slot will catch up in time.
 
-    The slot must be active. It must also catch up well before PostgreSQL invalidates it or the disk
-    fills up. `left` forecasts how soon either failure would happen. `eta` is the estimated number of
-    seconds that the slot needs to catch up.
+    The slot must be active. It must also catch up well before PostgreSQL invalidates it or the disk fills up.
+    `eta` is the estimated number of seconds that the slot needs to catch up.
     """
     if slot is None or not slot.active:
         return False

@@ -1,8 +1,7 @@
 """The main loop of `outboxctl watch`.
 
-The loop samples the pipeline's state, serves the status over HTTP, sends notifications and
-maintains the outbox table. It also sends ticks: heartbeats that advance the replication slot
-while no events are written.
+The loop samples the pipeline's state, serves the status over HTTP, sends ticks and notifications, and
+maintains the outbox table.
 """
 
 from __future__ import annotations
@@ -72,8 +71,7 @@ class WatchOptions:
 class _WatchedShard:
     """The monitor for one shard of a pipeline.
 
-    It samples the shard's replication slot and connector, and restarts failed connector tasks. It also
-    sends ticks, which are heartbeats that advance the slot while no events are written.
+    It samples the shard's replication slot and connector, restarts failed connector tasks and sends ticks.
     """
 
     def __init__(
@@ -150,7 +148,7 @@ class _WatchedShard:
         )
 
     def _ticker_session(self) -> psycopg.Connection[TupleRow]:
-        """Open a database connection for the ticker, which writes heartbeats to advance an idle slot.
+        """Open a database connection for the ticker.
 
         The ticker retries only after an Unreachable error. A Refused error is therefore re-raised as
         Unreachable. Refused occurs, for example, if the connection goes through a pooler.
@@ -214,10 +212,7 @@ class RunningWatch:
         self._stopped.set()
 
     def counts(self) -> WatchCounts:
-        """Return the counts of samples, ticks, connector task restarts and maintenance runs.
-
-        A tick is a heartbeat that advances an idle replication slot.
-        """
+        """Return the counts of samples, ticks, connector task restarts and maintenance runs."""
         return replace(
             self.state.counts,
             pipeline=self._definition.pipeline,
@@ -234,8 +229,7 @@ class RunningWatch:
     def run(self, show: Callable[[Assessment], None], turn: Turn = nullcontext) -> None:
         """Check the pipeline's health repeatedly until stopped, and pass each result to `show`.
 
-        Each check runs inside `with turn():`. The caller can use `turn` to limit how many pipelines are
-        checked at the same time.
+        The caller can use `turn` to limit how many pipelines are checked at the same time.
 
         Raises Failed if the HTTP port for the status page is in use. Raises Refused if the setting
         `postgres.admin` points to a connection pooler.
@@ -308,11 +302,7 @@ class RunningWatch:
 
     @contextmanager
     def _ticking(self, shard: _WatchedShard) -> Iterator[None]:
-        """Run two background threads for the duration of the block, if the ticker is enabled.
-
-        The ticker thread periodically writes a row to the heartbeat table, so that an idle slot keeps
-        advancing. The latency thread measures how long these rows take to reach Kafka.
-        """
+        """Run the ticker and latency threads for the duration of the block, if the ticker is enabled."""
         interval = self._definition.watch.ticker
         if not shard.ticks_itself() or interval is None:
             yield
@@ -397,7 +387,6 @@ class RunningWatch:
         self._stopped.wait(seconds)
 
     def _announce(self, line: str) -> None:
-        """Log a line about a restart, and send it through each notification channel."""
         self._report(line)
         answer = self.state.answer
         if self._options.on_change and answer is not None:

@@ -29,10 +29,7 @@ class VerdictChange:
 
 @dataclass(frozen=True, slots=True)
 class WatchCounts:
-    """Activity counters of a running `outboxctl watch` process.
-
-    `ticks` counts the heartbeats written to keep an idle replication slot advancing.
-    """
+    """Activity counters of a running `outboxctl watch` process."""
 
     pipeline: str = ""
     samples: int = 0
@@ -110,10 +107,7 @@ class AssessmentLog:
 
 
 class WatchState(AssessmentLog):
-    """Samples one replication slot repeatedly and assesses its health.
-
-    Data from earlier samples is kept in `history`.
-    """
+    """Samples one replication slot repeatedly and assesses its health."""
 
     def __init__(
         self,

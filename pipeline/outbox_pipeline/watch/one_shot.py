@@ -94,8 +94,8 @@ def _undecided(facts: Facts) -> bool:
 def seconds_left(waited: float) -> float:
     """Return the time limit, in seconds, for taking a second sample of the pipeline's state.
 
-    A one-shot check takes up to two samples, which share a time budget. `waited` is how many seconds
-    the first sample took. Returns 0 if too little time is left for a second sample.
+    `waited` is how many seconds of the shared time budget the first sample took. Returns 0 if too little time
+    is left for a second sample.
     """
     left = min(FIRST_SECONDS, LOOK_SECONDS - waited)
     return left if left >= LEAST_SECONDS + 1e-9 else 0.0

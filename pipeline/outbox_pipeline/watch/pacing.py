@@ -13,9 +13,8 @@ SHORTEST_SECONDS = 0.5  # never sample more often than this
 def next_pause(interval_seconds: float, reserve: Sequence[SecondsLeft]) -> float:
     """Return the number of seconds to wait before the next sample.
 
-    The pause is normally `interval_seconds`. `reserve` forecasts how soon the replication slot would be
-    lost, or the disk would be full, if the connector stopped now. When little time is left, the pause is
-    shortened, but not below SHORTEST_SECONDS.
+    `reserve` forecasts how soon the replication slot would be lost, or the disk would be full, if the
+    connector stopped now. When little time is left, the pause is shortened, but not below SHORTEST_SECONDS.
     """
     soonest = min((end.earliest for end in reserve if end.earliest is not None), default=None)
     if soonest is None:

@@ -13,7 +13,7 @@ from outbox_pipeline.watch.sources.sample import PostgresSample
 
 
 def by_relay(postgres: PostgresSample, slot: str) -> bool:
-    """Return whether the relay, rather than the Debezium connector, publishes the outbox.
+    """Return whether the relay publishes the outbox.
 
     The first matching rule applies:
 

@@ -13,11 +13,11 @@ SLOW_SECONDS: Final = 1.0  # after this, a pipeline is assumed to be blocked and
 
 
 class Turns:
-    """A context manager that limits how many threads can sample pipelines concurrently.
+    """A context manager that limits the threads that sample pipelines concurrently to AT_ONCE.
 
-    The limit is AT_ONCE. A thread stops counting towards the limit after `SLOW_SECONDS * slowdown`
-    seconds, so a hanging thread cannot block the others. `slowdown` compensates for a busy machine. For
-    example, it is 4 if the process gets only a quarter of a CPU core.
+    A thread stops counting towards the limit after `SLOW_SECONDS * slowdown` seconds, so a hanging thread
+    cannot block the others. `slowdown` compensates for a busy machine. For example, it is 4 if the process
+    gets only a quarter of a CPU core.
     """
 
     def __init__(self, slowdown: float = 1.0) -> None:
@@ -42,8 +42,7 @@ class Turns:
     def sleep(self, seconds: float) -> None:
         """Sleep for `seconds`, and let another thread take this thread's turn in the meantime.
 
-        Only a limited number of threads may have a turn at once. After sleeping, this thread waits for a
-        new turn.
+        After sleeping, this thread waits for a new turn.
         """
         with self.released():
             time.sleep(seconds)
@@ -52,8 +51,7 @@ class Turns:
     def released(self) -> Iterator[None]:
         """Give up this thread's turn for the duration of a `with` block, so another thread can run.
 
-        Only a limited number of threads have a turn at once. At the end of the block, this thread waits
-        for a new turn.
+        At the end of the block, this thread waits for a new turn.
         """
         self.__exit__()
         try:

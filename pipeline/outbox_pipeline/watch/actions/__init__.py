@@ -1,4 +1,1 @@
-"""Background actions of `outboxctl watch`.
-
-They send ticks, restart failed connector tasks, and run periodic maintenance.
-"""
+"""Background actions of `outboxctl watch`."""

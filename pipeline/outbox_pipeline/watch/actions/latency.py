@@ -41,10 +41,7 @@ class LatencyProbe:
                 del self._in_flight[next(iter(self._in_flight))]
 
     def arrived(self, value: bytes | None) -> None:
-        """Update the measured latency if a Kafka record is a tick that this probe is waiting for.
-
-        `value` is the record's value. Other records are ignored.
-        """
+        """Update the measured latency if a Kafka record is a tick that this probe is waiting for."""
         now = self._clock()
         with self._lock:
             found = next((tick for tick in self._in_flight if tick.is_in(value)), None)
@@ -82,9 +79,8 @@ class LatencyProbe:
 class _TickReader:
     """Lets all `LatencyProbe` objects of a Kafka cluster share one consumer.
 
-    The consumer reads ticks: periodic heartbeats that travel from PostgreSQL to Kafka. Each probe calls
-    `serve` in its own thread, but only one thread reads at a time. When that thread stops, another
-    takes over.
+    Each probe calls `serve` in its own thread, but only one thread reads at a time. When that thread stops,
+    another takes over.
     """
 
     def __init__(self) -> None:

@@ -1,6 +1,6 @@
 """Restart failed tasks for `watch --restart-failed`, with growing pauses and a limited number of attempts.
 
-`decide` schedules the attempts. Each attempt first checks that a restart is safe.
+Each attempt first checks that a restart is safe.
 """
 
 from __future__ import annotations

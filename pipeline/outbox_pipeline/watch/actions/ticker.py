@@ -29,10 +29,7 @@ LONGEST_PAUSE_SECONDS = 30.0
 
 @dataclass(slots=True)
 class Ticks:
-    """The number of ticks that were sent, and the number of attempts that failed.
-
-    A tick is a heartbeat that advances the replication slot while no events are written.
-    """
+    """The number of ticks that were sent, and the number of attempts that failed."""
 
     sent: int = 0
     failed: int = 0
@@ -49,7 +46,7 @@ def pause_after(failures: int, interval_seconds: float) -> float:
 
 
 def next_due(due: float, now: float, interval_seconds: float) -> float:
-    """Return when to send the next tick, a periodic heartbeat that advances an idle replication slot.
+    """Return when to send the next tick.
 
     Missed ticks are skipped, not sent in a burst.
     """
@@ -127,8 +124,8 @@ def run(
 def _report_withheld(before: str, now: str, report: Callable[[str], None]) -> None:
     """Report that ticks are paused, or that they have resumed.
 
-    `now` is the current reason for pausing, and is empty if ticks have resumed. `before` is the
-    previous reason. An unchanged reason is not reported again.
+    `now` is the current reason for pausing, and is empty if ticks have resumed. An unchanged reason is not
+    reported again.
     """
     if now and now != before:
         report(f"no tick is sent: {now}")

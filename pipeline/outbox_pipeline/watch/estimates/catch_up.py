@@ -18,9 +18,8 @@ SHARE = 10.0  # a backlog that is gone in a tenth of the time left is not a dang
 def by_positions(undelivered: int | None, drain_rate: float | None, wal_rate: float | None) -> float | None:
     """Estimate the seconds until the connector has read up to the end of the WAL.
 
-    The connector has `undelivered` bytes left to read. It reads `drain_rate` bytes per second, while the
-    server writes another `wal_rate` bytes per second. Returns None if a value is unknown or the backlog is
-    not shrinking.
+    `undelivered` is in bytes, `drain_rate` and `wal_rate` in bytes per second. Returns None if a value is
+    unknown or the backlog is not shrinking.
     """
     if undelivered is None or drain_rate is None:
         return None
@@ -61,8 +60,7 @@ def by_rows(
 def catch_up_seconds(positions: float | None, rows: float | None) -> float | None:
     """Return the longer of two estimates of the seconds until the connector has cleared its backlog.
 
-    `positions` is estimated from WAL positions, and `rows` from row and record counts. An estimate of None is
-    ignored. Returns None if both are None.
+    An estimate of None is ignored. Returns None if both are None.
     """
     known = [seconds for seconds in (positions, rows) if seconds is not None]
     return max(known, default=None)
@@ -71,7 +69,7 @@ def catch_up_seconds(positions: float | None, rows: float | None) -> float | Non
 def gone_in_time(eta: float | None, earliest: float | None, at_present_rate: float | None) -> bool:
     """Return whether the backlog will be cleared well before the slot is lost or the disk fills up.
 
-    `eta` is the number of seconds needed to clear the backlog. If `eta` is None, the result is False.
+    `eta` is in seconds. If it is None, the result is False.
 
     `earliest` and `at_present_rate` are two forecasts of the seconds left, where None means unlimited.
     The result is True if `eta` is at most a tenth of the longer forecast.

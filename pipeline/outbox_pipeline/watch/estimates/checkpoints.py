@@ -40,8 +40,8 @@ def end_after(
 
     For example, if checkpoints will end in 30 s and in 100 s, then `seconds=50` gives 100 (seconds).
 
-    `wal` predicts future WAL writes. `duration` is how long a checkpoint normally takes. `points` are earlier
-    samples. They are optional, and improve the estimate of when a running checkpoint started.
+    `points` are earlier samples. They are optional, and improve the estimate of when a running checkpoint
+    started.
     """
     ends = _ends(server, wal, points, duration, _distance(server))
     return next((end for end in ends if end >= seconds), seconds)

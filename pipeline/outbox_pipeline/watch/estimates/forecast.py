@@ -76,11 +76,7 @@ class Rates:
 
 
 def rates_of(buckets: Sequence[Bucket], points: Sequence[Point]) -> Rates:
-    """Compute how fast PostgreSQL writes WAL, both now and in the past.
-
-    The current rate comes from `points`, the measurements of recent samples. Past rates come from
-    `buckets`, which hold the amount of WAL written in each five-minute interval.
-    """
+    """Compute how fast PostgreSQL writes WAL, both now and in the past."""
     known = [p for p in points if p.wal is not None]
     recent = None
     if len(known) > 1:
@@ -95,10 +91,7 @@ def rates_of(buckets: Sequence[Bucket], points: Sequence[Point]) -> Rates:
 
 
 def _lately(known: Sequence[Point]) -> tuple[float, ...]:
-    """Return how many bytes of WAL were written in each 10-second interval of the last half hour.
-
-    The values are interpolated from the samples in `known`.
-    """
+    """Return how many bytes of WAL were written in each 10-second interval of the last half hour."""
     if not known or known[-1].at - known[0].at < LATELY_SECONDS:
         return ()
     end = known[-1].at

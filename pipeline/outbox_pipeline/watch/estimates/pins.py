@@ -1,9 +1,8 @@
 """Detect whether a slot is accumulating WAL, and which open transaction is responsible.
 
-A slot retains all WAL from its `restart_lsn` on. About every 15 seconds, PostgreSQL writes a list
-of the running transactions to the WAL (bgwriter.c, LOG_SNAPSHOT_INTERVAL_MS). `restart_lsn` can
-advance only after the connector has confirmed reading such a list. It is therefore normal for
-`restart_lsn` to stand still for a short time.
+About every 15 seconds, PostgreSQL writes a list of the running transactions to the WAL (bgwriter.c,
+LOG_SNAPSHOT_INTERVAL_MS). `restart_lsn` can advance only after the connector has confirmed reading such a
+list. It is therefore normal for `restart_lsn` to stand still for a short time.
 
 A longer standstill is reported. It is reported sooner if the slot is close to being invalidated or
 the disk is nearly full.
@@ -89,10 +88,8 @@ def pin_of(
     """Find the open transaction that prevents a slot's restart_lsn from advancing.
 
     Returns None if there is no such transaction, or if it started too recently to be reported.
-    `young_limit` computes the minimum age.
 
-    `ends` holds estimates of the time left until the slot is invalidated or the disk is full.
-    `retained` is the size of the slot's retained WAL, in bytes. `wal_rate` is in bytes per second.
+    `retained` is in bytes. `wal_rate` is in bytes per second.
     """
     writer = oldest_writer(postgres)
     if writer is None or slot.lost:
@@ -119,9 +116,8 @@ def standing_limit(points: Sequence[Point], standing: float, left: SecondsLeft |
     restart_lsn advances in steps. Normally the limit is somewhat longer than the usual time between
     two steps.
 
-    The limit is lower if the slot will soon be lost: it never exceeds half of `standing` + `left`.
-    `standing` is how long restart_lsn has already stood still. `left` is the estimated time until the
-    slot is lost.
+    The limit is lower if the slot will soon be lost: it never exceeds half of `standing` + `left`. `left` is
+    the estimated time until the slot is lost.
     """
     step, earliest = usual_step(points), left.earliest if left else None
     least = FIRST_STEP_SECONDS if step is None else STANDS_SECONDS
@@ -156,8 +152,8 @@ def left_of(
 ) -> SecondsLeft | None:
     """Return the time left until the slot is lost or the disk is full.
 
-    `ends` holds the forecasts for these failures, and the most urgent one is returned. The result is
-    None unless the slot is accumulating WAL, which means that at least one of the following is true:
+    The result is None unless the slot is accumulating WAL, which means that at least one of the following is
+    true:
 
     - The slot is inactive.
     - An open transaction (`pin`) prevents the slot from releasing WAL.

@@ -30,7 +30,7 @@ class WalPattern:
     def of(cls, steps: Sequence[float], step_seconds: float, elapsed: float = 0.0) -> Self:
         """Build a repeating pattern from the WAL bytes written in each step of one cycle.
 
-        Each step lasts `step_seconds`. Predictions start `elapsed` seconds into the cycle.
+        Predictions start `elapsed` seconds into the cycle.
         """
         return cls((0.0, *accumulate(steps)), step_seconds, elapsed)
 

@@ -73,9 +73,9 @@ def _line(plot: _Plot, segment: Segment, index: int) -> str:
 def _forecast(plot: _Plot, forecast: ChartForecast) -> Iterator[str]:
     """Yield the SVG paths that draw the forecast in the chart of retained WAL.
 
-    The chart has a horizontal line at the limit where the slot is lost or the disk is full. The forecast is a
-    wedge that rises from the current WAL size to that line. It meets the line between the earliest and the
-    expected time. If there is no line to rise to, a vertical band spans those two times instead.
+    The forecast is a wedge that rises from the current WAL size to that line. It meets the line between the
+    earliest and the expected time. If there is no line to rise to, a vertical band spans those two times
+    instead.
     """
     share = min(1.0, forecast.earliest / forecast.expected) if forecast.expected else 0.0
     earliest_x = round(plot.now_x + (100 - plot.now_x) * share, 2)

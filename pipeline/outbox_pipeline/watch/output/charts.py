@@ -1,7 +1,4 @@
-"""Pure functions that compute chart data: retained WAL, events per second and consumer lag.
-
-The status page and the terminal view both use this data.
-"""
+"""Pure functions that compute chart data: retained WAL, events per second and consumer lag."""
 
 from __future__ import annotations
 
@@ -180,7 +177,6 @@ def _per_second(counter: Segment) -> Iterator[tuple[float, float]]:
 
 
 def _lags(facts: Facts, points: Sequence[TrendPoint]) -> list[ChartSeries]:
-    """Return a lag series for each consumer group, sorted by peak lag in descending order."""
     present = {group.group.name: count(group.lag, "record") for group in facts.groups}
 
     def series(name: str) -> ChartSeries:

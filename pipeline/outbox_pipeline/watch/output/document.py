@@ -68,7 +68,7 @@ def _webhooks(facts: Facts) -> list[dict[str, Any]] | None:
 def _tick(facts: Facts) -> dict[str, Any]:
     """Build the `tick` section of the JSON output.
 
-    A tick is a heartbeat that advances an idle replication slot. The section has three fields:
+    The section has three fields:
 
     - `wanted`: whether ticks are configured.
     - `allowed`: whether ticks may be sent, or None if unknown.

@@ -1,6 +1,6 @@
 """Render the HTML index page, which links to the status page of each pipeline.
 
-The pipelines with the most severe problems are listed first. This module performs no I/O.
+This module performs no I/O.
 """
 
 from __future__ import annotations

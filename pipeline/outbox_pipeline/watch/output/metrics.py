@@ -59,8 +59,6 @@ class _MergingCollector(Collector):
 
 
 class _AssessmentCollector(Collector):
-    """A Prometheus collector for one pipeline's assessment and watch counters."""
-
     def __init__(self, answer: Assessment | None, counts: WatchCounts) -> None:
         self._answer, self._counts = answer, counts
 
@@ -97,7 +95,6 @@ PIPELINE = ("pipeline",)
 
 
 def _gauges(pipeline: str, *gauges: tuple[str, str, Number]) -> Iterator[Metric]:
-    """Yield a gauge for each (name, help text, value) tuple whose value is not None."""
     for name, text, value in gauges:
         if value is not None:
             family = GaugeMetricFamily(name, text, labels=PIPELINE)
@@ -257,7 +254,6 @@ def _outbox(facts: Facts) -> Iterator[Metric]:
 
 
 def _events(facts: Facts) -> Iterator[Metric]:
-    """Yield what the reconciliation knows."""
     standing = facts.sample.standing
     if standing is None:
         return

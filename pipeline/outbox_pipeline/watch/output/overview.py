@@ -61,7 +61,7 @@ def worst_first(found: Iterable[PipelineStatus]) -> list[PipelineStatus]:
 def summary(found: Sequence[PipelineStatus], unknown: int) -> str:
     """Count the pipelines by severity, as in `3 pipelines: 1 critical, 2 ok`.
 
-    `unknown` is the number of further pipelines that have no status. They count towards the total.
+    `unknown` is the number of further pipelines that have no status.
     """
     counted = Counter(one.severity.value for one in worst_first(found))
     counted["unknown"] = unknown

@@ -171,7 +171,6 @@ def _chart(chart: Chart) -> str:
 
 
 def _stages(answer: Assessment) -> str:
-    """Render the pipeline stages as an HTML list, with consumer groups nested under their topics."""
     items = []
     for stage in stages.judged(answer):
         if stage.depth < stages.READER_DEPTH:

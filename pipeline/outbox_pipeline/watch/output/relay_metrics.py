@@ -1,4 +1,4 @@
-"""Prometheus metrics for the relay, which publishes the outbox without Kafka Connect.
+"""Prometheus metrics for the relay.
 
 The metrics are exported whenever the relay is set up, even if the Debezium connector is currently
 publishing the outbox instead.

@@ -72,8 +72,7 @@ def tree(facts: Facts) -> list[Stage]:
 def judged(answer: Assessment) -> list[Stage]:
     """List the pipeline's stages in tree order, with the severity to display for each.
 
-    A stage's severity is raised to that of the worst finding about the stage. For example, a lost slot makes
-    the slot's stage critical.
+    A stage's severity is raised to that of the worst finding about the stage.
     """
     verdict = answer.verdict
     findings = [(verdict.key.value, verdict.severity), *((f.code, f.severity) for f in verdict.findings)]
@@ -122,7 +121,6 @@ def blocks(found: list[Stage], width: int | None) -> list[list[str]]:
 
 
 def _branch(found: list[Stage], place: int) -> str:
-    """Return the tree-drawing prefix for the stage at index `place`."""
     depth = found[place].depth
     if depth == 0:
         return ""
@@ -139,7 +137,6 @@ def _goes_on(found: list[Stage], place: int, level: int) -> bool:
 
 
 def _narrow(found: list[Stage], place: int, label: str, width: int) -> Iterator[str]:
-    """Draw a stage over several lines: its name, then its state and numbers, indented."""
     stage = found[place]
     yield shortened(label, width)
     below = place + 1 < len(found) and found[place + 1].depth > stage.depth
@@ -208,10 +205,7 @@ def _relay(facts: Facts, relay: RelaySample | None) -> Stage:
 
 
 def _exchange(facts: Facts) -> Iterator[Stage]:
-    """Yield the pipeline stages for the RabbitMQ exchange and for its longest queues.
-
-    Yields nothing if the pipeline publishes to Kafka.
-    """
+    """Yield the pipeline stages for the RabbitMQ exchange and for its longest queues."""
     broker, name = facts.rabbitmq, facts.names.exchange
     if broker is None:
         yield from [_absent(2, "exchange", name, None)] if name else []

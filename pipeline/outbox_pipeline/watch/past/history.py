@@ -173,7 +173,7 @@ def _restarted(before: Point, after: Point) -> bool:
 def file_of(environ: Mapping[str, str], pipeline: str, source: str) -> Path:
     """Return the path of the file that keeps a pipeline's monitoring history between runs.
 
-    `source` is the path of the pipeline's definition file. Each definition file has its own history.
+    Each definition file has its own history.
     """
     home = Path(environ.get("HOME", "") or "/")
     state = Path(environ.get("XDG_STATE_HOME", "") or home / ".local" / "state")

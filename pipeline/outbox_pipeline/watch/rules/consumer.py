@@ -67,7 +67,7 @@ def slot_taken(facts: Facts) -> Finding | None:
 def unknown_holder(facts: Facts) -> str:
     """Return a note for the user if the slot is read by an unidentified Debezium connector.
 
-    That connector may or may not be this pipeline's own. Returns "" if there is nothing to note.
+    Returns "" if there is nothing to note.
     """
     sender = facts.sender
     found = (
@@ -433,7 +433,7 @@ def _why_not_taken(facts: Facts) -> str:
 def unacknowledged_seconds(facts: Facts) -> float:
     """Return for how many seconds the connector has confirmed nothing although data was waiting.
 
-    Both outbox events and ticks (rows of the heartbeat table) count as data.
+    Both outbox events and ticks count as data.
     """
     ticked = min(facts.confirmed_still, facts.ticking_seconds)
     waited = max(ticked, facts.pending_seconds)
@@ -449,10 +449,7 @@ def silent(facts: Facts) -> bool:
 
 
 def ticking(facts: Facts) -> bool:
-    """Return whether a ticker is connected to PostgreSQL, and the heartbeat table is published.
-
-    Its ticks should advance the replication slot even while no events are written.
-    """
+    """Return whether a ticker is connected to PostgreSQL, and the heartbeat table is published."""
     return bool(facts.postgres and facts.postgres.tickers) and not facts.sample.lost_heartbeat_table
 
 

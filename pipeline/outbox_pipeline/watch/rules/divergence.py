@@ -44,7 +44,7 @@ def diverged(facts: Facts) -> bool:
 
 
 def remembered(facts: Facts) -> tuple[Gap, ...]:
-    """Return the open gaps: the periods whose outbox rows may still be missing from Kafka.
+    """Return the open gaps.
 
     If this process tracks gaps, its own list is returned. Otherwise the gaps come from the latest
     sample of the table `<outbox>_gap`.

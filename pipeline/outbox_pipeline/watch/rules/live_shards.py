@@ -1,8 +1,4 @@
-"""Rules that detect problems with the number of shards.
-
-Either `outboxctl reshard` has not finished, or the pipeline runs with a different number of shards
-than its definition file specifies.
-"""
+"""Rules that detect problems with the number of shards."""
 
 from __future__ import annotations
 

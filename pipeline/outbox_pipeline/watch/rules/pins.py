@@ -1,8 +1,4 @@
-"""Health rules about WAL that piles up.
-
-The rules report open transactions and other replication slots that make PostgreSQL keep WAL. They
-also warn when the pipeline's slot will soon be invalidated or the disk will soon be full.
-"""
+"""Health rules about WAL that piles up."""
 
 from __future__ import annotations
 
@@ -57,8 +53,6 @@ def pinned_by_transaction(facts: Facts) -> Finding | None:
     WAL then piles up even though events are being delivered, and restarting the connector does not
     help. The cause can be any transaction on the server that has written data, including a prepared
     transaction (measured on PostgreSQL 13 to 18).
-
-    A transaction is reported only after it has reached a minimum age (see `pins.young_limit`).
     """
     slot, pin = facts.slot, facts.pin
     if slot is None or pin is None or facts.retained is None or facts.unconfirmed is None:

@@ -26,10 +26,7 @@ def quoted(text: str) -> str:
 
 
 def identifier(name: str) -> str:
-    """Quote an SQL identifier if necessary.
-
-    Plain lowercase names are returned unchanged, except for reserved words.
-    """
+    """Quote an SQL identifier if necessary."""
     plain = (
         name.isascii() and name.replace("_", "a").isalnum() and name == name.lower() and not name[0].isdigit()
     )

@@ -27,7 +27,7 @@ STEPS_OF_A_SWITCH = frozenset(
 
 
 def relayed(facts: Facts) -> bool:
-    """Return whether the relay, rather than the Debezium connector, publishes the outbox.
+    """Return whether the relay publishes the outbox.
 
     If PostgreSQL is unreachable, the answer comes from the last successful sample.
     """
@@ -39,10 +39,7 @@ def relayed(facts: Facts) -> bool:
 
 
 def oldest_event_seconds(facts: Facts) -> float | None:
-    """Return the age in seconds of the oldest unpublished event, or None if unknown.
-
-    Works for both the connector and the relay.
-    """
+    """Return the age in seconds of the oldest unpublished event, or None if unknown."""
     if not relayed(facts):
         return delivery.oldest_in_flight(facts)
     relay = facts.postgres.relay if facts.postgres else None
@@ -148,8 +145,8 @@ def _confirmed(facts: Facts) -> bool:
 def severity_by_wait(facts: Facts, relay: RelaySample) -> Severity:
     """Rate a relay fault by how long outbox rows have been waiting to be published.
 
-    Returns CRITICAL once the wait reaches `thresholds.stalled_critical`, and WARNING before that.
-    Rows are ignored if they are blocked by a dead letter (an earlier row that could not be published).
+    Returns CRITICAL once the wait reaches `thresholds.stalled_critical`, and WARNING before that. Rows are
+    ignored if they are blocked by a dead letter.
     """
     waited = relay.oldest_free_seconds or 0.0
     return Severity.CRITICAL if waited >= facts.thresholds.stalled_critical else Severity.WARNING
@@ -251,10 +248,7 @@ def relay_dead_letters(facts: Facts) -> Finding | None:
 
 
 def kafka_unreachable(facts: Facts) -> Finding | None:
-    """Return a finding if the monitoring process cannot reach Kafka, otherwise None.
-
-    This rule is for pipelines that use the relay instead of a Debezium connector.
-    """
+    """Return a finding if the monitoring process cannot reach Kafka, otherwise None."""
     unseen, relay = facts.unreachable("kafka"), seen(facts)
     if unseen is None:
         return None

@@ -27,10 +27,7 @@ from outbox_pipeline.watch.sources.sample import ConnectSample, Holder, Postgres
 
 
 def position(facts: Facts, code: PositionCode) -> Finding | None:
-    """Check the replication slot and the connector's stored offset for one kind of problem.
-
-    `code` names the problem to look for. Returns the finding, or None if that problem was not found.
-    """
+    """Check the replication slot and the connector's stored offset for the problem `code`."""
     if facts.postgres is None or facts.is_copy:
         return None
     if facts.postgres.server.in_recovery and code not in (PositionCode.SLOT_LOST, PositionCode.SLOT_TAKEN):

@@ -310,6 +310,5 @@ def _overridden(context: FailureContext) -> bool:
 
 
 def _parts(exception: str) -> tuple[str, str]:
-    """Split `a.b.Class: message` into `Class` and the message."""
     name, _, message = exception.partition(": ")
     return name.rpartition(".")[2], message.strip()

@@ -40,8 +40,6 @@ _LISTINGS = PerCluster(_TopicListing)
 
 @dataclass(frozen=True, slots=True)
 class _Clients:
-    """The clients of a `KafkaSource`: offset readers for topics and groups, and shared admin clients."""
-
     topics: OffsetReader
     groups: dict[str, OffsetReader]
     admins: ClientPool[Administrator]
@@ -128,7 +126,6 @@ class KafkaSource:
         self._listed_at, clients.listing.latest = -inf, (-inf, {})
 
     def _list(self, clients: _Clients) -> None:
-        """Refresh the cached partition list of all topics that match the definition's topic template."""
         before, _, after = self._kafka.topic.partition("{aggregate_type}")
         pattern = re.compile(f"{re.escape(before)}.+{re.escape(after)}")
         topics = self._topics(clients)

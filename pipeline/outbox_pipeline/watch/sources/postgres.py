@@ -202,11 +202,8 @@ class PostgresSource:
     def _with_shards(self, sample: PostgresSample, layout: Any, row_filter: str | None) -> PostgresSample:
         """Return a copy of `sample` with information about shards added.
 
-        `layout` is a query result that says which shards exist on the server.
-
-        `row_filter` is the WHERE clause of the watched shard's publication. The copy records whether this
-        clause is wrong for the shard. `row_filter` is None if a lock on the outbox table prevented reading
-        the clause. The result of the previous check is then reused.
+        `row_filter` is the WHERE clause of the watched shard's publication. It is None if a lock on
+        the outbox table prevented reading the clause. The result of the previous check is then reused.
         """
         if layout is not None:
             sample = replace(sample, layout=shard_layout.parse(layout, **self._base_names))
@@ -218,10 +215,9 @@ class PostgresSource:
         return replace(sample, publication=replace(sample.publication, row_filter=wrong))
 
     def _gaps(self, conn: psycopg.Connection[Any], found: Any, gaps: Any) -> GapTable | None:
-        """Return the state of the gap table, which lists periods in which events may have been lost.
+        """Return the state of the gap table.
 
-        `found` is the table's catalog entry, or None if the table does not exist. `gaps` holds the
-        table's rows.
+        `found` is the table's catalog entry, or None if the table does not exist.
 
         The first call that finds the table returns no rows. It only checks that the table is safe to read.
         Reading a view, or a table with a row-security policy, could run someone else's code with the

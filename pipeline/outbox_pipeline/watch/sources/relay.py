@@ -99,9 +99,8 @@ class RelaySource:
     def read(self, *, trusted: bool, readable: bool) -> tuple[RelaySample | None, bool]:
         """Build a sample of the relay's state from the results of the queries sent earlier.
 
-        Returns (sample, again). `again` is True if the caller should take another sample immediately,
-        because the set of tables to query has changed. That happens, for example, just after the relay is
-        set up.
+        Returns (sample, again). `again` is True if the caller should take another sample immediately, because
+        the set of tables to query has changed.
 
         Pass `trusted=False` if an untrusted role owns the relay's tables, because querying them could run
         that role's code. `readable` says whether this session has the SELECT privilege on the outbox.

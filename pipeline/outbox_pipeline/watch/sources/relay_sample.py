@@ -1,8 +1,4 @@
-"""Data classes for a sample of the relay's state in PostgreSQL.
-
-A sample covers the relay's workers, shards and backlog. It also says whether the relay or the
-Debezium connector last published the outbox.
-"""
+"""Data classes for a sample of the relay's state in PostgreSQL."""
 
 from __future__ import annotations
 
