@@ -299,8 +299,8 @@ class WatchedWebhooks:
 class WatchSection:
     """A pipeline's monitoring settings.
 
-    `ticker` is the interval between the ticks that `outboxctl watch` sends to advance an idle slot. It is
-    None if the connector uses Debezium's own heartbeats instead.
+    `ticker` is the interval between the ticks that `outboxctl watch` sends. It is None if the connector uses
+    Debezium's own heartbeats instead.
     """
 
     ticker: timedelta | None

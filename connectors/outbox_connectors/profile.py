@@ -227,7 +227,7 @@ def _topic_creation(definition: Definition) -> dict[str, str]:
     group is for the topics of heartbeats. There is also a group for each
     aggregate type that has its own topic settings.
 
-    Returns an empty dict for a connector that was taken over with `outboxctl adopt`.
+    Returns an empty dict for an adopted connector.
     """
     if definition.connect.adopted:
         return {}

@@ -227,7 +227,6 @@ class Event(Generic[Data]):
             raise UnreadablePayload(f"the payload of {self!r} is not JSON: {error}") from None
 
     def _json(self) -> str | bytes | None:
-        """Return the payload as JSON text."""
         return self.message.value()
 
     def _instance(self, route: Any) -> Any:
@@ -252,7 +251,7 @@ class Event(Generic[Data]):
     def _upcast(self, data: Any) -> Any:
         """Convert the payload `data` to the version that the handler expects, one version at a time.
 
-        Raises UnreadablePayload if the registered conversions (upcasts) do not lead to that version.
+        Raises UnreadablePayload if the upcasts do not lead to that version.
         """
         route = getattr(self, "_route", None)
         if route is None or (route.version is None and not route.upcasts):

@@ -35,8 +35,7 @@ _BLANK: Final = b" \t\r\n\v\f\0"
 class IdentityRules:
     """The rules for reading an event's id from a Kafka record.
 
-    An id that is not a UUID, such as 42, is unique only within a namespace, called its scope. By
-    default, each topic is a separate scope. `scope="shop"` puts all topics in one scope named "shop".
+    By default, each topic is a separate scope. `scope="shop"` puts all topics in one scope named "shop".
     `scope={"orders": "shop"}` puts only the topic "orders" in that scope.
 
     Raises UsageError if a scope is empty or contains NUL.
@@ -54,10 +53,7 @@ class IdentityRules:
             )
 
     def scope_of(self, topic: str, source: bytes | None = None) -> str:
-        """Return the scope of a record's event id, which is the namespace in which the id is unique.
-
-        Only ids that are not UUIDs need a scope. Normally the result is the scope configured for `topic`.
-        If none is configured, the result is the topic name.
+        """Return the scope of a record's event id.
 
         Some formats, such as CloudEvents, name the producer of each record. Pass that name as `source` to
         give each producer its own scope. The result then consists of the configured scope (possibly
@@ -127,11 +123,7 @@ def says_nothing(text: bytes) -> bool:
 
 
 def scoped_id(scope: str, text: bytes) -> bytes:
-    """Convert an event id that is not a UUID into a UUIDv5 that the inbox can store.
-
-    `text` is the original id. `scope` names the namespace in which that id is unique, such as its
-    topic. The result is a hash of both.
-    """
+    """Convert an event id that is not a UUID into a UUIDv5 that the inbox can store."""
     name = scope.encode() + b"\0" + text
     return UUID(bytes=sha1(_SCOPED_IDS.bytes + name, usedforsecurity=False).digest()[:16], version=5).bytes
 
@@ -159,7 +151,7 @@ def position_id(topic: str, partition: int, offset: int, topic_id: str = "") -> 
 def _dead_letter_id(headers: Headers) -> bytes:
     """Return the original event id of a record that was republished from the dead letter topic.
 
-    The id is read from `headers`. Returns b"" for any other record.
+    Returns b"" for any other record.
     """
     text = header_value(headers, DEAD_LETTER_ID_HEADER, len(headers))
     packed = b"" if text is None else packed_uuid(text)

@@ -80,8 +80,7 @@ def connection(dsn: str = "") -> Iterator[psycopg.Connection[Any]]:
 class Crash:
     """The result of one attempt by `crash_matrix` to kill the application under test.
 
-    `step` is a point in the handling of an event, such as "claimed". The process was to be killed the
-    `nth` time it reached that point. `killed` is false if it never got that far.
+    The process was to be killed the `nth` time it reached `step`. `killed` is false if it never got that far.
     """
 
     step: str
@@ -102,9 +101,8 @@ def crash_matrix(
 ) -> list[Crash]:
     """Test crash recovery by killing an application with SIGKILL at each of the given `steps`.
 
-    `reference` names a Consumer or DurableInbox as MODULE:APP. A step is a point in the handling of an event,
-    such as "claimed". Use names from STEPS for a process that reads from Kafka, and from JOB_STEPS for a
-    worker of a DurableInbox.
+    `reference` names a Consumer or DurableInbox as MODULE:APP. Use names from STEPS for a process that reads
+    from Kafka, and from JOB_STEPS for a worker of a DurableInbox.
 
     For each step, a new process is started and killed when it reaches that step. With `nths=(1, 3)`, each
     step is tested twice: the first time and the third time that it is reached. A process that does not get

@@ -1,8 +1,6 @@
 """Check a connector's configuration for mistakes that Connect's own validation does not find.
 
-The checks contact no server. They take the configuration, the server versions and the table's columns, and
-return findings. A configuration that this project generates has no findings. A handwritten one usually has
-several.
+The checks contact no server. A configuration that this project generates has no findings.
 """
 
 from __future__ import annotations
@@ -124,10 +122,7 @@ def _about_a_reference(finding: Finding, view: View) -> bool:
 
 
 def _references(view: View) -> Iterator[Finding]:
-    """Yield a finding that reports how many `${provider:...}` values could not be checked.
-
-    Yields nothing if references are used only for secrets.
-    """
+    """Yield a finding that reports how many `${provider:...}` values could not be checked."""
     if view.references:
         count = sum(holds_reference(text) for text in view.config.values())
         words = "values are references and were" if count > 1 else "value is a reference and was"

@@ -102,10 +102,7 @@ def with_kind(finding: Finding) -> Finding:
 
 
 def as_difference(finding: Finding) -> Finding:
-    """Lower a finding's severity to `ok` if it only reports a harmless non-standard setting.
-
-    Any other finding is returned unchanged.
-    """
+    """Lower a finding's severity to `ok` if it only reports a harmless non-standard setting."""
     return replace(finding, severity=Severity.OK) if finding.kind is FindingKind.DIFFERS else finding
 
 

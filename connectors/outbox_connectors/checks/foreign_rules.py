@@ -182,8 +182,8 @@ def follows_contract(view: View) -> bool:
 def adapt_remedy(finding: Finding, view: View) -> Finding:
     """Adjust a finding for a connector that does not use this project's record format.
 
-    The returned finding may have a different kind and severity. If the usual remedy would be risky for
-    such a connector, the finding advises the user to investigate first.
+    If the usual remedy would be risky for such a connector, the finding advises the user to investigate
+    first.
     """
     if finding.any_format:
         return finding
@@ -198,10 +198,7 @@ def adapt_remedy(finding: Finding, view: View) -> Finding:
 
 
 def _only_differs(finding: Finding, view: View) -> bool:
-    """Return whether `finding` reports only a harmless difference from this project's settings.
-
-    Such differences are acceptable in a connector that has its own table layout or record format.
-    """
+    """Return whether `finding` reports only a harmless difference from this project's settings."""
     if finding.kind is FindingKind.LOSES_EVENTS:
         return False
     if finding.code == "publication-autocreate":

@@ -91,11 +91,7 @@ def _often(view: View) -> Iterator[Finding]:
 
 
 def _nothing_moves(view: View) -> Iterator[Finding]:
-    """Yield a finding if nothing can advance the replication slot while the outbox is idle.
-
-    To advance an idle slot, the connector must send heartbeats, or capture a heartbeat table or
-    logical messages (written with `pg_logical_emit_message`).
-    """
+    """Yield a finding if nothing can advance the replication slot while the outbox is idle."""
     if view.heartbeats or view.names_heartbeat_table:
         return
     if view.get("message.prefix.exclude.list") not in ("", ALL_PREFIXES):

@@ -1,7 +1,6 @@
 """Check the connector properties that configure Debezium's outbox Event Router.
 
-The checks cover transform aliases, the predicate, the placement of extra columns, topic routing and
-converters. Kafka Connect's own validation misses most typos in these properties.
+Kafka Connect's own validation misses most typos in these properties.
 """
 
 from __future__ import annotations

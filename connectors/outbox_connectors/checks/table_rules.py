@@ -93,7 +93,6 @@ def _partition_root(view: View, table: CapturedTable) -> Iterator[Finding]:
 
 
 def _configured_columns(view: View, table: CapturedTable) -> Iterator[Finding]:
-    """Find columns that the router is configured to read but that the table does not have."""
     names = ", ".join(column.name for column in table.columns)
     for alias in view.routers:
         prefix = f"transforms.{alias}."

@@ -16,8 +16,7 @@ def sslmode_findings(host: str, mode: str, *, prefix: str) -> Iterator[Finding]:
 
     A host name without a dot is assumed to be a container on the same machine, and gets no warning.
 
-    `prefix` is prepended to the setting names in the warning. For example, the prefix "database."
-    turns `sslmode` into `database.sslmode`.
+    `prefix` is prepended to the setting names in the warning.
     """
     if mode.lower() != "verify-full" and ("." in host or ":" in host) and not _is_local(host):
         cause = (

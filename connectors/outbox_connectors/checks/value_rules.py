@@ -294,7 +294,6 @@ def _limits(view: View) -> Iterator[Finding]:
 
 
 def _slow(value: int, default: int) -> FindingKind:
-    """Classify a delay setting as slow if it exceeds Debezium's `default`, else as a harmless difference."""
     return FindingKind.SLOW if value > default else FindingKind.DIFFERS
 
 

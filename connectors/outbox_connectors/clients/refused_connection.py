@@ -48,12 +48,10 @@ _UNRESOLVED: Final = re.compile(r"failed to resolve host (?:None|'[^']*'): (?:\[
 def unreachable(message: str, where: str, *, dsn: str, database: str, otherwise: str = "") -> Unreachable:
     """Build a one-line Unreachable error from libpq's message about a failed connection.
 
-    The error includes a remedy, which is chosen according to `message`. If the message is not
-    recognised, `otherwise` is used as the remedy.
+    If the message is not recognised, `otherwise` is used as the remedy.
 
-    A remedy may name a setting that the user should correct. `dsn` is the name of the setting that
-    holds the connection string, such as "postgres.admin". `database` is the name of the setting that
-    holds the database name.
+    `dsn` is the name of the setting that holds the connection string, such as "postgres.admin". `database` is
+    the name of the setting that holds the database name.
     """
     lines = dict.fromkeys(" ".join(line.split()) for line in message.splitlines() if line.strip())
     problem = _UNRESOLVED.sub(r"the host's name cannot be resolved: \1", "; ".join(lines))
@@ -62,6 +60,5 @@ def unreachable(message: str, where: str, *, dsn: str, database: str, otherwise:
 
 
 def _kind(problem: str) -> type[Unreachable]:
-    """Choose LoginFailed, AccessDenied or Unreachable based on the text of a libpq connection error."""
     kinds = (kind for part, kind in _REJECTIONS if part in problem)
     return next(kinds, Unreachable)

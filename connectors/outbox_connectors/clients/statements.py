@@ -36,8 +36,7 @@ def variants(package: str) -> dict[str, dict[int, str]]:
 def read(package: str, name: str, server_major: int = 0) -> LiteralString:
     """Read the SQL statement `name` from the `.sql` files of `package`.
 
-    Picks the newest file that PostgreSQL version `server_major` supports: for example, `name_pg17.sql` from
-    17 on, and otherwise `name.sql`. Raises KeyError for a name without a file, which is a programming error.
+    Raises KeyError for a name without a file, which is a programming error.
     """
     files = variants(package)[name]
     best = max(major for major in files if major <= server_major)

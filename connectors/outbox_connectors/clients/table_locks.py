@@ -40,8 +40,6 @@ class TableBusy(Failed):
 
 @dataclass(frozen=True, slots=True)
 class _Holder:
-    """A transaction that holds a lock on the table."""
-
     transaction: str  # its virtual transaction id
     mode: str
     pid: int | None  # None for a prepared transaction

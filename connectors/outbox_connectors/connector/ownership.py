@@ -2,8 +2,8 @@
 
 1. Did `outboxctl apply` create the connector? Kafka Connect does not record this. The answer is
    inferred by comparing key properties, such as the slot name, with the values `apply` would set.
-2. Is it safe to write to the heartbeat table? Its rows advance an idle slot and test delivery. A
-   connector that is not configured for them may ignore them, fail, or stop delivering events.
+2. Is it safe to write to the heartbeat table? A connector that is not configured for its rows may ignore
+   them, fail, or stop delivering events.
 """
 
 from __future__ import annotations
@@ -89,8 +89,8 @@ def why_no_heartbeat(
 def has_heartbeat_table(definition: Definition) -> bool:
     """Return whether the pipeline has a heartbeat table, and so can have ticks and canaries.
 
-    Always True for a connector that `apply` created. A connector taken over with `outboxctl adopt` keeps its
-    own settings, which may leave the table out or fail on its rows.
+    Always True for a connector that `apply` created. An adopted connector keeps its own settings, which may
+    leave the table out or fail on its rows.
     """
     if not definition.connect.adopted:
         return True

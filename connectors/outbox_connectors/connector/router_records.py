@@ -139,7 +139,6 @@ class RouterRecords:
 
 
 def _converted(column: TableColumn, text: str | bytes | None) -> Any:
-    """Convert a column value from PostgreSQL's text format to Debezium's representation."""
     if text is None and column.default:
         raise NoRecord(f"column {column.name} is NULL, which Debezium replaces by the column's default")
     if not isinstance(text, str):

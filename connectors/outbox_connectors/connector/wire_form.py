@@ -38,10 +38,7 @@ _UTF_8: Final = ("UTF-8", "UTF8")
 
 @dataclass(frozen=True, slots=True)
 class Deviation:
-    """A mismatch between a connector property and the record format that the definition specifies.
-
-    The field `changes` describes, in words, how the property affects the Kafka records.
-    """
+    """A mismatch between a connector property and the record format that the definition specifies."""
 
     key: str
     value: str | None  # None: the property is absent; a secret is hidden
@@ -55,9 +52,8 @@ class Deviation:
 def deviations(config: Mapping[str, str], definition: Definition) -> tuple[Deviation, ...]:
     """Return the properties that make a connector's records differ from the format in the definition.
 
-    `config` is a complete configuration as Connect stores it. The value behind a `${provider:...}` reference
-    is unknown here. A property with such a value is therefore reported if it could affect the records.
-    Performs no I/O.
+    The value behind a `${provider:...}` reference is unknown here. A property with such a value is therefore
+    reported if it could affect the records. Performs no I/O.
     """
     view = View(config, None, None, None)
     found = {
@@ -120,8 +116,7 @@ def placements(view: View, alias: str) -> Iterator[tuple[str, str, str]]:
 def placed_in(view: View, alias: str, place: str) -> tuple[Placement, ...]:
     """Return the extra columns that the EventRouter named `alias` copies to one part of the record.
 
-    `place` is `header`, `envelope` or `partition`. For example, the entry `type:header:eventType` in
-    `table.fields.additional.placement` gives `Placement("type", "eventType")` for `header`.
+    `place` is `header`, `envelope` or `partition`.
     """
     return tuple(Placement(column, name) for column, where, name in placements(view, alias) if where == place)
 
@@ -417,7 +412,6 @@ def _harmless(key: str) -> bool:
 
 
 def _decides(view: View, key: str) -> bool:
-    """Return whether the connector property `key` can affect the Kafka record of an event."""
     if key.startswith("transforms."):
         return key.split(".")[1] in view.names("transforms")
     if key.startswith("predicates."):

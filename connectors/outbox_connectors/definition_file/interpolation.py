@@ -29,10 +29,7 @@ class MissingVariable(KeyError):
 
 
 class BrokenReference(ValueError):
-    """Raised if a value in a definition file contains a malformed `${...}` reference.
-
-    A valid reference names an environment variable or a Kafka Connect config provider.
-    """
+    """Raised if a value in a definition file contains a malformed `${...}` reference."""
 
 
 def interpolate(text: str, environ: Mapping[str, str]) -> str:

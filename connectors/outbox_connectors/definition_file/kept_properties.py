@@ -23,10 +23,9 @@ SECRET: Final = "secret"
 def effective(stored: Mapping[str, str], keep: Mapping[str, KeptProperty]) -> dict[str, str]:
     """Return a connector's configuration with its expected differences from the definition removed.
 
-    `stored` is the configuration in Kafka Connect. `keep` lists the properties that are expected to
-    differ. For example, Connect may hold `${env:DB_HOST}` where the definition says `db.internal`. In
-    the result, these properties have the definition's values. A property is omitted if the definition
-    has no value for it.
+    `stored` is the configuration in Kafka Connect. `keep` lists the properties that are expected to differ.
+    In the result, these properties have the definition's values. A property is omitted if the definition has
+    no value for it.
 
     `keep` also records the value that Connect should hold. If Connect holds another value, the result
     retains that value, so that a comparison reveals the change. Changes to secrets cannot be detected.
@@ -45,9 +44,7 @@ def to_store(
 ) -> dict[str, str]:
     """Return the connector configuration to send to Kafka Connect, based on `wanted`.
 
-    Some properties must keep their original form in an update. For example, a connector may hold the
-    reference `${env:DB_HOST}` where the definition says `db.internal`. `keep` lists these properties.
-    Each one is restored to its original form: a reference, a plaintext secret, or unset.
+    Each property in `keep` is restored to its original form: a reference, a plaintext secret, or unset.
 
     If a property's value in `wanted` differs from the definition, the change is taken as deliberate.
     That property is not restored.

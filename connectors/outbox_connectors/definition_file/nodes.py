@@ -1,7 +1,5 @@
 """Represent the YAML definition file as a tree of nodes, and read typed values from the tree.
 
-The module `keys` declares the type and the default value of each key.
-
 Reading an invalid value raises DefinitionError, which gives the file, line, cause and remedy. Error
 messages never show values from environment variables, because those values may be secrets.
 """
@@ -229,10 +227,7 @@ class Section:
         return self._opened(key, node)
 
     def sections(self, key: str) -> Mapping[str, Section]:
-        """Return the subsections under `key`, keyed by the names that the user gave them.
-
-        For example, `kafka.aggregates` has one subsection per aggregate type.
-        """
+        """Return the subsections under `key`, keyed by the names that the user gave them."""
         outer = self._members(key)
         found = {}
         for name, node in outer.members.items():

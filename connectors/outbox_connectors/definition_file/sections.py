@@ -1,7 +1,4 @@
-"""Build a `Definition` from a parsed YAML file, and check the rules that span several keys.
-
-The `keys` module lists every key with its type and default value.
-"""
+"""Build a `Definition` from a parsed YAML file, and check the rules that span several keys."""
 
 from __future__ import annotations
 

@@ -51,7 +51,6 @@ def _matching(pattern: str, usable: str) -> ValueType:
 
 
 def _enum_or_variable(words: Iterable[str]) -> Mapping[str, object]:
-    """Build a JSON Schema that accepts one of `words` or a string containing a `${...}` variable."""
     return {"anyOf": [{"enum": [str(word) for word in words]}, {"pattern": r"\$\{"}]}
 
 

@@ -1,7 +1,6 @@
 """Run child processes: start them, restart them after a crash, and stop them together at the end.
 
-Both the relay and the consumers use this module. Each provides a `Work` implementation that defines the
-function to run, how to request a stop, and how to handle messages from the child processes.
+Each caller provides a `Work` implementation.
 """
 
 from __future__ import annotations
@@ -85,8 +84,6 @@ class Wakeup(Protocol):
 
 @dataclass(slots=True)
 class _Member:
-    """The state of one supervised process, kept across its restarts. `place` is the process's name."""
-
     place: str
     process: BaseProcess | None = None
     channel: Connection | None = None  # the parent's end; None: the process has closed its own
@@ -205,7 +202,6 @@ class Supervisor:
         member.done = not again
 
     def _stop_all(self) -> None:
-        """Ask all processes to stop, handle their final messages, and kill them after the grace period."""
         for member in self._members:
             if member.process is not None:
                 with suppress(OSError):  # it has ended

@@ -1,6 +1,5 @@
 """The durable inbox: a job queue in PostgreSQL for long-running handlers.
 
-`DurableInbox` stores events from Kafka in a table, from which workers take and handle them later.
 `DurableInbox.put` adds jobs without Kafka, in the caller's transaction.
 """
 

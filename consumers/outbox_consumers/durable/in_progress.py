@@ -26,8 +26,7 @@ class RunningJob:
 class JobsInProgress:
     """The jobs that one worker has leased.
 
-    The worker's two threads share this object. Each method is atomic, so one thread cannot release a
-    job that the other thread has taken to run.
+    Each method is atomic, so one thread cannot release a job that the other thread has taken to run.
     """
 
     def __init__(self) -> None:

@@ -15,10 +15,7 @@ from outbox_consumers.inbox.claims import cursor_of
 
 
 class WorkerSession(ConsumerSession):
-    """The PostgreSQL session of a job worker. Not thread-safe.
-
-    A transaction is not opened until its first SQL statement is executed.
-    """
+    """The PostgreSQL session of a job worker. Not thread-safe."""
 
     def connection(self) -> psycopg.Connection[Any]:
         """Return the open connection; connect if there is none or it is broken.

@@ -170,7 +170,6 @@ class LeaseRenewal:
                     self.set_worker(None)
 
     def _rescue_jobs(self, conn: psycopg.Connection[Any]) -> None:
-        """Release the jobs of dead workers."""
         dead = conn.execute(self._remove_expired, {"consumer": self._consumer}).fetchall()
         rescued = conn.execute(self._requeue, {"consumer": self._consumer}, prepare=False).rowcount
         for name, ended in dead:
@@ -185,8 +184,8 @@ class LeaseRenewal:
     def _check_running(self, conn: psycopg.Connection[Any]) -> None:
         """Enforce the time limit of the job that the worker is running.
 
-        A worker leases several jobs at once. If the running job takes more than SLOW_JOB_SECONDS, the
-        remaining jobs are released so that other workers can run them.
+        If the running job takes more than SLOW_JOB_SECONDS, the remaining jobs are released so that other
+        workers can run them.
         """
         worker, now = self._worker, self._clock()
         if worker is None:

@@ -81,7 +81,7 @@ class JobQueue(KeyQueues):
     def mark_dead(
         self, conn: psycopg.Connection[Any], worker: int, job: LeasedJob, attempts: int, error: str
     ) -> bool:
-        """Mark a job as dead, so that it is kept but not retried.
+        """Mark a job as dead.
 
         Returns False if this worker no longer holds the job.
         """

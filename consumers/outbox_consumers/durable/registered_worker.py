@@ -129,7 +129,6 @@ class RegisteredWorker(ABC):
         self.renewal.set_worker(self._worker_id, conn)
 
     def _unregister(self) -> None:
-        """Commit the handled jobs, release the remaining jobs and unregister the worker."""
         try:
             self._finish()
             if self._worker_id:

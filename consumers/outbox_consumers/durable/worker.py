@@ -69,7 +69,6 @@ class JobWorker(RegisteredWorker):
         self._take_size = 1
 
     def _work_once(self, stopping: Callable[[], bool]) -> None:
-        """Take some jobs and handle them; wait if there are none."""
         try:
             self._ensure_registered()
             jobs = self._take()
@@ -101,7 +100,6 @@ class JobWorker(RegisteredWorker):
         return jobs
 
     def _handle(self, job: LeasedJob) -> None:
-        """Handle one job and record its outcome."""
         route = self._routes.find(job.event.raw_type)
         if route is None:
             self._flush_group()
@@ -166,7 +164,6 @@ class JobWorker(RegisteredWorker):
                 self._flush_group()
 
     def _flush(self) -> None:
-        """Mark all handled jobs as done, and commit."""
         self._flush_group()
         self._flush_handled()
 
@@ -195,8 +192,8 @@ class JobWorker(RegisteredWorker):
     def _flush_handled(self) -> None:
         """Mark finished jobs as done if their handlers wrote nothing to the database, then commit.
 
-        Handlers registered with `together=True` share a transaction. Do not call this method while that
-        transaction has uncommitted writes, because they would be committed too.
+        Do not call this method while the `together=True` transaction has uncommitted writes, because they
+        would be committed too.
         """
         jobs, self._handled_count = self._jobs.take_handled(), 0
         if not jobs:
@@ -298,8 +295,8 @@ class JobWorker(RegisteredWorker):
     def _write(self, statement: Callable[[psycopg.Connection[Any]], int]) -> int | None:
         """Call `statement`, commit, and return its result: the number of jobs that this worker still held.
 
-        After a database error it returns None. The worker then gives up its lease (its time-limited
-        ownership of jobs) and takes a new one. This releases its jobs for another attempt.
+        After a database error it returns None. The worker then gives up its lease and takes a new one. This
+        releases its jobs for another attempt.
         """
         try:
             count = statement(self._session.connection())
@@ -335,9 +332,8 @@ class JobWorker(RegisteredWorker):
     def _adapt_take_size(self, jobs: int, seconds: float) -> None:
         """Adjust how many jobs the worker leases at a time, based on how long the last batch took.
 
-        `jobs` is the size of that batch and `seconds` its duration. A slow batch holds jobs that idle workers
-        could run, so the size shrinks if the batch took longer than TAKE_SECONDS. If a full batch was faster
-        than that, the size doubles, up to MAX_TAKE.
+        A slow batch holds jobs that idle workers could run, so the size shrinks if the batch took longer than
+        TAKE_SECONDS. If a full batch was faster than that, the size doubles, up to MAX_TAKE.
         """
         if seconds > TAKE_SECONDS:
             self._take_size = max(1, int(jobs * TAKE_SECONDS / (2 * seconds)))

@@ -13,5 +13,5 @@ kind, the handler's `on_failure` setting and the number of attempts so far:
 An event that crashes the whole process raises no error. The module `process_crashes` finds such an event
 after the restart, and makes it a dead letter after three crashes. For a parked event, its row counts them.
 
-The module `administration` lets an operator list, discard and redrive (requeue) dead letters.
+The module `administration` lets an operator list, discard and redrive dead letters.
 """

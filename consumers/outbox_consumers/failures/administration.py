@@ -102,6 +102,5 @@ def discard(conn: psycopg.Connection[Any], found: Sequence[dict[str, Any]], tabl
 
 
 def _positions(found: Sequence[dict[str, Any]]) -> tuple[list[int], list[int]]:
-    """Return two lists of row ids: one for the dead letters in `found`, and one for the dead jobs."""
     letters = [one["position"] for one in found if one["kind"] == EVENT]
     return letters, [one["position"] for one in found if one["kind"] == JOB]

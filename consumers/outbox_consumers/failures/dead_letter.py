@@ -180,10 +180,7 @@ class DeadLetters:
         )
 
     def note_handled(self, events: int) -> None:
-        """Count events that were handled successfully.
-
-        The count is needed to limit the percentage of events that become dead letters.
-        """
+        """Count events that were handled successfully."""
         self._limiter.note_handled(events)
 
 

@@ -150,9 +150,8 @@ class Parked:
     def identified(self, transaction: Statements, stored: Event) -> Event | None:
         """Return a parked event ready for handling, or None if it turns out to be a duplicate.
 
-        If `stored` has an event type, it is returned unchanged. Otherwise its Kafka record is decoded
-        again, because the application may have fixed its RecordLayout since the event was parked. If
-        decoding still fails, the error is raised.
+        If `stored` has no event type, its Kafka record is decoded again, because the application may have
+        fixed its RecordLayout since the event was parked. If decoding still fails, the error is raised.
 
         Decoding may give the event a new id. If the inbox already has that id, the event is a duplicate. If
         not, the id is inserted into the inbox in the caller's transaction.

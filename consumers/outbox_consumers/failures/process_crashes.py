@@ -69,9 +69,8 @@ class ProcessCrashes:
     def find_crashed(self, conn: psycopg.Connection[Any]) -> None:
         """Find crashed processes of this consumer, and delete their registrations from the database.
 
-        If a process has crashed, the event that caused the crash may be in the next batch. To isolate that
-        event, this method sets `suspects` to the batch size. The consumer then handles that many events one
-        at a time.
+        To isolate the event that caused a crash, this method sets `suspects` to the batch size. The consumer
+        then handles that many events one at a time.
         """
         if self._disabled:
             return

@@ -175,7 +175,6 @@ class AsyncHandlerConnection(_GuardedConnection, psycopg.AsyncConnection[Any]):
 
 class _InspectingCursor(BaseCursor[Any, Any]):
     def _start_query(self, query: Any = None) -> PQGen[None]:
-        """Run by psycopg before each statement of this cursor."""
         if query is not None and isinstance(self._conn, _GuardedConnection):
             text = query if query.__class__ is str else self._text(query)
             kind = kind_of(text)

@@ -1,7 +1,6 @@
 """Map event types to their handlers.
 
-A route is a handler together with its options. An upcast is a function that converts a payload to its next
-version.
+A route is a handler together with its options.
 """
 
 from __future__ import annotations
@@ -94,9 +93,6 @@ class Route:
 
 class Routes:
     """The registry of event handlers for one Consumer or DurableInbox.
-
-    It maps each event type to its handler. It also holds the upcasts: functions that convert a payload
-    to its next version.
 
     Three attributes each hold the handler for a special case, or None to skip such events:
 
@@ -267,10 +263,7 @@ REJECT_STALE: Final = _rejecting(
 
 
 def _check_signature(function: Callable[..., object], second: str) -> None:
-    """Raise UsageError unless the function can be called with two positional arguments.
-
-    `second` is the name that the error suggests for the second parameter, such as "event".
-    """
+    """Raise UsageError unless the function can be called with two positional arguments."""
     name = getattr(function, "__name__", repr(function))
     if not callable(function):
         raise UsageError(f"{name} is not a function")

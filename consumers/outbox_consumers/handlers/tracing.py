@@ -2,9 +2,6 @@
 
 The span is a child of the span in which the event was written. Span and attribute names follow
 OpenTelemetry's semantic conventions for messaging.
-
-The consumer imports this module only if the application has imported OpenTelemetry. Otherwise it calls
-handlers directly.
 """
 
 from __future__ import annotations
@@ -50,7 +47,6 @@ def add_spans(routes: Iterable[Route], consumer: str, group: str | None) -> None
 def _event_span(
     tracer: Tracer, attributes: Attributes, events: Sequence[Event]
 ) -> AbstractContextManager[None]:
-    """Return a span that continues the trace of the one event."""
     return _span(tracer, events[0].type, attributes | _about(events[0]), parent=_context(events[0]))
 
 

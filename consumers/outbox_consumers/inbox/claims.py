@@ -315,9 +315,8 @@ class OwnStatements:
 class Inbox:
     """Detects duplicate events for one consumer by inserting their ids into the inbox table.
 
-    This insert is called a claim. Normally it is a plain INSERT, which fails on a duplicate. While the
-    `careful` flag is set, it is an INSERT ... ON CONFLICT, which skips duplicates but is twice as
-    expensive.
+    Normally a claim is a plain INSERT, which fails on a duplicate. While the `careful` flag is set, it is an
+    INSERT ... ON CONFLICT, which skips duplicates but is twice as expensive.
 
     The flag is set at the start and whenever a duplicate is found. The caller also sets it after a
     rebalance, because Kafka then redelivers records. A batch without duplicates clears the flag.

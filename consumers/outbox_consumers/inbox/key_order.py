@@ -37,7 +37,7 @@ _LONGEST_QUEUE: Final = 256  # bytes; longer names are hashed to fit an index en
 
 
 def queue_of(event: Event) -> bytes | None:
-    """Return the name of the queue for this event's topic and key. Jobs in one queue run in order.
+    """Return the name of the queue for this event's topic and key.
 
     Returns None for an event without a key, which needs no ordering. `redrive_dead_letters.sql` builds the
     same names.
@@ -65,9 +65,6 @@ def place_jobs(
     new: Sequence[tuple[int, bytes]], heads: Mapping[bytes, int], locked: Mapping[int, bool]
 ) -> JobPlacement:
     """Decide which new jobs may run next, and which must wait for an earlier job with the same key.
-
-    Jobs with the same key form a queue. The first job in a queue is its head. Each job is identified
-    by its `position` column.
 
     - `new` lists the new jobs as (position, queue), oldest first.
     - `heads` maps each queue to its current head.

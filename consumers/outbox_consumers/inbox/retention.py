@@ -146,10 +146,7 @@ def window_start(conn: psycopg.Connection[Any], table: str, consumer: str | None
 
 
 def consumers(conn: psycopg.Connection[Any], table: str) -> list[dict[str, Any]]:
-    """Count the inbox rows of each consumer. Scans the whole table.
-
-    Each result also says when the consumer's oldest and newest events were received.
-    """
+    """Count the inbox rows of each consumer. Scans the whole table."""
     cursor = psycopg.Cursor(conn, row_factory=dict_row)
     return cursor.execute(sql.compose("count_inbox", inbox=sql.table(table))).fetchall()
 
@@ -282,7 +279,7 @@ def forget(
 def last_forgotten(conn: psycopg.Connection[Any], table: str) -> list[dict[str, Any]]:
     """Return the latest journal entries about event ids that `forget` deleted from the inbox.
 
-    Each entry has the time, the database role and the reason. The newest entry comes first.
+    The newest entry comes first.
     """
     query = sql.compose("read_forgotten", journal=sql.journal(table))
     return psycopg.Cursor(conn, row_factory=dict_row).execute(query).fetchall()

@@ -1,7 +1,6 @@
 """The backlog: an ordered in-memory buffer for partitions that are blocked until a record is retried.
 
-A failing event holds up only its own partition. Further records that Kafka delivers from that partition are
-added here; the other partitions continue.
+A failing event holds up only its own partition.
 """
 
 from __future__ import annotations
@@ -34,7 +33,7 @@ class Backlog:
         return sum(len(held.messages) for held in self._held.values())
 
     def hold(self, messages: list[Message], due: float, history: FailureHistory = NO_FAILURES) -> None:
-        """Append records to their partition's backlog, where they wait for a retry.
+        """Append records to their partition's backlog.
 
         All records must be from the same partition.
 
@@ -49,7 +48,7 @@ class Backlog:
             self._held[partition] = HeldRecords(list(messages), due, history)
 
     def hold_each(self, messages: Iterable[Message], due: float) -> None:
-        """Append each record to its partition's backlog, where it waits for a retry.
+        """Append each record to its partition's backlog.
 
         `due` is the time of the retry, on the monotonic clock. It applies only to partitions that have no
         backlog yet.

@@ -137,7 +137,6 @@ class Batches:
                 )
 
     def _gather(self) -> Sequence[Event]:
-        """Fetch a batch of events, waiting up to the configured `wait` seconds for it to fill."""
         if self._broken:
             raise Failed("an exception interrupted the Kafka client, which may have lost records")
         try:

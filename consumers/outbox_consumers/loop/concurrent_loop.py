@@ -85,7 +85,6 @@ class ConcurrentLoop(Loop):
         self._state.database = not self._outage
 
     def _idle_seconds(self, now: float) -> float:
-        """Return how long a fetch may wait for a record."""
         if self._lanes.calls:
             return 0.0
         if self._outage.waiting():

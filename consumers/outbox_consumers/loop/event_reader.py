@@ -1,8 +1,7 @@
 """Turn Kafka records into events: find their type, id and handler, and report suspicious ids.
 
-In general, a malformed record raises no error here. There is one exception: if no record so far has
-had an event type, UntypedRecords is raised to stop the consumer. The consumer is then probably
-looking for the type in the wrong header, and would lose every event if it skipped such records.
+In general, a malformed record raises no error here. There is one exception: if no record so far has had an
+event type, UntypedRecords is raised to stop the consumer.
 """
 
 from __future__ import annotations
@@ -264,7 +263,6 @@ class EventReader:
         self._counters.without_id += 1
 
     def _note_number(self, event: Event, text: bytes) -> None:
-        """Count and report a numeric id that is lower than an earlier id in the same partition."""
         if not text.isdigit() or len(text) > _LONGEST_NUMBER:
             return
         topic, partition, offset = event.position
@@ -310,7 +308,6 @@ def _place(message: Message) -> str:
 
 
 def _listed(names: Sequence[str]) -> str:
-    """Format header names as one short ASCII line, truncating long names and long lists."""
     if not names:
         return "it has no headers"
     shown = ", ".join(ascii(name[:_LONGEST_NAME])[1:-1] for name in names[:_MOST_NAMES])

@@ -90,10 +90,7 @@ class CommitWatch:
 
 
 class GroupMember:
-    """Wraps a Kafka consumer and tracks the partitions assigned to it.
-
-    `open` joins the consumer group, and `close` leaves it.
-    """
+    """Wraps a Kafka consumer and tracks the partitions assigned to it."""
 
     def __init__(
         self,
@@ -406,10 +403,7 @@ class GroupMember:
         log.info("revoked %s", names)
 
     def _pause_while_commits_stall(self, client: Consumer) -> None:
-        """Pause fetching while Kafka accepts no offset commits, and resume when it does again.
-
-        When commits stall, the group may already have given this member's partitions to another one.
-        """
+        """Pause fetching while Kafka accepts no offset commits, and resume when it does again."""
         stalled = self._watch.stalled()
         if stalled and self._paused_by_stall:
             self._request_commit(client)

@@ -147,7 +147,6 @@ class Loop:
                 self._crashes.leave(self._session.connection())
 
     def _run_once(self) -> None:
-        """Fetch and process one batch, then retry any backlogged or parked events that are due."""
         now = time.monotonic()
         busy = self._more_parked and not self._outage.waiting()
         wait = 0.0 if busy else self._backlog.seconds_until_due(now, POLL_SECONDS)
@@ -302,7 +301,7 @@ class Loop:
 
         The policy chooses one of four outcomes:
 
-        - Park the event: store it in a table, to be retried after `delay` seconds. Returns True.
+        - Park the event, to be retried after `delay` seconds. Returns True.
         - Store the event as a dead letter. Returns True.
         - Retry the event while its partition waits. Returns False; the caller must schedule the retry.
         - Stop the consumer. Raises Stopped.

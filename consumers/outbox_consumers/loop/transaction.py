@@ -143,10 +143,10 @@ class EventTransaction:
         self._dead_letters.note_added(event, history, error)
 
     def park(self, event: Event, history: FailureHistory, error: BaseException, delay: float) -> None:
-        """Park a failed event: store it in a table, to be retried after `delay` seconds.
+        """Park a failed event, to be retried after `delay` seconds.
 
-        Later events of the same aggregate wait behind it. The event's id is added to the inbox in the same
-        transaction. If the inbox already has the id, nothing is parked.
+        The event's id is added to the inbox in the same transaction. If the inbox already has the id, nothing
+        is parked.
         """
         with self._session.transaction() as transaction:
             if not self._claims.claim(transaction, [event]):

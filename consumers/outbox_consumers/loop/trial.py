@@ -1,6 +1,6 @@
 """Run an application's event handlers in a test, without Kafka.
 
-The handlers use a database connection that the test provides. Nothing is committed.
+Nothing is committed.
 """
 
 from __future__ import annotations

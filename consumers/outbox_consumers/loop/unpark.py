@@ -1,7 +1,6 @@
 """Retry parked events when they are due.
 
-An event is parked in a table if it failed, or if an earlier event of the same aggregate failed. To
-preserve order, each aggregate's oldest event is retried first.
+To preserve order, each aggregate's oldest event is retried first.
 """
 
 from __future__ import annotations
@@ -30,7 +29,7 @@ log = logging.getLogger("outbox_consumers")
 
 
 class Unparker:
-    """Retries parked events, which wait in a table because they or an earlier event failed.
+    """Retries parked events.
 
     Every consumer process runs its own Unparker. An event is locked while it is being handled, so two
     processes cannot handle it at the same time.
@@ -130,9 +129,8 @@ class Unparker:
     def _gives_up(self, event: Event, attempts: int) -> bool:
         """Return whether to stop retrying a failed event and make it a dead letter.
 
-        The event is parked: it waits in a table, and later events with the same key wait behind it. Giving
-        up lets those events proceed. A handler with on_failure="stop" requires strict order, so its events
-        are retried indefinitely unless the retry strategy sets `max_attempts`.
+        Giving up lets later events with the same key proceed. A handler with on_failure="stop" requires
+        strict order, so its events are retried indefinitely unless the retry strategy sets `max_attempts`.
         """
         route = None if event.raw_type is None else self._routes.find(event.raw_type)
         if route is None or route.on_failure == "stop":

@@ -1,6 +1,6 @@
 """Start child processes, restart them when they exit, and stop them together.
 
-Consumers and durable inboxes share this code. Each defines the work of its processes as a `Role`.
+Each caller defines the work of its processes as a `Role`.
 """
 
 from __future__ import annotations
@@ -52,8 +52,6 @@ class Role:
 
 @dataclass(slots=True)
 class _Place:
-    """The state of one supervised child process, kept across its restarts."""
-
     role: Role
     listen: Address | None
     name: str = ""
@@ -65,9 +63,8 @@ class _Place:
 class Fleet:
     """Runs and restarts child processes until the parent is asked to stop.
 
-    There is one child for each entry in `roles`. A Role says what the child runs, such as a consumer or a job
-    worker. With `listen`, the first child serves health and metrics on that port, and the others use the
-    following ports. `grace` is the shutdown time-out in seconds.
+    With `listen`, the first child serves health and metrics on that port, and the others use the following
+    ports. `grace` is the shutdown time-out in seconds.
 
     Children are forked, so the parent must not have an open connection or Kafka client. A child stops by
     itself if the parent exits.
@@ -110,8 +107,8 @@ class Fleet:
     def target(self, place: str, channel: Connection) -> tuple[Callable[..., object], tuple[object, ...]]:
         """Return the function that a new child process runs, and its arguments.
 
-        `place` is the child's key in `roles`. The child gets a new process name at each start. If it fails,
-        it sends its error to the parent through `channel`.
+        The child gets a new process name at each start. If it fails, it sends its error to the parent through
+        `channel`.
         """
         self._count += 1
         member = self._places[place]
@@ -169,7 +166,6 @@ def fill(role: Role, name: str, listen: Address | None) -> None:
 
 
 def _child(role: Role, name: str, listen: Address | None, parent: int, channel: Connection) -> None:
-    """Run a role in a child process, and report any OutboxError to the parent before exiting."""
     trace_crashes()
     random.seed()  # otherwise all children of one parent would draw the same delays
     stop_requested = threading.Event()

@@ -9,10 +9,7 @@ from outbox_connectors.text.escaping import excerpt
 
 
 def escape_log_record(record: logging.LogRecord) -> bool:
-    """Escape and truncate a log record's message and traceback.
-
-    This logging filter always returns True, so no record is dropped.
-    """
+    """Escape and truncate a log record's message and traceback."""
     try:
         message = record.getMessage()
     except Exception:  # a filter must not raise; the handler reports this when it formats the record

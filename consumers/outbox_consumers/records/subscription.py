@@ -19,8 +19,7 @@ class Subscription:
 
     An empty `topics` or `types` matches everything.
 
-    If an event id is not a UUID, the inbox stores a hash of the id and its scope (by default, its
-    topic). Set `unscoped` for an application that calls `claim` without a scope.
+    Set `unscoped` for an application that calls `claim` without a scope.
     """
 
     topics: tuple[str, ...] = ()

@@ -41,7 +41,6 @@ def is_allowed(address: str, networks: Sequence[str] = ()) -> bool:
 
 
 def _unwrapped(address: IPv4Address | IPv6Address) -> IPv4Address | IPv6Address:
-    """Extract the IPv4 address from an IPv4-mapped or NAT64 address; return other addresses unchanged."""
     if isinstance(address, IPv6Address) and (address.ipv4_mapped or address in _NAT64):
         return IPv4Address(address.packed[-4:])
     return address

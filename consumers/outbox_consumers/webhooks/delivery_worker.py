@@ -1,7 +1,7 @@
 """A job queue worker that sends many webhook requests concurrently without blocking on them.
 
-The worker runs in a loop. One transaction records the results of finished requests and leases new jobs. The
-requests for these jobs start after the commit.
+One transaction records the results of finished requests and leases new jobs. The requests for these jobs
+start after the commit.
 
 A job can be leased only after the previous job for the same endpoint and key is recorded as delivered or
 dead. A crash can therefore repeat requests, but never lets a new event overtake an earlier one.
@@ -135,7 +135,7 @@ class DeliveryWorker(RegisteredWorker):
     def _collect(self, requests: int) -> None:
         """Wait for the given number of HTTP requests to finish.
 
-        Their results are kept in memory until the method `_round` writes them to the database.
+        Their results are kept in memory until `_round` writes them to the database.
         """
         for _ in range(requests):
             endpoint, job, result = self._ended.get()

@@ -27,10 +27,7 @@ _INIT: Final = "run outboxctl inbox init --webhooks"
 
 
 def names(table: str) -> dict[str, str]:
-    """Return the names of the two webhook tables and the status view, all prefixed with `table`.
-
-    The keys of the result are "endpoint", "attempt" and "status".
-    """
+    """Return the names of the two webhook tables and the status view, all prefixed with `table`."""
     return {kind: f"{table}_webhook_{kind}" for kind in ("endpoint", "attempt", "status")}
 
 
@@ -74,8 +71,8 @@ def execute(
 ) -> psycopg.Cursor[dict[str, Any]]:
     """Execute a named SQL statement on the webhook tables, and return the cursor.
 
-    `statement` is the statement's name, not its SQL. It is not run as a prepared statement, because a
-    query plan made for an empty table could stay in use after the table has grown.
+    It is not prepared, because a query plan made for an empty table could stay in use after the table has
+    grown.
 
     Raises InboxUnusable if the webhook tables are missing, and InboxDenied if a privilege is missing.
     """
