@@ -20,10 +20,7 @@ _REPEAT_SECONDS = 0.001
 
 
 class Interruption:
-    """Records whether the user pressed Ctrl-C.
-
-    Call `watch()` to start recording, and `ignore_from_now()` to stop.
-    """
+    """Records whether the user pressed Ctrl-C."""
 
     def __init__(self) -> None:
         self.received = False

@@ -1,6 +1,6 @@
 """Manage connectors and their stored offsets through the Kafka Connect REST API.
 
-This package also sends canaries: test messages whose arrival in Kafka proves that delivery works.
+This package also sends canaries.
 """
 
 from outbox_pipeline.connect.client import ConnectClient

@@ -80,7 +80,7 @@ class ConnectorStatus:
     def exceptions(self) -> tuple[str, ...]:
         """The exceptions in the stack trace of the connector itself, not of its tasks.
 
-        Each exception is one line of text. The outermost exception comes first.
+        The outermost exception comes first.
         """
         return exceptions(self.trace)
 
@@ -151,7 +151,7 @@ def trace_line(trace: str) -> str:
 def exceptions(trace: str) -> tuple[str, ...]:
     """List the exceptions of a Java stack trace as `package.Class: message`, outermost first.
 
-    Passwords in connection URLs are masked. Empty for an empty trace.
+    Passwords in connection URLs are masked.
     """
     return tuple(without_passwords(cause) for cause in _causes(trace.splitlines()) if cause)
 
@@ -193,7 +193,7 @@ def plugin(body: Mapping[str, Any]) -> Plugin:
 def field_errors(body: Mapping[str, Any]) -> tuple[FieldError, ...]:
     """Extract the errors from Kafka Connect's response to a configuration validation request.
 
-    `body` is the response to `PUT /connector-plugins/X/config/validate`. The errors keep their order.
+    The errors keep their order.
     """
     return tuple(
         FieldError(str(entry["value"].get("name", "")), " ".join(str(message).split()))

@@ -31,7 +31,7 @@ READ_SECONDS = 0.1
 
 @dataclass(frozen=True, slots=True)
 class CanaryArrival:
-    """The latency and WAL position of a canary, a test message sent from PostgreSQL to Kafka."""
+    """The latency and WAL position of a canary."""
 
     seconds: float
     lsn: str
@@ -39,10 +39,7 @@ class CanaryArrival:
 
 @dataclass(frozen=True, slots=True)
 class PathState:
-    """The state of the replication slot, the connector and the topic.
-
-    It is used to explain why a test message (a canary) did not reach Kafka.
-    """
+    """The state of the replication slot, the connector and the topic."""
 
     slot: LiveSlot | None
     connect_problem: str  # why Kafka Connect did not answer; empty if it did
@@ -110,7 +107,7 @@ def _send(conn: psycopg.Connection[TupleRow], definition: Definition) -> heartbe
 def _refuse_harmful(
     conn: psycopg.Connection[TupleRow], definition: Definition, diverged: Collection[int]
 ) -> None:
-    """Raise an error if it is unsafe to send a canary, the message that tests delivery to Kafka.
+    """Raise an error if it is unsafe to send a canary.
 
     The exception is `Failed` if the slot or the connector is known to be broken. If sending is unsafe
     for any other reason, the exception is `Refused`.
@@ -164,7 +161,7 @@ def read_path(
 
 
 def explain_failure(seen: PathState, definition: Definition, position: int) -> tuple[str, str]:
-    """Explain why a canary (a test message) did not reach Kafka, as a (problem, remedy) pair.
+    """Explain why a canary did not reach Kafka, as a (problem, remedy) pair.
 
     `position` is the WAL position at which the canary was written.
     """

@@ -132,8 +132,6 @@ class ConnectClient:
         `connect.keep` in that file get their value from the file, or are omitted if the file has no value.
         For example, Connect may store `${env:DB_HOST}` while the result has `db.internal`. A property is
         not adjusted if Connect stores a different value than `connect.keep` expects.
-
-        Use `stored_config` to get the configuration exactly as Connect stores it.
         """
         stored = self.stored_config(name)
         return None if stored is None else kept_properties.effective(stored, self._keep.get(name, {}))
@@ -142,7 +140,7 @@ class ConnectClient:
         """Convert `rendered`, a connector configuration, to the properties to send to Kafka Connect.
 
         When `outboxctl adopt` takes over an existing connector, some properties must keep their original
-        form. The definition lists them under `connect.keep`. This method restores each of them:
+        form. The definition lists them under `connect.keep`:
 
         - If the original was a reference such as `${env:DB_HOST}`, the reference replaces the value.
         - If the property was originally unset, it is removed.
@@ -374,7 +372,6 @@ class ConnectClient:
         self._until(there, f"connector {name} should be {state} but is not", time_limits.CONNECT_REBALANCE)
 
     def _until_visible(self, name: str) -> None:
-        """Wait until a newly registered connector is visible through the REST API."""
         problem = f"connector {name} {DELETED_BY_ANOTHER}, or is still not visible"
         self._until(lambda: self.config(name) is not None, problem, remedy=OWNED_BY_ANOTHER)
 
@@ -398,7 +395,6 @@ def _path(name: str) -> str:
 
 
 def _error_text(answer: HttpAnswer) -> str:
-    """Extract the configuration errors from a response, without Connect's surrounding boilerplate."""
     lines = answer.lines
     first = next((i + 1 for i, line in enumerate(lines) if line.endswith("error(s):")), 0)
     return "; ".join(line for line in lines[first:] if not line.startswith("You can also find"))

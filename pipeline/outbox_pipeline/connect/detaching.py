@@ -34,8 +34,7 @@ def detach(
 
     If the connector does not exist, this function only waits for the slot. It is safe to call twice.
 
-    Raises Failed if it has not finished within time_limits.SLOT_DETACH seconds. `again` names the
-    outboxctl subcommand that the error message tells the user to rerun.
+    Raises Failed if it has not finished within time_limits.SLOT_DETACH seconds.
     """
     name = definition.connect.connector
     registered = client.config(name) is not None

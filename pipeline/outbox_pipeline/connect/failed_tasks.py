@@ -27,8 +27,8 @@ def restart_failed(
 
     Does not wait for the tasks to start. With `dry_run`, all checks run but nothing is restarted.
 
-    The checks use two callbacks. `database(dbname)` opens a connection to PostgreSQL. `diverged(conn)`
-    returns the stored offsets that a restore or failover is known to have made invalid.
+    `database(dbname)` opens a connection to PostgreSQL. `diverged(conn)` returns the stored offsets that a
+    restore or failover is known to have made invalid.
 
     Raises Refused if the restart would fail or lose rows, or if PostgreSQL is unreachable. Raises Unreachable
     if Connect does not respond.

@@ -1,8 +1,7 @@
 """Check that writing a row to the heartbeat table will not block the Debezium connector.
 
-The pipeline writes such rows to advance an idle slot and to test delivery. The connector forwards
-them to a Kafka topic. If the topic does not exist, the connector waits for it indefinitely. The
-connector then delivers no more events, although its state is still RUNNING.
+The connector forwards such rows to a Kafka topic. If the topic does not exist, the connector waits for it
+indefinitely. The connector then delivers no more events, although its state is still RUNNING.
 """
 
 from __future__ import annotations
@@ -20,9 +19,7 @@ from outbox_pipeline.servers import time_limits, topics
 class HeartbeatCheck:
     """Checks whether a heartbeat can be written without blocking the connector.
 
-    For example, a heartbeat blocks the connector if its Kafka topic does not exist. The check
-    reads the connector's configuration from Kafka Connect and looks up the topic in Kafka. If a server
-    does not respond, the check uses that server's previous answer. Not thread-safe.
+    If a server does not respond, the check uses that server's previous answer. Not thread-safe.
     """
 
     def __init__(
@@ -95,8 +92,7 @@ class HeartbeatCheck:
 def why_not(definition: Definition, *, client: ConnectClient | None = None, only_ours: bool = False) -> str:
     """Return why a heartbeat must not be written now, or "" if it may be.
 
-    A heartbeat could block the connector, for example if its topic is missing. Pass
-    `only_ours=True` to allow it only if `outboxctl apply` created the connector.
+    Pass `only_ours=True` to allow it only if `outboxctl apply` created the connector.
     """
     check = HeartbeatCheck(definition, client)
     try:

@@ -74,10 +74,7 @@ class Positions:
 
 @dataclass(frozen=True, slots=True)
 class HeldTransaction:
-    """A committed transaction that the replication slot still retains and can send to the connector.
-
-    WAL positions (LSNs) are given as integers.
-    """
+    """A committed transaction that the replication slot still retains and can send to the connector."""
 
     commit_at: int  # start of its COMMIT record
     rows: int
@@ -106,9 +103,8 @@ def read(
     In a healthy pipeline, slot <= offset <= end of the WAL. All three advance while the connector runs, so
     they are read in that order. In another order, a healthy slot could appear to be ahead of the offset.
 
-    `stored` is a function that fetches the offset from Connect. `diverged` lists offsets that a restore or
-    failover is known to have made invalid (see `gap_table.diverged_offsets`). Runs three queries and takes no
-    locks.
+    `diverged` lists offsets that a restore or failover is known to have made invalid (see
+    `gap_table.diverged_offsets`). Runs three queries and takes no locks.
     """
     name = config.get("slot.name", "debezium")
     slot = slots.read(conn, name)
@@ -166,8 +162,7 @@ def peek(
 ) -> tuple[HeldTransaction, ...]:
     """List the transactions that an inactive slot can still send, without advancing the slot.
 
-    `offset` is the connector's stored offset, and `position` is a proposed replacement. The result shows
-    how many rows the connector would skip or repeat if it resumed at `position`.
+    `offset` is the connector's stored offset, and `position` is a proposed replacement.
 
     This function decodes all the WAL that the slot retains. It raises psycopg.Error if:
 
@@ -193,8 +188,7 @@ def effect(
 ) -> ResumeEffect:
     """Count the rows that the connector would skip, or deliver twice, if it resumed at `position`.
 
-    `held` lists the transactions that the slot can still send. `confirmed` is the slot's confirmed_flush_lsn,
-    and `offset` is the current stored offset. These two tell which rows have been delivered already.
+    `confirmed` is the slot's confirmed_flush_lsn, and `offset` is the current stored offset.
 
     A row is skipped if it has not been delivered and Debezium would not send it. After resuming, Debezium
     sends every row except these (measured on Debezium 3.7.0.Final):
@@ -260,8 +254,7 @@ def state_of(positions: Positions) -> SlotAndOffset:
 def refuse_unsafe_start(action: str, positions: Positions, *, may_force: bool = True) -> None:
     """Raise Refused if starting the connector now would fail or skip events.
 
-    `action` names the operation in the error message. If `may_force` is True, the message also suggests
-    `--force`.
+    If `may_force` is True, the message also suggests `--force`.
     """
     worst = verdicts(positions)[0]
     if worst.severity is Severity.CRITICAL:

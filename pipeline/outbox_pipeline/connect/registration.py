@@ -133,10 +133,9 @@ def is_working(status: ConnectorStatus) -> bool:
 def foreign(
     live: Mapping[str, str], wanted: Mapping[str, str], definition: Definition | None
 ) -> tuple[str, ...]:
-    """List the properties that suggest that a connector belongs to another pipeline.
+    """List the properties that suggest that a connector belongs to another pipeline. Pure.
 
-    Compares the connector's current configuration (`live`) with this pipeline's (`wanted`), without
-    any I/O. Only two kinds of difference count:
+    Only two kinds of difference count:
 
     - The property selects what the connector reads, for example `table.include.list`.
     - The live value changes the record format from what `definition` specifies. This check is skipped
@@ -162,8 +161,6 @@ def reasons_to_keep(
     blocked: Sequence[str],
 ) -> tuple[str, ...]:
     """List the reasons not to replace a working connector's configuration, `live`, with `wanted`. Pure.
-
-    There are three kinds of reason:
 
     - `apply` cannot set up an object that the connector needs. `blocked` has one message per such object.
     - `wanted` has a critical problem. `findings` holds the results of checking it.

@@ -57,9 +57,8 @@ class OpenTransaction:
 def risky_types(debezium: Version | None) -> frozenset[str]:
     """Return the types of WAL message at which this Debezium version cannot safely resume.
 
-    A connector's stored offset points to a message, such as a transaction's BEGIN or COMMIT. If that
-    message has one of the returned types, a restart can lose rows. If the version is unknown (None),
-    both BEGIN and COMMIT are returned.
+    If the message at the stored offset has one of the returned types, a restart can lose rows. If the version
+    is unknown (None), both BEGIN and COMMIT are returned.
     """
     if debezium is not None and debezium >= FIXES_COMMIT_OFFSETS:
         return frozenset({"BEGIN"})
@@ -110,8 +109,8 @@ def protect(
 ) -> None:
     """Raise Refused if stopping or restarting the connector's task now could lose rows.
 
-    `action` is the name of the operation, for the error message. `database` opens a connection, given a
-    database name, and is called only if open transactions need to be checked. Changes nothing.
+    `database` opens a connection, given a database name, and is called only if open transactions need to be
+    checked. Changes nothing.
     """
     protect_slot(client, name, action)
     protect_offset(client, name, action, database)
@@ -140,8 +139,7 @@ def protect_offset(
 ) -> None:
     """Raise Refused if the connector could skip rows when it restarts from its stored offset.
 
-    `action` names the requested operation in the error message. `database` opens a connection, given a
-    database name.
+    `database` opens a connection, given a database name.
     """
     offset = client.offsets(name)
     debezium = running_version(client, name)
@@ -174,11 +172,7 @@ def running_version(client: ConnectClient, name: str) -> Version | None:
 
 
 def remedy(name: str, offset: SourceOffset, *, stopped: bool) -> str:
-    """Return advice for the user when restarting the connector from `offset` could lose rows. Pure.
-
-    If the connector is running, the advice is to wait for the offset to advance. If it is `stopped`, the
-    advice is a command that sets a safe offset.
-    """
+    """Return advice for the user when restarting the connector from `offset` could lose rows. Pure."""
     position = step_back(offset)
     if position is None:
         return "--force skips this check"

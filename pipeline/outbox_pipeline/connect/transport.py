@@ -243,7 +243,6 @@ def growing_delays() -> Iterator[float]:
 
 
 def _is_temporary(answer: HttpAnswer) -> bool:
-    """Return whether the same request may succeed if it is repeated soon."""
     if answer.status == 409:
         return "already exists" not in answer.message
     if answer.status == 500:

@@ -25,7 +25,7 @@ def refuse_other_form(definition: Definition, client: ConnectClient | None) -> N
     - The one generated from the definition, because overrides in `connect.config` can change the format.
     - The one registered in Kafka Connect. Pass None as `client` to skip this one.
 
-    The error names the property that differs. Raises Unreachable if Connect does not respond.
+    Raises Unreachable if Connect does not respond.
     """
     for shard in definition.shards:
         refuse(render_for_oldest(shard), shard, "connect.config")

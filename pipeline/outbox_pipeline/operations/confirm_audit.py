@@ -41,9 +41,8 @@ def audit_confirms(
 ) -> AuditReport:
     """Audit a pipeline that publishes to RabbitMQ, and return the report. Changes nothing.
 
-    An event counts as missing if RabbitMQ has not confirmed it after `settle_seconds`. If `inbox` is given,
-    the confirmed events are also looked up in that consumer's inbox. `types` lists the event types that the
-    consumer handles; empty means all.
+    An event counts as missing if RabbitMQ has not confirmed it after `settle_seconds`. `types` lists the
+    event types that the consumer of `inbox` handles; empty means all.
 
     Raises Failed if the relay is not set up. Raises UsageError if `inbox` is given but the relay has no
     history table, which is where the confirmed events are read from.

@@ -1,7 +1,4 @@
-"""Start the connector after a recovery or after a switch from the relay to the connector.
-
-Delivery is then verified with a canary, a test message sent from PostgreSQL to Kafka.
-"""
+"""Start the connector after a recovery or after a switch from the relay to the connector."""
 
 from __future__ import annotations
 
@@ -32,7 +29,7 @@ def start(
     outdated: Callable[[SourceOffset | None], bool],
     say: Say,
 ) -> None:
-    """Start the pipeline's connectors, and wait until a test message reaches Kafka.
+    """Start the pipeline's connectors, and wait until a canary reaches Kafka.
 
     A stopped or paused connector resumes from its stored offset. If `outdated` returns True for that
     offset, the connector resumes from the position of its replication slot instead.
@@ -91,7 +88,7 @@ def refuse_operator(definition: Definition) -> None:
 def wait_for_canary(
     conn: psycopg.Connection[TupleRow], client: ConnectClient, definition: Definition, say: Say
 ) -> None:
-    """Send a test message (a canary) through the connector, and wait until it arrives in Kafka.
+    """Send a canary through the connector, and wait until it arrives in Kafka.
 
     Waits up to `time_limits.CANARY_AFTER_START` seconds per shard. See `canary.send_and_wait` for the
     errors raised. If the connector is not set up for canaries, this only checks that it is running.

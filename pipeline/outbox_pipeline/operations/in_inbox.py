@@ -31,8 +31,7 @@ class ExpectedEvents:
     def add(self, records: Sequence[tuple[Message, bytes]]) -> None:
         """Add events that the audit should find in the consumer's inbox.
 
-        `records` holds (Kafka record, outbox id) pairs. A record is left out if the consumer does not
-        subscribe to it.
+        A record is left out if the consumer does not subscribe to it.
         """
         pairs = [stored + one for message, one in records for stored in self.inbox_ids(message, one)]
         self.pairs.add(pairs)
@@ -55,9 +54,6 @@ class ExpectedEvents:
 
 @contextmanager
 def expected_events(inbox_ids: InboxIds) -> Iterator[ExpectedEvents]:
-    """Yield an empty collection for the events that a consumer's inbox is expected to contain.
-
-    The collection is stored in temporary files, which are deleted when the `with` block exits.
-    """
+    """Yield an empty collection, in temporary files, for the events that an inbox is expected to contain."""
     with temporary_spool() as ids, temporary_spool() as pairs:
         yield ExpectedEvents(inbox_ids, ids, pairs)

@@ -72,8 +72,8 @@ class PruneResult:
 def read_clock(conn: Connection) -> datetime:
     """Return the database's current time in UTC.
 
-    UTC matters for two reasons. Partitions are UTC days. And in the session's time zone, subtracting a
-    duration would be off by an hour across a change of daylight saving time.
+    Partitions are UTC days. In the session's time zone, subtracting a duration would be off by an hour across
+    a change of daylight saving time.
     """
     row = conn.execute(statements.get("prune_read_clock")).fetchone()
     assert row is not None  # a SELECT without FROM
@@ -179,7 +179,6 @@ class _Run:
 
 @contextmanager
 def _deletable(run: _Run) -> Iterator[sql.Composable]:
-    """Yield the SQL condition that is true for the rows that may be deleted."""
     conn, definition = run.conn, run.definition
     if definition.rabbitmq is None:
         preflight.event_topics(definition)

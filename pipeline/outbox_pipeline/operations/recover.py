@@ -241,10 +241,9 @@ def _refuse_to_skip_slot(definition: Definition, cause: str, reason: str) -> Non
 def _is_corrected(definition: Definition, config: Mapping[str, str] | None) -> bool:
     """Return whether the recovery must update the connector's configuration before starting it again.
 
-    `config` is the current configuration, or None if the connector does not exist. An update is needed if the
-    connector was taken over with `outboxctl adopt`. It is also needed if `slot.drop.on.stop` is true, because
-    the connector would drop the repaired slot the next time its task stops, and if the connector
-    could not take the canary that ends the recovery.
+    An update is needed if the connector is adopted. It is also needed if `slot.drop.on.stop` is true, because
+    the connector would drop the repaired slot the next time its task stops, and if the connector could not
+    take the canary that ends the recovery.
     """
     if config is None:
         return False
@@ -253,11 +252,7 @@ def _is_corrected(definition: Definition, config: Mapping[str, str] | None) -> b
 
 
 def _preflight(conn: Connection, client: ConnectClient, definition: Definition, *, broken: bool) -> None:
-    """Check the prerequisites of a recovery before anything is changed.
-
-    The checks cover the pipeline's objects, database privileges, Kafka topics and disk space. Raises
-    Refused if a prerequisite is not met.
-    """
+    """Check the prerequisites of a recovery before anything is changed. Raises Refused."""
     outbox = definition.outbox.table
     table = sql.Identifier(outbox.schema, outbox.name)
     wanted = {
@@ -450,8 +445,6 @@ def _record(conn: Connection, shard: Definition, gap: Gap) -> None:
 def _stop(conn: Connection, client: ConnectClient, definition: Definition, say: Say) -> None:
     """Stop the connector, and record that a recovery is in progress.
 
-    If the recovery is interrupted, the next run can then detect the interruption.
-
     Normally this function sets the connector's offset to UNFINISHED_OFFSET, which is never a real WAL
     position. If the connector does not exist, it records a gap instead.
     """
@@ -482,5 +475,4 @@ def _create_slot(conn: Connection, definition: Definition, say: Say) -> None:
 
 
 def _is_unfinished(stored: SourceOffset | None) -> bool:
-    """Return whether the stored offset is the placeholder that marks an unfinished recovery."""
     return stored is not None and stored.resume_at == UNFINISHED_OFFSET

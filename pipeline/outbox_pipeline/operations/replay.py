@@ -159,11 +159,7 @@ def fewest_events(conn: Connection, definition: Definition, expired: Iterable[Ex
 
 
 def _refuse_other_record_format(conn: Connection, definition: Definition) -> None:
-    """Raise Refused if a replay would write records in a different format than the connector does.
-
-    The connector configuration in `definition` is always checked. If the outbox is currently published
-    by the connector, the live configuration in Kafka Connect is checked as well.
-    """
+    """Raise Refused if a replay would write records in a different format than the connector does."""
     if publisher.read_current(conn, definition) is not Publisher.CDC:
         wire_guard.refuse_other_form(definition, None)
         return
@@ -192,7 +188,6 @@ def _compacted(definition: Definition, types: Iterable[str]) -> list[str]:
 
 
 def _tables_with_published_events(conn: Connection, definition: Definition, names: RelayNames) -> list[str]:
-    """Return the names of the tables with published events."""
     live = relay_objects.read(conn, names)
     tables = [names.history] if live.history else []
     if not live.settings or publisher.read_current(conn, definition) is Publisher.CDC:

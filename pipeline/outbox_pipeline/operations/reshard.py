@@ -160,10 +160,7 @@ def plan(conn: Connection, client: ConnectClient, definition: Definition, count:
 
 
 def _check_old(conn: Connection, client: ConnectClient, live: Definition) -> None:
-    """Check that the existing shards are healthy and that resharding can remove them.
-
-    Raises Refused if either check fails.
-    """
+    """Raise Refused unless the existing shards are healthy and resharding can remove them."""
     lost = missing_events.described(conn, live)
     for shard in live.shards:
         found, name = recover.diagnose(conn, client, shard), shard.postgres.publication
@@ -188,8 +185,8 @@ def _check_old(conn: Connection, client: ConnectClient, live: Definition) -> Non
 def _check_new(conn: Connection, client: ConnectClient, live: Definition, wanted: Definition) -> None:
     """Check that the shards in `wanted` can be created, and raise Refused if they cannot.
 
-    Each shard needs its own replication slot, publication and connector. The old slots are dropped only
-    later, so the server must have room for the old and the new slots at the same time.
+    The old slots are dropped only later, so the server must have room for the old and the new slots at the
+    same time.
     """
     missing = sum(slots.read(conn, shard.postgres.slot) is None for shard in wanted.shards)
     more = max(0, wanted.postgres.shards - live.postgres.shards)
@@ -282,8 +279,8 @@ def _drain(
 ) -> None:
     """Deliver the remaining rows of an old shard to Kafka, and stop the shard's connector.
 
-    Normally the connector delivers them. If it cannot, for example because its slot is lost, this function
-    publishes the missing rows from the outbox table, except those older than `since`.
+    If the connector cannot deliver them, for example because its slot is lost, this function publishes the
+    missing rows from the outbox table, except those older than `since`.
     """
     name, found = shard.connect.connector, recover.diagnose(conn, client, shard)
     if found.broken:
@@ -307,10 +304,10 @@ def _drain(
 
 
 def _await_offset(client: ConnectClient, name: str, position: int) -> None:
-    """Wait until the connector's stored offset reaches `position`, the WAL position of a test message.
+    """Wait until the connector's stored offset reaches `position`, the WAL position of a canary.
 
-    Reaching that offset proves that Kafka has all earlier records. Seeing the test message in Kafka
-    would not prove it, because earlier records may still be on their way to other partitions.
+    Reaching that offset proves that Kafka has all earlier records. Seeing the canary in Kafka would not prove
+    it, because earlier records may still be on their way to other partitions.
 
     Raises Failed after OFFSET_SECONDS.
     """

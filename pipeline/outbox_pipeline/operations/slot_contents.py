@@ -1,8 +1,7 @@
 """Check whether a connector's Kafka records can be rebuilt from the outbox table alone.
 
-A recovery skips the replication slot's unread changes and publishes them from the table instead.
-That can lose events if the connector was not created by `outboxctl apply`. For example, the
-connector may also capture other tables.
+A recovery skips the replication slot's unread changes and publishes them from the table instead. That can
+lose events if the connector is adopted and, for example, also captures other tables.
 """
 
 from __future__ import annotations
@@ -26,8 +25,8 @@ from outbox_pipeline.servers.topic_reader import topic_pattern
 def why_table_is_not_enough(conn: Connection, client: ConnectClient, definition: Definition) -> str:
     """Return the reason why the connector's records cannot be rebuilt from the outbox table, or "".
 
-    For example, an adopted connector may also capture other tables. For a connector that `apply` created, the
-    result is always "". Changes nothing. Raises Refused or Unreachable.
+    For a connector that `apply` created, the result is always "". Changes nothing. Raises Refused or
+    Unreachable.
     """
     if not definition.connect.adopted:
         return ""

@@ -18,10 +18,7 @@ _FLUSH_BYTES: Final = 1 << 16
 
 
 class Spool:
-    """An on-disk collection of ids. Use it as a context manager.
-
-    The ids are split into buckets by their last byte. Each bucket is one file in `folder`.
-    """
+    """An on-disk collection of ids. Use it as a context manager."""
 
     def __init__(self, folder: Path) -> None:
         folder.mkdir()
@@ -42,8 +39,7 @@ class Spool:
     def add(self, ids: Iterable[bytes]) -> None:
         """Add 16-byte ids to the collection.
 
-        An id's last byte selects its bucket (file). That byte is random in a UUID, so the buckets fill
-        evenly.
+        The last byte is random in a UUID, so the buckets fill evenly.
         """
         buffers = self._buffers
         count = 0
@@ -69,11 +65,11 @@ class Spool:
         buffer.clear()
 
     def buckets(self, width: int = ID_BYTES) -> Iterator[list[bytes]]:
-        """Yield the stored entries as one list per bucket. A bucket is one file on disk.
+        """Yield the stored entries as one list per bucket.
 
         Each list is in insertion order. You can still add entries after reading.
 
-        `width` is the size of one entry in bytes. The default fits an entry that contains only an id.
+        `width` is the size of one entry in bytes.
         """
         for number, file in enumerate(self._files):
             data = (file.read_bytes() if file.exists() else b"") + self._buffers[number]

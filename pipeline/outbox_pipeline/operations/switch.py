@@ -1,7 +1,5 @@
 """Change the publisher of a live outbox without losing or duplicating events.
 
-The publisher is either the Debezium connector or the relay, this project's own publisher.
-
 To switch to the relay:
 
 1. Stop the connector.
@@ -225,7 +223,6 @@ def _drop_slot(conn: Connection, definition: Definition) -> None:
 
 
 def _archive_until(relayed: _RelayedOutbox, position: int) -> int:
-    """Move the rows up to a position to the history table, and return their number."""
     query = relayed.rows.shape.statement("switch_read_ids_until")
     moved = 0
     while ids := [one for (one,) in relayed.conn.execute(query, {"until": position, "limit": BATCH_ROWS})]:
@@ -371,7 +368,6 @@ def _set_cutover(relayed: _RelayedOutbox, say: Say) -> int:
 
 
 def _relay_remaining(relayed: _RelayedOutbox, until: int, say: Say) -> int:
-    """Run a relay worker to publish the remaining rows up to position `until`, and return the row count."""
     worker = RelayWorker(
         relayed.definition,
         relayed.names,

@@ -1,7 +1,4 @@
-"""Check a pipeline before or after a major upgrade of PostgreSQL, and report the remaining steps.
-
-This module reads the pipeline's state from the servers. The module `upgrade_rules` evaluates it.
-"""
+"""Check a pipeline before or after a major upgrade of PostgreSQL, and report the remaining steps."""
 
 from __future__ import annotations
 

@@ -110,10 +110,7 @@ def _changed_rights(server: UpgradeServer) -> Iterator[Finding]:
 
 
 def connector_before(connector: UpgradeConnector, server: UpgradeServer) -> Finding | None:
-    """Check whether a connector is ready for a PostgreSQL upgrade.
-
-    Returns None if it is ready. Otherwise, returns a finding that tells the user what to do next.
-    """
+    """Return None if a connector is ready for a PostgreSQL upgrade, otherwise a finding."""
     if broken := broken_slot(connector.state):
         return broken
     kept, mode = server.major >= KEEPS_SLOTS, connector.state.snapshot_mode

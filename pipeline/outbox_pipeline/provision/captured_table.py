@@ -31,8 +31,7 @@ def describe(
 ) -> CapturedTable | None:
     """Return a table's columns, trigger and partitioning details, or None if the table does not exist.
 
-    The result also tells whether the connector's publication has `publish_via_partition_root` set. The name
-    of that publication is taken from `config`, the connector's configuration.
+    The result also tells whether the publication in `config` has `publish_via_partition_root` set.
     """
     live = tables.read(conn, table)
     if live is None:

@@ -86,8 +86,7 @@ def halted(planned: ObjectPlan) -> bool:
 def is_left_to_operator(definition: Definition, kind: str = KIND) -> bool:
     """Return whether objects of type `kind` are managed by a Kubernetes operator.
 
-    `outboxctl apply` leaves those objects to the operator. The result is always False for objects
-    other than connectors.
+    The result is always False for objects other than connectors.
     """
     return kind == KIND and definition.connect.managed_by is ManagedBy.OPERATOR
 
@@ -132,9 +131,8 @@ def compare_registered(client: ConnectClient, definition: Definition, postgres_m
 def _block_if_foreign(planned: ObjectPlan, keys: Sequence[str]) -> ObjectPlan:
     """Mark the plan as blocked if it would change what a working connector reads or writes.
 
-    `keys` names the properties that would cause such a change. If `keys` is empty, the plan is returned
-    unchanged. `outboxctl apply` refuses a blocked plan, which protects connectors that were not created
-    from this definition. Performs no I/O.
+    `keys` names the properties that would cause such a change, if any. `outboxctl apply` refuses a blocked
+    plan, which protects connectors that were not created from this definition.
     """
     if not keys:
         return planned

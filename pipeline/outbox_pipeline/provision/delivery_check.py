@@ -1,7 +1,6 @@
 """Check that a pipeline really delivers events.
 
-The connector's task must stay RUNNING, the replication slot must be in use, and a test message
-(canary) must reach Kafka.
+The connector's task must stay RUNNING, the replication slot must be in use, and a canary must reach Kafka.
 
 The RUNNING state alone proves nothing. A task can show it for half an hour, or forever, although the
 slot is lost, the role lacks privileges, or the table is missing from the publication (measured on
@@ -35,8 +34,8 @@ POLL_SECONDS = 0.5
 class DeliveryCheck:
     """The timings of a successful delivery check.
 
-    `steady_seconds` is how long the check waited for the connector's task to run stably.
-    `canary_seconds` is how long a test message took from PostgreSQL to Kafka, or None if none was sent.
+    `steady_seconds` is how long the check waited for the connector's task to run stably. `canary_seconds` is
+    how long a canary took from PostgreSQL to Kafka, or None if none was sent.
     """
 
     steady_seconds: float

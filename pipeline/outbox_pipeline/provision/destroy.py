@@ -217,7 +217,7 @@ def _steps(
 def _all_shards(conn: psycopg.Connection[TupleRow], definition: Definition) -> list[Definition]:
     """Return the shards to remove: those in the definition, plus any others found in PostgreSQL.
 
-    Each shard has its own replication slot. A slot that was left behind would keep retaining WAL.
+    A slot that was left behind would keep retaining WAL.
     """
     live = shard_layout.read(conn, definition).shards
     others = (one.definition(definition) for one in live if one.shard.count != definition.postgres.shards)
@@ -244,10 +244,7 @@ def _topic_step(definition: Definition, name: str, data: bool) -> RemovalStep:
 def _unless_skipped(
     step: RemovalStep, skip: Collection[str], system: str, kind: str, name: str
 ) -> RemovalStep:
-    """Wrap a removal step so that its object is kept if `system` is in `skip`.
-
-    If the system is unreachable, the wrapper adds a hint about `--skip` to the error.
-    """
+    """Wrap a removal step so that its object is kept if `system` is in `skip`."""
 
     def plan() -> Removal:
         if system in skip:

@@ -95,8 +95,8 @@ class Report:
 def examine(conn: psycopg.Connection[TupleRow], client: ConnectClient, definition: Definition) -> Report:
     """Run all checks of `outboxctl doctor` and return the report.
 
-    The checks leave the pipeline's objects unchanged and take no locks that block writers. If they
-    discover a period in which events may have been lost, they record that period in the database.
+    The checks leave the pipeline's objects unchanged and take no locks that block writers. If they discover a
+    gap, they record it.
 
     Raises Unreachable if PostgreSQL does not answer. If Kafka or Kafka Connect does not answer, no
     error is raised. Instead, the report's `unseen` field lists the objects that could not be checked.
@@ -201,9 +201,9 @@ def _plan_findings(planned: ObjectPlan) -> Iterator[Finding]:
 def _with_position_next_step(found: list[Finding]) -> list[Finding]:
     """Return the findings, with improved advice for a missing or unusable slot.
 
-    Two checks can report the same slot problem. The check from `outboxctl plan` looks only at the
-    slot. The position check also looks at the connector's stored offset, so it gives better advice.
-    If both report the problem, both findings get the `next_step` of the position check.
+    The check from `outboxctl plan` looks only at the slot. The position check also looks at the connector's
+    stored offset, so it gives better advice. If both report the problem, both findings get the `next_step` of
+    the position check.
     """
     codes = tuple(code for code in PositionCode if code.startswith("slot_"))
     step = next((finding.next_step for finding in found if finding.code in codes), None)
@@ -270,8 +270,7 @@ def _heartbeat_findings(
 ) -> Iterator[Finding]:
     """Yield a warning if ticks are configured but no process is sending them.
 
-    Ticks are the rows that advance an idle slot. `client` is None if Kafka Connect is already known
-    to be unreachable.
+    `client` is None if Kafka Connect is already known to be unreachable.
     """
     if definition.watch.ticker is None or slots.has_ticker(conn):
         return

@@ -211,10 +211,7 @@ def plan(
 ) -> Plan:
     """Compare the pipeline's objects (tables, slots, topics and so on) with `definition`.
 
-    The returned plan lists the differences. It also contains a warning in each of these cases:
-
-    - Events may have been lost in some period, and no audit has ruled out the loss yet.
-    - No process is sending the ticks that advance an idle slot.
+    The plan also warns of open gaps, and if no process is sending ticks.
     """
     compared = compare(conn, client, definition, add_partitions=add_partitions)
     found = missing_events.warned(conn, definition, compared)
@@ -295,8 +292,8 @@ def apply(
     If a relay is publishing the outbox or the preliminary checks fail (see `check`), an error is raised
     before anything is changed.
 
-    Objects are handled one at a time. If a step fails, its error is raised and earlier changes are
-    kept. Run `apply` again to continue from that step.
+    If a step fails, its error is raised and earlier changes are kept. Run `apply` again to continue from that
+    step.
     """
     with pipeline_lock.hold(conn, definition.pipeline, say=say):
         publisher.refuse_connector_while_relayed(conn, definition)

@@ -73,8 +73,7 @@ def plan(
 ) -> ObjectPlan:
     """Plan the changes that make the PostgreSQL publication match the definition. Performs no I/O.
 
-    `live` is None if the publication does not exist. Pass `owns_table=True` if the current role owns
-    the outbox table or is about to create the table.
+    Pass `owns_table=True` if the current role owns the outbox table or is about to create the table.
 
     If the publication needs repair and the replication slot already exists, the plan warns that rows
     written before the repair will not be delivered.

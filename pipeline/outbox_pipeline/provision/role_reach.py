@@ -58,7 +58,7 @@ def read(conn: psycopg.Connection[TupleRow], definition: Definition) -> RoleReac
 def findings(reach: RoleReach | None, definition: Definition) -> Iterator[Finding]:
     """Yield warnings if the connector's database role has more access than it needs.
 
-    Both pg_hba.conf rules and privileges are checked. Performs no I/O.
+    Performs no I/O.
     """
     if reach is None:
         return

@@ -193,8 +193,7 @@ def plan_writer_grants(
 ) -> ObjectPlan:
     """Plan the grants that the role `writer` needs to insert into the outbox. Performs no I/O.
 
-    `live` holds the role's current grants. It is None if the role does not exist, in which case the
-    plan is marked as blocked.
+    `live` is None if the role does not exist, in which case the plan is marked as blocked.
     """
     if live is None:
         return blocked(

@@ -1,8 +1,6 @@
 """Check the PostgreSQL server settings that logical decoding depends on.
 
-This module never changes a setting, because most changes require a server restart. The function
-`plan` checks the mandatory settings. The function `findings`, used by `outboxctl doctor`, reports
-settings that could cause trouble later.
+This module never changes a setting, because most changes require a server restart.
 """
 
 from __future__ import annotations
@@ -60,7 +58,6 @@ def read(conn: psycopg.Connection[TupleRow]) -> LiveServer:
 def plan(live: LiveServer, *, new_slots: int, new_senders: int) -> ObjectPlan:
     """Check that the server supports logical decoding and has room for new slots and WAL senders.
 
-    If any server settings are unsuitable, the returned plan is marked as blocked and lists them.
     Performs no I/O.
     """
     name = f"PostgreSQL {live.major}"
@@ -93,9 +90,8 @@ _LOGICAL = {
 def _set(live: LiveServer, setting: str, value: str, how: str = "", *, then: str = "reload") -> str:
     """Return instructions for the user on how to change a server setting.
 
-    For example: "ALTER SYSTEM SET wal_level = 'logical', and restart". A managed service gets its own
-    wording. If there is no exact `value` to recommend, `how` describes one, as in "to a size that the disk
-    can hold". `then` is "reload" or "restart".
+    If there is no exact `value` to recommend, `how` describes one, as in "to a size that the disk can hold".
+    `then` is "reload" or "restart".
     """
     if place := _PLACES.get(live.managed_by):
         wanted = f"{setting} {how}" if how else f"{setting} = {value}"

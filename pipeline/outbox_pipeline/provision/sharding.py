@@ -25,14 +25,10 @@ def other_layout(conn: psycopg.Connection[TupleRow], definition: Definition) -> 
 
 
 def plan(conn: psycopg.Connection[TupleRow], definition: Definition) -> ObjectPlan:
-    """Check whether the outbox can be split into shards.
-
-    Sharding has two requirements:
+    """Check whether the outbox can be split into shards. The plan is blocked unless both of these hold:
 
     - The PostgreSQL server supports row filters in publications.
-    - The aggregate id column is NOT NULL and has type text or varchar. Its hash selects a row's shard.
-
-    If a requirement is not met, the returned plan has the state BLOCKED and gives the reason.
+    - The aggregate id column is NOT NULL and has type text or varchar.
     """
     name, major, table = definition.pipeline, server_major(conn), definition.outbox.table
     if major < shard_filter.OLDEST_POSTGRES:

@@ -1,6 +1,6 @@
 """Generate the outbox table's DDL, compare it with the existing table, and plan safe changes.
 
-A change is safe if it does not affect applications that write to the table. The safe changes are:
+A change is safe if it does not affect applications that write to the table:
 
 - adding a nullable column;
 - adding the outbox's row trigger;
@@ -191,10 +191,7 @@ def _plan_changes(
 
 
 def block_untrusted(outbox: Outbox, found: Untrusted) -> ObjectPlan:
-    """Return a plan that makes `apply` refuse the outbox table, because using it could run untrusted code.
-
-    `found` describes the cause, such as a table owner or a trigger that is not trusted.
-    """
+    """Return a plan that makes `apply` refuse the outbox table, because using it could run untrusted code."""
     own = found.object == str(outbox.table)
     remedy = f"{found.remedy}; if your migrations run as {found.owner}, write that role into outbox.owner"
     return blocked(KIND, str(outbox.table), found.why if own else f"{found.object}: {found.why}", remedy)
@@ -276,11 +273,7 @@ def _object_plan(
 
 
 def _plan_adopted(live: LiveTable | None, outbox: Outbox, rights: Rights) -> ObjectPlan:
-    """Plan the changes to an outbox table that the application created itself.
-
-    The plan adds the row trigger if it is missing. It adds a position column or constraints only if the
-    definition asks for them.
-    """
+    """Plan the changes to an outbox table that the application created itself."""
     if live is not None:
         return _plan_changes(live, outbox, rights, [*_trigger(live, outbox), *_requested(live, outbox)])
     why = "does not exist, and apply does not create the table if outbox.columns is set"
@@ -393,11 +386,7 @@ def _safe_changes(
 
 
 def _requested(live: LiveTable, outbox: Outbox) -> Iterator[tuple[FieldChange, sql.Composed]]:
-    """Yield (change, SQL statement) for each optional addition that the outbox table still lacks.
-
-    The setting `outbox.add_position` requests a `position` column. The setting `outbox.add_constraints`
-    requests CHECK constraints.
-    """
+    """Yield (change, SQL statement) for each optional addition that the outbox table still lacks."""
     table = identifier(outbox.table)
     if outbox.add_position and all(column["name"] != "position" for column in live.columns):
         yield (

@@ -151,8 +151,7 @@ def _refuse_other_destination(conn: Connection, definition: Definition, names: R
 def admit(conn: Connection, definition: Definition, names: RelayNames, published: Mapping[int, int]) -> None:
     """Check that the relay can start without publishing rows that are already in Kafka.
 
-    The relay numbers its batches, and stores the numbers in both PostgreSQL and Kafka. `published`
-    maps each shard to its last number in Kafka.
+    `published` maps each shard to its last batch number in Kafka.
 
     A lower number in PostgreSQL suggests that the database was restored from a backup. In that case,
     the topics are searched for the outbox rows. If no row is found, PostgreSQL's numbers are updated to
@@ -168,10 +167,7 @@ def admit(conn: Connection, definition: Definition, names: RelayNames, published
 
 
 def shards_ahead(conn: Connection, names: RelayNames, published: Mapping[int, int]) -> dict[int, int]:
-    """Find the shards whose last batch number is higher in Kafka than in PostgreSQL.
-
-    `published` maps each shard to its last batch number in Kafka. The result contains the entries of
-    `published` that are ahead of PostgreSQL.
+    """Find the entries of `published`, Kafka's last batch numbers by shard, that are ahead of PostgreSQL.
 
     The caller reads Kafka first, and this function reads PostgreSQL afterwards. The order matters: if
     PostgreSQL were read first, a batch published between the two reads would make Kafka appear ahead.

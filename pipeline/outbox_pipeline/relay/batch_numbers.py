@@ -33,8 +33,8 @@ class Progress:
 def resume(noted: int | None, committed: int | None) -> Progress:
     """Return the state from which a worker continues after taking over a shard.
 
-    A shard's batches are numbered, and both PostgreSQL and Kafka store the latest number. `noted` is
-    the number in PostgreSQL, and `committed` is the number in Kafka. Either is None if none is stored.
+    `noted` is the latest batch number in PostgreSQL, and `committed` is the number in Kafka. Either is None
+    if none is stored.
 
     If `committed` is lower than `noted` or is None, the batch with the number `noted` must be sent
     again. This can duplicate events if Kafka has lost the stored number, but it never loses them.

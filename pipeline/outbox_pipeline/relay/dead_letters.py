@@ -49,9 +49,9 @@ def find(
 ) -> list[dict[str, Any]]:
     """List dead letters, oldest failure first.
 
-    Each entry is a dict. To fetch the next page, pass the two numbers in the last entry's `cursor` as
-    `after`. An entry's `payload_bytes` is filled in only if `sizes` is set. Its `occurred_at` is None if the
-    time is outside the range of Python's datetime.
+    To fetch the next page, pass the two numbers in the last entry's `cursor` as `after`. An entry's
+    `payload_bytes` is filled in only if `sizes` is set. Its `occurred_at` is None if the time is outside the
+    range of Python's datetime.
     """
     if not _exists(conn, definition):
         return []
@@ -97,7 +97,7 @@ def requeue(conn: Connection, definition: Definition, ids: Sequence[str]) -> int
 def discard(conn: Connection, definition: Definition, ids: Sequence[str]) -> int:
     """Permanently delete the given dead letters in one statement, and return how many were deleted.
 
-    A dead letter blocks the later events of its aggregate. Deleting it lets the relay publish them.
+    This lets the relay publish the later events of their aggregates.
     """
     return _change(conn, definition, "relay_discard_dead_letters", ids)
 

@@ -57,8 +57,8 @@ class RelayHealth:
 class MonitoredRelay:
     """The source of the data for a relay's /health and /metrics endpoints.
 
-    It gets the data from two callbacks. `reports` returns the status of each running worker. `ended` returns
-    the summed counters of the workers that have exited.
+    `reports` returns the status of each running worker. `ended` returns the summed counters of the workers
+    that have exited.
     """
 
     def __init__(

@@ -66,7 +66,6 @@ def index_key(rows: RowFormat, shards: int) -> sql.Composed:
 
 
 def _column_lists(shape: OutboxShape) -> dict[str, sql.Composable]:
-    """Build the SQL column lists for moving rows between the outbox, history and dead-letter tables."""
     names = list(shape.live or shape.columns)
     insertable = [column for column in shape.live.values() if not column.generated]
     restored = sql.SQL("CAST(original ->> {} AS {})")

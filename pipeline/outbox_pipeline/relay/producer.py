@@ -57,15 +57,13 @@ class BrokenRows(RefusedBatch):
 class ShardProducer:
     """The transactional Kafka producer of one shard.
 
-    With each batch, it writes the batch's number to the relay's progress topic. A worker that takes over the
-    shard reads that number to find out whether the last batch was published.
+    With each batch, it writes the batch's number to the relay's progress topic.
     """
 
     def __init__(self, config: dict[str, Any], progress: Mapping[str, Any], topic: str, shard: int) -> None:
         """Create the producer from the librdkafka properties in `config`.
 
-        `topic` is the progress topic, where the relay stores the number of each published batch. `progress`
-        holds the librdkafka properties for reading that topic.
+        `topic` is the progress topic. `progress` holds the librdkafka properties for reading that topic.
         """
         self._producer = new_client(Producer, config)
         self._progress = progress
@@ -113,7 +111,6 @@ class ShardProducer:
         self._call(self._producer.commit_transaction)
 
     def _produce_number(self, n: int) -> None:
-        """Write the batch's sequence number `n` to Kafka, as a record in the current Kafka transaction."""
         number = Record(self._topic, str(self._shard).encode(), str(n).encode(), ())
         try:
             self._produce(None, number, self._shard)
@@ -197,8 +194,7 @@ class PlainProducer:
     def take_over(self) -> int | None:
         """Return None, meaning that the number of the shard's last published batch is unknown.
 
-        This producer does not store batch numbers. A worker that takes over a shard therefore sends the
-        last batch again.
+        A worker that takes over a shard therefore sends the last batch again.
         """
         return None
 

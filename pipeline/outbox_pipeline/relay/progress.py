@@ -45,7 +45,7 @@ class Abandoned(OutboxError):
 def check_rights(reason: KafkaError, topic: str, *, about_topic: bool) -> None:
     """Raise AccessDenied if the Kafka error `reason` means that the relay lacks ACLs for its transactions.
 
-    The relay needs ACLs on its transactional ids and on `topic`, where it stores its batch numbers. A
+    The relay needs ACLs on its transactional ids and on `topic`, the progress topic. A
     TOPIC_AUTHORIZATION_FAILED error could be about any topic, so it counts only if the caller knows that it
     is about `topic` and sets `about_topic`.
     """

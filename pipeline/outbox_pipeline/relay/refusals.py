@@ -19,8 +19,7 @@ from outbox_pipeline.relay.shard_publisher import ShardPublisher
 class RefusalDecision:
     """What the relay does next after the broker has rejected a batch.
 
-    `rows` holds the rows to send in place of the rejected batch. If `rows` is None, the same batch is
-    sent again.
+    If `rows` is None, the same batch is sent again.
     """
 
     search: Search

@@ -171,7 +171,7 @@ def check_adopted(conn: psycopg.Connection[TupleRow], definition: Definition, sh
 
 
 def _plan_own_topic(live: TopicState | None, spec: TopicSpec) -> ObjectPlan:
-    """Plan the changes to the progress topic, in which the relay stores its batch numbers.
+    """Plan the changes to the progress topic.
 
     Every change is allowed, including more partitions, because none affects the batch numbers.
     """
@@ -182,9 +182,9 @@ def _plan_own_topic(live: TopicState | None, spec: TopicSpec) -> ObjectPlan:
 
 
 def progress_topic(definition: Definition, shards: int) -> TopicSpec:
-    """Return the specification of the progress topic, which stores the relay's batch numbers.
+    """Return the specification of the progress topic, with one partition per shard.
 
-    The topic has one partition per shard. It is compacted, because only the newest number is needed.
+    It is compacted, because only the newest number is needed.
     """
     config = {"cleanup.policy": "compact", "segment.bytes": "16777216"}
     return TopicSpec(

@@ -30,7 +30,7 @@ class Horizon:
 
     `position` is the sequence's last value. It is None if the value is unreliable, for example because
     sessions preallocate values (CACHE). `writers` holds the transactions that had a write lock on the outbox
-    just after the reading. Once they have all ended, no new row can appear at or below `position`.
+    just after the reading.
     """
 
     position: int | None
@@ -41,8 +41,7 @@ class Horizon:
 class ScanStarts:
     """Remembers, for each shard, where a relay worker starts scanning the outbox for new rows.
 
-    Each starting point is a value of the outbox's `position` column. It is valid only while the worker
-    holds the shard's lock.
+    A scan start is valid only while the worker holds the shard's lock.
     """
 
     _lowest: dict[int, int] = field(default_factory=dict)
@@ -68,8 +67,7 @@ class ScanStarts:
     def settled(self, seen: Horizon, now: float) -> int | None:
         """Return an outbox position at or below which no new row can appear, or None if not yet known.
 
-        Call this method repeatedly. `seen` holds the current value of the outbox's `position` sequence,
-        and the transactions that are currently writing to the outbox.
+        Call this method repeatedly.
 
         The method remembers one `seen` and returns None until all of its transactions have ended. It then
         returns the remembered sequence value, and remembers the current `seen` instead.

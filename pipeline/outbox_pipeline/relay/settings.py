@@ -91,10 +91,7 @@ def _batch_size(definition: Definition) -> int:
 
 
 def progress_config(definition: Definition, names: RelayNames) -> dict[str, Any]:
-    """Return the Kafka consumer configuration for reading the relay's progress topic.
-
-    The relay writes the number of each published batch to that topic.
-    """
+    """Return the Kafka consumer configuration for reading the relay's progress topic."""
     return {
         **DEFAULT_SETTINGS,
         "reconnect.backoff.max.ms": RECONNECT_MS,

@@ -13,10 +13,7 @@ LONGEST_SECONDS: Final = 60.0
 
 @dataclass(slots=True)
 class UnwritableTopics:
-    """Tracks the aggregate types that the relay has paused because it cannot write to their topics.
-
-    For each type, it stores when the pause ends and how many attempts have failed.
-    """
+    """Tracks the aggregate types that the relay has paused because it cannot write to their topics."""
 
     _until: dict[str, float] = field(default_factory=dict)
     _attempts: dict[str, int] = field(default_factory=dict)

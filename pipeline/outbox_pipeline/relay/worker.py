@@ -70,8 +70,7 @@ class RelayWorker:
     ) -> None:
         """Create a worker.
 
-        `until` makes the worker ignore rows after that outbox position. `outboxctl switch` uses this to
-        publish the relay's last rows before the connector takes over.
+        `until` makes the worker ignore rows after that outbox position, for `outboxctl switch`.
         """
         self._until = until
         self.report = WorkerReport()
@@ -202,7 +201,6 @@ class RelayWorker:
             self._waiter.wait(self._idle_seconds())
 
     def _idle_seconds(self) -> float:
-        """Return the seconds until the next action may be due."""
         moments = [self._next_rebalance, self._next_read]
         moments += [c.resume_at for c in self._mine.values() if c.phase is Phase.PAUSING]
         if any(
@@ -233,8 +231,7 @@ class RelayWorker:
     def _take_over(self, shard: int) -> None:
         """Start taking over a shard from the worker that published it before.
 
-        This creates a producer for the shard. With Kafka transactions, a background thread then fences the
-        previous worker's producer, so that the old producer can no longer publish.
+        With Kafka transactions, a background thread fences the previous worker's producer.
 
         This worker's database session must already hold the lock on the shard.
         """
@@ -322,7 +319,6 @@ class RelayWorker:
         self._finished(owned)
 
     def _finished(self, owned: ShardPublisher) -> None:
-        """Mark the batch in flight as published."""
         last = owned.progress.last
         owned.progress = Progress(last=last, published=last)
         owned.rows, owned.attempts, owned.phase = [], 0, Phase.READY
@@ -346,7 +342,6 @@ class RelayWorker:
     def _refused(
         self, session: RelaySession, owned: ShardPublisher, error: RefusedBatch | TopicUnavailable
     ) -> None:
-        """Handle a rejected batch by retrying it, splitting it, or removing the offending rows."""
         self.counters.refused += 1
         decision = refusals.decide(
             owned, error, self._definition.kafka, self._settings.on_poison, self._clock()
@@ -422,8 +417,8 @@ class RelayWorker:
     def _raise_scan_starts(self, session: RelaySession) -> None:
         """Advance the position from which this worker scans the outbox for each of its shards.
 
-        Later scans then skip the index entries of deleted rows. Does nothing unless RAISE_SECONDS have
-        passed and RAISE_ROWS rows have been published since the last advance.
+        Does nothing unless RAISE_SECONDS have passed and RAISE_ROWS rows have been published since the last
+        advance.
         """
         if self.counters.published >= self._raise_at and self._clock() >= self._next_raise:
             session.raise_scan_starts(self._mine, self._clock())

@@ -1,7 +1,7 @@
 """Start the relay's worker processes, restart them after a crash, and stop them together.
 
 Workers are processes rather than threads, because building records in Python is CPU-bound. Workers can be
-added or removed at any time and on any machine. The shards are then redistributed.
+added or removed at any time and on any machine.
 """
 
 from __future__ import annotations
@@ -136,7 +136,6 @@ class _WorkerProcesses:
 
 
 def _work(definition: Definition, shards: int, settings: RelaySettings, channel: Connection) -> None:
-    """Run a worker in a child process until the parent asks it to stop or exits."""
     trace_crashes()
     signal.signal(signal.SIGTERM, signal.SIG_IGN)
     stop, waiter, ended = Event(), Waiter(), Event()

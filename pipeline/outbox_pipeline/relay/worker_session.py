@@ -1,8 +1,7 @@
 """A relay worker's PostgreSQL session: one connection for locks, batches and notifications.
 
-The outbox's rows are divided into shards. A worker owns a shard by holding an advisory lock in
-this session. If the session ends, the worker loses all its shards. A successful query therefore
-proves that the worker still owns them.
+A worker owns a shard by holding an advisory lock in this session. If the session ends, the worker loses all
+its shards. A successful query therefore proves that the worker still owns them.
 
 The worker needs this proof after it creates a Kafka producer for a shard. A new producer locks out
 (fences) the shard's earlier producers, and only the shard's owner may lock them out.
@@ -133,7 +132,7 @@ class RelaySession:
     def raise_scan_starts(self, shards: Collection[int], now: float) -> None:
         """Advance the position at which scans of these shards start, as far as is safe.
 
-        Takes three round trips. See the `scan_start` module for details.
+        Takes three round trips.
         """
         settled = self._starts.settled(self._horizon(), now)
         if settled is None:
@@ -191,8 +190,7 @@ class RelaySession:
     ) -> list[Row]:
         """Remove the previous batch from the outbox, and return the rows of the shard's next batch.
 
-        `published` is the number of the previous batch. `mode` decides whether its rows are deleted or
-        archived.
+        `published` is the number of the previous batch.
 
         The next batch has at most `limit` rows and excludes the aggregate types in `unwritable`. Its row
         ids are stored under batch number `n`. If no rows are waiting, nothing is stored.
@@ -216,11 +214,7 @@ class RelaySession:
             return cursor.execute(self._statement(name), choice).fetchall()
 
     def clear(self, shard: int, published: int, mode: Mode) -> None:
-        """Remove the rows of a published batch from the outbox.
-
-        `published` is the number of the batch within `shard`. `mode` decides whether the rows are deleted
-        or moved to the history table.
-        """
+        """Remove the rows of the batch with the number `published` from the outbox."""
         name: LiteralString = "relay_delete_batch" if mode is Mode.DELETE else "relay_archive_batch"
         self.conn.execute(self._statement(name), {"shard": shard, "n": published})
 

@@ -1,6 +1,6 @@
 """Share Kafka clients among the pipelines and shards of a process.
 
-This saves resources, because each client costs three threads and 400 kB.
+Each client costs three threads and 400 kB.
 """
 
 from __future__ import annotations

@@ -1,8 +1,7 @@
 """Write heartbeats: rows of the table `<outbox>_heartbeat`, which is in the pipeline's own publication.
 
-Two kinds are in use: ticks, which advance an idle slot, and canaries, which prove delivery to Kafka. Logical
-messages would do both without a table, but every Debezium connector of the database receives those, and an
-ordinary one stops at the first (measured on Debezium 3.7.0.Final).
+Logical messages would serve as ticks and canaries without a table, but every Debezium connector of the
+database receives those, and an ordinary one stops at the first (measured on Debezium 3.7.0.Final).
 """
 
 from __future__ import annotations

@@ -115,8 +115,8 @@ class OffsetReader:
 
         `where` is OFFSET_BEGINNING or OFFSET_END. Sends one request to each partition leader.
 
-        If a partition has been deleted, one of two things happens. Usually it is left out of the result.
-        Sometimes the call raises a KafkaException with one of the error codes in GONE.
+        A deleted partition is usually left out of the result. Sometimes the call raises a KafkaException with
+        one of the error codes in GONE.
         """
         # Kafka accepts these two constants in place of a timestamp (KIP-79).
         wanted = [TopicPartition(*partition, where) for partition in partitions]

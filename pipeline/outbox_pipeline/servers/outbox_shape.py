@@ -56,11 +56,7 @@ _MEANING: Final[Mapping[str, str]] = {
 
 
 class IdKind(StrEnum):
-    """The type of the values in an outbox's id column.
-
-    Commands handle every id as 16 bytes. A UUID or a number can be recovered from these bytes. Text is hashed
-    to fit, so the original text has to be looked up in the table.
-    """
+    """The type of the values in an outbox's id column."""
 
     UUID = "uuid"
     NUMBER = "bigint"
@@ -118,10 +114,7 @@ class OutboxShape:
         return found
 
     def statement(self, name: LiteralString, **others: sql.Composable) -> sql.Composed:
-        """Load a SQL template and fill in this outbox's table and columns.
-
-        `others` supplies additional placeholder values or overrides the defaults.
-        """
+        """Load a SQL template and fill in this outbox's table and columns."""
         return sql.SQL(statements.get(name)).format(**{**self.places(), **others})
 
     def rows(self, texts: Sequence[str] = (), table: sql.Identifier | None = None) -> sql.Composable:
@@ -219,9 +212,8 @@ def _base_type(live: Mapping[str, TableColumn], name: str | None) -> str:
 def read(conn: Connection, outbox: Outbox) -> OutboxShape:
     """Map the standard outbox column names to the actual columns of the outbox table.
 
-    A standard outbox needs no query. For a custom table, `outbox.columns` gives the actual names, and
-    one catalog query checks them. A column that is not configured there is looked up under its standard
-    name. If the table has no `position` column but has a numeric id, rows are ordered by the id.
+    A standard outbox needs no query, a custom table one. If the table has no `position` column but has a
+    numeric id, rows are ordered by the id.
 
     Raises Refused if the custom table or a configured column does not exist.
     """
@@ -260,10 +252,7 @@ def read_columns(conn: Connection, table: TableName) -> dict[str, TableColumn]:
 
 
 def adopted(table: TableName, columns: OutboxColumns, live: Mapping[str, TableColumn]) -> OutboxShape:
-    """Build the column mapping for an application's existing outbox table. Pure.
-
-    `columns` holds the configured column names, and `live` holds the table's actual columns.
-    """
+    """Build the column mapping for an application's existing outbox table. Pure."""
     if not live:
         raise Refused("there is no such table", where=f"table {table}", remedy="correct outbox.table")
     named: dict[str, str] = {}
@@ -300,8 +289,7 @@ _ABSENT: Final[Mapping[str, LiteralString]] = {
 def packed(kind: IdKind, text: bytes) -> bytes | None:
     """Convert a numeric or text event id, as read from a Kafka record, to 16 bytes.
 
-    Commands compare ids in this fixed-size form. A number is padded with zeros, and text is hashed. Returns
-    None if `text` is not a valid id. Do not call this for UUIDs: it always returns None for them.
+    Returns None if `text` is not a valid id. Do not call this for UUIDs: it always returns None for them.
     """
     if kind is IdKind.NUMBER:
         number = int(text) if _NUMBER.fullmatch(text) else 2**63
@@ -325,8 +313,8 @@ def texts(conn: Connection, shape: OutboxShape, ids: Sequence[bytes]) -> dict[by
 def id_text(kind: IdKind, one: bytes, known: Mapping[bytes, str]) -> str:
     """Format an event id for display. `one` is the id packed into 16 bytes, as by `packed_value`.
 
-    For a UUID or a number, the bytes are decoded. For a text id, the bytes are only a hash, and `known` maps
-    hashes to their texts. A hash that is not in `known` is shown in hex.
+    For a text id, the bytes are only a hash, and `known` maps hashes to their texts. A hash that is not in
+    `known` is shown in hex.
     """
     if kind is IdKind.UUID:
         return str(UUID(bytes=one))

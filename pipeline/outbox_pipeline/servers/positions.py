@@ -1,14 +1,8 @@
 """Check whether a connector can resume, given its slot and the offset stored by Kafka Connect. No I/O.
 
 Every command that needs this answer builds a `SlotAndOffset` and calls `judge`. All commands therefore report
-the same code, severity and next step for the same situation.
-
-The check compares four positions in the write-ahead log:
-
-- `restart_lsn`: the oldest WAL that the slot keeps.
-- `confirmed_flush_lsn`: transactions that committed before it are never sent again.
-- The stored offset: the position from which Debezium asks to resume.
-- The current end of the log.
+the same code, severity and next step for the same situation. `connect.offsets` defines the four WAL positions
+that are compared.
 """
 
 from __future__ import annotations

@@ -39,17 +39,16 @@ class Publisher(StrEnum):
 def slot_seen(slot: str) -> str:
     """Return a note saying that the connector's replication slot was found.
 
-    The database records whether the connector or the relay publishes an outbox, and why. A command that
-    finds the slot records the connector as the publisher, with this note as the reason.
-    `outboxctl watch` looks for the exact text, so do not reword it.
+    It is stored as the reason why the connector is the publisher. `outboxctl watch` looks for the exact text,
+    so do not reword it.
     """
     return f"slot {slot} was seen"
 
 
 def read_stored(conn: Connection, definition: Definition) -> Publisher | None:
-    """Return who published the outbox last: the Debezium connector or the relay.
+    """Return who published the outbox last, or None if no publisher is stored.
 
-    Returns None if no publisher is stored in the database. Runs at most two queries and takes no lock.
+    Runs at most two queries and takes no lock.
     """
     row = _run(conn, definition, "publisher_read") if _table_exists(conn, definition) else None
     return Publisher(str(row[0])) if row else None
@@ -62,7 +61,7 @@ def read_reason(conn: Connection, definition: Definition) -> str:
 
 
 def read_current(conn: Connection, definition: Definition) -> Publisher | None:
-    """Return which publisher is in charge of the outbox: the Debezium connector or the relay.
+    """Return which publisher is in charge of the outbox.
 
     If the connector's replication slot exists, the result is `Publisher.CDC`, even if the slot is
     invalidated. Without a slot, the result is the last publisher that was stored in the database, or
@@ -79,10 +78,9 @@ def _table_exists(conn: Connection, definition: Definition) -> bool:
 
 
 def create_table(conn: Connection, definition: Definition) -> None:
-    """Create the table that records whether the connector or the relay publishes the outbox.
+    """Create the empty table that records the outbox's publisher.
 
-    The new table is empty. If the table already exists, the function does nothing and needs no
-    privilege on the schema.
+    If the table already exists, the function does nothing and needs no privilege on the schema.
     """
     if _table_exists(conn, definition):
         return
@@ -140,10 +138,7 @@ def refuse_relay_while_connected(conn: Connection, definition: Definition) -> No
 
 
 def check_still_relay(conn: Connection, definition: Definition) -> None:
-    """Raise Refused if the connector has become the publisher since the relay started.
-
-    A relay worker calls this to find out whether it must stop.
-    """
+    """Raise Refused if the connector has become the publisher since the relay started."""
     refuse_relay_while_connected(conn, definition)
     if read_stored(conn, definition) is Publisher.CDC:
         raise Refused(

@@ -63,10 +63,9 @@ def newest(kafka: Kafka, topics: Iterable[str]) -> list[Arrival]:
 def compare(
     conn: Connection, rows: RowFormat, sample: Sequence[Arrival], tables: Sequence[sql.Identifier]
 ) -> SampleComparison:
-    """Check that the relay would write the same Kafka records as those in `sample`.
+    """Check that the relay would write the same Kafka records as those in `sample`, from rows in `tables`.
 
-    For each record, the outbox row is looked up in `tables` and converted as the relay would convert it. As a
-    side effect, this sets the session's time zone to UTC.
+    As a side effect, this sets the session's time zone to UTC.
     """
     by_id = _rows_of(conn, rows, sample, tables)
     pairs = [(arrived, row) for arrived in sample if (row := by_id.get(arrived.header("id") or ""))]

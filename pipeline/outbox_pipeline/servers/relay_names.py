@@ -82,17 +82,13 @@ class RelayNames:
     def group(self) -> str:
         """The Kafka group.id that the relay uses to read its progress topic.
 
-        The progress topic stores each shard's last committed batch number. This group commits no offsets.
+        This group commits no offsets.
         """
         return f"{self.pipeline}.relay"
 
     @property
     def progress_topic(self) -> str:
-        """The topic that records how far the relay has published, with one partition per shard.
-
-        The relay publishes a shard's rows in numbered batches. The last record of a partition holds the
-        number of the last batch that was published.
-        """
+        """The topic that records how far the relay has published, with one partition per shard."""
         return f"{self.pipeline}.relay"
 
     def transactional_id(self, shard: int) -> str:
@@ -113,8 +109,8 @@ def relay_names(definition: Definition) -> RelayNames:
 def shard_of(shards: int, key: sql.Composable | None = None) -> sql.Composed:
     """Build the SQL expression that assigns an outbox row to one of `shards` shards by hashing `key`.
 
-    `key` defaults to the aggregate_id column. A NULL key also gets a shard, so that no row is overlooked. The
-    relay's index is built on this expression, so queries must use exactly the same one.
+    A NULL key also gets a shard, so that no row is overlooked. The relay's index is built on this expression,
+    so queries must use exactly the same one.
     """
     text = sql.SQL("((hashtext(coalesce({key}, ''::text)) & 2147483647) %% {shards})")
     return text.format(key=key or sql.SQL("aggregate_id"), shards=sql.Literal(shards))

@@ -108,8 +108,6 @@ def find_any(conn: psycopg.Connection[TupleRow], definition: Definition) -> tupl
 def state_of(live: LiveSlot, holder: HolderKind, *, task_runs: bool = True) -> SlotState:
     """Convert a LiveSlot to a SlotState, the input of `positions.judge`.
 
-    `holder` says who is using the slot: the connector, another client, or an unidentified process.
-
     `task_runs` says whether the connector's task is known to be running. This matters when an
     unidentified Debezium process is using the slot. If the task is running, that process is assumed to
     be the connector. Otherwise `positions.judge` reports a warning.
@@ -131,8 +129,7 @@ def state_of(live: LiveSlot, holder: HolderKind, *, task_runs: bool = True) -> S
 def undecodable(conn: psycopg.Connection[TupleRow], live: LiveSlot | None, definition: Definition) -> str:
     """Check whether a replication slot is unreadable because it is older than its publication.
 
-    PostgreSQL 17 and earlier cannot decode WAL that was written before the publication existed. To test
-    for this problem, the function peeks at the slot's first transaction without consuming it.
+    Peeks at the slot's first transaction without consuming it.
 
     Returns PostgreSQL's error message if the slot has the problem, and "" if the slot is readable. Also
     returns "" if the test cannot be completed, for example because the slot is in use or the peek takes
@@ -324,9 +321,8 @@ def _plan_missing(definition: Definition, rights: Rights) -> ObjectPlan:
 def _state_under(live: LiveSlot, definition: Definition) -> SlotAndOffset:
     """Convert a replication slot's state into the input for `positions.judge`.
 
-    Kafka Connect is not queried. The connector's offset and the current WAL position are left as None.
-    If the process using the slot is logged in with the connector's database role, it is assumed to be
-    the connector.
+    Kafka Connect is not queried. If the process using the slot is logged in with the connector's database
+    role, it is assumed to be the connector.
     """
     ours = live.active_user == definition.postgres.connector.user
     return SlotAndOffset(

@@ -315,8 +315,8 @@ def arrivals(
 ) -> Iterator[Arrival]:
     """Yield records as they arrive, stopping after `limit` records or `timeout_seconds`.
 
-    Either limit can be None to disable it. New topics are discovered within REFRESH_SECONDS and read from the
-    beginning. Keeps waiting if a broker is unavailable, but raises Unreachable if it rejects the client.
+    New topics are discovered within REFRESH_SECONDS and read from the beginning. Keeps waiting if a broker is
+    unavailable, but raises Unreachable if it rejects the client.
     """
     began = looked = clock()
     left = limit

@@ -142,8 +142,8 @@ def add_partitions(
 ) -> None:
     """Grow each topic to the partition count in `counts`, and wait until the new partitions are visible.
 
-    Adding partitions moves keys to other partitions, which can reorder an aggregate's events. The caller must
-    have warned the user about this. Raises Failed if a topic does not exist or already has more partitions.
+    The caller must have warned the user that this can reorder an aggregate's events. Raises Failed if a topic
+    does not exist or already has more partitions.
     """
     if not counts:
         return

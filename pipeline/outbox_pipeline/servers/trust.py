@@ -49,9 +49,8 @@ def find_untrusted(
 ) -> list[Untrusted]:
     """Find the tables and functions that belong to an untrusted role or would run its code.
 
-    Only the names in `tables` and `functions` are checked. They must be quoted as in SQL, and are
-    ignored if they do not exist. The check is a single catalog query. It takes no lock and does not
-    run code owned by other roles.
+    `tables` and `functions` must be quoted as in SQL, and are ignored if they do not exist. The check is a
+    single catalog query. It takes no lock and does not run code owned by other roles.
     """
     wanted = {"tables": list(tables), "functions": list(functions)}
     with psycopg.Cursor(conn, row_factory=class_row(Untrusted)) as cursor:
@@ -63,9 +62,8 @@ def find_untrusted_of_outbox(
 ) -> list[Untrusted]:
     """Return the outbox's database objects that could run code written by an untrusted role.
 
-    A table can run such code through a trigger, for example. The check covers the outbox table, its
-    auxiliary tables (see SUFFIXES), and the function that wakes the relay. Objects of the role `owner`
-    are trusted: pass the `outbox.owner` setting from the definition file.
+    The check covers the outbox table, its auxiliary tables (see SUFFIXES), and the function that wakes the
+    relay. Objects of the role `owner` are trusted: pass the `outbox.owner` setting from the definition file.
     """
     names = (table.name, *(f"{table.name}_{suffix}" for suffix in SUFFIXES))
     wake = sql.Identifier(table.schema, f"{table.name}_wake_relay").as_string(None)

@@ -18,9 +18,9 @@ from outbox_pipeline import sql as statements
 def add_event(payload: Payload | None, once: bool = False) -> LiteralString:
     """Build the INSERT statement for one event.
 
-    `payload` is the type of the payload column, jsonb or bytea. Pass None for a tombstone (an event without a
-    payload). That statement works with both column types. With `once`, it also has the placeholder
-    `{dedup}` and the parameter `key_hash`.
+    `payload` is the type of the payload column, jsonb or bytea. Pass None for a tombstone. That statement
+    works with both column types. With `once`, it also has the placeholder `{dedup}` and the parameter
+    `key_hash`.
     """
     return statements.get("add_event_once" if once else "add_event").format(
         table="{table}",

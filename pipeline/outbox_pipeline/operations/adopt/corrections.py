@@ -109,10 +109,7 @@ def has_own_heartbeat(survey: Survey) -> bool:
 
 
 def why_no_heartbeat_table(survey: Survey, definition: Definition) -> str:
-    """Return why this connector should not capture the pipeline's heartbeat table, or "" if it can.
-
-    The table's rows advance an idle slot (ticks) and test delivery (canaries).
-    """
+    """Return why this connector should not capture the pipeline's heartbeat table, or "" if it can."""
     record, publication, table = definition.record, survey.publication, definition.heartbeat_table
     if survey.debezium is None or survey.debezium < profile.OLDEST:
         return f"Debezium is older than {profile.OLDEST}"

@@ -69,8 +69,7 @@ class Description:
 def describe(survey: Survey, choices: AdoptionChoices, environ: Mapping[str, str]) -> Description:
     """Generate the definition file for an existing connector.
 
-    The definition reproduces the connector's configuration. If `choices.correct` is set, unsafe
-    settings are corrected. The generated YAML contains no secrets.
+    If `choices.correct` is set, unsafe settings are corrected. The generated YAML contains no secrets.
 
     Raises DefinitionError if the existing setup uses a name that a definition file does not allow.
     """
@@ -184,8 +183,8 @@ def _record(survey: Survey) -> Tree:
 def _encoding(survey: Survey, part: str, *, structured: bool) -> Encoding:
     """Return how the connector encodes one `part` of its records, either "key" or "value".
 
-    The connector's converter setting determines the encoding. Without that setting, the Connect worker's
-    default applies, so the encoding is inferred from the sample records in `survey`.
+    Without a converter setting, the Connect worker's default applies, so the encoding is inferred from the
+    sample records in `survey`.
     """
     config, binary = survey.connector.config, part == "value" and _is_binary(survey)
     if f"{part}.converter" in config:
@@ -237,9 +236,6 @@ def _topics(survey: Survey) -> Tree:
 
 def _remaining_properties(survey: Survey, draft: Definition, needed: list[Correction]) -> Tree:
     """Build the `connect.config` and `connect.keep` sections of the new definition file.
-
-    `draft` is the definition so far. It may not reproduce all properties of the existing connector.
-    The two sections cover the differences:
 
     - `config` holds the properties that are wrong or missing in `draft`. It also holds the corrections
       in `needed`.

@@ -91,7 +91,6 @@ def describe(
 
 
 def _columns(table: TableName, live: Mapping[str, TableColumn], given: Mapping[str, str]) -> dict[str, str]:
-    """Map the standard column names to the table's. Pure."""
     standard = [column.name for column in COLUMNS]
     if unknown := [name for name in given if name not in standard]:
         raise UsageError(f"--column {unknown[0]} is not known", remedy=f"use one of {', '.join(standard)}")

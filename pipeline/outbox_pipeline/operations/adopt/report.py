@@ -89,7 +89,6 @@ def build(
 
 
 def _changes(planned: ObjectPlan, description: Description) -> Iterator[tuple[str, str]]:
-    """Yield a (reason, change) pair for each change that `apply` would make to an object."""
     title = f"{planned.kind} {planned.name}"
     causes = {key: one.cause for one in description.corrections for key in one.properties}
     causes[f"trigger {tables.TRIGGER}"] = (
@@ -129,7 +128,7 @@ def _limits(conn: Connection, survey: Survey, definition: Definition) -> tuple[i
     """Find the outboxctl commands that would not work with the existing connector being adopted.
 
     Some commands, such as `replay`, must turn an outbox row into exactly the same Kafka record as the
-    connector does. This function tests that on a sample of the connector's records.
+    connector does.
 
     Returns (number of records reproduced exactly, one message per limitation).
     """

@@ -61,8 +61,8 @@ class ExistingConnector:
     def topic(self) -> str:
         """The template for the connector's topic names, such as `outbox.event.{aggregate_type}`.
 
-        The template is derived from the settings of Debezium's Event Router. If those settings are not
-        enough to determine the topic names, the value is ANY_TOPIC.
+        If the settings of Debezium's Event Router are not enough to determine the topic names, the value is
+        ANY_TOPIC.
         """
         return topic_template(self.view, self.view.routers[0]) or ANY_TOPIC
 
@@ -102,8 +102,7 @@ def existing_connector(
 ) -> ExistingConnector:
     """Check that a connector can be adopted, and return it as an ExistingConnector. Pure.
 
-    `stored` is its configuration in Kafka Connect. It may contain `${...}` references, which only the Connect
-    worker can resolve. `resolved` holds the values that the user supplied for them with `--resolve`.
+    `resolved` holds the values that the user supplied for `${...}` references with `--resolve`.
 
     Raises UsageError if `resolved` lacks a needed value, or names a property that is secret or has no
     reference. Raises Refused if the connector is not supported.
@@ -209,8 +208,7 @@ def _outbox_among(
 def with_topics(survey: Survey, kafka: Kafka) -> Survey:
     """Look up the connector's event topics in Kafka, and sample their newest records.
 
-    Returns a survey that extends `survey` with the results. Raises Unreachable if Kafka does not
-    respond.
+    Raises Unreachable if Kafka does not respond.
     """
     template, prefix = survey.connector.topic, survey.connector.config["topic.prefix"]
     with Reader(kafka) as reader:
