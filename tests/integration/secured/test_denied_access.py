@@ -19,7 +19,7 @@ from support import secured_page as page
 from support.waiting import PATIENCE_SECONDS, until
 
 TAIL = f"tail --from-beginning --max 1 --timeout {PATIENCE_SECONDS}"
-PROGRESS = re.compile(r"reading shop\..*|\d+ rows read")
+PROGRESS = re.compile(r"reading shop\..*|comparing the rows with the topics")
 MAINTAIN = "inbox maintain billing:app"
 CONSUME = "consume billing:app --log-level warning"
 
