@@ -25,6 +25,7 @@ from outbox_connectors import record
 from outbox_connectors.clients.kafka_refusals import missing_acl
 from outbox_connectors.clients.record_headers import HEADER_ERRORS, ask_headers, give_up_headers, read_headers
 from outbox_connectors.definition import Encoding, Kafka
+from outbox_pipeline.errors import AccessDenied
 from outbox_pipeline.servers import time_limits, topics
 from outbox_pipeline.servers.kafka import administrator, client_settings, log, new_client, unreachable
 from outbox_pipeline.servers.offset_reader import GONE, OffsetReader, Partition
@@ -90,7 +91,11 @@ class KafkaClients:
         self._admin.reasons.clear()
         self._offsets.forget_reasons()
         legal = [name for name in names if _LEGAL.fullmatch(name)]
-        described = topics.describe(self._admin, legal, time_limits.KAFKA_OFFSETS)
+        try:
+            described = topics.describe(self._admin, legal, time_limits.KAFKA_OFFSETS)
+        except AccessDenied:
+            self._offsets.partitions(legal)  # names READ, which is needed and includes DESCRIBE
+            raise
         live = {name: (str(one.topic_id), len(one.partitions)) for name, one in described.items() if one}
         if any(self._ids.get(name, topic_id) != topic_id for name, (topic_id, _) in live.items()):
             # A client that knew the earlier topic goes on using its id and its leader epochs.

@@ -15,7 +15,7 @@ from confluent_kafka import KafkaException
 from outbox_connectors.connector.wire_form import why_topics_unknown
 from outbox_connectors.definition import Definition, Encoding
 from outbox_connectors.profile import render_for_oldest
-from outbox_pipeline.errors import Unreachable
+from outbox_pipeline.errors import AccessDenied, Unreachable
 from outbox_pipeline.reconciliation.checkpoint import EVERYTHING, Checkpoint, Mark, TopicProgress, Witness
 from outbox_pipeline.reconciliation.position_set import PositionSet
 from outbox_pipeline.reconciliation.records import KafkaClients, RecordForm, RecordIds
@@ -295,7 +295,10 @@ class Round:
         """Decide those of `rows` whose records compaction may have removed, and return the others."""
         checkpoint, at = self.checkpoint, self.rows.state.at
         exists = self.kafka and name in checkpoint.topics and checkpoint.topics[name].id
-        retention = self.kafka.tombstone_retention(name) if self.kafka and exists else None
+        try:
+            retention = self.kafka.tombstone_retention(name) if self.kafka and exists else None
+        except AccessDenied:  # the loss must still be named; `recover` asks again before it publishes
+            retention = None
         if retention is None:
             return rows
         if not {"position", "occurred_at"} & self.rows.shape.columns.keys():
