@@ -289,6 +289,16 @@ def proof_older_than_the_limit(p: OperatedPipeline, follow: Follow) -> None:
 
 
 @case(Key.SINK_NOT_ACKING, CAPTURED, Mode.CONNECTOR)
+def empty_topic_deleted(p: OperatedPipeline, follow: Follow) -> None:
+    edit_for_now(p, kafka={"aggregates": {"refund": {}}})
+    p.run("apply")
+    p.follow_until_ok()
+    admin, name = administrator(p.definition.kafka.client), f"{p.name}.event.refund"
+    admin.delete_topics([name], operation_timeout=10)[name].result()
+    follow()
+
+
+@case(Key.EVENTS_MISSING, CAPTURED)
 def topic_deleted(p: OperatedPipeline, follow: Follow) -> None:
     admin = administrator(p.definition.kafka.client)
     admin.delete_topics([p.topic], operation_timeout=10)[p.topic].result()
