@@ -189,6 +189,12 @@ def wants_to_be_durable(connection: Any, event: Event) -> None:
 
 
 @case(refused=True)
+def leaves_a_block_open(connection: Any, event: Event) -> None:
+    transaction.atomic().__enter__()
+    write(event)
+
+
+@case(refused=True)
 def swallows_an_error(connection: Any, event: Event) -> None:
     write(event)
     with suppress(DatabaseError), connection.cursor() as cursor:

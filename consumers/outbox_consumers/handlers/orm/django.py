@@ -147,6 +147,11 @@ class AtomicTransaction(OrmTransaction):
                 yield connection
         finally:
             del connection.close
+            while (block := connection.atomic_blocks[-1]) is not self._block:  # our commit would end this one
+                self._refusal = UsageError(
+                    "a handler returned inside an atomic() block", remedy="write `with transaction.atomic():`"
+                )
+                block.__exit__(Exception, None, None)
             self._registered = connection.run_on_commit[before:]
             del connection.run_on_commit[before:]
 
