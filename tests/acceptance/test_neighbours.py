@@ -242,6 +242,9 @@ def look(ours: Operator) -> None:
         ours.run(line, codes=(0, 4, 5))
     for line in ("send order 2 Placed {}", "tail --from-beginning --max 1", "support-bundle", "ddl"):
         ours.run(line)
+    ours.run("trace --key 2")
+    database = ours.pipeline.site.database
+    ours.run(f"failover-check --standby dbname={database.name}", codes=(2,))  # refused: no standby
     ours.run("replay --aggregate order 2 --reason test")
 
 
