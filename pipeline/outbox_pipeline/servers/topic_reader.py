@@ -244,12 +244,12 @@ class Reader:
     def behind(self) -> bool:
         """Return whether any assigned partition has unread records. Raises Unreachable.
 
-        Only offsets are compared. Kafka's transaction commit markers also take up an offset, so the result
-        can be True when only such a marker is left. Records that retention has deleted do not count.
+        Transaction markers count until a `read` has passed them. Records that retention has deleted do not.
         """
         for at, offset in self._next.items():
             first, end = self._watermarks(*at)
-            if end > max(first, offset):
+            (position,) = self._consumer.position([TopicPartition(*at)])
+            if end > max(first, offset, position.offset):
                 return True
         return False
 
