@@ -9,6 +9,7 @@ from typing import Any
 
 import pytest
 from confluent_kafka import OFFSET_END, TopicPartition
+from psycopg import sql
 
 from fixtures.provision import Pipeline
 from fixtures.relay import NewRelayed, Relayed
@@ -82,7 +83,7 @@ def age_history(relayed: Relayed) -> None:
 
 def ids_in(relayed: Relayed, table: str) -> set[str]:
     with relayed.connect() as conn:
-        return {one for (one,) in conn.execute(f"SELECT id::text FROM {table}".encode())}  # noqa: S608
+        return {one for (one,) in conn.execute(sql.SQL("SELECT id::text FROM {}").format(sql.SQL(table)))}
 
 
 @pytest.mark.slow
