@@ -66,8 +66,8 @@ def interrupted(
             if code in fine:  # it had ended before
                 continue
             assert (code, "error: interrupted; completed steps are kept" in err) == (1, True), err
-            if "--json" in arguments:
-                assert json.loads(out)["exit_code"] == 1
+            if "--json" in arguments:  # one document: the error, or the result if it was printed by then
+                assert json.loads(out).get("exit_code", 1) == 1
             yield err
 
 
