@@ -102,8 +102,11 @@ def stored(pipeline: OperatedPipeline) -> Standing:
 @pytest.mark.timeout(sized(600, 1800))
 def test_one_lost_event_is_named_and_published(pipeline: OperatedPipeline) -> None:
     with load(pipeline):
-        await_written(pipeline, EVENTS // 2)
-        # From cron: nothing has compared any row yet.
+        # From cron, once a minute. One run is bounded in time, so it could not compare all rows at once.
+        for written in range(60 * RATE, EVENTS // 2, 60 * RATE):
+            await_written(pipeline, written)
+            assert pipeline.status()["severity"] == "ok"
+        await_written(pipeline, min(EVENTS // 2, len(pipeline.written) + 60 * RATE))
         first = lose_one(pipeline)
         found = pipeline.status() if LONG else pipeline.await_verdict(VerdictKey.EVENTS_MISSING)
         assert (found["verdict"], found["reconciliation"]["missing_ids"]) == (
