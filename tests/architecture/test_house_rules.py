@@ -11,6 +11,8 @@ from pathlib import Path
 
 import pytest
 
+from outbox_connectors.clients.statements import variants
+
 ROOT = Path(__file__).parents[2]
 PACKAGES = {
     "outbox_connectors": ROOT / "connectors" / "outbox_connectors",
@@ -74,7 +76,13 @@ def _loaded_names(package: Path) -> set[str]:
 
 @pytest.mark.parametrize("name", ["outbox_pipeline", "outbox_consumers"])
 def test_sql_files_and_their_users_agree(name: str) -> None:
-    files = {re.sub(r"_pg\d+$", "", p.stem) for p in (PACKAGES[name] / "sql").rglob("*.sql")}
+    files = set(variants(f"{name}.sql"))
+    written = [
+        line
+        for path in (PACKAGES[name] / "sql").glob("*.sql")
+        for line in re.findall("-- name:", path.read_text("utf-8"))
+    ]
+    assert len(written) == sum(map(len, variants(f"{name}.sql").values())), "a name is used twice"
     strings = {
         node.value
         for path in PACKAGES[name].rglob("*.py")
@@ -85,8 +93,10 @@ def test_sql_files_and_their_users_agree(name: str) -> None:
     assert _loaded_names(PACKAGES[name]) - files == set(), "statements that have no file"
 
 
-def test_the_first_line_of_an_sql_file_says_what_it_does() -> None:
-    assert [path for path in tracked("*.sql") if not re.match(r"-- [A-Z].+\n", path.read_text("utf-8"))] == []
+def test_the_first_line_of_an_sql_file_and_of_a_statement_says_what_it_does() -> None:
+    texts = [path.read_text("utf-8") for path in tracked("*.sql")]
+    parts = [part for text in texts for part in re.split(r"\n-- name: \w+\n", text)]
+    assert [part for part in parts if not re.match(r"-- [A-Z].+\n", part)] == []
 
 
 def test_no_sql_in_python() -> None:

@@ -1,43 +1,35 @@
-"""Load SQL statements from a package's `.sql` files.
+"""Load SQL statements from a package's `.sql` files, one file for each topic.
 
-Each file holds one statement, and its first line says what the statement is for. Values are written as
-`%(name)s` parameters. Identifiers are written as `{name}` placeholders, which callers fill with
-`psycopg.sql`.
-
-A statement can have variants for newer servers. For example, `slot_status_pg17.sql` replaces
-`slot_status.sql` on PostgreSQL 17 and later.
+A statement begins with the line `-- name: NAME`, and its next line says what it is for. Names are unique in
+the package. Values are `%(name)s` parameters. Identifiers are `{name}` placeholders, which callers fill with
+`psycopg.sql`. `NAME_pg17` replaces `NAME` on PostgreSQL 17 and later.
 """
 
 from __future__ import annotations
 
 import re
+from collections.abc import Mapping
 from functools import cache
 from importlib import resources
 from typing import LiteralString
 
-_VARIANT = re.compile(r"^(?P<name>.+)_pg(?P<major>\d+)$")
+_NAME = re.compile(r"\n-- name: (\w+?)(?:_pg(\d+))?\n")
 
 
 @cache
-def variants(package: str) -> dict[str, dict[int, str]]:
-    """Index a package's SQL files as `{statement name: {minimum PostgreSQL major version: file name}}`."""
-    found: dict[str, dict[int, str]] = {}
-    for entry in resources.files(package).iterdir():
-        if not entry.name.endswith(".sql"):
-            continue
-        stem = entry.name.removesuffix(".sql")
-        variant = _VARIANT.match(stem)
-        name, major = (variant["name"], int(variant["major"])) if variant else (stem, 0)
-        found.setdefault(name, {})[major] = entry.name
+def variants(package: str) -> Mapping[str, Mapping[int, LiteralString]]:
+    """Return a package's statements as `{name: {lowest PostgreSQL major version: text}}`."""
+    found: dict[str, dict[int, LiteralString]] = {}
+    for file in resources.files(package).iterdir():
+        if file.name.endswith(".sql"):
+            _, *parts = _NAME.split(file.read_text("utf-8"))
+            for name, major, text in zip(parts[::3], parts[1::3], parts[2::3], strict=True):
+                found.setdefault(name, {})[int(major or 0)] = text
     return found
 
 
 @cache
 def read(package: str, name: str, server_major: int = 0) -> LiteralString:
-    """Read the SQL statement `name` from the `.sql` files of `package`.
-
-    Raises KeyError for a name without a file, which is a programming error.
-    """
-    files = variants(package)[name]
-    best = max(major for major in files if major <= server_major)
-    return resources.files(package).joinpath(files[best]).read_text("utf-8")
+    """Return the newest variant of a statement that `server_major` supports. Raises KeyError if unknown."""
+    texts = variants(package)[name]
+    return texts[max(major for major in texts if major <= server_major)]

@@ -39,7 +39,7 @@ _LONGEST_QUEUE: Final = 256  # bytes; longer names are hashed to fit an index en
 def queue_of(event: Event) -> bytes | None:
     """Return the name of the queue for this event's topic and key.
 
-    Returns None for an event without a key, which needs no ordering. `redrive_dead_letters.sql` builds the
+    Returns None for an event without a key, which needs no ordering. `redrive_dead_letters` builds the
     same names.
     """
     key = event.raw_key

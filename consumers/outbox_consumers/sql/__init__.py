@@ -1,4 +1,4 @@
-"""All SQL statements of the consumers, one per file."""
+"""All SQL statements of the consumers, in one file for each topic."""
 
 from __future__ import annotations
 

@@ -7,7 +7,6 @@ import random
 import re
 import threading
 from collections.abc import Callable
-from pathlib import Path
 from typing import Any, TypeAlias
 from uuid import UUID, uuid4
 
@@ -19,15 +18,16 @@ from psycopg.rows import dict_row
 from uuid_utils.compat import uuid7
 
 from fixtures.stack import Database, Stack
+from outbox_connectors.clients.statements import variants
 from outbox_consumers import DurableInbox, Job, claim, claim_async, durable, sql
 from outbox_consumers.errors import InboxUnusable, UsageError
 from outbox_consumers.inbox import schema
 
 NewDatabase: TypeAlias = Callable[[Stack], Database]
 NAMES = sorted(
-    path.stem
-    for path in Path(sql.__file__).parent.glob("*.sql")
-    if not path.stem.startswith(("durable_", "parked_", "webhook_"))  # see durable/test_sql.py
+    name
+    for name in variants(sql.__name__)
+    if not name.startswith(("durable_", "parked_", "webhook_"))  # see durable/test_sql.py
 )
 
 

@@ -14,6 +14,7 @@ from psycopg.pq import ExecStatus
 
 from fixtures.provision import PROGRAM, Site
 from fixtures.stack import Database
+from outbox_connectors.clients.statements import variants
 from outbox_consumers import sql
 from outbox_consumers.inbox import job_tables, schema
 from outbox_consumers.webhooks import webhook_tables
@@ -22,9 +23,7 @@ from support.secret_files import from_file
 from support.waiting import until
 
 NAMES = sorted(
-    path.stem
-    for kind in ("durable", "parked", "webhook")
-    for path in Path(sql.__file__).parent.glob(f"{kind}_*.sql")
+    name for name in variants(sql.__name__) if name.startswith(("durable_", "parked_", "webhook_"))
 )
 
 

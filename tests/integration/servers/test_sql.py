@@ -7,7 +7,6 @@ import string
 from collections.abc import Callable
 from dataclasses import replace
 from datetime import date
-from pathlib import Path
 from typing import LiteralString
 
 import psycopg
@@ -16,6 +15,7 @@ from psycopg import sql
 from psycopg.pq import ExecStatus
 
 from fixtures.provision import Site
+from outbox_connectors.clients.statements import variants
 from outbox_connectors.definition import OutboxColumns, Payload, TableName
 from outbox_connectors.record import WRITTEN
 from outbox_consumers.inbox import job_tables, schema
@@ -37,8 +37,7 @@ from outbox_pipeline.sql import inserts
 
 pytestmark = pytest.mark.matrix
 
-FOLDER = Path(statements.__file__).parent
-NAMES = sorted({re.sub(r"_pg\d+$", "", path.stem) for path in FOLDER.glob("*.sql")})
+NAMES = sorted(variants(statements.__name__))
 # These are put together at run time, and test_the_reconciliation_reads_every_shape runs them.
 NAMES = [name for name in NAMES if not name.startswith(("reconcile_", "checkpoint_"))]
 OF_THE_RELAY = (

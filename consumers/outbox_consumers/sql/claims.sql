@@ -1,0 +1,47 @@
+-- Claiming event ids in the inbox, and looking them up.
+
+-- name: claim
+-- Mark events as handled by this consumer, and return those that are new.
+-- The ids are inserted in sorted order, so that two batches never deadlock.
+INSERT INTO {inbox} (event_id, consumer)
+SELECT event_id, %(consumer)s FROM unnest(%(ids)s::uuid[]) AS event_id
+ORDER BY event_id
+ON CONFLICT DO NOTHING
+RETURNING uuid_send(event_id)
+
+-- name: claim_new
+-- Mark events as handled by this consumer. Fails with a unique violation (23505) if one is a duplicate.
+-- The ids are inserted in sorted order, so that two batches never deadlock.
+INSERT INTO {inbox} (event_id, consumer)
+SELECT event_id, %(consumer)s FROM unnest(%(ids)s::uuid[]) AS event_id
+ORDER BY event_id
+
+-- name: count_inbox
+-- Count the rows of each consumer. Reads the whole inbox.
+SELECT consumer, count(*) AS events, min(received_at) AS first_received, max(received_at) AS last_received
+FROM {inbox}
+GROUP BY consumer
+ORDER BY consumer
+
+-- name: seen_events
+-- Return those of these events that this consumer has handled.
+SELECT uuid_send(event_id) FROM {inbox} WHERE consumer = %(consumer)s AND event_id = ANY(%(ids)s::uuid[])
+
+-- name: trace_event
+-- Read what became of an event at each consumer that has claimed it: its dead letter, its job, or neither.
+SELECT
+    i.consumer,
+    CASE
+        WHEN d.event_id IS NOT NULL OR j.state = 'dead' THEN 'dead letter'
+        WHEN j.consumer <> i.consumer THEN 'parked'
+        WHEN j.state <> 'done' THEN 'queued'
+        ELSE 'applied'
+    END AS state,
+    coalesce(d.last_failed_at, j.ended_at, j.created_at, i.received_at) AS at,
+    coalesce(d.attempts, j.attempts, 0) AS attempts,
+    coalesce(d.error, j.error, '') AS error
+FROM {inbox} AS i
+LEFT JOIN {dead_letter} AS d ON d.consumer = i.consumer AND d.event_id = i.event_id
+LEFT JOIN {job} AS j ON j.event_id = i.event_id AND j.consumer IN (i.consumer, i.consumer || %(suffix)s)
+WHERE i.event_id = ANY (%(ids)s::uuid[]) AND (%(consumer)s::text IS NULL OR i.consumer = %(consumer)s)
+ORDER BY i.consumer

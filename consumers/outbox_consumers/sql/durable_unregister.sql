@@ -1,2 +1,0 @@
--- Remove a worker that holds no jobs.
-DELETE FROM {worker} WHERE id = %(worker)s

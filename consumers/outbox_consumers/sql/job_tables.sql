@@ -1,0 +1,83 @@
+-- The job table, its indexes and the table of workers.
+
+-- name: durable_create_behind_index
+-- Index the jobs behind the head of their queue, to find the next one.
+CREATE INDEX IF NOT EXISTS {index} ON {job} (consumer, queue, position) WHERE state IN ('new', 'waiting')
+
+-- name: durable_create_ended_index
+-- Index the ended jobs that are kept: dead ones, and done ones until they are purged.
+CREATE INDEX IF NOT EXISTS {index} ON {job} (consumer, state, ended_at) WHERE state IN ('done', 'dead')
+
+-- name: durable_create_head_index
+-- Allow each queue at most one head, so that two jobs with the same key never run at the same time.
+CREATE UNIQUE INDEX IF NOT EXISTS {index} ON {job} (consumer, queue)
+WHERE state IN ('ready', 'later', 'leased') AND queue IS NOT NULL
+
+-- name: durable_create_job
+-- Create the table of jobs and parked events. Needs CREATE on the schema.
+-- Each page keeps free space, so that an updated row can stay on its page.
+-- Vacuum starts after a fixed number of dead rows, whatever the size of the table.
+CREATE TABLE IF NOT EXISTS {job} (
+    position bigint NOT NULL GENERATED ALWAYS AS IDENTITY PRIMARY KEY,
+    due_at timestamptz NOT NULL,
+    created_at timestamptz NOT NULL DEFAULT now(),
+    ended_at timestamptz,
+    worker bigint,
+    "offset" bigint NOT NULL,
+    partition integer NOT NULL,
+    taken integer NOT NULL DEFAULT 0,
+    attempts integer NOT NULL DEFAULT 0,
+    priority smallint NOT NULL,
+    suspect boolean NOT NULL DEFAULT false,
+    event_id uuid NOT NULL,
+    consumer text COLLATE "C" NOT NULL,
+    state text COLLATE "C" NOT NULL
+        CHECK (state IN ('new', 'waiting', 'ready', 'later', 'leased', 'done', 'dead')),
+    queue bytea,
+    event_type text NOT NULL,
+    topic text NOT NULL,
+    key bytea,
+    payload bytea,
+    headers jsonb NOT NULL,
+    error text
+) WITH (
+    fillfactor = 70,
+    autovacuum_vacuum_scale_factor = 0,
+    autovacuum_vacuum_threshold = 5000,
+    autovacuum_analyze_scale_factor = 0,
+    autovacuum_analyze_threshold = 20000,
+    autovacuum_vacuum_cost_delay = 0
+)
+
+-- name: durable_create_later_index
+-- Index the jobs that are not due yet.
+CREATE INDEX IF NOT EXISTS {index} ON {job} (consumer, due_at) WHERE state = 'later'
+
+-- name: durable_create_leased_index
+-- Index the jobs that a worker has leased.
+CREATE INDEX IF NOT EXISTS {index} ON {job} (consumer, worker) WHERE state = 'leased'
+
+-- name: durable_create_new_index
+-- Index the jobs that are not yet sorted into their queue.
+CREATE INDEX IF NOT EXISTS {index} ON {job} (consumer, position) WHERE state = 'new'
+
+-- name: durable_create_ready_index
+-- Index the jobs that a worker may take, in the order in which they are taken: the cost of taking does not depend on how many jobs wait.
+CREATE INDEX IF NOT EXISTS {index} ON {job} (consumer, priority DESC, position) WHERE state = 'ready'
+
+-- name: durable_create_worker
+-- Create the table of workers and their leases. Needs CREATE on the schema.
+-- A renewal changes only the lease column, which is not indexed, so it is a cheap HOT update.
+CREATE TABLE IF NOT EXISTS {worker} (
+    id bigint NOT NULL GENERATED ALWAYS AS IDENTITY PRIMARY KEY,
+    since timestamptz NOT NULL DEFAULT now(),
+    alive_until timestamptz NOT NULL,
+    backend_start timestamptz,
+    backend integer NOT NULL,
+    consumer text COLLATE "C" NOT NULL,
+    name text NOT NULL
+) WITH (fillfactor = 50, autovacuum_vacuum_scale_factor = 0, autovacuum_vacuum_threshold = 200)
+
+-- name: durable_grant
+-- Allow a role to run workers.
+GRANT SELECT, INSERT, UPDATE, DELETE ON {worker} TO {role}

@@ -1,0 +1,296 @@
+-- The job queue of the durable inbox.
+
+-- name: durable_advance
+-- Make the first waiting job the head of each of these queues.
+-- Run this after the statement that ended the previous head, so that it sees jobs added in the meantime.
+-- With = for BETWEEN, the planner may walk the primary key through the whole table when one queue is very long.
+UPDATE {job}
+SET state = CASE WHEN due_at > now() THEN 'later' ELSE 'ready' END
+WHERE position = ANY(ARRAY(
+    SELECT (
+        SELECT behind.position
+        FROM {job} AS behind
+        WHERE behind.consumer = %(consumer)s AND behind.queue BETWEEN ended.queue AND ended.queue
+          AND behind.state IN ('new', 'waiting')
+        ORDER BY behind.queue, behind.position
+        LIMIT 1
+    )
+    FROM unnest(%(queues)b::bytea[]) AS ended(queue)
+))
+
+-- name: durable_cancel_handler
+-- Cancel the statement that a worker's handler runs on a connection of an ORM.
+SELECT pg_cancel_backend(pid) FROM pg_stat_activity
+WHERE application_name = %(label)s AND usename = session_user AND datname = current_database()
+
+-- name: durable_count_workers
+-- Count the workers of each consumer whose lease has not expired.
+SELECT consumer, count(*) FROM {worker} WHERE alive_until > now() GROUP BY consumer
+
+-- name: durable_discard
+-- Delete dead jobs. Their inbox rows stay, so a job with the same id is not added again.
+DELETE FROM {job} WHERE state = 'dead' AND position = ANY(%(positions)b::bigint[])
+
+-- name: durable_enqueue
+-- Queue jobs in the given order. A job without a key is ready at once; one with a key is sorted into its queue first.
+INSERT INTO {job} (
+    consumer, state, queue, priority, due_at,
+    event_id, event_type, topic, partition, "offset", key, payload, headers
+)
+SELECT %(consumer)s,
+       CASE WHEN j.queue IS NOT NULL THEN 'new' WHEN j.due_at > now() THEN 'later' ELSE 'ready' END,
+       j.queue, j.priority, COALESCE(j.due_at, now()),
+       j.event_id, j.event_type, j.topic, j.partition, j."offset", j.key, j.payload, j.headers::jsonb
+FROM unnest(
+         %(queues)b::bytea[], %(priorities)b::smallint[], %(due)b::timestamptz[],
+         %(ids)s::uuid[], %(types)b::text[], %(topics)b::text[], %(partitions)b::integer[],
+         %(offsets)b::bigint[], %(keys)b::bytea[], %(payloads)b::bytea[], %(headers)b::text[]
+     ) WITH ORDINALITY AS j(
+         queue, priority, due_at,
+         event_id, event_type, topic, partition,
+         "offset", key, payload, headers, place
+     )
+ORDER BY j.place
+
+-- name: durable_expire_lease
+-- End the lease of a worker whose process has died.
+UPDATE {worker} SET alive_until = '-infinity' WHERE consumer = %(consumer)s AND name = %(name)s
+
+-- name: durable_fail
+-- Schedule another attempt for a job that this worker holds; the job stays the head of its queue.
+UPDATE {job}
+SET state = 'later', due_at = now() + make_interval(secs => %(delay)s), attempts = %(attempts)s,
+    error = %(error)s, suspect = false, worker = NULL
+WHERE position = %(position)s AND taken = %(token)s AND worker = %(worker)s
+
+-- name: durable_find_heads
+-- Find the head of each of these queues; NULL for a queue without one. One subquery for each queue, so that every plan uses the index.
+SELECT (
+    SELECT head.position
+    FROM {job} AS head
+    WHERE head.consumer = %(consumer)s AND head.queue = wanted.queue
+      AND head.state IN ('ready', 'later', 'leased') AND head.queue IS NOT NULL
+)
+FROM unnest(%(queues)b::bytea[]) WITH ORDINALITY AS wanted(queue, place)
+ORDER BY wanted.place
+
+-- name: durable_finish
+-- Delete finished jobs that this worker still holds. If two workers finish a job, only one matches its row.
+-- There is deliberately no condition on `state`, so that the planner cannot choose an index on states.
+-- None is needed, because only leased jobs have a worker.
+DELETE FROM {job} AS job
+USING unnest(%(positions)b::bigint[], %(tokens)b::integer[]) AS mine(position, taken)
+WHERE job.position = mine.position AND job.taken = mine.taken
+  AND job.worker = %(worker)s
+RETURNING job.queue
+
+-- name: durable_finish_keeping
+-- Mark finished jobs as done if this worker still holds them.
+-- If two workers finish the same job, only one matches its row.
+UPDATE {job} AS job
+SET state = 'done', ended_at = now(), worker = NULL, error = NULL
+FROM unnest(%(positions)b::bigint[], %(tokens)b::integer[]) AS mine(position, taken)
+WHERE job.position = mine.position AND job.taken = mine.taken
+  AND job.worker = %(worker)s
+RETURNING job.queue
+
+-- name: durable_give_back
+-- Make jobs that this worker holds ready for other workers, at once or after a delay.
+UPDATE {job} AS job
+SET state = CASE WHEN %(delay)s::float8 > 0 THEN 'later' ELSE 'ready' END,
+    due_at = CASE
+        WHEN %(delay)s::float8 > 0 THEN now() + make_interval(secs => %(delay)s::float8) ELSE job.due_at
+    END,
+    worker = NULL
+FROM unnest(%(positions)b::bigint[], %(tokens)b::integer[]) AS mine(position, taken)
+WHERE job.position = mine.position AND job.taken = mine.taken
+  AND job.worker = %(worker)s
+
+-- name: durable_heartbeat
+-- Extend a worker's lease. Matches no row when the worker was removed because its lease had expired.
+UPDATE {worker} SET alive_until = now() + make_interval(secs => %(lease)s) WHERE id = %(worker)s
+
+-- name: durable_lock_heads
+-- Lock these queue heads, so that no worker can finish them during this transaction.
+-- Returns the heads that were locked. Heads that another transaction has locked are skipped.
+SELECT position, state = 'leased' AS leased
+FROM {job}
+WHERE position = ANY(%(positions)b::bigint[]) AND state IN ('ready', 'later', 'leased')
+FOR UPDATE SKIP LOCKED
+
+-- name: durable_lock_sorting
+-- Take the lock for sorting this consumer's new jobs until the transaction ends, without waiting.
+SELECT pg_try_advisory_xact_lock(hashtextextended(%(queue)s, 7239016554))
+
+-- name: durable_make_due_ready
+-- Mark delayed jobs that are now due as ready, the longest overdue first.
+UPDATE {job}
+SET state = 'ready'
+WHERE position = ANY(ARRAY(
+    SELECT position
+    FROM {job}
+    WHERE consumer = %(consumer)s AND state = 'later' AND due_at <= now()
+    ORDER BY due_at
+    LIMIT %(limit)s
+    FOR UPDATE SKIP LOCKED
+))
+
+-- name: durable_make_heads
+-- Make these jobs the heads of their queues.
+UPDATE {job}
+SET state = CASE WHEN due_at > now() THEN 'later' ELSE 'ready' END
+WHERE position = ANY(%(positions)b::bigint[])
+
+-- name: durable_mark_dead
+-- Mark a job as dead and store its error, if this worker still holds it.
+UPDATE {job}
+SET state = 'dead', ended_at = now(), attempts = %(attempts)s, error = %(error)s, worker = NULL
+WHERE position = %(position)s AND taken = %(token)s AND worker = %(worker)s
+RETURNING queue
+
+-- name: durable_notify
+-- Notify the workers when this transaction commits; PostgreSQL merges several calls in one transaction.
+SELECT pg_notify(%(channel)s, '')
+
+-- name: durable_purge
+-- Remove a batch of done jobs that have been kept long enough.
+DELETE FROM {job}
+WHERE position = ANY(ARRAY(
+    SELECT position
+    FROM {job}
+    WHERE consumer = %(consumer)s AND state = 'done' AND ended_at < now() - make_interval(secs => %(keep)s)
+    ORDER BY ended_at
+    LIMIT %(limit)s
+    FOR UPDATE SKIP LOCKED
+))
+
+-- name: durable_read_new
+-- Lock and read the oldest jobs that are not yet sorted into their queue.
+SELECT position, queue
+FROM {job}
+WHERE consumer = %(consumer)s AND state = 'new'
+ORDER BY position
+LIMIT %(limit)s
+FOR UPDATE SKIP LOCKED
+
+-- name: durable_redrive
+-- Requeue dead jobs in their original order, and reset their attempt counts.
+-- They become due one after another, `interval` seconds apart.
+WITH again AS (
+    SELECT position AS place,
+           now() + make_interval(secs => (row_number() OVER (ORDER BY position) - 1) * %(interval)s) AS due
+    FROM {job}
+    WHERE state = 'dead' AND position = ANY(%(positions)b::bigint[])
+)
+UPDATE {job}
+SET state = CASE WHEN queue IS NOT NULL THEN 'new' WHEN due > now() THEN 'later' ELSE 'ready' END,
+    attempts = 0, suspect = false, due_at = due, ended_at = NULL
+FROM again
+WHERE position = place AND state = 'dead'
+
+-- name: durable_register
+-- Register a worker with a lease that starts now, and the database session of its handlers.
+-- Handlers with an ORM use other sessions, whose transactions have the returned label as application_name.
+INSERT INTO {worker} (consumer, name, alive_until, backend, backend_start)
+SELECT %(consumer)s, %(name)s, now() + make_interval(secs => %(lease)s), pg_backend_pid(),
+       (SELECT backend_start FROM pg_stat_activity WHERE pid = pg_backend_pid())
+RETURNING id, 'outbox worker ' || id || '/' || backend
+
+-- name: durable_remove_expired_workers
+-- Remove workers whose lease has expired and terminate their sessions, so that a frozen worker holds no locks. Terminates sessions of this role only.
+WITH dead AS (
+    DELETE FROM {worker}
+    WHERE id = ANY(ARRAY(
+        SELECT id
+        FROM {worker}
+        WHERE consumer = %(consumer)s AND alive_until < now()
+        FOR UPDATE SKIP LOCKED
+    ))
+    RETURNING id, name, backend, backend_start
+)
+SELECT dead.name, bool_or(pg_terminate_backend(session.pid)) AS ended
+FROM dead
+LEFT JOIN pg_stat_activity AS session
+    ON (session.pid = dead.backend AND session.backend_start = dead.backend_start
+        OR session.application_name = 'outbox worker ' || dead.id || '/' || dead.backend)
+   AND session.usename = current_user
+GROUP BY dead.id, dead.name
+
+-- name: durable_repair_queues
+-- Repair queues that have no head: set their first waiting job back to 'new', so that it is sorted again.
+-- A queue loses its head only if rows are deleted by hand.
+UPDATE {job} AS job
+SET state = 'new'
+WHERE position = ANY(ARRAY(
+    SELECT min(position)
+    FROM {job} AS behind
+    WHERE behind.consumer = %(consumer)s AND behind.state = 'waiting'
+      AND NOT EXISTS (
+          SELECT FROM {job} AS head
+          WHERE head.consumer = behind.consumer AND head.queue = behind.queue
+            AND head.state IN ('ready', 'later', 'leased') AND head.queue IS NOT NULL
+      )
+    GROUP BY behind.queue
+))
+  AND job.state = 'waiting'
+
+-- name: durable_requeue
+-- Make the leased jobs of removed workers ready again.
+-- A job may be what kills its workers, so from the second death in a row, each one counts as an attempt.
+UPDATE {job} AS job
+SET state = 'ready', worker = NULL, attempts = attempts + suspect::integer, suspect = true,
+    error = 'its worker died'
+WHERE position = ANY(ARRAY(
+    SELECT position
+    FROM {job} AS leased
+    WHERE consumer = %(consumer)s AND state = 'leased'
+      AND NOT EXISTS (SELECT FROM {worker} WHERE id = leased.worker)
+    FOR UPDATE OF leased SKIP LOCKED
+))
+
+-- name: durable_set_waiting
+-- Put jobs behind the head of their queue.
+UPDATE {job} SET state = 'waiting' WHERE position = ANY(%(positions)b::bigint[])
+
+-- name: durable_status
+-- Count the jobs of one consumer, or of all, by state, with the age of the oldest in seconds. Reads the whole table.
+SELECT consumer, state, count(*) AS jobs, extract(epoch FROM now() - min(created_at))::float8 AS oldest
+FROM {job}
+WHERE %(consumer)s::text IS NULL OR consumer = %(consumer)s
+GROUP BY consumer, state
+ORDER BY consumer, state
+
+-- name: durable_take
+-- Lease the first ready jobs for a registered worker.
+-- The column `taken` counts a job's leases and serves as its fencing token.
+UPDATE {job}
+SET state = 'leased', worker = %(worker)s, taken = taken + 1
+WHERE position = ANY(ARRAY(
+    SELECT position
+    FROM {job}
+    WHERE consumer = %(consumer)s AND state = 'ready'
+      AND EXISTS (SELECT FROM {worker} WHERE id = %(worker)s)
+    ORDER BY priority DESC, position
+    LIMIT %(limit)s
+    FOR UPDATE SKIP LOCKED
+))
+RETURNING position, taken, attempts, suspect, priority, uuid_send(event_id) AS event_id, event_type, topic,
+          partition, "offset", key, payload, headers
+
+-- name: durable_touch_heads
+-- Write a new row version of each of these heads that has no waiting job behind it yet.
+-- A handler with an older snapshot then fails to finish the head, instead of missing the next job.
+UPDATE {job} AS head
+SET taken = taken
+WHERE position = ANY(%(positions)b::bigint[]) AND 'new' = (
+    SELECT behind.state
+    FROM {job} AS behind
+    WHERE behind.consumer = head.consumer AND behind.queue BETWEEN head.queue AND head.queue
+      AND behind.state IN ('new', 'waiting')
+    ORDER BY behind.queue, behind.position
+    LIMIT 1
+)
+
+-- name: durable_unregister
+-- Remove a worker that holds no jobs.
+DELETE FROM {worker} WHERE id = %(worker)s

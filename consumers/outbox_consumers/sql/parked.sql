@@ -1,0 +1,137 @@
+-- Parked events.
+
+-- name: move_parked
+-- If an earlier version's table of parked events exists, move its rows and policies to the job table and drop it.
+DO $move$
+DECLARE
+    parked regclass := to_regclass({parked_name});
+    job regclass := to_regclass({job_name});
+    suffix text := {suffix};
+    one record;
+BEGIN
+    IF parked IS NULL THEN
+        RETURN;
+    END IF;
+    LOCK TABLE {parked};
+    SET LOCAL row_security = off;  -- fail rather than overlook a row
+    INSERT INTO {job} (
+        consumer, state, queue, priority, due_at, created_at, ended_at,
+        event_id, event_type, topic, partition, "offset", key, payload, headers, attempts, error
+    )
+    SELECT consumer || suffix, CASE WHEN length(key) > 0 THEN 'new' ELSE 'later' END,
+           CASE WHEN length(key) > 0 THEN CASE WHEN length(queue) > 256 THEN sha256(queue) ELSE queue END END,
+           0, due_at, first_failed_at, last_failed_at,
+           event_id, event_type, topic, partition, "offset", key, payload, headers, attempts, error
+    FROM {parked}
+    ORDER BY position;
+    FOR one IN
+        SELECT polname, polpermissive, polroles[1]::regrole AS role, pg_get_expr(polqual, polrelid) AS rule
+        FROM pg_policy WHERE polrelid = parked AND starts_with(polname, 'outbox_')
+    LOOP
+        EXECUTE format('ALTER TABLE %s ENABLE ROW LEVEL SECURITY', job);
+        EXECUTE format('DROP POLICY IF EXISTS %I ON %s', one.polname, job);
+        EXECUTE format('CREATE POLICY %I ON %s ', one.polname, job) || CASE
+            WHEN one.polpermissive THEN 'USING (true)'
+            ELSE format(  -- the rule begins with "(consumer = "
+                'AS RESTRICTIVE TO %s USING (%s OR right(consumer, %s) = %L AND (left(consumer, -%3$s) %5$s)',
+                one.role, one.rule, length(suffix), suffix, substr(one.rule, 10))
+        END;
+    END LOOP;
+    DROP TABLE {parked};
+END
+$move$
+
+-- name: parked_add
+-- Park an event. A parked event uses `ended_at` for the end of its last attempt.
+INSERT INTO {job} (
+    consumer, state, queue, priority, due_at, created_at, ended_at,
+    event_id, event_type, topic, partition, "offset", key, payload, headers, attempts, error
+) VALUES (
+    %(consumer)s, CASE WHEN %(queue)s::bytea IS NULL THEN 'later' ELSE 'new' END, %(queue)s, 0,
+    now() + make_interval(secs => %(delay)s), %(first_failed_at)s, now(), %(event_id)s, %(event_type)s,
+    %(topic)s, %(partition)s, %(offset)s, %(key)s, %(payload)s, %(headers)s::text::jsonb,
+    %(attempts)s, %(error)s
+)
+
+-- name: parked_any
+-- Find out whether any key of this consumer has parked events. The subqueries are sorted so that they use indexes.
+SELECT COALESCE(
+    (SELECT queue FROM {job}
+     WHERE consumer = %(consumer)s AND state IN ('ready', 'later', 'leased') AND queue IS NOT NULL
+     ORDER BY queue LIMIT 1),
+    (SELECT queue FROM {job} WHERE consumer = %(consumer)s AND state IN ('new', 'waiting') ORDER BY queue LIMIT 1)
+) IS NOT NULL
+
+-- name: parked_discard
+-- Delete parked events. Locks them in the order in which a consumer does, and waits for one that is being handled.
+DELETE FROM {job}
+WHERE position = ANY(ARRAY(
+    SELECT position FROM {job} WHERE position = ANY(%(positions)b::bigint[]) ORDER BY position FOR UPDATE
+))
+RETURNING position, consumer, queue
+
+-- name: parked_find_queues
+-- Return those of these queues that are not empty. For BETWEEN, see durable_advance.
+SELECT wanted.queue
+FROM unnest(%(queues)b::bytea[]) AS wanted(queue)
+WHERE COALESCE(
+    (SELECT position FROM {job}
+     WHERE consumer = %(consumer)s AND queue = wanted.queue
+       AND state IN ('ready', 'later', 'leased') AND queue IS NOT NULL),
+    (SELECT position FROM {job}
+     WHERE consumer = %(consumer)s AND queue BETWEEN wanted.queue AND wanted.queue AND state IN ('new', 'waiting')
+     ORDER BY queue, position LIMIT 1)
+) IS NOT NULL
+
+-- name: parked_give_back
+-- Stop counting an attempt that ended without a result and without a crash.
+UPDATE {job} SET taken = taken - 1 WHERE position = %(position)s AND taken = %(token)s
+
+-- name: parked_postpone
+-- Record a failed attempt of a parked event and when the next one is due, unless it was taken again.
+UPDATE {job}
+SET state = CASE state WHEN 'ready' THEN 'later' ELSE state END, taken = 0, attempts = %(attempts)s,
+    error = %(error)s, ended_at = now(), due_at = now() + make_interval(secs => %(delay)s)
+WHERE position = %(position)s AND taken = %(token)s
+
+-- name: parked_remove
+-- Delete a parked event, unless it was taken again or is no longer the head of its queue.
+DELETE FROM {job}
+WHERE position = %(position)s AND taken = %(token)s AND state NOT IN ('new', 'waiting')
+RETURNING queue
+
+-- name: parked_retry
+-- Make parked events due now, and have the waiting ones sorted again. Skips events that are being handled.
+UPDATE {job}
+SET due_at = now(), state = CASE state WHEN 'waiting' THEN 'new' ELSE state END
+WHERE position = ANY(ARRAY(
+    SELECT position FROM {job} WHERE position = ANY(%(positions)b::bigint[]) FOR UPDATE SKIP LOCKED
+))
+
+-- name: parked_sort_again
+-- Have the waiting events of these queues sorted again, because the queues may have lost their heads.
+UPDATE {job}
+SET state = 'new'
+WHERE state = 'waiting' AND (consumer, queue) IN (SELECT * FROM unnest(%(consumers)b::text[], %(queues)b::bytea[]))
+
+-- name: parked_take
+-- Count an attempt of the oldest parked event that is ready, and hide it from other processes for a moment.
+-- `taken` counts the attempts that have begun since one last ended: more than one means that a process crashed.
+-- An event waits if an older one of its key was redriven and is not sorted yet. For BETWEEN, see durable_advance.
+UPDATE {job}
+SET state = 'later', due_at = now() + make_interval(secs => %(delay)s), taken = taken + 1
+WHERE position = (
+    SELECT position
+    FROM {job} AS head
+    WHERE consumer = %(consumer)s AND state = 'ready'
+      AND position <= COALESCE((
+          SELECT position FROM {job}
+          WHERE consumer = %(consumer)s AND queue BETWEEN head.queue AND head.queue AND state IN ('new', 'waiting')
+          ORDER BY queue, position LIMIT 1
+      ), position)
+    ORDER BY priority DESC, position
+    LIMIT 1
+    FOR UPDATE SKIP LOCKED
+)
+RETURNING position, taken, attempts, created_at, uuid_send(event_id) AS event_id, event_type, topic,
+          partition, "offset", key, payload, headers

@@ -1,0 +1,102 @@
+-- The inbox's daily partitions, and forgetting old claims.
+
+-- name: add_journal
+-- Record in the journal what was deleted from the inbox.
+INSERT INTO {journal} (action, before_id, detail, consumer) VALUES (%(action)s, %(before)s, %(detail)s, %(consumer)s)
+
+-- name: create_inbox_day
+-- Create the partition for one day's UUIDv7 ids, and move the ids of that day out of the default partition.
+-- Does nothing if it exists. Otherwise it briefly locks the inbox. The role must own the inbox.
+DO $inbox$ BEGIN
+    IF NOT EXISTS (
+        SELECT FROM pg_inherits WHERE inhparent = to_regclass({inbox_name}) AND inhrelid = to_regclass({partition_name})
+    ) THEN
+        LOCK TABLE ONLY {inbox} IN ACCESS EXCLUSIVE MODE;
+        CREATE TABLE {partition} (LIKE {inbox} INCLUDING ALL);
+        WITH taken AS (DELETE FROM {inbox} WHERE event_id >= {first} AND event_id < {behind} RETURNING *)
+        INSERT INTO {partition} SELECT * FROM taken;
+        ALTER TABLE {inbox} ATTACH PARTITION {partition} FOR VALUES FROM ({first}) TO ({behind});
+    END IF;
+EXCEPTION WHEN duplicate_table THEN NULL;  -- another session was first
+END $inbox$
+
+-- name: drop_inbox_day
+-- Drop the partition of one day. Briefly locks the inbox. The role must own the inbox.
+DROP TABLE {partition}
+
+-- name: forget_ids
+-- Delete the claims of these ids, or else of the UUIDv7 ids of a time range, so that the consumer handles their events again.
+-- Other ids contain no time, although they may sort into the range. The version is the upper half of byte 6 (RFC 9562).
+-- An event that still waits in a table keeps its claim: it would be handled from there and again from Kafka.
+DELETE FROM {inbox} AS claim
+WHERE consumer = %(consumer)s AND event_id >= %(first)s AND event_id < %(behind)s
+  AND CASE WHEN %(ids)s::uuid[] IS NULL THEN get_byte(uuid_send(event_id), 6) >> 4 = 7 ELSE event_id = ANY(%(ids)s) END
+  AND NOT EXISTS (SELECT FROM {dead_letter} WHERE consumer = %(consumer)s AND event_id = claim.event_id)
+  AND NOT EXISTS (
+      SELECT FROM {job} WHERE consumer IN (%(consumer)s, %(parked)s) AND event_id = claim.event_id AND state <> 'done'
+  )
+
+-- name: list_inbox_partitions
+-- List the partitions of the inbox with their bounds, size in bytes and estimated rows.
+SELECT c.relname AS name, pg_get_expr(c.relpartbound, c.oid) AS bounds,
+       pg_total_relation_size(c.oid) AS bytes, GREATEST(c.reltuples, 0)::bigint AS rows
+FROM pg_inherits AS i
+JOIN pg_class AS c ON c.oid = i.inhrelid
+WHERE i.inhparent = to_regclass(%(inbox)s)
+ORDER BY 1
+
+-- name: lock_inbox
+-- Make claims wait until the transaction ends. Creating a partition takes the same lock.
+LOCK TABLE ONLY {inbox} IN ACCESS EXCLUSIVE MODE
+
+-- name: prune_inbox
+-- Delete a bounded number of a consumer's old rows from a partition; run it again until it deletes none.
+-- Returns their number, and the newest UUIDv7 among them. An id with a time in the future is not considered.
+WITH pruned AS (
+    DELETE FROM {partition}
+    WHERE ctid = ANY(ARRAY(
+        SELECT ctid FROM {partition} WHERE consumer = %(consumer)s AND received_at < %(before)s LIMIT 100000
+    ))
+    RETURNING event_id
+)
+SELECT
+    (SELECT count(*) FROM pruned),
+    (
+        SELECT event_id FROM pruned
+        WHERE event_id < %(first)s AND get_byte(uuid_send(event_id), 6) >> 4 = 7
+        ORDER BY event_id DESC LIMIT 1
+    )
+
+-- name: read_forgotten
+-- Return the latest entries of the journal about events that were forgotten on request.
+SELECT at, by, detail FROM {journal} WHERE action = 'forgotten' ORDER BY at DESC LIMIT 5
+
+-- name: read_kept_claims
+-- Read up to a limit the rows of a partition that have not expired, in the form that restore_claims takes.
+SELECT count(*) AS count,
+       array_agg(event_id)::text AS ids, array_agg(consumer)::text AS consumers, json_agg(received_at)::text AS times
+FROM (SELECT * FROM {partition} WHERE consumer <> ALL(%(consumers)s) OR received_at >= %(before)s LIMIT %(limit)s) AS kept
+
+-- name: read_window
+-- Read the UUIDv7 below which the inbox may have forgotten ids of a consumer, or of any if that is NULL.
+-- An entry without a consumer applies to all.
+SELECT uuid_send(before_id) FROM {journal}
+WHERE action = 'dropped' AND (consumer = %(consumer)s) IS NOT FALSE
+ORDER BY before_id DESC LIMIT 1
+
+-- name: renew_claims
+-- Count the claims of dead letters and unfinished jobs as received now: their effect is still to come.
+UPDATE {inbox} SET received_at = now()
+WHERE consumer = %(consumer)s AND received_at < now() - interval '12 hours' AND event_id IN (
+    SELECT event_id FROM {dead_letter} WHERE consumer = %(consumer)s
+    UNION ALL
+    SELECT event_id FROM {job} WHERE state <> 'done'
+)
+
+-- name: restore_claims
+-- Insert rows into the inbox again after their partition has changed. The times are JSON, which DateStyle does not affect.
+INSERT INTO {inbox} (event_id, consumer, received_at)
+SELECT id, consumer, received::timestamptz
+FROM ROWS FROM (
+    unnest(%(ids)s::uuid[]), unnest(%(consumers)s::text[]), json_array_elements_text(%(times)s::json)
+) AS claims (id, consumer, received)

@@ -1,0 +1,64 @@
+-- A consumer's sessions and transactions.
+
+-- name: check_server
+-- Read what a consumer checks at startup.
+-- It needs a writable server, all inbox tables, the right primary key, and enough rights on the tables.
+SELECT pg_is_in_recovery() AS standby,
+       current_setting('transaction_read_only') = 'on' AS read_only,
+       current_setting('synchronous_commit') AS synchronous_commit,
+       ARRAY(
+           SELECT attname::text
+           FROM pg_index AS i, unnest(i.indkey) WITH ORDINALITY AS k(number, place)
+           JOIN pg_attribute AS a ON a.attnum = k.number
+           WHERE i.indrelid = to_regclass(%(inbox)s) AND a.attrelid = i.indrelid AND i.indisprimary
+           ORDER BY k.place
+       ) AS key,
+       ARRAY(
+           SELECT name FROM unnest(%(tables)s::text[]) AS name WHERE to_regclass(name) IS NULL
+       ) AS missing,
+       ARRAY(
+           SELECT name FROM unnest(%(tables)s::text[]) AS name
+           WHERE NOT (
+               has_table_privilege(to_regclass(name), 'SELECT')
+               AND has_table_privilege(to_regclass(name), 'INSERT')
+               AND (name = %(journal)s OR has_table_privilege(to_regclass(name), 'UPDATE'))
+               AND (name = %(journal)s OR has_table_privilege(to_regclass(name), 'DELETE'))
+           )
+       ) AS refused,
+       row_security_active(to_regclass(%(inbox)s)::oid) AS row_security
+
+-- name: check_sessions
+-- Check the connection of an ORM. It gets the lock, which our own connection holds, only in another database.
+SELECT pg_try_advisory_xact_lock(CAST(%(lock)s AS bigint)), CAST(current_database() AS text),
+       current_setting('transaction_isolation')
+
+-- name: lock_for_check
+-- Hold a lock for check_sessions, however long the ORM waits for a connection of its pool.
+SELECT pg_advisory_xact_lock(CAST(%(lock)s AS bigint)) IS NULL,
+       set_config('idle_in_transaction_session_timeout', '0', true)
+
+-- name: set_lease_session
+-- Let the session that renews a worker's lease stay idle between renewals, whatever the role's settings are.
+SELECT set_config('idle_session_timeout', '0', false)
+
+-- name: set_session
+-- Set the time-outs that keep a stuck consumer from blocking others, and the settings that this session relies on.
+SELECT set_config('lock_timeout', %(lock_timeout)s, false),
+       set_config('idle_in_transaction_session_timeout', %(idle_timeout)s, false),
+       set_config('idle_session_timeout', '0', false),
+       set_config('DateStyle', 'ISO', false),
+       set_config('synchronous_commit', %(synchronous_commit)s, false),
+       set_config('default_transaction_isolation', 'read committed', false)
+
+-- name: set_transaction
+-- Apply the consumer's session settings to this transaction only, for use behind a pooler.
+-- They are the time-outs, the date format that psycopg needs, and a durable commit.
+SELECT set_config('lock_timeout', %(lock_timeout)s, true),
+       set_config('idle_in_transaction_session_timeout', %(idle_timeout)s, true),
+       set_config('DateStyle', 'ISO', true),
+       set_config(
+           'synchronous_commit',
+           CASE WHEN current_setting('synchronous_commit') IN ('off', 'local') THEN 'on'
+                ELSE current_setting('synchronous_commit') END,
+           true
+       )

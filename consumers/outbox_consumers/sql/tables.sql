@@ -1,0 +1,113 @@
+-- The inbox's tables, privileges and row security, and where a group began.
+
+-- name: add_group_starts
+-- Record where a consumer group begins in further topics, and return all its starts. The first record of a topic stays.
+INSERT INTO {group} AS known VALUES (%(consumer)s, %(cluster)s, %(group)s, %(starts)s)
+ON CONFLICT (consumer, cluster_id, group_id) DO UPDATE SET starts = EXCLUDED.starts || known.starts
+RETURNING starts
+
+-- name: add_journal_consumer
+-- Add the column that says whose ids were deleted, unless the journal has it. The role must own the journal.
+ALTER TABLE {journal} ADD COLUMN IF NOT EXISTS consumer text COLLATE "C"
+
+-- name: create_consumer_policy
+-- Restrict a role to the rows of its consumers, for reading and writing.
+CREATE POLICY {policy} ON {table} AS RESTRICTIVE TO {role} USING (consumer IN ({consumers}))
+
+-- name: create_group
+-- Create the table of consumer groups. Kafka forgets a group's offsets after a week without members, or with their topic.
+-- `starts` has for each topic its id and the offset at which the group began in each partition. Needs CREATE on the schema.
+CREATE TABLE IF NOT EXISTS {group} (
+    consumer text COLLATE "C" NOT NULL,
+    cluster_id text NOT NULL,
+    group_id text NOT NULL,
+    starts jsonb NOT NULL,
+    PRIMARY KEY (consumer, cluster_id, group_id)
+)
+
+-- name: create_inbox
+-- Create the inbox, with one row per event and consumer. It is partitioned by the day in the UUIDv7 id.
+-- Putting the id first in the key and using the C collation make the index cheap. Needs CREATE on the schema.
+CREATE TABLE IF NOT EXISTS {inbox} (
+    event_id uuid NOT NULL,
+    consumer text COLLATE "C" NOT NULL,
+    received_at timestamptz NOT NULL DEFAULT now(),
+    PRIMARY KEY (event_id, consumer)
+) PARTITION BY RANGE (event_id)
+
+-- name: create_inbox_default
+-- Create the partition for all other ids: random ones, and those of days without a partition.
+CREATE TABLE IF NOT EXISTS {partition} PARTITION OF {inbox} DEFAULT
+
+-- name: create_journal
+-- Create the journal of what was deleted from the inbox, by whom and why. Needs CREATE on the schema.
+CREATE TABLE IF NOT EXISTS {journal} (
+    at timestamptz NOT NULL DEFAULT now(),
+    by text NOT NULL DEFAULT session_user,
+    action text NOT NULL CHECK (action IN ('dropped', 'forgotten')),
+    before_id uuid,
+    detail text NOT NULL
+)
+
+-- name: create_journal_policy
+-- Let a role add only 'forgotten' entries to the journal, and only in its own name.
+-- A 'dropped' entry says that old ids are gone, so a forged one would make every consumer's events stale.
+CREATE POLICY {policy} ON {table} AS RESTRICTIVE TO {role}
+USING (action = 'dropped' OR by = session_user)
+WITH CHECK (action = 'forgotten' AND by = session_user AND at = now())
+
+-- name: create_open_policy
+-- Allow access to all rows, so that only roles with a restrictive policy are limited.
+CREATE POLICY {policy} ON {table} USING (true)
+
+-- name: drop_invalid_index
+-- Drop the invalid index that an interrupted build has left, while the table is written.
+DROP INDEX CONCURRENTLY IF EXISTS {index}
+
+-- name: drop_policy
+-- Drop a policy, so that it can be created again.
+DROP POLICY IF EXISTS {policy} ON {table}
+
+-- name: enable_row_security
+-- Turn on row-level security for a table. It does not apply to the owner.
+ALTER TABLE {table} ENABLE ROW LEVEL SECURITY
+
+-- name: find_schema
+-- Find the schema in which this session finds a table.
+SELECT n.nspname::pg_catalog.text
+FROM pg_catalog.pg_class AS c
+JOIN pg_catalog.pg_namespace AS n ON n.oid OPERATOR(pg_catalog.=) c.relnamespace
+WHERE c.oid OPERATOR(pg_catalog.=) pg_catalog.to_regclass(%(table)s)
+
+-- name: find_tables
+-- Return those of these tables that exist.
+SELECT name FROM unnest(%(tables)s::text[]) AS name WHERE to_regclass(name) IS NOT NULL
+
+-- name: find_unrestrictable_roles
+-- Find which of these roles bypass a table's row-level security or can turn it off.
+SELECT r.rolname::text
+FROM pg_roles AS r, pg_class AS c
+WHERE r.rolname = ANY(%(roles)s::name[]) AND c.oid = to_regclass(%(table)s)::oid
+  AND (r.rolbypassrls OR pg_has_role(r.oid, c.relowner, 'MEMBER'))
+ORDER BY 1
+
+-- name: grant_inbox
+-- Grant a role the rights to run consumers on the inbox and the tables that belong to it, except the journal.
+GRANT SELECT, INSERT, UPDATE, DELETE
+ON {inbox}, {dead_letter}, {job}, {member}, {attempt}, {group} TO {role}
+
+-- name: grant_journal
+-- Let a role read the journal and add entries.
+GRANT SELECT, INSERT ON {journal} TO {role}
+
+-- name: read_group
+-- Read where a consumer group began. A new group has no row.
+SELECT starts FROM {group} WHERE consumer = %(consumer)s AND cluster_id = %(cluster)s AND group_id = %(group)s
+
+-- name: read_index_validity
+-- Read whether an index is valid; no row if it does not exist.
+SELECT indisvalid FROM pg_index WHERE indexrelid = to_regclass(%(index)s)
+
+-- name: revoke_journal_changes
+-- Take away the rights to change the journal, which earlier versions granted.
+REVOKE UPDATE, DELETE ON {journal} FROM {role}

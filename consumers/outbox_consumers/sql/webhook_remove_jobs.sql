@@ -1,2 +1,0 @@
--- Delete all jobs of an endpoint.
-DELETE FROM {job} WHERE consumer = {consumer} AND topic = %(name)s

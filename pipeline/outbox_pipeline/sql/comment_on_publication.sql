@@ -1,2 +1,0 @@
--- Set the comment on a publication. Needs ownership of it.
-COMMENT ON PUBLICATION {publication} IS {comment}

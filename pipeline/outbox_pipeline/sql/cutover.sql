@@ -1,0 +1,128 @@
+-- Who publishes the outbox, and changing that.
+
+-- name: cutover_advance_slot
+-- Advance an idle slot past rows that the relay or recover publishes.
+SELECT pg_replication_slot_advance(%(slot)s, %(lsn)s::pg_lsn)
+
+-- name: cutover_flush_log
+-- Flush the write-ahead log. A commit does that only after a change; this one, an empty large object created and removed, reaches no slot's reader and needs no right.
+SELECT set_config('synchronous_commit', 'local', true), lo_unlink(lo_create(0))
+
+-- name: cutover_lock_outbox
+-- Wait until all transactions that have written into the outbox have ended, and block new writers.
+LOCK TABLE {table} IN SHARE MODE
+
+-- name: cutover_read_highest_position
+-- Read the highest position in the outbox. Reads the whole table unless the position is its key.
+SELECT coalesce(max({position}), 0) FROM {table}
+
+-- name: cutover_read_log_end
+-- Read the end of the write-ahead log.
+SELECT pg_current_wal_insert_lsn()::text
+
+-- name: publisher_create_table
+-- Create the one-row table that stores the last publisher of the outbox. Needs CREATE on the schema the first time.
+CREATE TABLE IF NOT EXISTS {publisher} (
+    only_row boolean NOT NULL PRIMARY KEY DEFAULT true CHECK (only_row),
+    road text NOT NULL CHECK (road IN ('cdc', 'relay')),
+    why text NOT NULL,
+    since timestamptz NOT NULL DEFAULT now()
+)
+
+-- name: publisher_find_table
+-- Read whether the table that stores the publisher of an outbox exists.
+SELECT to_regclass(%(name)s) IS NOT NULL AS there
+
+-- name: publisher_outbox_is_empty
+-- Read whether an outbox has no rows.
+SELECT NOT EXISTS (SELECT FROM {table}) AS empty
+
+-- name: publisher_read
+-- Read the stored publisher of the outbox, and the reason.
+SELECT road, why FROM {publisher}
+
+-- name: publisher_write
+-- Store which publisher the outbox has. The relay is not stored as the publisher while the connector's slot exists.
+INSERT INTO {publisher} (road, why)
+SELECT %(publisher)s, %(why)s
+WHERE %(publisher)s = 'cdc' OR NOT EXISTS (SELECT FROM pg_replication_slots WHERE slot_name ~ ('^' || %(slot)s || '(_[0-9]+of[0-9]+)?$'))
+ON CONFLICT (only_row) DO UPDATE SET road = excluded.road, why = excluded.why, since = now()
+
+-- name: switch_allow_relay_start
+-- Let relay workers start again.
+SELECT pg_advisory_unlock(hashtext(%(lock)s), 0) AS opened
+
+-- name: switch_archive
+-- Move rows that the connector has published to the history, in one statement.
+WITH gone AS (
+    DELETE FROM {table} WHERE {id} = ANY (%(ids)s::{id_type}[]) RETURNING *
+)
+INSERT INTO {history} ({columns})
+SELECT {columns} FROM gone
+
+-- name: switch_block_relay_start
+-- Block the start of relay workers; fails while one runs.
+SELECT pg_try_advisory_lock(hashtext(%(lock)s), 0) AS closed
+
+-- name: switch_count_left
+-- Count the rows up to a position.
+SELECT count(*) FROM {rows} AS o WHERE position <= %(until)s
+
+-- name: switch_end_workers
+-- End the sessions of the relay's workers, found by the advisory lock that each of them holds. Needs the same role, or pg_signal_backend.
+SELECT count(pg_terminate_backend(pid))
+FROM pg_locks
+WHERE locktype = 'advisory' AND objsubid = 2 AND objid = 0 AND pid <> pg_backend_pid()
+    AND database = (SELECT oid FROM pg_database WHERE datname = current_database())
+    AND classid::bigint = (hashtext(%(lock)s)::bigint & 4294967295)
+
+-- name: switch_read_cutover
+-- Read the cutover position, up to which the relay publishes; NULL when no switch is running.
+SELECT until_position FROM {settings}
+
+-- name: switch_read_first_position
+-- Read the lowest position in the outbox; NULL if it is empty.
+SELECT min({position}) FROM {table}
+
+-- name: switch_read_ids_until
+-- Read some ids of the rows up to a position.
+SELECT {id} FROM {table} WHERE {position} <= %(until)s::bigint LIMIT %(limit)s
+
+-- name: switch_write_cutover
+-- Store the cutover position, up to which the relay publishes.
+UPDATE {settings} SET until_position = %(until)s
+
+-- name: take_over_count
+-- Count the rows for which a condition is true, false and NULL and read the highest position, and whether that row is true although another is false. The false ones count only up to a position.
+SELECT
+    count(*) FILTER (WHERE published) AS published,
+    count(*) FILTER (WHERE NOT published AND position <= %(last)s) AS pending,
+    count(*) FILTER (WHERE published IS NULL) AS unknown,
+    coalesce(max(position), 0) AS last,
+    coalesce(max(position) FILTER (WHERE NOT published) < max(position) FILTER (WHERE published), false) AS inverted
+FROM (
+    SELECT {position} AS position, (
+        {condition}
+    ) AS published
+    FROM {table}
+) AS judged
+
+-- name: take_over_create_legacy
+-- Create the table that keeps the rows which the application's own poller has published. Needs CREATE on the schema.
+CREATE TABLE IF NOT EXISTS {legacy} (LIKE {table})
+
+-- name: take_over_forget
+-- Forget who publishes the outbox, so that the relay asks again which rows are published.
+DELETE FROM {publisher}
+
+-- name: take_over_move_back
+-- Move the rows that were set aside as published back into the outbox.
+WITH back AS (DELETE FROM {legacy} RETURNING *)
+INSERT INTO {table} ({columns}) OVERRIDING SYSTEM VALUE SELECT {columns} FROM back
+
+-- name: take_over_read_ids
+-- Read the ids of the rows up to a position that meet a condition.
+SELECT {id} FROM {table}
+WHERE {position} <= %(last)s AND (
+    {condition}
+)

@@ -1,2 +1,0 @@
--- Drop the invalid index that an interrupted build has left, while the table is written.
-DROP INDEX CONCURRENTLY {index}

@@ -1,2 +1,0 @@
--- Drop the publication. Needs ownership of it.
-DROP PUBLICATION {publication}

@@ -1,2 +1,0 @@
--- Remove all rows of these tables.
-TRUNCATE {tables}

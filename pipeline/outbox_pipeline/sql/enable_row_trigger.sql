@@ -1,2 +1,0 @@
--- Enable a disabled trigger. Holds SHARE ROW EXCLUSIVE briefly; needs ownership of the table.
-ALTER TABLE {table} ENABLE TRIGGER {trigger}

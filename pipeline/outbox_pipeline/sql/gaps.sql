@@ -1,0 +1,65 @@
+-- Recorded losses whose events cannot be named.
+
+-- name: gap_close
+-- Close gaps, and keep who did it and why.
+UPDATE {gap} SET closed_at = now(), closed_by = session_user || ': ' || %(by)s::text
+WHERE id = ANY (%(ids)s::bigint[]) AND closed_at IS NULL
+
+-- name: gap_create
+-- Create the table of gaps: losses that were seen where the events cannot be named. Needs CREATE on the schema the first time.
+CREATE TABLE IF NOT EXISTS {gap} (
+    id bigint NOT NULL GENERATED ALWAYS AS IDENTITY PRIMARY KEY,
+    slot text NOT NULL,
+    code text NOT NULL,
+    cause text NOT NULL,
+    position bigint,
+    noted_at timestamptz NOT NULL DEFAULT now(),
+    closed_at timestamptz,
+    closed_by text
+)
+
+-- name: gap_find
+-- Read whether the table of gaps is there, and what this session may do with it. Its oid changes when the table is recreated.
+SELECT jsonb_build_object(
+    'oid', CAST(CAST(c.oid AS text) AS bigint),
+    'readable', has_table_privilege(c.oid, 'SELECT') AND has_schema_privilege(n.oid, 'USAGE'),
+    'writable', has_table_privilege(c.oid, 'SELECT') AND has_table_privilege(c.oid, 'INSERT')
+        AND has_table_privilege(c.oid, 'UPDATE') AND has_schema_privilege(n.oid, 'USAGE'),
+    'role', current_user
+) AS gap_table
+FROM pg_class AS c
+JOIN pg_namespace AS n ON n.oid = c.relnamespace
+WHERE n.nspname = %(schema)s AND c.relname = %(gap)s
+
+-- name: gap_move
+-- Assign the open gaps of a slot to the slot that replaces it.
+UPDATE {gap} SET slot = %(successor)s, position = NULL WHERE slot = %(slot)s AND closed_at IS NULL
+
+-- name: gap_read_open
+-- Read the gaps of a slot that are not closed, oldest first. Times are epoch seconds.
+SELECT coalesce(jsonb_agg(to_jsonb(o) ORDER BY o.id), '[]') AS gaps
+FROM (
+    SELECT id, code, cause, extract(epoch FROM noted_at) AS seen_at, position
+    FROM {gap}
+    WHERE slot = %(slot)s AND closed_at IS NULL
+    ORDER BY id
+    LIMIT 100
+) AS o
+
+-- name: gap_read_transactions
+-- Read the oldest transaction id that may still be open, and an id above those of all open transactions. Takes a transaction id.
+SELECT
+    CAST(CAST(pg_snapshot_xmin(pg_current_snapshot()) AS text) AS bigint) AS oldest,
+    CAST(CAST(pg_current_xact_id() AS text) AS bigint) AS later
+
+-- name: gap_record
+-- Record a gap, unless the slot has an open one of that code and offset. Two sessions at once may store it twice, which does no harm.
+INSERT INTO {gap} (slot, code, cause, position)
+SELECT %(slot)s, %(code)s, %(cause)s, %(position)s::bigint
+WHERE NOT EXISTS (
+    SELECT FROM {gap} AS g
+    WHERE
+        g.slot = %(slot)s AND g.code = %(code)s AND g.closed_at IS NULL
+        AND g.position IS NOT DISTINCT FROM %(position)s::bigint
+)
+ON CONFLICT DO NOTHING

@@ -1,2 +1,0 @@
--- Let the role connect to the database. Needs ownership of the database.
-GRANT CONNECT ON DATABASE {database} TO {role}

@@ -1,2 +1,0 @@
--- Let the role read replication slots on Amazon RDS. Needs ADMIN on rds_replication, as rds_superuser has.
-GRANT rds_replication TO {role}

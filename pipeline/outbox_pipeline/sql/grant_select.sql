@@ -1,2 +1,0 @@
--- Let the role read a table. Needs ownership of the table.
-GRANT SELECT ON {table} TO {role}

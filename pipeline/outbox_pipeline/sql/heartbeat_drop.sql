@@ -1,2 +1,0 @@
--- Drop the heartbeat table. Needs ownership of it.
-DROP TABLE {table}

@@ -1,2 +1,0 @@
--- Read the time of the server.
-SELECT now()

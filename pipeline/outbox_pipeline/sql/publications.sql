@@ -1,0 +1,210 @@
+-- Publications and the tables in them.
+
+-- name: add_table_to_publication
+-- Add a table to a publication; rows written before are not published. Needs ownership of both.
+ALTER PUBLICATION {publication} ADD TABLE {table}
+
+-- name: comment_on_publication
+-- Set the comment on a publication. Needs ownership of it.
+COMMENT ON PUBLICATION {publication} IS {comment}
+
+-- name: create_publication
+-- Publish the inserts of the outbox. Needs ownership of the table and CREATE on the database.
+CREATE PUBLICATION {publication} FOR TABLE {table} WITH (publish = 'insert')
+
+-- name: create_publication_via_root
+-- Publish the inserts of every partition under the name of the outbox. Needs ownership and CREATE on the database.
+CREATE PUBLICATION {publication} FOR TABLE {table} WITH (publish = 'insert', publish_via_partition_root = true)
+
+-- name: drop_publication
+-- Drop the publication. Needs ownership of it.
+DROP PUBLICATION {publication}
+
+-- name: publish_operations
+-- Publish inserts in addition to the operations that the publication publishes already. Needs ownership of the publication.
+ALTER PUBLICATION {publication} SET (publish = {operations})
+
+-- name: publish_via_root
+-- Publish rows of partitions under the name of the outbox. Needs ownership of the publication.
+ALTER PUBLICATION {publication} SET (publish_via_partition_root = true)
+
+-- name: read_captured_tables
+-- Read what decides whether the changes of each table arrive, and whether they are in a publication. Takes no lock on a table.
+WITH publication AS (SELECT * FROM pg_publication WHERE pubname = %(publication)s)
+SELECT
+    c.oid,
+    n.nspname || '.' || c.relname AS name,
+    format('%%I.%%I', n.nspname, c.relname) AS quoted,
+    rn.nspname || '.' || r.relname AS root,
+    c.relkind = 'r' AS holds_rows,
+    c.relreplident = 'f' AS full_identity,
+    c.relreplident = 'f' OR EXISTS (
+        SELECT FROM pg_index AS i
+        WHERE i.indrelid = c.oid AND i.indisvalid AND i.indimmediate
+            AND (c.relreplident = 'd' AND i.indisprimary OR c.relreplident = 'i' AND i.indisreplident)
+    ) AS has_identity,
+    coalesce(t.relpages > 0 OR pg_stat_get_tuples_inserted(t.oid) > 0, FALSE) AS has_toasted_values,
+    EXISTS (
+        SELECT FROM publication AS p
+        WHERE p.puballtables OR EXISTS (
+            SELECT FROM pg_publication_rel AS m
+            WHERE m.prpubid = p.oid AND (m.prrelid = c.oid OR m.prrelid IN (SELECT pg_partition_ancestors(c.oid)))
+        )
+    ) OR n.nspname = ANY(%(schemas)s) OR rn.nspname = ANY(%(schemas)s) AS published
+FROM pg_class AS c
+JOIN pg_namespace AS n ON n.oid = c.relnamespace
+JOIN pg_class AS r ON r.oid = coalesce(pg_partition_root(c.oid), c.oid)
+JOIN pg_namespace AS rn ON rn.oid = r.relnamespace
+LEFT JOIN pg_class AS t ON t.oid = c.reltoastrelid
+WHERE c.relkind IN ('r', 'p') AND c.relpersistence = 'p' AND n.nspname NOT IN ('pg_catalog', 'information_schema')
+ORDER BY n.nspname, c.relname
+
+-- name: read_publication
+-- Read a publication and its tables (PostgreSQL 14 has no row filters, column lists or schemas in publications).
+SELECT
+    pg_get_userbyid(p.pubowner) AS owner,
+    pg_has_role(p.pubowner, 'USAGE') AS ours,
+    p.puballtables AS all_tables,
+    p.pubinsert AS inserts,
+    p.pubupdate AS updates,
+    p.pubdelete AS deletes,
+    p.pubtruncate AS truncates,
+    p.pubviaroot AS via_root,
+    coalesce((
+        SELECT jsonb_agg(jsonb_build_object(
+            'schema', n.nspname, 'name', c.relname, 'filter', NULL, 'columns', NULL
+        ) ORDER BY n.nspname, c.relname)
+        FROM pg_publication_rel AS r
+        JOIN pg_class AS c ON c.oid = r.prrelid
+        JOIN pg_namespace AS n ON n.oid = c.relnamespace
+        WHERE r.prpubid = p.oid
+    ), '[]') AS tables,
+    '[]'::jsonb AS schemas
+FROM pg_publication AS p
+WHERE p.pubname = %(name)s
+
+-- name: read_publication_after_slot
+-- Read whether a publication was created or changed after the slot's catalog_xmin. False if the slot may have inherited that value from another slot.
+-- A new slot inherits the horizon of existing slots, so apply and reshard record in a comment that the publication came first.
+SELECT
+    age(p.xmin) < age(s.catalog_xmin) AND NOT EXISTS (
+        SELECT FROM pg_replication_slots AS o
+        WHERE o.slot_name <> s.slot_name AND age(o.catalog_xmin) >= age(s.catalog_xmin)
+    ) AND NOT EXISTS (
+        SELECT FROM pg_description AS d
+        WHERE
+            d.classoid = p.tableoid AND d.objoid = p.oid AND (
+                d.description = %(comment)s || CAST(p.xmin AS text)
+                OR (starts_with(d.description, 'outboxctl reshard:') AND age(d.xmin) <= age(p.xmin))
+            )
+    ) AS late
+FROM pg_publication AS p, pg_replication_slots AS s
+WHERE p.pubname = %(publication)s AND s.slot_name = %(slot)s
+
+-- name: read_publication_pg15
+-- Read a publication, its tables and schemas, and the row filters and column lists that restrict it.
+SELECT
+    pg_get_userbyid(p.pubowner) AS owner,
+    pg_has_role(p.pubowner, 'USAGE') AS ours,
+    p.puballtables AS all_tables,
+    p.pubinsert AS inserts,
+    p.pubupdate AS updates,
+    p.pubdelete AS deletes,
+    p.pubtruncate AS truncates,
+    p.pubviaroot AS via_root,
+    coalesce((
+        SELECT jsonb_agg(jsonb_build_object(
+            'schema', n.nspname,
+            'name', c.relname,
+            'filter', pg_get_expr(r.prqual, r.prrelid),
+            'columns', r.prattrs::text
+        ) ORDER BY n.nspname, c.relname)
+        FROM pg_publication_rel AS r
+        JOIN pg_class AS c ON c.oid = r.prrelid
+        JOIN pg_namespace AS n ON n.oid = c.relnamespace
+        WHERE r.prpubid = p.oid
+    ), '[]') AS tables,
+    coalesce((
+        SELECT jsonb_agg(n.nspname ORDER BY n.nspname)
+        FROM pg_publication_namespace AS s
+        JOIN pg_namespace AS n ON n.oid = s.pnnspid
+        WHERE s.pnpubid = p.oid
+    ), '[]') AS schemas
+FROM pg_publication AS p
+WHERE p.pubname = %(name)s
+
+-- name: read_publication_version
+-- Read the id of the transaction that last changed a publication. Returns no row if another role owns it or somebody else has set its comment.
+SELECT CAST(p.xmin AS text) AS version
+FROM pg_publication AS p
+WHERE
+    p.pubname = %(publication)s AND pg_has_role(p.pubowner, 'USAGE')
+    AND starts_with(obj_description(p.oid, 'pg_publication'), %(comment)s) IS NOT FALSE
+
+-- name: read_shard_layout
+-- Read the slots and publications whose names begin like the pipeline's, and the comments on these publications.
+SELECT jsonb_build_object(
+    'slots', (
+        SELECT coalesce(jsonb_agg(slot_name), '[]')
+        FROM pg_replication_slots
+        WHERE starts_with(slot_name, %(base_slot)s) AND database = current_database()
+    ),
+    'publications', (
+        SELECT coalesce(jsonb_object_agg(pubname, obj_description(oid, 'pg_publication')), '{}')
+        FROM pg_publication
+        WHERE starts_with(pubname, %(base_publication)s)
+    )
+) AS layout
+
+-- name: read_wide_publications
+-- Read the publications that get every new table of a schema, the commands of connected readers other than Debezium, and which of some tables do not exist yet.
+SELECT
+    ARRAY(
+        SELECT p.pubname::text FROM pg_publication AS p
+        WHERE p.puballtables
+        ORDER BY 1
+    ) AS publications,
+    ARRAY(
+        SELECT a.query FROM pg_replication_slots AS r JOIN pg_stat_activity AS a ON a.pid = r.active_pid
+        WHERE r.database = current_database() AND r.plugin = 'pgoutput'
+            AND NOT starts_with(a.application_name, %(debezium)s)
+    ) AS readers,
+    ARRAY(
+        SELECT wanted FROM unnest(%(tables)s::text[]) AS wanted
+        WHERE NOT EXISTS (
+            SELECT FROM pg_class AS c JOIN pg_namespace AS n ON n.oid = c.relnamespace
+            WHERE n.nspname = %(schema)s AND c.relname = wanted
+        )
+    ) AS new_tables
+
+-- name: read_wide_publications_pg15
+-- Read the publications that get every new table of a schema, the commands of connected readers other than Debezium, and which of some tables do not exist yet.
+SELECT
+    ARRAY(
+        SELECT p.pubname::text FROM pg_publication AS p
+        WHERE p.puballtables OR p.oid IN (
+            SELECT s.pnpubid FROM pg_publication_namespace AS s JOIN pg_namespace AS n ON n.oid = s.pnnspid
+            WHERE n.nspname = %(schema)s
+        )
+        ORDER BY 1
+    ) AS publications,
+    ARRAY(
+        SELECT a.query FROM pg_replication_slots AS r JOIN pg_stat_activity AS a ON a.pid = r.active_pid
+        WHERE r.database = current_database() AND r.plugin = 'pgoutput'
+            AND NOT starts_with(a.application_name, %(debezium)s)
+    ) AS readers,
+    ARRAY(
+        SELECT wanted FROM unnest(%(tables)s::text[]) AS wanted
+        WHERE NOT EXISTS (
+            SELECT FROM pg_class AS c JOIN pg_namespace AS n ON n.oid = c.relnamespace
+            WHERE n.nspname = %(schema)s AND c.relname = wanted
+        )
+    ) AS new_tables
+
+-- name: reshard_create_publication
+-- Create the publication of a new shard, without a table until the cutover. Needs CREATE on the database.
+CREATE PUBLICATION {publication} WITH (publish = 'insert', publish_via_partition_root = {via_root})
+
+-- name: reshard_drop_table
+-- Take the outbox out of a publication; its slot still sends the rows committed before. Needs ownership of it.
+ALTER PUBLICATION {publication} DROP TABLE {table}

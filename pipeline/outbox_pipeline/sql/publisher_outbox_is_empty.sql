@@ -1,2 +1,0 @@
--- Read whether an outbox has no rows.
-SELECT NOT EXISTS (SELECT FROM {table}) AS empty

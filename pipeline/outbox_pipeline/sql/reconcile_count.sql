@@ -1,2 +1,0 @@
--- Count the rows up to a number.
-SELECT count(*) FROM ({rows}) AS o WHERE number <= %(last)s::bigint

@@ -1,2 +1,0 @@
--- Read the positions of the dead letters.
-SELECT array_agg(position) FROM {dead_letter}

@@ -1,0 +1,285 @@
+-- Comparing rows with records, and the tables that remember the result.
+
+-- name: checkpoint_create
+-- Create the one-row table of the reconciliation's checkpoint. Needs CREATE on the schema.
+CREATE TABLE IF NOT EXISTS {table} (
+    only_row boolean NOT NULL PRIMARY KEY DEFAULT true CHECK (only_row),
+    version uuid NOT NULL,
+    state jsonb NOT NULL
+)
+
+-- name: checkpoint_read
+-- Read the checkpoint's version, and its state unless the caller has that version already.
+SELECT version, CASE WHEN version IS DISTINCT FROM %(version)s::uuid THEN state END FROM {table}
+
+-- name: checkpoint_write
+-- Store the checkpoint. Returns no row if another process has stored one since the expected version.
+INSERT INTO {table} AS stored (version, state) VALUES (%(version)s, %(state)s)
+ON CONFLICT (only_row) DO UPDATE SET version = excluded.version, state = excluded.state
+WHERE stored.version = %(expected)s::uuid
+RETURNING version
+
+-- name: expired_create
+-- Create the table of records that Kafka deleted before a consumer group had committed them. Needs CREATE on the schema.
+CREATE TABLE IF NOT EXISTS {expired} (
+    consumer_group text NOT NULL,
+    topic text NOT NULL,
+    partition integer NOT NULL,
+    committed bigint NOT NULL,
+    accounted bigint NOT NULL,
+    records bigint NOT NULL,
+    until timestamptz,
+    PRIMARY KEY (consumer_group, topic, partition)
+)
+
+-- name: expired_find
+-- Return one row if the table of expired records exists. Takes no lock.
+SELECT WHERE to_regclass(%(table)s) IS NOT NULL
+
+-- name: expired_read
+-- Read what has expired unread, for each group and partition.
+SELECT consumer_group, topic, partition, committed, accounted, records, until FROM {expired}
+
+-- name: expired_set_session
+-- Keep a sample from waiting for a lock or for a synchronous standby.
+SELECT set_config('statement_timeout', '2s', false), set_config('synchronous_commit', 'local', false)
+
+-- name: expired_store
+-- Store what has expired unread in one partition, unless another session has changed the row since it was read.
+INSERT INTO {expired} AS known (consumer_group, topic, partition, committed, accounted, records, until)
+VALUES (%(group)s, %(topic)s, %(partition)s, %(committed)s, %(accounted)s, %(records)s, %(until)s)
+ON CONFLICT (consumer_group, topic, partition) DO UPDATE
+SET committed = excluded.committed, accounted = excluded.accounted, records = excluded.records, until = excluded.until
+WHERE known.accounted = %(old_accounted)s AND known.records = %(old_records)s
+
+-- name: reconcile_count
+-- Count the rows up to a number.
+SELECT count(*) FROM ({rows}) AS o WHERE number <= %(last)s::bigint
+
+-- name: reconcile_deletable
+-- Select the rows that the checkpoint has passed, except those that it still looks for.
+({position} <= {last} AND NOT {position}::bigint <@ {kept}::int8multirange)
+
+-- name: reconcile_match_by_index
+-- Find the rows of a topic's records by id, key and digest (in hex), with one index lookup for each. OFFSET 0 fixes that plan.
+SELECT array_agg(o.number), array_agg(r.place - 1)
+FROM unnest(%(ids)s::{id_type}[], string_to_array(%(keys)s::text, ','), string_to_array(%(digests)s::text, ','))
+    WITH ORDINALITY AS r (id, key, digest, place)
+CROSS JOIN LATERAL (SELECT number, kind, key, content FROM ({rows}) AS o WHERE o.id = r.id OFFSET 0) AS o
+WHERE o.number BETWEEN %(first)s::bigint AND %(last)s::bigint
+    AND replace(%(template)s::text, '{{aggregate_type}}', coalesce(o.kind, '')) = %(topic)s::text
+    AND (r.key IS NULL OR r.key = encode(convert_to(coalesce(o.key, ''), 'UTF8'), 'hex'))
+    AND coalesce(nullif(r.digest, '') = encode(sha256(nullif(o.content, '')), 'hex'), true)
+
+-- name: reconcile_match_by_scan
+-- Find the rows of a topic's records by id, key and digest (in hex), in a table without an index on the id.
+SELECT array_agg(o.number), array_agg(r.place - 1)
+FROM unnest(%(ids)s::{id_type}[], string_to_array(%(keys)s::text, ','), string_to_array(%(digests)s::text, ','))
+    WITH ORDINALITY AS r (id, key, digest, place)
+JOIN ({rows}) AS o ON o.id = r.id
+WHERE o.number BETWEEN %(first)s::bigint AND %(last)s::bigint
+    AND replace(%(template)s::text, '{{aggregate_type}}', coalesce(o.kind, '')) = %(topic)s::text
+    AND (r.key IS NULL OR r.key = encode(convert_to(coalesce(o.key, ''), 'UTF8'), 'hex'))
+    AND coalesce(nullif(r.digest, '') = encode(sha256(nullif(o.content, '')), 'hex'), true)
+
+-- name: reconcile_physical_number
+-- Number a row by its table, page and line. A page of 8 kB has at most 291 lines.
+((array_position({leaves}::oid[], tableoid)::bigint << 44)
+    + (ctid::text::point)[0]::bigint * (current_setting('block_size')::integer / 16) + (ctid::text::point)[1]::bigint)
+
+-- name: reconcile_range
+-- Select the rows of a comparison. A limit that is NULL selects all rows.
+({since}::timestamptz IS NULL OR {occurred_at} >= {since})
+AND ({before}::timestamptz IS NULL OR {occurred_at} < {before})
+AND ({after}::bigint IS NULL OR {position} > {after})
+AND {of_shard}
+
+-- name: reconcile_read_compacted
+-- Read which rows without a record precede a delivered row of their key, and which others precede an old tombstone.
+WITH ranked AS (
+    SELECT
+        number, key, coalesce(position, extract(epoch FROM occurred_at)) AS rank,
+        number <@ %(only)s::int8multirange AS asked,
+        NOT number <@ %(unfound)s::int8multirange AS found,
+        tombstone AND occurred_at < now() - least(%(tombstones_ms)s::bigint, 1e13) * interval '1 ms'
+            AND %(tombstones_ms)s::bigint IS NOT NULL AS old_tombstone
+    FROM ({rows}) AS o
+    WHERE replace(%(template)s::text, '{{aggregate_type}}', coalesce(kind, '')) = %(topic)s::text
+        AND (
+            number BETWEEN %(first)s::bigint AND %(last)s::bigint
+            OR number BETWEEN %(later_first)s::bigint AND %(later_last)s::bigint
+        )
+),
+judged AS (
+    SELECT
+        number, asked,
+        coalesce(max(rank) FILTER (WHERE found) OVER keyed > rank, false) AS superseded,
+        max(rank) FILTER (WHERE old_tombstone AND asked) OVER keyed >= rank AS deleted
+    FROM ranked
+    WINDOW keyed AS (PARTITION BY key)
+)
+SELECT array_agg(number) FILTER (WHERE superseded), array_agg(number) FILTER (WHERE deleted AND NOT superseded)
+FROM judged
+WHERE asked
+
+-- name: reconcile_read_dead_letters
+-- Read the positions of the dead letters.
+SELECT array_agg(position) FROM {dead_letter}
+
+-- name: reconcile_read_fingerprint
+-- Read a digest of the row with a number, or NULL if there is none.
+SELECT min(encode(sha256(textsend(concat_ws(' ', id, key, extract(epoch FROM occurred_at), encode(content, 'hex')))), 'hex'))
+FROM ({rows}) AS o
+WHERE number = %(number)s::bigint
+
+-- name: reconcile_read_groups
+-- Read the numbers of a range of rows, by aggregate type and shard, at most 65,536 in each result row.
+SELECT
+    kind,
+    (hashtext(coalesce(key, '')) & 2147483647) %% %(shards)s::integer,
+    coalesce(relayed_at < to_timestamp(%(archived_before)s), false),
+    array_agg(number)
+FROM ({rows}) AS o
+WHERE number BETWEEN %(first)s::bigint AND %(last)s::bigint
+    AND (%(only)s::int8multirange IS NULL OR number <@ %(only)s::int8multirange)
+GROUP BY 1, 2, 3, number >> 16
+
+-- name: reconcile_read_log_end
+-- Read a WAL position, in bytes, after the commit of every row that is visible now.
+SELECT (
+    CASE WHEN pg_is_in_recovery() THEN pg_last_wal_replay_lsn() ELSE pg_current_wal_insert_lsn() END - '0/0'
+)::bigint
+
+-- name: reconcile_read_next
+-- Read the lowest number of a row above a number.
+SELECT min(number) FROM ({rows}) AS o WHERE number > %(after)s::bigint
+
+-- name: reconcile_read_numbers
+-- Read the numbers of the rows with these ids.
+SELECT array_agg(number) FROM ({rows}) AS o WHERE id = ANY (%(ids)s::{id_type}[])
+
+-- name: reconcile_read_positions
+-- Read the positions of the rows with these ids, each with the index of its id in the list.
+SELECT r.place - 1, o.position
+FROM unnest(%(ids)s::{id_type}[]) WITH ORDINALITY AS r (id, place)
+JOIN (SELECT {id} AS id, {position} AS position FROM {table}) AS o ON o.id = r.id
+
+-- name: reconcile_read_rows
+-- Read the id, position, aggregate type and key of some rows, in the order in which they were written.
+SELECT id, position, kind, key
+FROM ({rows}) AS o
+WHERE number BETWEEN %(first)s::bigint AND %(last)s::bigint AND number <@ %(only)s::int8multirange
+ORDER BY position, occurred_at, number
+
+-- name: reconcile_read_sequence
+-- Read the last value of a sequence, independent of any snapshot. Needs SELECT on it.
+SELECT coalesce(pg_sequence_last_value(%(sequence)s::regclass), 0)
+
+-- name: reconcile_read_state
+-- Read the slots, the tables beside the outbox with this role's privileges, and the sequence that numbers the rows. Catalogs only.
+WITH tables AS (
+    SELECT wanted.suffix, c.oid, c.relfilenode, has_schema_privilege(n.oid, 'USAGE') AS reachable
+    FROM unnest(%(suffixes)s::text[], %(names)s::text[]) AS wanted (suffix, name)
+    JOIN pg_namespace AS n ON n.nspname = %(schema)s::text
+    JOIN pg_class AS c ON c.relnamespace = n.oid AND c.relname = wanted.name::name AND c.relname = wanted.name
+),
+family AS (
+    SELECT suffix, oid FROM tables WHERE suffix IN ('', 'history')
+    UNION
+    SELECT t.suffix, p.relid FROM tables AS t, pg_partition_tree(t.oid) AS p WHERE t.suffix IN ('', 'history')
+),
+leaves AS (
+    SELECT f.suffix, f.oid FROM family AS f WHERE (SELECT relkind FROM pg_class WHERE oid = f.oid) <> 'p'
+),
+numbered AS (
+    -- With a cache or with steps, sessions take values in advance, and rows appear out of order.
+    SELECT s.seqrelid, a.attidentity = 'a' AS always, t.oid, t.relfilenode
+    FROM tables AS t
+    JOIN pg_attribute AS a ON a.attrelid = t.oid AND a.attname = %(position)s::text
+    JOIN pg_depend AS d ON d.refclassid = 'pg_class'::regclass AND d.refobjid = t.oid AND d.refobjsubid = a.attnum
+        AND d.classid = 'pg_class'::regclass
+    JOIN pg_sequence AS s ON s.seqrelid = d.objid
+    WHERE t.suffix = '' AND a.attnotnull AND (a.attidentity <> '' OR a.atthasdef)
+        AND s.seqcache = 1 AND s.seqincrement = 1 AND s.seqmin > 0 AND NOT s.seqcycle
+    LIMIT 1
+)
+SELECT
+    extract(epoch FROM statement_timestamp())::float8 AS at,
+    extract(epoch FROM pg_postmaster_start_time())::text AS server,
+    current_user::text AS role,
+    pg_is_in_recovery() AS standby,
+    (
+        SELECT coalesce(jsonb_object_agg(
+            slot_name, CASE WHEN wal_status IS DISTINCT FROM 'lost' THEN coalesce(confirmed_flush_lsn - '0/0', 0) END
+        ), '{}')
+        FROM pg_replication_slots
+        WHERE database = current_database()
+    ) AS slots,
+    (
+        SELECT min(pid)
+        FROM pg_locks
+        WHERE locktype = 'advisory' AND granted AND objsubid = 1
+            AND database = (SELECT oid FROM pg_database WHERE datname = current_database())
+            AND (classid::bigint << 32) | objid::bigint = hashtextextended(%(key)s, 0)
+    ) AS changed_by,
+    ARRAY(SELECT suffix FROM tables) AS present,
+    ARRAY(SELECT suffix FROM tables WHERE reachable AND has_table_privilege(oid, 'SELECT')) AS readable,
+    ARRAY(
+        SELECT suffix
+        FROM tables
+        WHERE has_table_privilege(oid, 'INSERT') AND has_table_privilege(oid, 'UPDATE')
+            AND current_setting('transaction_read_only') = 'off'
+    ) AS writable,
+    ARRAY(SELECT oid::bigint FROM leaves ORDER BY 1) AS leaves,
+    NOT EXISTS (
+        SELECT
+        FROM leaves AS l
+        WHERE NOT EXISTS (
+            SELECT
+            FROM pg_index AS i
+            JOIN pg_attribute AS a ON a.attrelid = i.indrelid AND a.attnum = i.indkey[0]
+            WHERE i.indrelid = l.oid AND i.indisvalid AND i.indpred IS NULL AND a.attname = %(id)s::text
+                AND a.atttypid = ANY ('{uuid,int2,int4,int8,text,varchar}'::regtype[])
+        )
+    ) AS ids_indexed,
+    (SELECT coalesce(sum(pg_stat_get_tuples_deleted(oid)), 0)::bigint FROM leaves WHERE suffix = '') AS deleted,
+    -- A dead letter that is requeued keeps its position, so it does not count.
+    (SELECT coalesce(sum(pg_stat_get_tuples_inserted(oid)), 0)::bigint FROM tables WHERE suffix = '')
+        - (SELECT coalesce(sum(pg_stat_get_tuples_deleted(oid)), 0)::bigint FROM tables WHERE suffix = 'dead_letter')
+        AS inserted,
+    (SELECT seqrelid::regclass::text FROM numbered) AS sequence,
+    coalesce((SELECT always FROM numbered), false) AS always,
+    (
+        SELECT coalesce(pg_sequence_last_value(seqrelid), 0)
+        FROM numbered
+        WHERE has_sequence_privilege(seqrelid, 'SELECT, USAGE') AND NOT pg_is_in_recovery()
+    ) AS last,
+    (
+        SELECT ARRAY[oid, coalesce(nullif(relfilenode, 0), pg_relation_filenode(seqrelid)), pg_relation_filenode(seqrelid)]::bigint[]
+        FROM numbered
+    ) AS numbering
+
+-- name: reconcile_rows
+-- Present the outbox or its history under the names that the other statements of the reconciliation use.
+SELECT
+    ({number})::bigint AS number, {id} AS id, {aggregate_type}::text AS kind, {aggregate_id}::text AS key,
+    {position}::bigint AS position, {occurred_at} AS occurred_at, {payload} IS NULL AS tombstone,
+    {content} AS content, {relayed_at} AS relayed_at
+FROM {table}
+WHERE {condition}
+
+-- name: reconcile_set_hash_join
+-- Forbid nested loops in this transaction. The planner expects one row in a range that is newer than its statistics.
+SELECT set_config('enable_nestloop', 'off', true)
+
+-- name: reconcile_set_session
+-- Set up the reconciliation's session. A policy that hides rows must fail a query, not shorten its result.
+-- A commit does not wait for a standby: after a failover, an older checkpoint is just as true.
+SELECT
+    set_config('statement_timeout', %(milliseconds)s::text, false),
+    set_config('lock_timeout', (%(milliseconds)s::text::integer / 60)::text, false),
+    set_config('idle_in_transaction_session_timeout', '0', false),
+    set_config('max_parallel_workers_per_gather', '0', false),
+    set_config('synchronous_commit', 'local', false),
+    set_config('jit', 'off', false),
+    set_config('row_security', 'off', false)

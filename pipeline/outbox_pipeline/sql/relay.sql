@@ -1,0 +1,256 @@
+-- Reading and removing rows, and the locks of the relay's workers.
+
+-- name: relay_adopt_batch_number
+-- Raise a shard's batch number to the one committed in Kafka. Needed after an older backup of the database was restored.
+WITH seen AS (
+    SELECT n FROM {batch} WHERE shard = %(shard)s
+),
+forgotten AS (
+    DELETE FROM {batch} WHERE shard = %(shard)s AND n < %(n)s
+)
+INSERT INTO {batch} (shard, n, ids)
+SELECT %(shard)s, %(n)s, '{{}}'
+WHERE NOT EXISTS (SELECT FROM seen WHERE n >= %(n)s)
+
+-- name: relay_archive_batch
+-- Move the rows of a published batch to the history, in one statement.
+WITH gone AS (
+    DELETE FROM {table}
+    WHERE {id} = ANY ((SELECT ids FROM {batch} WHERE shard = %(shard)s AND n = %(n)s)::{id_type}[])
+    RETURNING *
+)
+INSERT INTO {history} ({columns})
+SELECT {columns} FROM gone
+
+-- name: relay_delete_batch
+-- Delete the rows of a published batch.
+DELETE FROM {table}
+WHERE {id} = ANY ((SELECT ids FROM {batch} WHERE shard = %(shard)s AND n = %(n)s)::{id_type}[])
+
+-- name: relay_last_position
+-- Read the last value of the outbox's position sequence, independent of any snapshot. Returns no row if sessions cache values or writers can set the position themselves.
+SELECT coalesce(pg_sequence_last_value(seqrelid), 0)
+FROM pg_sequence
+JOIN pg_attribute ON attrelid = to_regclass(%(table)s) AND attname = %(column)s::text AND attidentity = 'a'
+WHERE seqrelid = pg_get_serial_sequence(%(table)s, %(column)s::text)::regclass AND seqcache = 1
+
+-- name: relay_listen
+-- Subscribe to the notifications of transactions that wrote into the outbox.
+LISTEN {channel}
+
+-- name: relay_read_batch
+-- Read the number of a shard's last batch in flight.
+SELECT n FROM {batch} WHERE shard = %(shard)s ORDER BY n DESC LIMIT 1
+
+-- name: relay_read_batch_rows
+-- Read the rows of a shard's last batch in flight, to publish exactly those again.
+SELECT
+    id::text, aggregate_type, aggregate_id, event_type, event_version::text, {payload_on_the_wire} AS payload,
+    occurred_at::text, traceparent, correlation_id, causation_id, headers::text
+FROM {rows} AS o
+WHERE id = ANY ((SELECT ids FROM {batch} WHERE shard = %(shard)s ORDER BY n DESC LIMIT 1)::{id_type}[])
+ORDER BY position
+
+-- name: relay_read_batches
+-- Read, for each shard, the number of its last batch in flight.
+SELECT shard, n FROM {batch}
+
+-- name: relay_read_lowest_positions
+-- Read the lowest position at which each shard has a row or a dead letter, at most `until` + 1. Uses the relay's index; reads all dead letters.
+WITH dead AS MATERIALIZED (
+    SELECT {shard_of} AS shard, min(position) AS position FROM {dead_letter} GROUP BY 1
+)
+SELECT
+    s.shard,
+    least(
+        (
+            SELECT o.position
+            FROM {rows} AS o
+            WHERE {shard_of} = s.shard AND o.position >= s.start AND o.position <= %(until)s
+            ORDER BY o.position
+            LIMIT 1
+        ),
+        (SELECT d.position FROM dead AS d WHERE d.shard = s.shard),
+        %(until)s + 1
+    )
+FROM unnest(%(shards)s::integer[], %(starts)s::bigint[]) AS s (shard, start)
+
+-- name: relay_read_next
+-- Delete a shard's published batch, select the next rows in the order of their positions, and store them as batch n, in one statement.
+WITH found AS (
+    SELECT *
+    FROM {rows} AS o
+    WHERE {shard_of} = %(shard)s
+        AND o.id NOT IN (SELECT unnest(ids) FROM {batch} WHERE shard = %(shard)s AND n = %(published)s)
+        AND o.position >= %(start)s
+        AND o.position <= %(until)s
+        AND coalesce(o.aggregate_type, '') <> ALL (%(unwritable)s::text[])
+        AND (
+            NOT EXISTS (SELECT FROM {dead_letter} WHERE blocks)
+            OR NOT EXISTS (
+                SELECT FROM {dead_letter} AS d
+                WHERE d.blocks AND d.aggregate_type = o.aggregate_type AND d.aggregate_id = o.aggregate_id
+                    AND d.position <= o.position
+            )
+        )
+    ORDER BY position
+    LIMIT %(limit)s
+),
+sized AS (
+    SELECT
+        *,
+        sum(coalesce(pg_column_size(payload), 0)) OVER (ORDER BY position)
+            - coalesce(pg_column_size(payload), 0) AS bytes_before
+    FROM found
+),
+next AS MATERIALIZED (
+    SELECT * FROM sized WHERE bytes_before < %(max_bytes)s
+),
+noted AS (
+    INSERT INTO {batch} (shard, n, ids)
+    SELECT %(shard)s, %(n)s, array_agg(id ORDER BY position) FROM next HAVING count(*) > 0
+),
+forgotten AS (
+    DELETE FROM {batch}
+    WHERE shard = %(shard)s
+        AND n = (SELECT b.n FROM {batch} AS b WHERE b.shard = %(shard)s ORDER BY b.n DESC LIMIT 1)
+        AND EXISTS (SELECT FROM next)
+),
+gone AS (
+    DELETE FROM {table}
+    WHERE {id} = ANY ((SELECT ids FROM {batch} WHERE shard = %(shard)s AND n = %(published)s)::{id_type}[])
+)
+SELECT
+    id::text, aggregate_type, aggregate_id, event_type, event_version::text, {payload_on_the_wire} AS payload,
+    occurred_at::text, traceparent, correlation_id, causation_id, headers::text
+FROM next
+ORDER BY position
+
+-- name: relay_read_next_archiving
+-- Move a shard's published batch to the history, select the next rows in the order of their positions, and store them as batch n, in one statement.
+WITH found AS (
+    SELECT *
+    FROM {rows} AS o
+    WHERE {shard_of} = %(shard)s
+        AND o.id NOT IN (SELECT unnest(ids) FROM {batch} WHERE shard = %(shard)s AND n = %(published)s)
+        AND o.position >= %(start)s
+        AND o.position <= %(until)s
+        AND coalesce(o.aggregate_type, '') <> ALL (%(unwritable)s::text[])
+        AND (
+            NOT EXISTS (SELECT FROM {dead_letter} WHERE blocks)
+            OR NOT EXISTS (
+                SELECT FROM {dead_letter} AS d
+                WHERE d.blocks AND d.aggregate_type = o.aggregate_type AND d.aggregate_id = o.aggregate_id
+                    AND d.position <= o.position
+            )
+        )
+    ORDER BY position
+    LIMIT %(limit)s
+),
+sized AS (
+    SELECT
+        *,
+        sum(coalesce(pg_column_size(payload), 0)) OVER (ORDER BY position)
+            - coalesce(pg_column_size(payload), 0) AS bytes_before
+    FROM found
+),
+next AS MATERIALIZED (
+    SELECT * FROM sized WHERE bytes_before < %(max_bytes)s
+),
+noted AS (
+    INSERT INTO {batch} (shard, n, ids)
+    SELECT %(shard)s, %(n)s, array_agg(id ORDER BY position) FROM next HAVING count(*) > 0
+),
+forgotten AS (
+    DELETE FROM {batch}
+    WHERE shard = %(shard)s
+        AND n = (SELECT b.n FROM {batch} AS b WHERE b.shard = %(shard)s ORDER BY b.n DESC LIMIT 1)
+        AND EXISTS (SELECT FROM next)
+),
+gone AS (
+    DELETE FROM {table}
+    WHERE {id} = ANY ((SELECT ids FROM {batch} WHERE shard = %(shard)s AND n = %(published)s)::{id_type}[])
+    RETURNING *
+),
+archived AS (
+    INSERT INTO {history} ({columns})
+    SELECT {columns} FROM gone
+)
+SELECT
+    id::text, aggregate_type, aggregate_id, event_type, event_version::text, {payload_on_the_wire} AS payload,
+    occurred_at::text, traceparent, correlation_id, causation_id, headers::text
+FROM next
+ORDER BY position
+
+-- name: relay_read_waiting_shards
+-- Read which shards have rows that may be published. Uses the relay's index.
+SELECT s.shard
+FROM unnest(%(shards)s::integer[], %(starts)s::bigint[]) AS s (shard, start)
+WHERE EXISTS (
+    SELECT FROM {rows} AS o
+    WHERE {shard_of} = s.shard
+        AND o.position >= s.start
+        AND o.position <= %(until)s
+        AND coalesce(o.aggregate_type, '') <> ALL (%(unwritable)s::text[])
+        AND (
+            NOT EXISTS (SELECT FROM {dead_letter} WHERE blocks)
+            OR NOT EXISTS (
+                SELECT FROM {dead_letter} AS d
+                WHERE d.blocks AND d.aggregate_type = o.aggregate_type AND d.aggregate_id = o.aggregate_id
+                    AND d.position <= o.position
+            )
+        )
+)
+
+-- name: relay_read_workers
+-- Read the number of relay workers, the shards that are owned, those owned by this session, and whether the connector's slot exists. Reads pg_locks.
+SELECT
+    count(*) FILTER (WHERE objid = 0) AS workers,
+    coalesce(array_agg(objid::bigint - 1) FILTER (WHERE objid > 0), ARRAY[]::bigint[]) AS held,
+    coalesce(array_agg(objid::bigint - 1) FILTER (WHERE objid > 0 AND pid = pg_backend_pid()), ARRAY[]::bigint[]) AS mine,
+    EXISTS (SELECT FROM pg_replication_slots WHERE slot_name ~ ('^' || %(slot)s || '(_[0-9]+of[0-9]+)?$')) AS slot
+FROM pg_locks
+WHERE locktype = 'advisory' AND objsubid = 2 AND granted
+    AND database = (SELECT oid FROM pg_database WHERE datname = current_database())
+    AND classid::bigint = (hashtext(%(lock)s)::bigint & 4294967295)
+
+-- name: relay_read_writers
+-- Read which open transactions hold the lock of an INSERT into the outbox, and so may have rows that are not visible yet. Reads pg_locks.
+SELECT DISTINCT virtualtransaction
+FROM pg_locks
+WHERE locktype = 'relation' AND mode = 'RowExclusiveLock'
+    AND database = (SELECT oid FROM pg_database WHERE datname = current_database())
+    AND (
+        relation = %(table)s::regclass
+        OR relation IN (SELECT relid FROM pg_partition_tree(%(table)s::regclass))
+    )
+
+-- name: relay_release_shard_lock
+-- Release the session-level advisory lock of a shard.
+SELECT pg_advisory_unlock(hashtext(%(lock)s), %(shard)s + 1) AS given
+
+-- name: relay_set_session
+-- Set up the relay's session: output formats, plans that use the relay's index, synchronous commit, time-outs that end a hung owner's session.
+SELECT
+    set_config('TimeZone', 'UTC', false),
+    set_config('DateStyle', 'ISO', false),
+    set_config('enable_seqscan', 'off', false),
+    set_config('enable_bitmapscan', 'off', false),
+    set_config('jit', 'off', false),
+    set_config('default_transaction_isolation', 'read committed', false),
+    set_config('synchronous_commit', CASE current_setting('synchronous_commit') WHEN 'off' THEN 'on' ELSE current_setting('synchronous_commit') END, false),
+    set_config('tcp_user_timeout', %(idle_milliseconds)s, false),
+    set_config('idle_session_timeout', %(idle_milliseconds)s, false),
+    set_config('idle_in_transaction_session_timeout', %(idle_milliseconds)s, false)
+
+-- name: relay_try_shard_lock
+-- Take the session-level advisory lock of a shard, if it is free.
+SELECT pg_try_advisory_lock(hashtext(%(lock)s), %(shard)s + 1) AS taken
+
+-- name: relay_try_worker_lock
+-- Register this session as a relay worker with a shared advisory lock; fails while a switch blocks the start of workers.
+SELECT pg_try_advisory_lock_shared(hashtext(%(lock)s), 0) AS entered
+
+-- name: relay_write_batch_ids
+-- Replace the row ids of a shard's unpublished batch. Rows that are left out stay in the outbox for a later batch.
+UPDATE {batch} SET ids = %(ids)s::{id_type}[] WHERE shard = %(shard)s AND n = %(n)s

@@ -1,2 +1,0 @@
--- Count the dead letters.
-SELECT count(*) FROM {dead_letter}

@@ -1,2 +1,0 @@
--- Return a row if the table of dead letters exists.
-SELECT WHERE to_regclass(%(table)s) IS NOT NULL

@@ -1,2 +1,0 @@
--- Read, for each shard, the number of its last batch in flight.
-SELECT shard, n FROM {batch}

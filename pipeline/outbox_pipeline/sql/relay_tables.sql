@@ -1,0 +1,96 @@
+-- The relay's tables, trigger and settings.
+
+-- name: add_history_column
+-- Add a new column of the outbox to the relay's history table too.
+ALTER TABLE {history} ADD COLUMN {column} {type}
+
+-- name: relay_create_batch
+-- Create the table of the batches in flight: shard, number and row ids of each. Needs CREATE on the schema.
+CREATE TABLE {batch} (
+    shard integer NOT NULL,
+    n bigint NOT NULL,
+    ids {id_type}[] NOT NULL,
+    PRIMARY KEY (shard, n)
+)
+
+-- name: relay_create_history
+-- Create the history of published rows, partitioned by the time of publishing. Needs CREATE on the schema.
+CREATE TABLE {history} (
+    LIKE {table},
+    relayed_at timestamptz NOT NULL DEFAULT now()
+) PARTITION BY RANGE (relayed_at)
+
+-- name: relay_create_history_default
+-- Create the default partition of the history, for days without a partition of their own.
+CREATE TABLE {history_default} PARTITION OF {history} DEFAULT
+
+-- name: relay_create_history_identity
+-- Give the history table, which has no primary key, a replica identity. Otherwise DELETE fails on it if a publication FOR ALL TABLES exists.
+ALTER TABLE {history_default} REPLICA IDENTITY FULL
+
+-- name: relay_create_notify_function
+-- Create the function that notifies the relay, once per transaction however many statements it has.
+CREATE FUNCTION {notify}() RETURNS trigger LANGUAGE plpgsql AS $$
+BEGIN
+    PERFORM pg_catalog.pg_notify(TG_ARGV[0], '');
+    RETURN NULL;
+END
+$$
+
+-- name: relay_create_notify_trigger
+-- Notify the relay at the end of each transaction that wrote into the outbox.
+CREATE TRIGGER wake_relay AFTER INSERT ON {table}
+    FOR EACH STATEMENT EXECUTE FUNCTION {notify}({channel})
+
+-- name: relay_create_settings
+-- Create the one-row table that stores which pipeline relays the outbox and how many shards it has. Needs CREATE on the schema.
+CREATE TABLE {settings} (
+    only_row boolean NOT NULL PRIMARY KEY DEFAULT true CHECK (only_row),
+    pipeline text NOT NULL,
+    shards integer NOT NULL CHECK (shards BETWEEN 1 AND 256),
+    until_position bigint
+)
+
+-- name: relay_drop_notify
+-- Drop the function that notified the relay of an outbox that no longer exists. Needs ownership of it.
+DROP FUNCTION IF EXISTS {notify}()
+
+-- name: relay_mark_rabbitmq
+-- Mark this session as a worker that publishes to RabbitMQ, with a shared advisory lock.
+SELECT pg_advisory_lock_shared(hashtext(%(lock)s || ' rabbitmq'), 0) AS marked
+
+-- name: relay_read_objects
+-- Read which of the relay's objects exist, and the expression of its index.
+SELECT
+    to_regclass(%(settings)s) IS NOT NULL AS settings,
+    to_regclass(%(batch)s) IS NOT NULL AS batch,
+    to_regclass(%(dead_letter)s) IS NOT NULL AS dead_letter,
+    to_regclass(%(history)s) IS NOT NULL AS history,
+    to_regprocedure(%(notify)s) IS NOT NULL AS notify,
+    (SELECT pg_get_indexdef(indexrelid, 1, true) FROM pg_index WHERE indexrelid = to_regclass(%(index)s)) AS shard_of,
+    coalesce((SELECT indisvalid FROM pg_index WHERE indexrelid = to_regclass(%(index)s)), false) AS index_valid,
+    EXISTS (
+        SELECT FROM pg_trigger
+        WHERE tgrelid = to_regclass(%(table)s) AND tgname = 'wake_relay' AND tgenabled IN ('O', 'A')
+    ) AS wakes,
+    ARRAY(SELECT attname::text FROM pg_attribute WHERE attrelid = to_regclass(%(history)s)) AS history_columns
+
+-- name: relay_read_other_destination
+-- Read whether some workers of an outbox publish to RabbitMQ and others to Kafka.
+SELECT count(DISTINCT rabbitmq) > 1 AS mixed
+FROM (
+    SELECT bool_or(classid = hashtext(%(lock)s || ' rabbitmq')::oid) AS rabbitmq
+    FROM pg_locks
+    WHERE locktype = 'advisory' AND objsubid = 2 AND objid = 0 AND granted
+      AND database = (SELECT oid FROM pg_database WHERE datname = current_database())
+    GROUP BY pid
+    HAVING bool_or(classid = hashtext(%(lock)s)::oid)
+) AS workers
+
+-- name: relay_read_settings
+-- Read which pipeline relays the outbox and how many shards it has.
+SELECT pipeline, shards FROM {settings}
+
+-- name: relay_write_settings
+-- Store the relay's settings, unless they are stored already.
+INSERT INTO {settings} (pipeline, shards) VALUES ({pipeline}, {shards}) ON CONFLICT DO NOTHING

@@ -1,0 +1,177 @@
+-- Reading rows for audit, trace and replay, and pruning them.
+
+-- name: audit_set_snapshot
+-- Make every query of this transaction read from the same snapshot.
+SET TRANSACTION ISOLATION LEVEL REPEATABLE READ, READ ONLY
+
+-- name: ids_find
+-- Read which of the given ids are in the outbox.
+SELECT {id} FROM {table} WHERE {id} = ANY (%(ids)s::{id_type}[])
+
+-- name: ids_find_packed
+-- Look up ids by their packed 16-byte form, and return the text of each. Reads the whole table.
+SELECT {packed_id} AS packed, {id}::text AS text FROM {table} WHERE {packed_id} = ANY (%(ids)s::bytea[])
+
+-- name: ids_read_inbox
+-- Read the ids of the events that a consumer has applied, from a range of pages, grouped by their last byte.
+SELECT get_byte(uuid_send(event_id), 15) & 127 AS bucket, string_agg(uuid_send(event_id), ''::bytea) AS packed
+FROM {inbox}
+WHERE ctid >= %(from_row)s::tid AND ctid < %(to_row)s::tid
+    AND (%(consumer)s::text IS NULL OR consumer = %(consumer)s)
+GROUP BY 1
+
+-- name: ids_read_pages
+-- Read the number of pages of a table's largest partition. Run it first in the transaction, so that these pages hold every row that the snapshot can see.
+SELECT
+    ceil(
+        greatest(
+            pg_relation_size(%(name)s::regclass),
+            (SELECT max(pg_relation_size(relid)) FROM pg_partition_tree(%(name)s::regclass) WHERE isleaf)
+        )::numeric / current_setting('block_size')::integer
+    )::integer AS pages
+
+-- name: ids_read_rows
+-- Read the event ids in a range of pages, grouped by their last byte. Optional filters: event types, earliest time.
+SELECT get_byte({packed_id}, 15) & 127 AS bucket, string_agg({packed_id}, ''::bytea) AS packed
+FROM {table}
+WHERE ctid >= %(from_row)s::tid AND ctid < %(to_row)s::tid
+    AND (%(since)s::timestamptz IS NULL OR {occurred_at} >= %(since)s::timestamptz)
+    AND (cardinality(%(types)s::text[]) = 0 OR {event_type} = ANY (%(types)s::text[]))
+GROUP BY 1
+
+-- name: prune_add_found
+-- Add ids to this session's table of found ids.
+INSERT INTO pg_temp.outboxctl_found SELECT unnest(%(ids)s::{id_type}[]) ON CONFLICT DO NOTHING
+
+-- name: prune_count
+-- Count the rows in a range of pages that are older than a time, and those of them that may be deleted.
+SELECT count(*) AS old, count(*) FILTER (WHERE {deletable}) AS deletable
+FROM {table}
+WHERE ctid >= %(from_row)s::tid AND ctid < %(to_row)s::tid AND {moment} < %(before)s
+
+-- name: prune_create_found
+-- Create this session's table of the ids that a comparison has found on Kafka.
+CREATE TEMPORARY TABLE outboxctl_found (outboxctl_id {id_type} PRIMARY KEY)
+
+-- name: prune_delete
+-- Delete the old rows that may be deleted from a range of pages, and return their number and their total size in bytes.
+WITH gone AS (
+    DELETE FROM {table} AS o
+    WHERE ctid >= %(from_row)s::tid AND ctid < %(to_row)s::tid AND {moment} < %(before)s AND ({deletable})
+    RETURNING pg_column_size(o.*) AS bytes
+)
+SELECT count(*) AS rows, coalesce(sum(bytes), 0)::bigint AS bytes FROM gone
+
+-- name: prune_drop_found
+-- Drop this session's table of found ids.
+DROP TABLE pg_temp.outboxctl_found
+
+-- name: prune_drop_partition
+-- Drop a partition whose rows have all been delivered. Holds ACCESS EXCLUSIVE on the outbox briefly.
+DROP TABLE {partition}
+
+-- name: prune_has_old_rows
+-- Read whether a table has rows older than a time.
+SELECT EXISTS (SELECT FROM {table} WHERE {moment} < %(before)s) AS there
+
+-- name: prune_lock_partition
+-- Keep new rows out of a partition that is about to be dropped. Readers pass: they hold the parent, which the DROP needs.
+LOCK TABLE {partition} IN SHARE MODE
+
+-- name: prune_read_clock
+-- Read the time of the server.
+SELECT now()
+
+-- name: prune_read_oldest_snapshot
+-- Find the oldest transaction of this database that keeps VACUUM from removing deleted rows, and read its age in seconds and its owner. Includes prepared transactions.
+SELECT age_seconds, who
+FROM (
+    SELECT
+        extract(epoch FROM now() - xact_start)::float8 AS age_seconds,
+        'pid ' || pid || ' (' || usename || coalesce(', ' || nullif(application_name, ''), '') || ')' AS who
+    FROM pg_stat_activity
+    WHERE (backend_xmin IS NOT NULL OR backend_xid IS NOT NULL)
+        AND pid <> pg_backend_pid()
+        AND datname = current_database()
+        AND xact_start IS NOT NULL
+        AND backend_type = 'client backend'
+    UNION ALL
+    SELECT extract(epoch FROM now() - prepared)::float8, 'prepared transaction ' || gid || ' (' || owner || ')'
+    FROM pg_prepared_xacts
+    WHERE database = current_database()
+) AS open
+ORDER BY age_seconds DESC
+LIMIT 1
+
+-- name: prune_read_partitions
+-- Read the daily partitions of a table, each with the end of its day and its size; the default partition has no day.
+SELECT
+    c.relname AS name,
+    substring(pg_get_expr(c.relpartbound, c.oid) FROM 'TO \(''([^'']+)''\)')::timestamptz AS behind,
+    pg_total_relation_size(c.oid) AS bytes
+FROM pg_inherits AS i
+JOIN pg_class AS c ON c.oid = i.inhrelid
+WHERE i.inhparent = to_regclass(%(table)s)
+ORDER BY 1
+
+-- name: replay_begin
+-- Log the start of a replay.
+INSERT INTO {replay_log} (reason, selection) VALUES (%(reason)s, %(selection)s) RETURNING id
+
+-- name: replay_create_log
+-- Create the log of replays: who, when, why and which events. Needs CREATE on the schema the first time.
+CREATE TABLE IF NOT EXISTS {replay_log} (
+    id bigint PRIMARY KEY GENERATED ALWAYS AS IDENTITY,
+    started_at timestamptz NOT NULL DEFAULT now(),
+    who text NOT NULL DEFAULT session_user,
+    reason text NOT NULL,
+    selection text NOT NULL,
+    events bigint
+)
+
+-- name: replay_end
+-- Log the number of events that a replay has published.
+UPDATE {replay_log} SET events = %(events)s WHERE id = %(id)s
+
+-- name: replay_read_rows
+-- Read the rows of a selection in the order of their positions, or of their times; reads the whole table unless ids are given.
+SELECT
+    id::text, aggregate_type, aggregate_id, event_type, event_version::text, {payload_on_the_wire} AS payload,
+    occurred_at::text, traceparent, correlation_id, causation_id, headers::text
+FROM {rows} AS o
+WHERE (%(ids)s::{id_type}[] IS NULL OR id = ANY (%(ids)s::{id_type}[]))
+    AND (%(since)s::timestamptz IS NULL OR occurred_at >= %(since)s)
+    AND (%(until)s::timestamptz IS NULL OR occurred_at < %(until)s::timestamptz)
+    AND (%(aggregate_type)s::text IS NULL OR aggregate_type = %(aggregate_type)s)
+    AND (%(aggregate_id)s::text IS NULL OR aggregate_id = %(aggregate_id)s)
+ORDER BY o.position, o.occurred_at
+
+-- name: replay_set_session
+-- Set the output formats that Debezium uses.
+SELECT set_config('TimeZone', 'UTC', false), set_config('DateStyle', 'ISO', false)
+
+-- name: rows_by_contract_names
+-- Read an outbox with custom columns under the contract's column names. `headers` is a JSON array with the text of each further column that the record needs.
+SELECT
+    {id} AS id, {aggregate_type} AS aggregate_type, {aggregate_id} AS aggregate_id, {event_type} AS event_type,
+    NULL AS event_version, {payload} AS payload, {occurred_at} AS occurred_at, {position} AS position,
+    NULL AS traceparent, NULL AS correlation_id, NULL AS causation_id,
+    to_json(CAST(ARRAY[{texts}] AS text[])) AS headers
+FROM {table}
+
+-- name: set_iso_dates
+-- Print dates in ISO style, the only one that psycopg can parse.
+SELECT set_config('DateStyle', 'ISO', false)
+
+-- name: trace_read_rows
+-- Read the newest rows with an id or a key, and the transactions that wrote them; reads the whole table unless an id is given.
+SELECT
+    {id}::text, {aggregate_type}, {aggregate_id}, {event_type}::text, {occurred_at}, {position},
+    o.xmin::text::bigint, {relayed_at}::timestamptz, {cause}::text
+FROM {table} AS o
+WHERE (%(id)s::{id_type} IS NULL OR {id} = %(id)s::{id_type})
+    AND (%(key)s::text IS NULL OR {aggregate_id} = %(key)s)
+    AND (%(aggregate_type)s::text IS NULL OR {aggregate_type} = %(aggregate_type)s)
+    AND coalesce({occurred_at} >= %(since)s::timestamptz, true)
+ORDER BY 6 DESC, 5 DESC
+LIMIT %(limit)s

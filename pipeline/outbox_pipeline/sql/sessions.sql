@@ -1,0 +1,108 @@
+-- Sessions, the pipeline's lock and the server's settings.
+
+-- name: read_pipeline_lock_holder
+-- Read which session holds the advisory lock of a pipeline.
+SELECT a.pid, a.usename AS "user", a.application_name AS application, host(a.client_addr) AS address
+FROM pg_locks AS l
+JOIN pg_stat_activity AS a ON a.pid = l.pid
+WHERE l.locktype = 'advisory'
+    AND l.granted
+    AND l.objsubid = 1
+    AND l.database = (SELECT oid FROM pg_database WHERE datname = current_database())
+    AND (l.classid::bigint << 32) | l.objid::bigint = hashtextextended(%(key)s, 0)
+
+-- name: read_server
+-- Read the settings that logical decoding needs, and how many slots and WAL senders are in use.
+SELECT
+    pg_is_in_recovery() AS in_recovery,
+    (
+        SELECT jsonb_object_agg(name, jsonb_build_object('value', setting, 'unit', unit))
+        FROM pg_settings
+        WHERE name IN (
+            'wal_level', 'output_plugin_libraries', 'max_replication_slots', 'max_wal_senders',
+            'max_slot_wal_keep_size', 'wal_sender_timeout', 'idle_in_transaction_session_timeout',
+            'idle_replication_slot_timeout', 'synchronized_standby_slots', 'wal_keep_size'
+        )
+    ) AS settings,
+    (SELECT count(*) FROM pg_replication_slots) AS slots,
+    (SELECT count(*) FROM pg_stat_replication) AS senders,
+    (
+        SELECT coalesce(jsonb_agg(slot_name ORDER BY slot_name), '[]')
+        FROM pg_replication_slots
+        WHERE slot_type = 'physical' AND active
+    ) AS active_physical_slots,
+    (
+        SELECT CASE
+            WHEN bool_or(rolname = 'rds_superuser') THEN 'Amazon RDS'
+            WHEN bool_or(rolname = 'cloudsqlsuperuser') THEN 'Cloud SQL'
+            WHEN bool_or(rolname = 'azure_pg_admin') THEN 'Azure'
+            ELSE ''
+        END
+        FROM pg_roles
+        WHERE rolname IN ('rds_superuser', 'cloudsqlsuperuser', 'azure_pg_admin')
+    ) AS managed_by
+
+-- name: read_sessions_named
+-- Count the sessions of this database that have a given application name.
+SELECT count(*) FROM pg_stat_activity WHERE datname = current_database() AND application_name = %(name)s
+
+-- name: release_pipeline_lock
+-- Release the session-level advisory lock of a pipeline.
+SELECT pg_advisory_unlock(hashtextextended(%(key)s, 0)) AS given
+
+-- name: set_admin_session
+-- Turn off the idle time-outs of this session, and resolve function and operator names in pg_catalog only.
+SELECT
+    pg_catalog.set_config('search_path', 'pg_catalog, pg_temp', false),
+    pg_catalog.set_config('idle_session_timeout', '0', false)
+
+-- name: set_lock_timeout
+-- Limit how long this session waits for a lock, in milliseconds. While it waits, writers queue behind it.
+SELECT set_config('lock_timeout', %(milliseconds)s, false)
+
+-- name: set_statement_timeout
+-- Limit how long each statement of this transaction may take, in milliseconds.
+SELECT set_config('statement_timeout', %(milliseconds)s::text, true)
+
+-- name: try_pipeline_lock
+-- Take the session-level advisory lock of a pipeline, if it is free.
+SELECT pg_try_advisory_lock(hashtextextended(%(key)s, 0)) AS taken
+
+-- name: upgrade_read_server
+-- Read what matters for pg_upgrade: the end of the flushed log, other logical slots, prepared transactions, connected writers, and changed rights on pg_logical_emit_message.
+WITH function AS (
+    SELECT p.oid, p.proowner, coalesce(p.proacl, acldefault('f', p.proowner)) AS acl
+    FROM pg_proc AS p
+    WHERE p.pronamespace = 'pg_catalog'::regnamespace AND p.proname = 'pg_logical_emit_message'
+)
+SELECT
+    current_setting('server_version_num')::int / 10000 AS major,
+    current_database()::text AS database,
+    CASE WHEN NOT pg_is_in_recovery() THEN (pg_current_wal_flush_lsn() - '0/0')::bigint END AS flushed,
+    ARRAY(
+        SELECT slot_name::text FROM pg_replication_slots
+        WHERE slot_type = 'logical' AND NOT temporary AND slot_name <> ALL(%(slots)s::text[])
+        ORDER BY 1
+    ) AS other_slots,
+    (SELECT count(*) FROM pg_prepared_xacts) AS prepared,
+    ARRAY(
+        SELECT DISTINCT usename::text FROM pg_stat_activity
+        WHERE datname = current_database() AND pid <> pg_backend_pid()
+            AND (usename = ANY(%(writers)s::text[]) OR application_name = %(ticker)s)
+        ORDER BY 1
+    ) AS writers,
+    (SELECT NOT bool_and(has_function_privilege('public', f.oid, 'EXECUTE')) FROM function AS f) AS messages_revoked,
+    ARRAY(
+        SELECT DISTINCT pg_get_userbyid(granted.grantee)::text
+        FROM function AS f CROSS JOIN aclexplode(f.acl) AS granted
+        WHERE granted.grantee NOT IN (0, f.proowner)
+        ORDER BY 1
+    ) AS message_grantees,
+    ARRAY(
+        SELECT DISTINCT d.datname::text
+        FROM pg_shdepend AS s
+        JOIN function AS f ON s.classid = 'pg_proc'::regclass AND s.objid = f.oid
+        JOIN pg_database AS d ON d.oid = s.dbid
+        WHERE d.datname <> current_database()
+        ORDER BY 1
+    ) AS other_databases_with_grants

@@ -1,0 +1,235 @@
+-- Replication slots, log positions and open transactions.
+
+-- name: create_slot
+-- Create the slot; the server keeps WAL from this position on. Waits for open transactions that have written; needs REPLICATION.
+SELECT lsn::text FROM pg_create_logical_replication_slot({slot}, 'pgoutput')
+
+-- name: create_slot_pg17
+-- Create the slot; the server keeps WAL from this position on. Waits for open transactions that have written; needs REPLICATION.
+SELECT lsn::text FROM pg_create_logical_replication_slot({slot}, 'pgoutput', false, false, {failover})
+
+-- name: drop_slot
+-- Drop the slot and free the WAL that it kept; changes that the connector has not read yet are gone for good. Needs REPLICATION.
+SELECT pg_drop_replication_slot({slot})
+
+-- name: failover_read_server
+-- Read what decides whether a slot survives a promotion, on the primary or on the standby.
+SELECT
+    (SELECT system_identifier FROM pg_control_system()) AS system_identifier,
+    current_setting('server_version_num')::int / 10000 AS major,
+    pg_is_in_recovery() AS in_recovery,
+    (greatest(pg_last_wal_receive_lsn(), pg_last_wal_replay_lsn()) - '0/0')::bigint AS received,
+    current_setting('primary_slot_name') AS primary_slot,
+    array_remove(
+        regexp_split_to_array(coalesce(current_setting('synchronized_standby_slots', true), ''), '[\s,"]+'), ''
+    ) AS waits_for,
+    ARRAY(SELECT slot_name::text FROM pg_replication_slots WHERE slot_type = 'physical' AND active) AS standbys,
+    ARRAY(
+        SELECT slot_name::text FROM pg_replication_slots AS s WHERE (to_jsonb(s) ->> 'synced')::boolean
+    ) AS synced,
+    (
+        SELECT coalesce(jsonb_object_agg(s.slot_name, r.sent_lsn - '0/0'), '{}')
+        FROM pg_replication_slots AS s
+        JOIN pg_stat_replication AS r ON r.pid = s.active_pid
+    ) AS sent
+
+-- name: peek_removed_event
+-- Find an event that an idle slot holds and the outbox does not, without consuming it. Needs REPLICATION; decodes all WAL that the slot keeps.
+-- An Insert message has the table's oid at byte 2 and its first column at byte 14 (PostgreSQL docs: Logical Replication Message Formats).
+WITH inserted AS MATERIALIZED (
+    SELECT encode(substring(m.data FROM 14 FOR 36), 'escape') AS id
+    FROM pg_logical_slot_peek_binary_changes(
+        %(slot)s, NULL, NULL, 'proto_version', '1', 'publication_names', %(publication)s
+    ) AS m
+    WHERE substring(m.data FOR 5) = 'I'::bytea || oidsend(%(table)s::regclass)
+),
+events AS MATERIALIZED (
+    SELECT id::uuid FROM inserted WHERE id ~ '^[0-9a-f-]+$' AND id LIKE '________-____-____-____-____________'
+)
+SELECT e.id FROM events AS e WHERE NOT EXISTS (SELECT FROM {table} AS o WHERE o.id = e.id) LIMIT 1
+
+-- name: peek_slot
+-- Decode the first transaction that a slot would send, without consuming it. Needs REPLICATION; the slot must be idle.
+SELECT count(*) FROM pg_logical_slot_peek_binary_changes(
+    %(slot)s, NULL, 1, 'proto_version', '1', 'publication_names', %(publication)s
+)
+
+-- name: peek_slot_transactions
+-- Read the commit position and row count of each transaction that an idle slot still holds, without consuming them. Needs REPLICATION; decodes all WAL that the slot keeps.
+-- Rows of a heartbeat table do not count; an INSERT names its table's oid in bytes 2 to 5.
+WITH heartbeat AS (
+    SELECT substring(int8send(h.oid::bigint) FROM 5) AS relation
+    FROM pg_class AS o
+    JOIN pg_class AS h ON h.relnamespace = o.relnamespace AND h.relname = o.relname || '_heartbeat'
+),
+message AS (
+    SELECT
+        p.lsn,
+        p.xid,
+        chr(get_byte(p.data, 0)) AS kind,
+        get_byte(p.data, 0) = ascii('I')
+            AND substring(p.data FROM 2 FOR 4) NOT IN (SELECT relation FROM heartbeat) AS is_event,
+        CASE WHEN get_byte(p.data, 0) = ascii('B') THEN substring(p.data FROM 2 FOR 8) END AS commit_at
+    FROM pg_logical_slot_peek_binary_changes(
+        %(slot)s, NULL, NULL, 'proto_version', '1', 'publication_names', %(publication)s
+    ) AS p
+)
+SELECT
+    max(('x' || encode(m.commit_at, 'hex'))::bit(64)::bigint) AS commit_at,
+    count(*) FILTER (WHERE m.is_event) AS rows,
+    count(*) FILTER (WHERE m.is_event AND m.lsn <= %(position)s::text::pg_lsn) AS rows_up_to_position,
+    count(*) FILTER (
+        WHERE m.is_event AND m.xid::text = %(stored_xid)s AND m.lsn <= %(stored)s::text::pg_lsn
+    ) AS rows_delivered,
+    bool_or(m.kind = 'I' AND m.lsn = %(position)s::text::pg_lsn)
+        AND NOT bool_or(m.kind = 'B' AND m.lsn = %(position)s::text::pg_lsn) AS meets_position
+FROM message AS m
+GROUP BY m.xid::text
+ORDER BY commit_at
+
+-- name: read_last_checkpoint
+-- Read the time (epoch seconds) and redo position of the last checkpoint. At that time, the WAL had not passed that position.
+SELECT
+    extract(epoch FROM checkpoint_time)::float8 AS at,
+    pg_wal_lsn_diff(redo_lsn, '0/0')::bigint AS position
+FROM pg_control_checkpoint()
+
+-- name: read_log_end
+-- Read the end of the write-ahead log: written on a primary, replayed on a standby.
+SELECT (
+    CASE WHEN pg_is_in_recovery() THEN pg_last_wal_replay_lsn() ELSE pg_current_wal_lsn() END
+)::text AS position
+
+-- name: read_open_outbox_transactions
+-- Read the open and the prepared transactions that have written a published table, oldest first. Takes no lock on a table.
+WITH RECURSIVE published AS (
+    SELECT c.oid
+    FROM pg_publication_tables AS t
+    JOIN pg_namespace AS n ON n.nspname = t.schemaname
+    JOIN pg_class AS c ON c.relnamespace = n.oid AND c.relname = t.tablename
+    WHERE t.pubname = %(publication)s
+    UNION
+    SELECT oid FROM pg_class WHERE relkind = 'r' AND CAST(%(publication)s AS name) IS NULL -- decoderbufs sends every table
+    UNION
+    SELECT i.inhrelid
+    FROM pg_inherits AS i
+    JOIN published AS p ON i.inhparent = p.oid
+),
+writer AS (
+    SELECT DISTINCT l.pid, l.virtualtransaction
+    FROM pg_locks AS l
+    JOIN published AS t ON l.relation = t.oid
+    WHERE l.locktype = 'relation'
+        AND l.database = (SELECT d.oid FROM pg_database AS d WHERE d.datname = current_database())
+        AND l.mode = 'RowExclusiveLock'
+        AND l.granted
+)
+SELECT
+    a.pid,
+    NULL::text AS gid,
+    coalesce(a.usename::text, '') AS "user",
+    coalesce(a.application_name, '') AS application,
+    coalesce(extract(epoch FROM clock_timestamp() - a.xact_start), 0)::float8 AS age_seconds
+FROM writer AS w
+JOIN pg_stat_activity AS a ON a.pid = w.pid
+WHERE a.pid <> pg_backend_pid()
+    AND EXISTS (
+        SELECT FROM pg_locks AS x
+        WHERE x.locktype = 'transactionid' AND x.pid = w.pid AND x.mode = 'ExclusiveLock'
+    )
+UNION ALL
+SELECT
+    NULL::int,
+    p.gid,
+    coalesce(p.owner::text, ''),
+    '',
+    extract(epoch FROM clock_timestamp() - p.prepared)::float8
+FROM writer AS w
+JOIN pg_locks AS x ON x.virtualtransaction = w.virtualtransaction AND x.pid IS NULL
+JOIN pg_prepared_xacts AS p ON p.transaction = x.transactionid
+WHERE w.pid IS NULL AND x.locktype = 'transactionid'
+ORDER BY age_seconds DESC
+
+-- name: read_open_writers
+-- Read the open and prepared transactions that have written, oldest first: a new slot waits for them, an existing slot keeps their WAL.
+SELECT
+    pid,
+    NULL AS gid,
+    coalesce(usename, 'an unknown role') AS "user",
+    coalesce(application_name, '') AS application,
+    extract(epoch FROM clock_timestamp() - xact_start)::float8 AS age_seconds
+FROM pg_stat_activity
+WHERE backend_xid IS NOT NULL AND xact_start IS NOT NULL AND pid <> pg_backend_pid()
+UNION ALL
+SELECT NULL, gid, coalesce(owner, 'an unknown role'), '', extract(epoch FROM clock_timestamp() - prepared)::float8
+FROM pg_prepared_xacts
+ORDER BY age_seconds DESC
+
+-- name: read_slot
+-- Read a replication slot and who uses it (PostgreSQL 14 and 15).
+SELECT
+    s.plugin,
+    s.slot_type AS kind,
+    s.database,
+    s.temporary,
+    s.active,
+    s.active_pid,
+    a.usename AS active_user,
+    a.application_name AS active_application,
+    s.wal_status,
+    s.restart_lsn::text,
+    s.confirmed_flush_lsn::text,
+    s.safe_wal_size,
+    NULL::boolean AS conflicting,
+    NULL::text AS invalidation_reason,
+    NULL::boolean AS failover,
+    NULL::timestamptz AS inactive_since
+FROM pg_replication_slots AS s
+LEFT JOIN pg_stat_activity AS a ON a.pid = s.active_pid
+WHERE s.slot_name = %(name)s
+
+-- name: read_slot_pg16
+-- Read a replication slot and who uses it (PostgreSQL 16).
+SELECT
+    s.plugin,
+    s.slot_type AS kind,
+    s.database,
+    s.temporary,
+    s.active,
+    s.active_pid,
+    a.usename AS active_user,
+    a.application_name AS active_application,
+    s.wal_status,
+    s.restart_lsn::text,
+    s.confirmed_flush_lsn::text,
+    s.safe_wal_size,
+    s.conflicting,
+    NULL::text AS invalidation_reason,
+    NULL::boolean AS failover,
+    NULL::timestamptz AS inactive_since
+FROM pg_replication_slots AS s
+LEFT JOIN pg_stat_activity AS a ON a.pid = s.active_pid
+WHERE s.slot_name = %(name)s
+
+-- name: read_slot_pg17
+-- Read a replication slot and who uses it (PostgreSQL 17 and later).
+SELECT
+    s.plugin,
+    s.slot_type AS kind,
+    s.database,
+    s.temporary,
+    s.active,
+    s.active_pid,
+    a.usename AS active_user,
+    a.application_name AS active_application,
+    s.wal_status,
+    s.restart_lsn::text,
+    s.confirmed_flush_lsn::text,
+    s.safe_wal_size,
+    s.conflicting,
+    s.invalidation_reason,
+    s.failover,
+    s.inactive_since
+FROM pg_replication_slots AS s
+LEFT JOIN pg_stat_activity AS a ON a.pid = s.active_pid
+WHERE s.slot_name = %(name)s

@@ -1,2 +1,0 @@
--- Forget who publishes the outbox, so that the relay asks again which rows are published.
-DELETE FROM {publisher}

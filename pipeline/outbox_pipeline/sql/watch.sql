@@ -1,0 +1,354 @@
+-- What the watch samples.
+
+-- name: watch_changed_rows
+-- Count the rows that were ever inserted, updated or deleted in some tables, by the statistics.
+SELECT CAST(coalesce(sum(
+    pg_stat_get_tuples_inserted(oid) + pg_stat_get_tuples_updated(oid) + pg_stat_get_tuples_deleted(oid)
+), 0) AS bigint)
+FROM unnest(CAST(%(tables)s AS oid[])) AS oid
+
+-- name: watch_dead_letters
+-- Count the outbox's dead letters: all, those that RabbitMQ could not route, and those that block their aggregates (each up to `limit`). List the newest ids.
+SELECT jsonb_build_object(
+    'dead_letters', (SELECT count(*) FROM (SELECT FROM {dead_letter} LIMIT %(limit)s) AS d),
+    'unroutable', (
+        SELECT count(*) FROM (SELECT cause FROM {dead_letter} LIMIT %(limit)s) AS u WHERE starts_with(cause, {unroutable})
+    ),
+    'blocking', (SELECT count(*) FROM (SELECT FROM {dead_letter} WHERE blocks LIMIT %(limit)s) AS b),
+    'ids', ARRAY(
+        SELECT id::text FROM (SELECT id, failed_at FROM {dead_letter} LIMIT %(limit)s) AS n
+        ORDER BY failed_at DESC LIMIT 1000
+    )
+) AS counts
+
+-- name: watch_oldest_event
+-- Read the age of the oldest row of the outbox, in seconds. Needs SELECT on it; takes an ACCESS SHARE lock.
+-- Ids are UUIDv7, so the primary key finds the oldest row.
+SELECT extract(epoch FROM clock_timestamp() - occurred_at) AS seconds FROM {table} ORDER BY id LIMIT 1
+
+-- name: watch_oldest_event_adopted
+-- Read the age of the row with the lowest id, in seconds, or NULL if ids are not ordered by time.
+-- Needs SELECT on the table; takes an ACCESS SHARE lock; uses the primary key.
+SELECT CASE WHEN {ordered} THEN extract(epoch FROM clock_timestamp() - {occurred_at}) END AS seconds
+FROM {table} ORDER BY {id} LIMIT 1
+
+-- name: watch_publication
+-- Read whether the publication covers the outbox table, by itself or through all of its partitions. Catalogs only:
+-- the view pg_publication_tables would lock the tables (from PostgreSQL 16 on).
+WITH RECURSIVE publication AS (SELECT * FROM pg_publication WHERE pubname = %(publication)s),
+members AS (
+    SELECT r.prrelid AS oid FROM pg_publication_rel AS r JOIN publication AS p ON p.oid = r.prpubid
+),
+tree AS (
+    SELECT c.oid, c.relkind, c.oid IN (SELECT oid FROM members) AS covered
+    FROM pg_class AS c
+    JOIN pg_namespace AS n ON n.oid = c.relnamespace
+    WHERE n.nspname = %(schema)s AND c.relname = %(table)s AND c.relkind IN ('r', 'p')
+    UNION
+    SELECT c.oid, c.relkind, t.covered OR c.oid IN (SELECT oid FROM members)
+    FROM tree AS t
+    JOIN pg_inherits AS i ON i.inhparent = t.oid
+    JOIN pg_class AS c ON c.oid = i.inhrelid
+)
+SELECT jsonb_build_object(
+    'publishes_insert', p.pubinsert,
+    'covers_table', p.puballtables OR coalesce(
+        (SELECT bool_and(covered) FROM tree WHERE relkind = 'r'), (SELECT bool_and(covered) FROM tree), FALSE
+    ),
+    'covers_heartbeat', EXISTS (
+        SELECT FROM pg_class AS c JOIN pg_namespace AS n ON n.oid = c.relnamespace
+        WHERE n.nspname = %(schema)s AND c.relname = %(heartbeat)s
+            AND (p.puballtables OR c.oid IN (SELECT oid FROM members))
+    ),
+    'row_filter', FALSE,
+    'column_list', FALSE
+) AS publication
+FROM publication AS p
+
+-- name: watch_publication_pg15
+-- Read whether the publication covers the outbox table, by itself, its schema, or through all of its partitions, and
+-- whether a row filter restricts it. Catalogs only: the view pg_publication_tables would lock the tables.
+WITH RECURSIVE publication AS (SELECT * FROM pg_publication WHERE pubname = %(publication)s),
+members AS (
+    SELECT r.prrelid AS oid, r.prqual IS NOT NULL AS filtered, r.prattrs IS NOT NULL AS narrowed
+    FROM pg_publication_rel AS r JOIN publication AS p ON p.oid = r.prpubid
+    UNION ALL
+    SELECT c.oid, FALSE, FALSE
+    FROM pg_publication_namespace AS s
+    JOIN publication AS p ON p.oid = s.pnpubid
+    JOIN pg_class AS c ON c.relnamespace = s.pnnspid
+),
+tree AS (
+    SELECT c.oid, c.relkind, c.oid IN (SELECT oid FROM members) AS covered
+    FROM pg_class AS c
+    JOIN pg_namespace AS n ON n.oid = c.relnamespace
+    WHERE n.nspname = %(schema)s AND c.relname = %(table)s AND c.relkind IN ('r', 'p')
+    UNION
+    SELECT c.oid, c.relkind, t.covered OR c.oid IN (SELECT oid FROM members)
+    FROM tree AS t
+    JOIN pg_inherits AS i ON i.inhparent = t.oid
+    JOIN pg_class AS c ON c.oid = i.inhrelid
+)
+SELECT jsonb_build_object(
+    'publishes_insert', p.pubinsert,
+    'covers_table', p.puballtables OR coalesce(
+        (SELECT bool_and(covered) FROM tree WHERE relkind = 'r'), (SELECT bool_and(covered) FROM tree), FALSE
+    ),
+    'covers_heartbeat', EXISTS (
+        SELECT FROM pg_class AS c JOIN pg_namespace AS n ON n.oid = c.relnamespace
+        WHERE n.nspname = %(schema)s AND c.relname = %(heartbeat)s
+            AND (p.puballtables OR c.oid IN (SELECT oid FROM members))
+    ),
+    'row_filter', NOT p.puballtables
+        AND EXISTS (SELECT FROM members AS m JOIN tree AS t ON t.oid = m.oid WHERE m.filtered),
+    'column_list', NOT p.puballtables
+        AND EXISTS (SELECT FROM members AS m JOIN tree AS t ON t.oid = m.oid WHERE m.narrowed)
+) AS publication
+FROM publication AS p
+
+-- name: watch_publisher
+-- Read the stored publisher of the outbox, and why it was stored.
+SELECT jsonb_build_object('publisher', road, 'why', why, 'at', extract(epoch FROM since)) AS stored FROM {publisher}
+
+-- name: watch_relay_objects
+-- Read which of the relay's tables this role may read, how its index computes a row's shard, its workers, the shards that they own, and whether a switch is running. Catalogs and pg_locks only.
+WITH objects AS (
+    SELECT
+        c.oid, c.relname, c.relkind,
+        has_schema_privilege(n.oid, 'USAGE') AND has_table_privilege(c.oid, 'SELECT') AS readable
+    FROM pg_class AS c
+    JOIN pg_namespace AS n ON n.oid = c.relnamespace
+    WHERE n.nspname = %(schema)s
+        AND c.relname = ANY(ARRAY[%(publisher)s, %(settings)s, %(dead_letter)s, %(index)s])
+),
+locks AS (
+    SELECT l.objid, l.mode
+    FROM pg_locks AS l
+    WHERE EXISTS (SELECT FROM objects WHERE relname = %(settings)s)
+        AND l.locktype = 'advisory' AND l.objsubid = 2 AND l.granted
+        AND l.database = (SELECT oid FROM pg_database WHERE datname = current_database())
+        AND CAST(l.classid AS bigint) = (CAST(hashtext(%(lock)s) AS bigint) & 4294967295)
+)
+SELECT jsonb_build_object(
+    'readable', (SELECT coalesce(jsonb_object_agg(relname, readable), '{}') FROM objects WHERE relkind = 'r'),
+    'shard_of', (
+        SELECT pg_get_indexdef(i.indexrelid, 1, TRUE)
+        FROM pg_index AS i
+        JOIN objects AS o ON o.oid = i.indexrelid
+        WHERE i.indisvalid AND o.relname = %(index)s
+    ),
+    'workers', (SELECT count(*) FROM locks WHERE objid = 0 AND mode = 'ShareLock'),
+    'switching', EXISTS (SELECT FROM locks WHERE objid = 0 AND mode = 'ExclusiveLock'),
+    'held', (SELECT coalesce(jsonb_agg(CAST(objid AS bigint) - 1), '[]') FROM locks WHERE objid > 0)
+) AS objects
+
+-- name: watch_relay_oldest
+-- Read the age in seconds of the oldest row, and of the oldest row that no dead letter blocks. Uses the relay's index to find each shard's first row.
+SELECT jsonb_build_object(
+    'oldest', extract(epoch FROM clock_timestamp() - min(a.occurred_at)),
+    'oldest_free', extract(epoch FROM clock_timestamp() - min(b.occurred_at))
+) AS ages
+FROM generate_series(0, %(shards)s - 1) AS s (shard)
+LEFT JOIN LATERAL (
+    SELECT o.occurred_at FROM {rows} AS o WHERE {shard_of} = s.shard ORDER BY o.position LIMIT 1
+) AS a ON TRUE
+LEFT JOIN LATERAL (
+    SELECT o.occurred_at
+    FROM {rows} AS o
+    WHERE {shard_of} = s.shard
+        AND (
+            NOT EXISTS (SELECT FROM {dead_letter} WHERE blocks)
+            OR NOT EXISTS (
+                SELECT FROM {dead_letter} AS d
+                WHERE d.blocks AND d.aggregate_type = o.aggregate_type AND d.aggregate_id = o.aggregate_id
+                    AND d.position <= o.position
+            )
+        )
+    ORDER BY o.position
+    LIMIT 1
+) AS b ON TRUE
+
+-- name: watch_relay_state
+-- Read the relay's settings, and whether a switch to the connector has begun.
+SELECT jsonb_build_object(
+    'pipeline', s.pipeline,
+    'shards', s.shards,
+    'switch_begun', s.until_position IS NOT NULL
+) AS state
+FROM {settings} AS s
+
+-- name: watch_sample
+-- Read the watch's sample: one JSON document, all of it from one snapshot. Catalogs and statistics only (AccessShare);
+-- any role may run it, pg_monitor sees more. Ages are in seconds, positions in bytes, times as epoch seconds.
+WITH RECURSIVE outbox AS (
+    SELECT c.oid, c.relkind, c.relpages, c.reltuples
+    FROM pg_class AS c
+    JOIN pg_namespace AS n ON n.oid = c.relnamespace
+    WHERE n.nspname = %(schema)s AND c.relname = %(table)s AND c.relkind IN ('r', 'p')
+),
+tree AS (
+    SELECT * FROM outbox
+    UNION
+    SELECT c.oid, c.relkind, c.relpages, c.reltuples
+    FROM tree AS t
+    JOIN pg_inherits AS i ON i.inhparent = t.oid
+    JOIN pg_class AS c ON c.oid = i.inhrelid
+),
+-- The functions behind pg_stat_all_tables. Joining that view would compute it for every table of the database.
+totals AS (
+    SELECT
+        sum(pg_stat_get_tuples_inserted(oid)) AS inserted, sum(pg_stat_get_tuples_deleted(oid)) AS deleted,
+        sum(pg_stat_get_live_tuples(oid)) AS live, sum(pg_stat_get_dead_tuples(oid)) AS dead,
+        max(pg_stat_get_last_autovacuum_time(oid)) AS autovacuum_at,
+        sum(relpages) AS pages, sum(greatest(reltuples, 0)) AS tuples
+    FROM tree
+    WHERE relkind = 'r'
+),
+activity AS (SELECT * FROM pg_stat_activity),
+position AS (
+    SELECT CASE
+        WHEN NOT pg_is_in_recovery() THEN pg_current_wal_lsn()
+        ELSE greatest(pg_last_wal_receive_lsn(), pg_last_wal_replay_lsn())
+    END AS lsn
+),
+checkpoint AS (SELECT * FROM pg_control_checkpoint())
+SELECT jsonb_build_object(
+    'server', jsonb_build_object(
+        'version', CAST(current_setting('server_version_num') AS integer),
+        'system_identifier', CAST((SELECT system_identifier FROM pg_control_system()) AS text),
+        'timeline', (SELECT timeline_id FROM checkpoint),
+        'started_at', extract(epoch FROM pg_postmaster_start_time()),
+        'clock', extract(epoch FROM clock_timestamp()),
+        'in_recovery', pg_is_in_recovery(),
+        'wal_position', pg_wal_lsn_diff((SELECT lsn FROM position), '0/0'),
+        'redo_position', pg_wal_lsn_diff((SELECT redo_lsn FROM checkpoint), '0/0'),
+        'checkpoint_at', extract(epoch FROM (SELECT checkpoint_time FROM checkpoint)),
+        'archive_failing', (
+            SELECT coalesce(last_failed_time > coalesce(last_archived_time, '-infinity'), FALSE)
+            FROM pg_stat_archiver
+        ),
+        'monitor', pg_has_role('pg_monitor', 'USAGE'),
+        'may_list_wal', has_function_privilege('pg_ls_waldir()', 'EXECUTE')
+    ),
+    'settings', (
+        SELECT jsonb_object_agg(name, jsonb_build_array(setting, unit))
+        FROM pg_settings WHERE name = ANY(%(settings)s)
+    ),
+    'slots', (
+        SELECT coalesce(jsonb_agg(jsonb_build_object(
+            'row', to_jsonb(s),
+            'restart', pg_wal_lsn_diff(s.restart_lsn, '0/0'),
+            'confirmed', pg_wal_lsn_diff(s.confirmed_flush_lsn, '0/0'),
+            'xmin_age', age(s.xmin),
+            'catalog_xmin_age', age(s.catalog_xmin),
+            'spill_bytes', d.spill_bytes,
+            'total_txns', d.total_txns
+        )), '[]')
+        FROM pg_replication_slots AS s
+        LEFT JOIN pg_stat_replication_slots AS d ON d.slot_name = s.slot_name
+    ),
+    'senders', (
+        SELECT coalesce(jsonb_agg(jsonb_build_object(
+            'pid', a.pid,
+            'backend_type', a.backend_type,
+            'user', a.usename,
+            'application', a.application_name,
+            'client', host(a.client_addr),
+            'state', r.state,
+            'sent', pg_wal_lsn_diff(r.sent_lsn, '0/0'),
+            'flush_lag', extract(epoch FROM r.flush_lag),
+            'reply_at', extract(epoch FROM r.reply_time),
+            'wait_event', a.wait_event
+        )), '[]')
+        FROM activity AS a
+        LEFT JOIN pg_stat_replication AS r ON r.pid = a.pid
+        WHERE r.pid IS NOT NULL OR a.pid IN (SELECT active_pid FROM pg_replication_slots)
+    ),
+    'holders', (
+        SELECT coalesce(jsonb_agg(to_jsonb(h) ORDER BY greatest(h.xid_age, h.xmin_age) DESC), '[]')
+        FROM (
+            SELECT * FROM (
+                SELECT
+                    'backend' AS kind, a.pid, NULL AS gid, CAST(a.datname AS text) AS database,
+                    CAST(a.usename AS text) AS "user", a.application_name AS application, a.state,
+                    CAST(CAST(a.backend_xid AS text) AS bigint) AS xid,
+                    age(a.backend_xid) AS xid_age, age(a.backend_xmin) AS xmin_age,
+                    extract(epoch FROM clock_timestamp() - a.xact_start) AS seconds
+                FROM activity AS a
+                WHERE
+                    (a.backend_xid IS NOT NULL OR a.backend_xmin IS NOT NULL)
+                    AND a.pid <> pg_backend_pid()
+                    AND a.backend_type IS DISTINCT FROM 'walsender'
+                UNION ALL
+                SELECT
+                    'prepared', NULL, p.gid, CAST(p.database AS text), CAST(p.owner AS text), NULL, NULL,
+                    CAST(CAST(p.transaction AS text) AS bigint), age(p.transaction), NULL,
+                    extract(epoch FROM clock_timestamp() - p.prepared)
+                FROM pg_prepared_xacts AS p
+            ) AS every_holder
+            ORDER BY greatest(xid_age, xmin_age) DESC
+            LIMIT 20
+        ) AS h
+    ),
+    'outbox', (
+        SELECT jsonb_build_object(
+            'inserted', t.inserted,
+            'deleted', t.deleted,
+            'live', t.live,
+            'dead', t.dead,
+            'autovacuum_seconds', extract(epoch FROM clock_timestamp() - t.autovacuum_at),
+            'pages', t.pages,
+            'rows', t.tuples,
+            'unlogged', (SELECT relpersistence = 'u' FROM pg_class WHERE oid = o.oid),
+            'readable', has_table_privilege(o.oid, 'SELECT')
+                AND has_schema_privilege(CAST(%(schema)s AS text), 'USAGE'),
+            'stats_reset_at', (
+                SELECT extract(epoch FROM pg_stat_get_db_stat_reset_time(oid))
+                FROM pg_database WHERE datname = current_database()
+            )
+        )
+        FROM outbox AS o, totals AS t
+    ),
+    'tickers', (
+        SELECT count(*) FROM activity
+        WHERE application_name = %(ticker)s AND %(ticker)s <> '' AND datname = current_database()
+    )
+) AS sample
+
+-- name: watch_session
+-- Set up the watch's session: read-only, short statement and lock time-outs, no idle time-out between transactions, names resolved in pg_catalog only.
+-- Its statements take longer to plan or compile than to run, so each is planned once and none is compiled.
+SELECT
+    pg_catalog.set_config('search_path', 'pg_catalog, pg_temp', FALSE),
+    pg_catalog.set_config('default_transaction_read_only', 'on', FALSE),
+    pg_catalog.set_config('plan_cache_mode', 'force_generic_plan', FALSE),
+    pg_catalog.set_config('jit', 'off', FALSE),
+    pg_catalog.set_config('statement_timeout', %(statement_timeout)s, FALSE),
+    pg_catalog.set_config('lock_timeout', %(lock_timeout)s, FALSE),
+    pg_catalog.set_config('idle_in_transaction_session_timeout', '10s', FALSE),
+    pg_catalog.set_config('idle_session_timeout', '0', FALSE)
+
+-- name: watch_shard_filter
+-- Read the row filter of a shard's publication: PostgreSQL 14 has none.
+SELECT '' AS row_filter
+
+-- name: watch_shard_filter_pg15
+-- Read the row filter that applies to the outbox in the publication of a shard; '' if none does. AccessShare.
+-- No row if the table is not a member by its name.
+SELECT CASE
+    WHEN EXISTS (SELECT FROM pg_publication_namespace AS s WHERE s.pnpubid = p.oid AND s.pnnspid = n.oid) THEN ''
+    ELSE coalesce(pg_get_expr(r.prqual, r.prrelid), '')
+END AS row_filter
+FROM pg_publication AS p
+JOIN pg_publication_rel AS r ON r.prpubid = p.oid
+JOIN pg_class AS c ON c.oid = r.prrelid
+JOIN pg_namespace AS n ON n.oid = c.relnamespace
+WHERE p.pubname = %(publication)s AND n.nspname = %(schema)s AND c.relname = %(table)s
+
+-- name: watch_wal_size
+-- Read the total size of the files in pg_wal. Needs EXECUTE on pg_ls_waldir(), which pg_monitor has; reads no table.
+SELECT coalesce(sum(size), 0) AS bytes FROM pg_ls_waldir()
+
+-- name: watch_webhook_endpoints
+-- Read the state and backlog of the webhook endpoints, from the view that outboxctl inbox init --webhooks creates.
+SELECT name, state, waiting, dead, oldest_waiting_seconds, last_error FROM {webhook_status} ORDER BY name
