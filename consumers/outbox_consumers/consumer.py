@@ -14,7 +14,7 @@ import psycopg
 
 from outbox_connectors.definition import Secret
 from outbox_connectors.record import OutboxEvent
-from outbox_connectors.service.signals import Stopping
+from outbox_connectors.shared.service.signals import Stopping
 from outbox_consumers.errors import UsageError
 from outbox_consumers.event import Event
 from outbox_consumers.failures.dead_letter import DeadLetterLimit, DeadLetterLimiter, DeadLetters

@@ -15,10 +15,10 @@ from uuid import UUID
 
 from confluent_kafka import Message
 
-from outbox_connectors.clients.record_headers import Headers, header_value, read_headers
 from outbox_connectors.event.payload_classes import InvalidPayload, is_payload_class, reader_of, to_json
 from outbox_connectors.record import JsonText, time_text
-from outbox_connectors.text.escaping import excerpt
+from outbox_connectors.shared.clients.record_headers import Headers, header_value, read_headers
+from outbox_connectors.shared.text.escaping import excerpt
 from outbox_consumers.errors import UnreadablePayload, UsageError
 from outbox_consumers.identity import (
     ID_HEADER,

@@ -14,7 +14,7 @@ from hashlib import sha1
 from typing import Final
 from uuid import UUID, uuid5
 
-from outbox_connectors.clients.record_headers import Headers, header_value
+from outbox_connectors.shared.clients.record_headers import Headers, header_value
 from outbox_consumers.errors import UsageError
 
 ID_HEADER: Final = "id"

@@ -37,7 +37,12 @@ from uuid import UUID
 from psycopg import errors, sql
 from uuid_utils.compat import uuid7
 
-from outbox_connectors.clients.drivers import (
+from outbox_connectors.definition import Payload, TableName
+from outbox_connectors.event import Encoded, InvalidField, InvalidJson, encode
+from outbox_connectors.event.payload_classes import is_encoded, is_payload_class
+from outbox_connectors.event.trace_context import current_traceparent
+from outbox_connectors.record import WRITTEN, EventFields, JsonText, OutboxEvent
+from outbox_connectors.shared.clients.drivers import (
     Rows,
     Steps,
     async_transaction_of,
@@ -47,11 +52,6 @@ from outbox_connectors.clients.drivers import (
     sqlstate_of,
     transaction_of,
 )
-from outbox_connectors.definition import Payload, TableName
-from outbox_connectors.event import Encoded, InvalidField, InvalidJson, encode
-from outbox_connectors.event.payload_classes import is_encoded, is_payload_class
-from outbox_connectors.event.trace_context import current_traceparent
-from outbox_connectors.record import WRITTEN, EventFields, JsonText, OutboxEvent
 from outbox_pipeline import sql as statements
 from outbox_pipeline.errors import EventError, UsageError
 from outbox_pipeline.outbox_table import (

@@ -15,7 +15,8 @@ from uuid import UUID
 
 from psycopg import errors, sql
 
-from outbox_connectors.clients.drivers import (
+from outbox_connectors.record import WRITTEN, OutboxEvent
+from outbox_connectors.shared.clients.drivers import (
     Steps,
     async_transaction_of,
     must_be_awaited,
@@ -24,7 +25,6 @@ from outbox_connectors.clients.drivers import (
     sqlstate_of,
     transaction_of,
 )
-from outbox_connectors.record import WRITTEN, OutboxEvent
 from outbox_pipeline import sql as statements
 from outbox_pipeline.errors import UsageError
 from outbox_pipeline.outbox import DEFAULT_TABLE

@@ -24,7 +24,7 @@ from benchmarks.figures import Figure, Goal
 from benchmarks.rounds import Log
 from benchmarks.servers import Servers
 from outbox_connectors.definition import Definition
-from outbox_connectors.loading import loads
+from outbox_connectors.definition_file.loading import loads
 from outbox_pipeline.operations import audit
 from outbox_pipeline.provision import tables
 from outbox_pipeline.servers import postgres

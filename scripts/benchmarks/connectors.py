@@ -17,8 +17,8 @@ from benchmarks import connector_configs
 from benchmarks.connector_configs import DEFAULTS, OURS, TUNED
 from benchmarks.servers import ROOT, Servers
 from benchmarks.startup import OUTBOXCTL
-from outbox_connectors import loading
 from outbox_connectors.definition import Definition
+from outbox_connectors.definition_file import loading
 from outbox_pipeline.connect.client import ConnectClient
 from outbox_pipeline.servers import topics
 

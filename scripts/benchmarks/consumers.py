@@ -24,8 +24,8 @@ from benchmarks.plain_loops import (
 )
 from benchmarks.rounds import Log, rotated
 from benchmarks.servers import Servers
-from outbox_connectors import loading
 from outbox_connectors.definition import TopicSpec
+from outbox_connectors.definition_file import loading
 from outbox_connectors.errors import Failed
 from outbox_connectors.event import record_of
 from outbox_connectors.record import Record

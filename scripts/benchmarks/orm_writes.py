@@ -24,7 +24,7 @@ from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column
 from benchmarks.figures import Figure, Goal
 from benchmarks.rounds import Log, rotated
 from benchmarks.servers import Servers
-from outbox_connectors import loading
+from outbox_connectors.definition_file import loading
 from outbox_pipeline import outbox
 from outbox_pipeline.provision import tables
 

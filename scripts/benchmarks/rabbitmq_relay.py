@@ -17,10 +17,10 @@ from benchmarks.figures import Figure, Goal
 from benchmarks.rounds import Log
 from benchmarks.servers import running
 from local_stack.rabbitmq import PROGRAM
-from outbox_connectors import starting_file
 from outbox_connectors.definition import Definition
+from outbox_connectors.definition_file import starting_file
+from outbox_connectors.definition_file.loading import loads
 from outbox_connectors.errors import Failed
-from outbox_connectors.loading import loads
 from outbox_pipeline import relay
 from outbox_pipeline.relay import relay_objects
 from outbox_pipeline.servers import postgres

@@ -21,7 +21,7 @@ from benchmarks.figures import Figure, Goal
 from benchmarks.rounds import Log
 from benchmarks.servers import Servers
 from outbox_connectors.definition import Definition
-from outbox_connectors.loading import loads
+from outbox_connectors.definition_file.loading import loads
 from outbox_pipeline import outbox
 from outbox_pipeline.provision import checkpoint_table, tables
 from outbox_pipeline.reconciliation import Reconciler

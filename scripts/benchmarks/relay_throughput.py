@@ -24,7 +24,7 @@ from benchmarks.latency import WARM_UP_SECONDS, Listener, commit_at_rate, commit
 from benchmarks.rounds import Log
 from benchmarks.servers import ROOT, Servers
 from outbox_connectors.definition import Definition, TopicSpec
-from outbox_connectors.loading import loads
+from outbox_connectors.definition_file.loading import loads
 from outbox_pipeline import relay
 from outbox_pipeline.relay import relay_objects
 from outbox_pipeline.relay.wakeup import Waiter

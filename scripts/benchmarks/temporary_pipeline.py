@@ -16,8 +16,8 @@ from psycopg import sql
 from benchmarks.backlog import EVENTS_PER_TRANSACTION, write_events
 from benchmarks.connectors import AGGREGATE_TYPE, wait_until
 from benchmarks.servers import Servers
-from outbox_connectors import loading
 from outbox_connectors.definition import Definition
+from outbox_connectors.definition_file import loading
 from outbox_pipeline import provision
 from outbox_pipeline.cli.provision import systems
 from outbox_pipeline.connect.client import ConnectClient

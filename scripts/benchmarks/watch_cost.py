@@ -23,9 +23,9 @@ from benchmarks.sizes import LONG
 from benchmarks.startup import OUTBOXCTL
 from outbox_connectors.definition import TableName
 from outbox_connectors.errors import ExitCode
-from outbox_pipeline.watch.assess import Assessment, verdict_of
-from outbox_pipeline.watch.facts import facts_of
-from outbox_pipeline.watch.long_running import WatchCounts, WatchState
+from outbox_pipeline.watch.assessment.assess import Assessment, verdict_of
+from outbox_pipeline.watch.assessment.long_running import WatchCounts, WatchState
+from outbox_pipeline.watch.estimates.facts import facts_of
 from outbox_pipeline.watch.output.metrics import exposition
 from outbox_pipeline.watch.past.history import History, remember
 from outbox_pipeline.watch.sources.postgres import PostgresSource

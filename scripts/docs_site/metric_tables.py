@@ -13,9 +13,9 @@ from outbox_consumers.durable.health import MonitoredWorker
 from outbox_consumers.processes.counters import ConsumerCounters
 from outbox_consumers.processes.health import MonitoredConsumer, ProcessState
 from outbox_pipeline.relay.health import MonitoredRelay
-from outbox_pipeline.watch.assess import Assessment, verdict_of
-from outbox_pipeline.watch.facts import facts_of
-from outbox_pipeline.watch.long_running import WatchCounts
+from outbox_pipeline.watch.assessment.assess import Assessment, verdict_of
+from outbox_pipeline.watch.assessment.long_running import WatchCounts
+from outbox_pipeline.watch.estimates.facts import facts_of
 from outbox_pipeline.watch.output.metrics import exposition
 from outbox_pipeline.watch.sources.rabbitmq_sample import BoundQueue, RabbitMQSample
 from outbox_pipeline.watch.thresholds import Thresholds

@@ -24,8 +24,8 @@ from psycopg import sql
 from fixtures.provision import PROGRAM, overlaid, run_outboxctl, site_document
 from fixtures.stack import Database, Stack, run, running_stack
 from local_stack.java import FLAGS_VARIABLE
+from outbox_connectors.definition_file.loading import load
 from outbox_connectors.errors import ExitCode
-from outbox_connectors.loading import load
 from outbox_connectors.record import partition_of
 from outbox_pipeline import outbox, provision
 from outbox_pipeline.cli.provision import systems

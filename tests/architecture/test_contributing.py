@@ -1,4 +1,4 @@
-"""The page for contributors names rooms and files that exist, and leaves no room out."""
+"""The page for contributors names packages and files that exist, and leaves no package out."""
 
 from __future__ import annotations
 
@@ -33,8 +33,8 @@ def test_map_leads_to_places_that_exist() -> None:
 
 
 @pytest.mark.parametrize("package", PACKAGES)
-def test_every_room_is_described(package: str) -> None:
-    named = {name for cell, _ in rows(f"| room of `{package}` |") for name in paths(cell)}
+def test_every_subpackage_is_described(package: str) -> None:
+    named = {name for cell, _ in rows(f"| in `{package}` |") for name in paths(cell)}
     assert [name for name in named if not (ROOT / package / name).exists()] == []
-    rooms = {f"{folder.parent.name}/" for folder in (ROOT / package).glob("*/__init__.py")} - {"sql/"}
-    assert rooms - named == set()
+    subpackages = {f"{folder.parent.name}/" for folder in (ROOT / package).glob("*/__init__.py")} - {"sql/"}
+    assert subpackages - named == set()

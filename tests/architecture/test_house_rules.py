@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from outbox_connectors.clients.statements import variants
+from outbox_connectors.shared.clients.statements import variants
 
 ROOT = Path(__file__).parents[2]
 PACKAGES = {
@@ -164,7 +164,7 @@ def test_fixture_names_are_unique() -> None:
 
 
 @pytest.mark.parametrize("name", PACKAGES)
-def test_a_package_has_at_most_sixteen_rooms(name: str) -> None:
+def test_a_package_has_at_most_sixteen_parts(name: str) -> None:
     inside = [path.relative_to(PACKAGES[name]) for path in PYTHON if path.is_relative_to(PACKAGES[name])]
     assert len({path.parts[0] for path in inside} - {"__init__.py"}) <= 16
 

@@ -79,7 +79,7 @@ def test_wheel_installs_exactly_three_packages(tmp_path: Path) -> None:
     for package in top:
         assert f"{package}/py.typed" in names
     assert any(name.endswith(".sql") for name in names)
-    assert "outbox_connectors/event_router.yaml" in names
+    assert "outbox_connectors/connector/event_router.yaml" in names
 
 
 def test_version_and_changelog_agree() -> None:

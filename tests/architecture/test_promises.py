@@ -13,7 +13,7 @@ from datetime import date
 from pathlib import Path
 
 import outbox_consumers
-from outbox_connectors import loading
+from outbox_connectors.definition_file import loading
 from outbox_connectors.errors import ExitCode
 from outbox_consumers.durable.counters import WorkCounters
 from outbox_consumers.durable.health import MonitoredWorker
@@ -25,9 +25,9 @@ from outbox_pipeline.operations.audit_report import AuditReport
 from outbox_pipeline.relay.health import MonitoredRelay, WorkerReport
 from outbox_pipeline.relay.names import relay_names
 from outbox_pipeline.servers.plan import ObjectPlan, Plan, State
-from outbox_pipeline.watch.assess import Assessment, verdict_of
-from outbox_pipeline.watch.facts import facts_of
-from outbox_pipeline.watch.long_running import WatchCounts
+from outbox_pipeline.watch.assessment.assess import Assessment, verdict_of
+from outbox_pipeline.watch.assessment.long_running import WatchCounts
+from outbox_pipeline.watch.estimates.facts import facts_of
 from outbox_pipeline.watch.output import document
 from outbox_pipeline.watch.output.metrics import exposition
 from outbox_pipeline.watch.sources.sample import Sample

@@ -13,7 +13,7 @@ from psycopg.rows import TupleRow
 
 from fixtures.stack import Database, Stack
 from outbox_connectors.definition import Definition, Secret
-from outbox_connectors.loading import loads
+from outbox_connectors.definition_file.loading import loads
 from outbox_connectors.record import Record
 from outbox_pipeline import provision
 from outbox_pipeline.connect import canary

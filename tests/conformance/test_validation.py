@@ -10,7 +10,7 @@ import requests
 from conformance.publishers import definition
 from fixtures.stack import Database, Stack
 from outbox_connectors.checks import check
-from outbox_connectors.profile import Version, render
+from outbox_connectors.connector.profile import Version, render
 from outbox_pipeline.connect.client import ConnectClient
 
 V370 = Version.parse("3.7.0.Final")

@@ -19,9 +19,9 @@ from hypothesis import strategies as st
 
 from fuzz.hostile_values import EDITS, Edit, edited
 from fuzz.runner import fuzz, outboxctl
+from outbox_connectors.connector.record_format import DEBEZIUM_POSTGRES
 from outbox_connectors.definition import Connect, ConnectAuth
 from outbox_connectors.errors import OutboxError
-from outbox_connectors.record_format import DEBEZIUM_POSTGRES
 from outbox_pipeline.cli import connect_target
 from outbox_pipeline.connect.client import ConnectClient
 from outbox_pipeline.servers import time_limits

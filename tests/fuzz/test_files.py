@@ -12,8 +12,9 @@ from hypothesis import strategies as st
 
 from fuzz.hostile_values import EDITS, SPLICES, TEXTS, Edit, Splice, edited, spliced
 from fuzz.runner import SECRET, fuzz, outboxctl
-from outbox_connectors import checks, loading, profile
-from outbox_connectors.connector import drift, ownership, wire_form
+from outbox_connectors import checks
+from outbox_connectors.connector import drift, ownership, profile, wire_form
+from outbox_connectors.definition_file import loading
 from outbox_connectors.definition_file.keys import KEYS
 
 EXAMPLE = Path(__file__).parents[2] / "connectors/outbox.yaml"

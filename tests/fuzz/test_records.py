@@ -17,7 +17,7 @@ from psycopg.types.json import Jsonb
 from fixtures.consumer import Bench, create_topic, running
 from fuzz.hostile_values import BYTES, DOCUMENTS, TEXTS
 from fuzz.runner import assert_printable, fuzz, outboxctl
-from outbox_connectors import loading
+from outbox_connectors.definition_file import loading
 from outbox_connectors.record import HEADERS
 from outbox_consumers import Consumer, DeadLetterLimit, DurableInbox, Event, RetryStrategy
 from outbox_consumers.durable import steps

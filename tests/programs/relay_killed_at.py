@@ -14,7 +14,7 @@ from threading import Event
 from typing import Any
 from unittest import mock
 
-from outbox_connectors.loading import load
+from outbox_connectors.definition_file.loading import load
 from outbox_pipeline import relay
 from outbox_pipeline.relay import worker_session
 from outbox_pipeline.relay.producer import ShardProducer

@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Any, Final
 from unittest import mock
 
-from outbox_connectors.loading import load
+from outbox_connectors.definition_file.loading import load
 from outbox_pipeline import provision
 from outbox_pipeline.connect.client import ConnectClient
 from outbox_pipeline.operations import switch

@@ -12,7 +12,7 @@ from contextlib import closing
 import pytest
 
 from fixtures.stack import Stack
-from outbox_pipeline.watch.assess import RELAY_RULES, RULES
+from outbox_pipeline.watch.assessment.assess import RELAY_RULES, RULES
 from outbox_pipeline.watch.verdict import VerdictKey as Key
 from support.fault_causes import TESTS
 from support.operated_pipeline import Mode, OperatedPipeline

@@ -17,7 +17,7 @@ from outbox_pipeline.connect import failed_tasks
 from outbox_pipeline.servers import gap_table
 from outbox_pipeline.servers.gaps import Gap
 from outbox_pipeline.watch.actions.restarts import ATTEMPTS, FailedTaskRestarts
-from outbox_pipeline.watch.facts import facts_of
+from outbox_pipeline.watch.estimates.facts import facts_of
 from outbox_pipeline.watch.verdict import VerdictKey
 from support.waiting import PATIENCE_SECONDS, until
 

@@ -11,7 +11,7 @@ import pytest
 from confluent_kafka import Consumer, KafkaException
 
 from fixtures.pipeline_under_watch import Scene
-from outbox_pipeline.watch.sampling import Sampler
+from outbox_pipeline.watch.sources.sampling import Sampler
 from outbox_pipeline.watch.thresholds import Thresholds
 from outbox_pipeline.watch.verdict import VerdictKey
 

@@ -13,8 +13,8 @@ import pytest
 from fixtures.pipeline_under_watch import Scene
 from outbox_connectors.findings import Severity
 from outbox_pipeline.servers import heartbeats, lsn
-from outbox_pipeline.watch.sampling import TICKER_NAME
 from outbox_pipeline.watch.sources.sample import ConnectSample, KafkaSample, PostgresSample
+from outbox_pipeline.watch.sources.sampling import TICKER_NAME
 from outbox_pipeline.watch.verdict import Verdict, VerdictKey
 from support.run_length import LONG
 from support.waiting import PATIENCE_SECONDS, until

@@ -23,8 +23,8 @@ from fixtures.pipeline_under_watch import Scene, applied
 from fixtures.stack import _instance
 from outbox_pipeline.servers import lsn
 from outbox_pipeline.watch.past.history import History
-from outbox_pipeline.watch.sampling import Sampler
 from outbox_pipeline.watch.sources.sample import KafkaSample, Sample
+from outbox_pipeline.watch.sources.sampling import Sampler
 from outbox_pipeline.watch.thresholds import MIB, Thresholds
 from outbox_pipeline.watch.verdict import VerdictKey
 from support import wal_forecasts

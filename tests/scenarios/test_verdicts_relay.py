@@ -15,7 +15,7 @@ from pathlib import Path
 import pytest
 
 from fixtures.pipeline_under_watch import Scene
-from outbox_pipeline.watch.facts import facts_of
+from outbox_pipeline.watch.estimates.facts import facts_of
 from outbox_pipeline.watch.output import document
 from outbox_pipeline.watch.verdict import VerdictKey
 from support.waiting import until

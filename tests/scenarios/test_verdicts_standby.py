@@ -23,11 +23,11 @@ from fixtures.verdicts import MAJORS, QUICK, Acted
 from local_stack.accounts import server_account
 from outbox_connectors.definition import TableName
 from outbox_connectors.errors import ExitCode
-from outbox_pipeline.watch.assess import assess
+from outbox_pipeline.watch.assessment.assess import assess
 from outbox_pipeline.watch.past.history import History, remember
-from outbox_pipeline.watch.sampling import Sampler
 from outbox_pipeline.watch.sources.postgres import PostgresSource
 from outbox_pipeline.watch.sources.sample import WatchedNames
+from outbox_pipeline.watch.sources.sampling import Sampler
 from outbox_pipeline.watch.verdict import Verdict, VerdictKey
 from support.free_port import free_port
 from support.pages import code

@@ -20,9 +20,9 @@ from confluent_kafka import OFFSET_BEGINNING, Consumer, Message, TopicPartition
 from psycopg import sql
 
 from fixtures.stack import Database
-from outbox_connectors import profile
+from outbox_connectors.connector import profile
 from outbox_connectors.definition import Definition, TopicSpec
-from outbox_connectors.loading import loads
+from outbox_connectors.definition_file.loading import loads
 from outbox_pipeline import outbox, provision
 from outbox_pipeline.connect.client import ConnectClient, SourceOffset
 from outbox_pipeline.servers import heartbeats, shard_filter, topics

@@ -28,13 +28,13 @@ from fixtures.existing_outbox import DEBEZIUM_DEFAULT, ExistingOutbox
 from fixtures.provision import Answer, overlaid, run_outboxctl
 from fixtures.stack import Database, Stack, _drop, run
 from outbox_connectors.definition import Definition
+from outbox_connectors.definition_file.loading import load
 from outbox_connectors.errors import ExitCode
-from outbox_connectors.loading import load
 from outbox_pipeline.cli import status as status_command
 from outbox_pipeline.connect.client import ConnectClient
 from outbox_pipeline.operations.adopt.access import server_access
 from outbox_pipeline.servers.topic_reader import Reader
-from outbox_pipeline.watch import one_shot
+from outbox_pipeline.watch.run import one_shot
 from outbox_pipeline.watch.thresholds import MIB, Thresholds
 from outbox_pipeline.watch.verdict import VerdictKey
 from support.crash_pipelines import DEFINITION

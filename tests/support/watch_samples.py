@@ -7,7 +7,7 @@ from dataclasses import replace
 from typing import Any
 
 from outbox_pipeline.reconciliation import Standing
-from outbox_pipeline.watch.assess import assess
+from outbox_pipeline.watch.assessment.assess import assess
 from outbox_pipeline.watch.past.history import History, remember
 from outbox_pipeline.watch.sources.relay_sample import RelaySample, StoredPublisher
 from outbox_pipeline.watch.sources.sample import (

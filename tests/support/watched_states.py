@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import replace
 
-from outbox_pipeline.watch.assess import Assessment
-from outbox_pipeline.watch.long_running import WatchState
+from outbox_pipeline.watch.assessment.assess import Assessment
+from outbox_pipeline.watch.assessment.long_running import WatchState
 from outbox_pipeline.watch.sources.sample import GroupSample, KafkaSample, Sample
 from outbox_pipeline.watch.thresholds import Thresholds
 from support.watch_samples import HEALTHY, MIB, NAMES, down, later, with_connect, with_outbox, with_slot

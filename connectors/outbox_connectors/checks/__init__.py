@@ -19,10 +19,10 @@ from outbox_connectors.checks import (
 )
 from outbox_connectors.checks.finding_kinds import as_difference, with_kind
 from outbox_connectors.connector.config_view import CapturedTable, TableColumn, View
+from outbox_connectors.connector.profile import FIXES_COMMIT_OFFSETS, OLDEST, Version
 from outbox_connectors.definition import Definition
 from outbox_connectors.findings import Finding, FindingKind, NextStep, Severity
-from outbox_connectors.profile import FIXES_COMMIT_OFFSETS, OLDEST, Version
-from outbox_connectors.text.masking import holds_reference
+from outbox_connectors.shared.text.masking import holds_reference
 
 __all__ = ["CapturedTable", "Finding", "Severity", "TableColumn", "check", "releases", "retention", "worst"]
 

@@ -12,8 +12,8 @@ from typing import Final
 
 from outbox_connectors.checks.liveness_rules import heartbeat_writes_table
 from outbox_connectors.connector.config_view import View
+from outbox_connectors.connector.profile import PLACEMENT
 from outbox_connectors.findings import Finding, FindingKind, NextStep, Severity
-from outbox_connectors.profile import PLACEMENT
 from outbox_connectors.record import COLUMNS, Place
 
 _READERS: Final = "leave it if consumers expect this format: a change would alter the records that they get"

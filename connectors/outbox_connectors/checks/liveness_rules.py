@@ -12,9 +12,9 @@ from typing import Final
 
 from outbox_connectors.checks.value_rules import MEASURED, C, W
 from outbox_connectors.connector.config_view import View
+from outbox_connectors.connector.profile import ALL_PREFIXES, FIXES_COMMIT_OFFSETS
 from outbox_connectors.definition import HEARTBEAT_SUFFIX
 from outbox_connectors.findings import Finding, NextStep
-from outbox_connectors.profile import ALL_PREFIXES, FIXES_COMMIT_OFFSETS
 
 _QUERY: Final = "heartbeat.action.query"
 _INTERVAL: Final = "heartbeat.interval.ms"

@@ -7,10 +7,10 @@ from collections.abc import Callable, Iterator
 from typing import Final
 
 from outbox_connectors.connector.config_view import CapturedTable, View, passes_filters
+from outbox_connectors.connector.profile import FIXES_COPY_PAGES
+from outbox_connectors.connector.record_format import COLUMN_OPTIONS
 from outbox_connectors.findings import Finding, NextStep, Severity
-from outbox_connectors.profile import FIXES_COPY_PAGES
 from outbox_connectors.record import COLUMNS, Place
-from outbox_connectors.record_format import COLUMN_OPTIONS
 
 _LAST_DIGIT: Final = re.compile(r"(?<=\d)\d$")  # of a number such as a year or a date
 _SPELLINGS: Final = {"timestamptz": "timestamp with time zone", "int": "integer", "int4": "integer"}

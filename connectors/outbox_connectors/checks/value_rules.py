@@ -7,15 +7,15 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from typing import Final
 
-from outbox_connectors import profile
 from outbox_connectors.checks import renamed_rules, transport_rules
+from outbox_connectors.connector import profile
 from outbox_connectors.connector.config_view import View
+from outbox_connectors.connector.profile import Version
+from outbox_connectors.connector.record_format import DEBEZIUM_POSTGRES, STRING_CONVERTER
 from outbox_connectors.findings import Finding, FindingKind, NextStep, Severity
-from outbox_connectors.profile import Version
 from outbox_connectors.record import DEFAULT_TOPIC_LIMIT_BYTES
-from outbox_connectors.record_format import DEBEZIUM_POSTGRES, STRING_CONVERTER
-from outbox_connectors.text.masking import is_literal_secret
-from outbox_connectors.text.nearest_word import nearest
+from outbox_connectors.shared.text.masking import is_literal_secret
+from outbox_connectors.shared.text.nearest_word import nearest
 
 W, C = Severity.WARNING, Severity.CRITICAL
 MEASURED: Final = "measured on Debezium 3.7.0.Final"

@@ -7,10 +7,10 @@ from dataclasses import dataclass, field
 from functools import lru_cache
 
 from outbox_connectors.connector.java_patterns import matches
+from outbox_connectors.connector.profile import Version
+from outbox_connectors.connector.record_format import ROUTER
 from outbox_connectors.definition import HEARTBEAT_SUFFIX
-from outbox_connectors.profile import Version
-from outbox_connectors.record_format import ROUTER
-from outbox_connectors.text.masking import holds_reference, is_secret
+from outbox_connectors.shared.text.masking import holds_reference, is_secret
 
 
 @dataclass(frozen=True, slots=True)

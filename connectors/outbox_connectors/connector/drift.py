@@ -12,12 +12,12 @@ from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from typing import Final
 
-from outbox_connectors import profile
+from outbox_connectors.connector import profile
 from outbox_connectors.connector.java_patterns import matches
+from outbox_connectors.connector.profile import FIXES_COPY_PAGES, OLDEST, Property
+from outbox_connectors.connector.record_format import router_alias
 from outbox_connectors.definition import Definition
-from outbox_connectors.profile import FIXES_COPY_PAGES, OLDEST, Property
-from outbox_connectors.record_format import router_alias
-from outbox_connectors.text.masking import holds_reference, shown
+from outbox_connectors.shared.text.masking import holds_reference, shown
 
 # If less than this fraction of the safety-critical properties match, assume a handwritten configuration.
 OURS: Final = 0.7

@@ -11,12 +11,12 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from typing import Final
 
-from outbox_connectors import profile
+from outbox_connectors.connector import profile
 from outbox_connectors.connector.config_view import View, passes_filters
 from outbox_connectors.connector.java_patterns import matches
+from outbox_connectors.connector.record_format import DELEGATING_CONVERTERS, TOPIC_MATCHES
 from outbox_connectors.definition import Definition
-from outbox_connectors.record_format import DELEGATING_CONVERTERS, TOPIC_MATCHES
-from outbox_connectors.text.masking import shown
+from outbox_connectors.shared.text.masking import shown
 
 EXCLUDED: Final = "message.prefix.exclude.list"
 # These properties determine the connector's data source, the key of its offsets, and the captured messages.

@@ -19,9 +19,9 @@ from typing import Any, Final
 from outbox_connectors.connector import connect_json
 from outbox_connectors.connector.config_view import TableColumn
 from outbox_connectors.connector.connect_json import ConnectSchema, NoRecord
+from outbox_connectors.connector.record_format import headers_of
 from outbox_connectors.definition import Definition, Encoding, Payload
 from outbox_connectors.record import Record, wire_time
-from outbox_connectors.record_format import headers_of
 
 CONTEXT: Final = "__debezium.context."
 RUN_ID: Final = f"{CONTEXT}runId"  # has a new value after each start of a publisher

@@ -18,8 +18,7 @@ from typing import Final
 
 from outbox_connectors.connector.config_view import View
 from outbox_connectors.connector.java_patterns import matches
-from outbox_connectors.definition import Definition, Encoding, Payload, Placement
-from outbox_connectors.record_format import (
+from outbox_connectors.connector.record_format import (
     COLUMN_OPTIONS,
     DEBEZIUM_POSTGRES,
     DEFAULT_ROUTE,
@@ -29,7 +28,8 @@ from outbox_connectors.record_format import (
     headers_of,
     parse_placement,
 )
-from outbox_connectors.text.masking import holds_reference, shown
+from outbox_connectors.definition import Definition, Encoding, Payload, Placement
+from outbox_connectors.shared.text.masking import holds_reference, shown
 
 _SIMPLE_HEADERS: Final = "org.apache.kafka.connect.storage.SimpleHeaderConverter"
 _EVERY_TYPE: Final = re.compile(r"\^?\((?:\?<(\w+)>)?\.[*+]\)\$?")  # one group that matches everything

@@ -8,7 +8,7 @@ from __future__ import annotations
 import re
 from collections.abc import Mapping
 
-from outbox_connectors.text.masking import PROVIDER_REFERENCE
+from outbox_connectors.shared.text.masking import PROVIDER_REFERENCE
 
 # Escape, environment variable, reference to one of Connect's config providers, anything else.
 _PARTS = re.compile(

@@ -14,7 +14,7 @@ from typing import Final, TypeVar
 from outbox_connectors.definition import Secret
 from outbox_connectors.definition_file.keys import SECTIONS, Key
 from outbox_connectors.errors import DefinitionError
-from outbox_connectors.text.nearest_word import nearest
+from outbox_connectors.shared.text.nearest_word import nearest
 
 T = TypeVar("T")
 

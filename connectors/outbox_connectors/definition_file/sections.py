@@ -5,7 +5,6 @@ from __future__ import annotations
 from dataclasses import replace
 from datetime import timedelta
 
-from outbox_connectors.clients import client_properties
 from outbox_connectors.definition import (
     Connect,
     ConnectAuth,
@@ -34,8 +33,9 @@ from outbox_connectors.definition_file.kept_properties import ABSENT, SECRET
 from outbox_connectors.definition_file.keys import SECTIONS
 from outbox_connectors.definition_file.nodes import Members, Section
 from outbox_connectors.definition_file.relay_section import rabbitmq_of
-from outbox_connectors.text import quantities
-from outbox_connectors.text.masking import holds_reference
+from outbox_connectors.shared.clients import client_properties
+from outbox_connectors.shared.text import quantities
+from outbox_connectors.shared.text.masking import holds_reference
 
 _NO_KAFKA = Kafka({}, value_types.TOPIC_PLACEHOLDER, TopicSpec("", 1, 1, {}), {})
 

@@ -10,7 +10,7 @@ from uuid import UUID
 
 import psycopg
 
-from outbox_connectors.clients.drivers import (
+from outbox_connectors.shared.clients.drivers import (
     Joined,
     Steps,
     async_transaction_of,

@@ -13,9 +13,16 @@ import psycopg
 from psycopg import errors
 from uuid_utils.compat import uuid7
 
-from outbox_connectors.clients.drivers import Joined, PackedIds, Steps, run, sqlstate_of, transaction_of
 from outbox_connectors.event.payload_classes import check_round_trip, is_encoded, is_payload_class, to_json
 from outbox_connectors.event.trace_context import current_traceparent
+from outbox_connectors.shared.clients.drivers import (
+    Joined,
+    PackedIds,
+    Steps,
+    run,
+    sqlstate_of,
+    transaction_of,
+)
 from outbox_consumers.errors import InboxUnusable, UsageError
 from outbox_consumers.event import Event
 from outbox_consumers.failures.dead_letter import FailureHistory, event_of, row

@@ -13,7 +13,7 @@ from typing import Any, Final
 
 from confluent_kafka import KafkaError, KafkaException, Message, Producer
 
-from outbox_connectors.clients.record_headers import Headers
+from outbox_connectors.shared.clients.record_headers import Headers
 from outbox_consumers.errors import NotDelivered
 from outbox_consumers.event import Event
 from outbox_consumers.failures.dead_letter import MAX_ERROR_CHARACTERS, FailureHistory, text_of

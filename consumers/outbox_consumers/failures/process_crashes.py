@@ -18,7 +18,7 @@ from uuid import UUID
 
 import psycopg
 
-from outbox_connectors.clients.drivers import PackedIds
+from outbox_connectors.shared.clients.drivers import PackedIds
 from outbox_consumers import sql
 from outbox_consumers.event import Event
 from outbox_consumers.inbox.claims import cursor_of

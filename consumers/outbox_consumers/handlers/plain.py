@@ -10,8 +10,8 @@ from typing import Any, Protocol
 import psycopg
 from psycopg.pq import TransactionStatus as Status
 
-from outbox_connectors.clients.drivers import Rows
-from outbox_connectors.clients.drivers.protocol import Values
+from outbox_connectors.shared.clients.drivers import Rows
+from outbox_connectors.shared.clients.drivers.protocol import Values
 from outbox_consumers.errors import SwallowedDatabaseError, UsageError
 from outbox_consumers.event import Event
 from outbox_consumers.handlers.connection import (

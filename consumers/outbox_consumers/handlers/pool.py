@@ -20,9 +20,9 @@ from psycopg._cursor_base import BaseCursor
 from psycopg._queries import PostgresQuery
 from psycopg.adapt import Transformer
 
-from outbox_connectors.clients.drivers import Rows
-from outbox_connectors.clients.drivers.protocol import Values
-from outbox_connectors.service import background_thread
+from outbox_connectors.shared.clients.drivers import Rows
+from outbox_connectors.shared.clients.drivers.protocol import Values
+from outbox_connectors.shared.service import background_thread
 from outbox_consumers.handlers.connection import call_has_ended
 from outbox_consumers.handlers.plain import PlainTransaction
 from outbox_consumers.handlers.runner import Runner

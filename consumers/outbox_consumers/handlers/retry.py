@@ -7,8 +7,8 @@ from dataclasses import dataclass
 import psycopg
 from psycopg.errors import PipelineAborted
 
-from outbox_connectors.clients.drivers import sqlstate_of
-from outbox_connectors.service import backoff
+from outbox_connectors.shared.clients.drivers import sqlstate_of
+from outbox_connectors.shared.service import backoff
 from outbox_consumers.errors import NoConnection, NotDelivered, ReadOnlyDatabase, UsageError
 
 # SQLSTATEs of errors that do not depend on the event. psycopg's classes do not separate them: 25P03 and 25P04

@@ -11,10 +11,10 @@ import psycopg
 from psycopg import conninfo, pq
 from psycopg.rows import dict_row
 
-from outbox_connectors.clients.keepalive import kept_alive
-from outbox_connectors.clients.pooler import shares_sessions
-from outbox_connectors.clients.refused_connection import unreachable
 from outbox_connectors.definition import Secret
+from outbox_connectors.shared.clients.keepalive import kept_alive
+from outbox_connectors.shared.clients.pooler import shares_sessions
+from outbox_connectors.shared.clients.refused_connection import unreachable
 from outbox_consumers import sql
 from outbox_consumers.errors import (
     InboxDenied,

@@ -10,7 +10,7 @@ from concurrent.futures import Future, wait
 from contextlib import contextmanager
 from typing import Final, Generic, TypeVar
 
-from outbox_connectors.service import background_thread
+from outbox_connectors.shared.service import background_thread
 
 Result = TypeVar("Result")
 

@@ -16,7 +16,7 @@ from opentelemetry.context import Context
 from opentelemetry.trace import Link, SpanKind, StatusCode, Tracer
 from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapPropagator
 
-from outbox_connectors.clients.record_headers import header_value
+from outbox_connectors.shared.clients.record_headers import header_value
 from outbox_consumers.errors import Skip
 from outbox_consumers.event import Event
 from outbox_consumers.handlers.routes import Route

@@ -15,8 +15,8 @@ from concurrent.futures import Future
 from contextlib import AbstractContextManager, contextmanager
 from typing import Protocol, Self
 
-from outbox_connectors.clients.drivers import Rows
-from outbox_connectors.clients.drivers.protocol import Values
+from outbox_connectors.shared.clients.drivers import Rows
+from outbox_connectors.shared.clients.drivers.protocol import Values
 from outbox_consumers.errors import HandlerInterrupted, Skip
 from outbox_consumers.event import Event
 from outbox_consumers.handlers import other_connections

@@ -17,7 +17,7 @@ import psycopg
 from psycopg import errors, pq
 from psycopg.rows import tuple_row
 
-from outbox_connectors.clients.drivers import (
+from outbox_connectors.shared.clients.drivers import (
     PackedIds,
     Rows,
     Steps,
@@ -28,8 +28,8 @@ from outbox_connectors.clients.drivers import (
     sqlstate_of,
     transaction_of,
 )
-from outbox_connectors.clients.drivers.protocol import Values
-from outbox_connectors.clients.drivers.psycopg3 import PackedIdsDumper
+from outbox_connectors.shared.clients.drivers.protocol import Values
+from outbox_connectors.shared.clients.drivers.psycopg3 import PackedIdsDumper
 from outbox_consumers import sql
 from outbox_consumers.errors import InboxUnusable, Stopped, UsageError
 from outbox_consumers.event import Event

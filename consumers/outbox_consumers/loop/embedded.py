@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Final, TypeAlias
 
-from outbox_connectors.service import background_thread
+from outbox_connectors.shared.service import background_thread
 from outbox_consumers.handlers.shared_loop import CANCEL_SECONDS, HandlerCancelled, SharedLoop
 
 log = logging.getLogger("outbox_consumers")

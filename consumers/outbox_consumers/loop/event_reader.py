@@ -13,7 +13,7 @@ from typing import Any, Final
 
 from confluent_kafka import Message
 
-from outbox_connectors.clients.record_headers import (
+from outbox_connectors.shared.clients.record_headers import (
     HEADER_ERRORS,
     Headers,
     give_up_headers,

@@ -23,7 +23,7 @@ from typing import Any, Final, TypeAlias
 import psycopg
 from confluent_kafka import Consumer, KafkaError, KafkaException, Message, TopicPartition
 
-from outbox_connectors.clients.kafka_refusals import missing_acl
+from outbox_connectors.shared.clients.kafka_refusals import missing_acl
 from outbox_consumers.errors import Failed, FencedConsumer, ReadOnlyDatabase, Unreachable
 from outbox_consumers.failures.dead_letter import describe
 from outbox_consumers.loop.offsets import Offsets

@@ -6,7 +6,7 @@ import logging
 from collections.abc import Callable, Mapping
 from typing import Any, Final
 
-from outbox_connectors.clients import client_properties
+from outbox_connectors.shared.clients import client_properties
 from outbox_consumers.errors import RefusedSetting, UsageError
 
 log = logging.getLogger("outbox_consumers")

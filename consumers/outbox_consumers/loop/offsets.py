@@ -15,7 +15,7 @@ from typing import Any, Final, Literal, TypeAlias, get_args
 from confluent_kafka import Consumer, KafkaError, KafkaException, TopicPartition
 from psycopg.types.json import Jsonb
 
-from outbox_connectors.clients.watermarks import watermarks
+from outbox_connectors.shared.clients.watermarks import watermarks
 from outbox_consumers import sql
 from outbox_consumers.errors import Stopped, UsageError
 from outbox_consumers.handlers.session import ConsumerSession, Database

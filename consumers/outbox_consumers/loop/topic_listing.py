@@ -8,8 +8,8 @@ from typing import Any, Final
 from confluent_kafka import KafkaError, KafkaException, TopicCollection
 from confluent_kafka.admin import AdminClient
 
-from outbox_connectors.clients.kafka_refusals import failed_connection, missing_acl
 from outbox_connectors.errors import OutboxError
+from outbox_connectors.shared.clients.kafka_refusals import failed_connection, missing_acl
 from outbox_consumers.errors import Failed, Unreachable
 from outbox_consumers.loop.kafka_settings import connection_settings
 

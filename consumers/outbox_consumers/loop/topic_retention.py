@@ -9,7 +9,7 @@ from typing import Any, Final
 from confluent_kafka import KafkaError, KafkaException
 from confluent_kafka.admin import ConfigResource, ResourceType
 
-from outbox_connectors.clients.kafka_refusals import missing_acl
+from outbox_connectors.shared.clients.kafka_refusals import missing_acl
 from outbox_consumers.errors import Failed
 from outbox_consumers.loop.topic_listing import TopicListing
 from outbox_consumers.records.subscription import includes_topic

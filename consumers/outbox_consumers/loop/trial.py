@@ -14,9 +14,9 @@ import psycopg
 from confluent_kafka import Message
 from psycopg.pq import TransactionStatus
 
-from outbox_connectors.clients.drivers import sqlstate_of
 from outbox_connectors.event import record_of
 from outbox_connectors.record import OutboxEvent
+from outbox_connectors.shared.clients.drivers import sqlstate_of
 from outbox_consumers.errors import Reject, UsageError
 from outbox_consumers.event import Event
 from outbox_consumers.handlers.connection import transaction_ended

@@ -22,10 +22,10 @@ from multiprocessing.process import BaseProcess
 from typing import Final, TypeAlias
 
 from outbox_connectors.errors import OutboxError
-from outbox_connectors.service.crash_trace import trace_crashes
-from outbox_connectors.service.health_port import Monitored, serving
-from outbox_connectors.service.signals import STOP_SIGNALS, Stopping
-from outbox_connectors.service.supervisor import ProcessExit, Supervisor
+from outbox_connectors.shared.service.crash_trace import trace_crashes
+from outbox_connectors.shared.service.health_port import Monitored, serving
+from outbox_connectors.shared.service.signals import STOP_SIGNALS, Stopping
+from outbox_connectors.shared.service.supervisor import ProcessExit, Supervisor
 from outbox_consumers.errors import Failed, ReadOnlyDatabase, Unreachable
 
 log = logging.getLogger("outbox_consumers")

@@ -6,7 +6,7 @@ from typing import Final, LiteralString
 
 from psycopg import sql
 
-from outbox_connectors.clients import statements
+from outbox_connectors.shared.clients import statements
 
 PARKED_SUFFIX: Final = " (parked)"  # follows the consumer's name in the job table's rows of parked events
 

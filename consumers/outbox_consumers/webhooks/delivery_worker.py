@@ -16,7 +16,7 @@ from datetime import UTC, datetime
 from queue import SimpleQueue
 from typing import TYPE_CHECKING, Final
 
-from outbox_connectors.text.escaping import excerpt
+from outbox_connectors.shared.text.escaping import excerpt
 from outbox_consumers.durable.jobs import LeasedJob
 from outbox_consumers.durable.registered_worker import (
     DATABASE_ERRORS,

@@ -17,7 +17,7 @@ import click
 from click.shell_completion import CompletionItem
 
 from outbox_connectors.errors import ExitCode, Failed, OutboxError, UsageError
-from outbox_connectors.text.masking import without_passwords
+from outbox_connectors.shared.text.masking import without_passwords
 from outbox_pipeline.cli import output
 from outbox_pipeline.interruption import PROBLEM, REMEDY, Interruption
 
@@ -142,7 +142,7 @@ class Invocation:
         if self._definition is None and self.observes:
             self._definition = self.observer().one(self.connector, self.slot)
         if self._definition is None:
-            from outbox_connectors import loading
+            from outbox_connectors.definition_file import loading
 
             self._definition = loading.load(self.file, os.environ)
         if self._definition.rabbitmq is not None and self.command in KAFKA_ONLY:
@@ -191,7 +191,7 @@ class LazyGroup(click.Group):
         self, ctx: click.Context, args: list[str]
     ) -> tuple[str | None, click.Command | None, list[str]]:
         if args[0] not in COMMANDS and not ctx.resilient_parsing:
-            from outbox_connectors.text.nearest_word import nearest
+            from outbox_connectors.shared.text.nearest_word import nearest
 
             raise UsageError(f"No such command {args[0]!r}", remedy=nearest(args[0], COMMANDS))
         return super().resolve_command(ctx, args)

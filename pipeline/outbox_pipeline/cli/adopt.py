@@ -10,8 +10,8 @@ from typing import Any
 
 import click
 
-from outbox_connectors import starting_file
 from outbox_connectors.definition import ManagedBy, Secret, TableName
+from outbox_connectors.definition_file import starting_file
 from outbox_connectors.errors import ExitCode, Refused, UsageError
 from outbox_pipeline.cli import Invocation, checked_url, output, pass_invocation
 from outbox_pipeline.connect import configuration

@@ -7,7 +7,7 @@ import sys
 import click
 
 from outbox_connectors.errors import UsageError
-from outbox_connectors.text.escaping import escaped
+from outbox_connectors.shared.text.escaping import escaped
 from outbox_pipeline.cli import Invocation
 
 

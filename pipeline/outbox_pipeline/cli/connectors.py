@@ -13,9 +13,10 @@ from typing import Any
 import click
 import psycopg
 
-from outbox_connectors import checks, profile
+from outbox_connectors import checks
 from outbox_connectors.checks import CapturedTable
 from outbox_connectors.checks.finding_kinds import mentioned
+from outbox_connectors.connector import profile
 from outbox_connectors.errors import ExitCode
 from outbox_pipeline import provision
 from outbox_pipeline.cli import Invocation, checked_url, output, pass_invocation

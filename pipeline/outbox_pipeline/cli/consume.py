@@ -8,8 +8,8 @@ from pathlib import Path
 
 import click
 
-from outbox_connectors.service.http_port import listen_address
-from outbox_connectors.text.log_filter import escape_log_record
+from outbox_connectors.shared.service.http_port import listen_address
+from outbox_connectors.shared.text.log_filter import escape_log_record
 from outbox_consumers import Consumer, application
 from outbox_consumers.processes.json_log import JsonLines
 from outbox_pipeline.cli import Invocation, output, pass_invocation

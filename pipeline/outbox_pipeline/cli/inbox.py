@@ -13,9 +13,9 @@ from uuid import UUID
 import click
 import psycopg
 
-from outbox_connectors.clients import table_locks
 from outbox_connectors.errors import AccessDenied, Failed, UsageError
-from outbox_connectors.text import quantities
+from outbox_connectors.shared.clients import table_locks
+from outbox_connectors.shared.text import quantities
 from outbox_consumers import application, durable, sql
 from outbox_consumers.inbox import retention, row_security, schema
 from outbox_consumers.inbox.claims import DEFAULT_TABLE, inbox_missing

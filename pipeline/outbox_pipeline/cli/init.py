@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import click
 
-from outbox_connectors import starting_file
+from outbox_connectors.definition_file import starting_file
 from outbox_connectors.errors import ExitCode
 from outbox_pipeline.cli import Invocation, output, pass_invocation
 

@@ -15,19 +15,19 @@ from rich.live import Live
 
 from outbox_connectors.definition import Definition
 from outbox_connectors.errors import ExitCode, Failed, UsageError
-from outbox_connectors.service.http_port import listen_address
-from outbox_connectors.service.signals import Stopping
-from outbox_connectors.service.standard_output import reader_gone
-from outbox_connectors.text import quantities
-from outbox_connectors.text.escaping import excerpt, json_text
+from outbox_connectors.shared.service.http_port import listen_address
+from outbox_connectors.shared.service.signals import Stopping
+from outbox_connectors.shared.service.standard_output import reader_gone
+from outbox_connectors.shared.text import quantities
+from outbox_connectors.shared.text.escaping import excerpt, json_text
 from outbox_pipeline.cli import Invocation, output, several_pipelines
 from outbox_pipeline.operations import maintenance
-from outbox_pipeline.watch.assess import Assessment
-from outbox_pipeline.watch.combined import CombinedWatch
-from outbox_pipeline.watch.live import RunningWatch, WatchOptions
-from outbox_pipeline.watch.long_running import VerdictChange
+from outbox_pipeline.watch.assessment.assess import Assessment
+from outbox_pipeline.watch.assessment.long_running import VerdictChange
 from outbox_pipeline.watch.output import document, notify, view
 from outbox_pipeline.watch.past import history
+from outbox_pipeline.watch.run.combined import CombinedWatch
+from outbox_pipeline.watch.run.live import RunningWatch, WatchOptions
 
 STATUS_LINE_SECONDS = 60.0  # interval between status log lines while the verdict is unchanged
 

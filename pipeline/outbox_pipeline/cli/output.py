@@ -14,7 +14,7 @@ from typing import Any
 
 import click
 
-from outbox_connectors.text.escaping import escaped, excerpt, json_text
+from outbox_connectors.shared.text.escaping import escaped, excerpt, json_text
 
 
 def json_document(document: Mapping[str, Any] | Sequence[Any]) -> None:

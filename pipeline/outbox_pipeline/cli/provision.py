@@ -11,13 +11,13 @@ import psycopg
 from psycopg.rows import TupleRow
 
 from outbox_connectors.connector import strimzi
+from outbox_connectors.connector.profile import Reason, Version, reasons
+from outbox_connectors.connector.profile import render as render_connector
 from outbox_connectors.definition import Definition
 from outbox_connectors.definition_file import kept_properties
 from outbox_connectors.errors import ExitCode, Failed, Unreachable, UsageError, error_documents
-from outbox_connectors.profile import Reason, Version, reasons
-from outbox_connectors.profile import render as render_connector
-from outbox_connectors.text import masking
-from outbox_connectors.text.masking import HIDDEN
+from outbox_connectors.shared.text import masking
+from outbox_connectors.shared.text.masking import HIDDEN
 from outbox_pipeline import provision
 from outbox_pipeline.cli import Invocation, output, pass_invocation, several_pipelines
 from outbox_pipeline.cli.confirmation import confirm

@@ -7,8 +7,8 @@ from threading import Event
 import click
 
 from outbox_connectors.errors import ExitCode, UsageError
-from outbox_connectors.service.http_port import listen_address
-from outbox_connectors.service.signals import Stopping
+from outbox_connectors.shared.service.http_port import listen_address
+from outbox_connectors.shared.service.signals import Stopping
 from outbox_pipeline import relay
 from outbox_pipeline.cli import Invocation, output, pass_invocation
 from outbox_pipeline.relay import dead_letters, relay_objects

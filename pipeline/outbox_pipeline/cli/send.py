@@ -14,10 +14,10 @@ import psycopg
 from psycopg.rows import TupleRow
 
 from outbox_connectors import event as contract
-from outbox_connectors.clients.amqp_message import routing_key_of
 from outbox_connectors.definition import Definition, Payload, RabbitMQ
 from outbox_connectors.errors import AccessDenied, ExitCode, Failed, Refused, UsageError
 from outbox_connectors.record import WRITTEN, JsonText, OutboxEvent
+from outbox_connectors.shared.clients.amqp_message import routing_key_of
 from outbox_pipeline import outbox
 from outbox_pipeline.cli import Invocation, output, pass_invocation
 from outbox_pipeline.outbox_table import OutboxTable, parameters

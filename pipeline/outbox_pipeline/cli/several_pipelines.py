@@ -12,12 +12,12 @@ from functools import partial
 from typing import Final, TypeVar
 
 from outbox_connectors.definition import Definition
-from outbox_connectors.definition_set import DefinitionSet, load_all
+from outbox_connectors.definition_file.definition_set import DefinitionSet, load_all
 from outbox_connectors.errors import Failed, OutboxError
-from outbox_connectors.service import background_thread
+from outbox_connectors.shared.service import background_thread
 from outbox_pipeline.cli import Invocation, as_own_error, output
 from outbox_pipeline.cli.exit_codes import most_important
-from outbox_pipeline.watch.turns import Turns
+from outbox_pipeline.watch.run.turns import Turns
 
 MOST_SLOWDOWN: Final = 20.0
 LEAST_CPU_SECONDS: Final = 0.05  # shorter measurements are unreliable

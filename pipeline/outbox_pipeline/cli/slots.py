@@ -12,13 +12,13 @@ from outbox_pipeline.cli import Invocation, output, pass_invocation
 from outbox_pipeline.cli.finite_range import FiniteRange
 from outbox_pipeline.watch.estimates import pins
 from outbox_pipeline.watch.estimates.forecast import forecasts
-from outbox_pipeline.watch.one_shot import FIRST_SECONDS
 from outbox_pipeline.watch.output import document
 from outbox_pipeline.watch.past.history import History, remember
 from outbox_pipeline.watch.past.points import point_of
 from outbox_pipeline.watch.rules.formatting import duration, number, size, span
-from outbox_pipeline.watch.sampling import Sampler
+from outbox_pipeline.watch.run.one_shot import FIRST_SECONDS
 from outbox_pipeline.watch.sources.sample import PostgresSample, Sample, Slot
+from outbox_pipeline.watch.sources.sampling import Sampler
 from outbox_pipeline.watch.verdict import SecondsLeft, Unseen
 
 HEADER = ("slot", "kind", "database", "held by", "status", "keeps", "xmin age", "left")

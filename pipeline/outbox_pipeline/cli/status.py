@@ -15,22 +15,22 @@ import click
 from outbox_connectors.definition import Definition
 from outbox_connectors.errors import ExitCode, Unreachable, UsageError
 from outbox_connectors.findings import Severity
-from outbox_connectors.service import background_thread
-from outbox_connectors.text.escaping import escaped, excerpt
+from outbox_connectors.shared.service import background_thread
+from outbox_connectors.shared.text.escaping import escaped, excerpt
 from outbox_pipeline.cli import Invocation, output, pass_invocation, several_pipelines
 from outbox_pipeline.cli.finite_range import FiniteRange
-from outbox_pipeline.watch import served_status
-from outbox_pipeline.watch.across_shards import assess_all
-from outbox_pipeline.watch.assess import Assessment
-from outbox_pipeline.watch.gap_memory import GapMemory
-from outbox_pipeline.watch.one_shot import look
+from outbox_pipeline.watch.assessment.across_shards import assess_all
+from outbox_pipeline.watch.assessment.assess import Assessment
 from outbox_pipeline.watch.output import document, headlines, overview, runbook, stages
 from outbox_pipeline.watch.output.text_width import wrapped
 from outbox_pipeline.watch.past import history
-from outbox_pipeline.watch.sampling import Sampler
+from outbox_pipeline.watch.run import served_status
+from outbox_pipeline.watch.run.gap_memory import GapMemory
+from outbox_pipeline.watch.run.one_shot import look
+from outbox_pipeline.watch.run.turns import Turns
 from outbox_pipeline.watch.sources.reconciliation import ReconciliationSource
+from outbox_pipeline.watch.sources.sampling import Sampler
 from outbox_pipeline.watch.thresholds import thresholds_of
-from outbox_pipeline.watch.turns import Turns
 
 COLOURS = {Severity.OK: "green", Severity.WARNING: "yellow", Severity.CRITICAL: "red"}
 NAGIOS = {Severity.OK: (0, "OK"), Severity.WARNING: (1, "WARNING"), Severity.CRITICAL: (2, "CRITICAL")}

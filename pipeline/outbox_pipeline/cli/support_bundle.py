@@ -15,7 +15,7 @@ from io import StringIO
 import click
 
 from outbox_connectors.definition import Secret
-from outbox_connectors.text.masking import HIDDEN, is_secret, shown
+from outbox_connectors.shared.text.masking import HIDDEN, is_secret, shown
 from outbox_pipeline.cli import Invocation, cli, output, pass_invocation
 
 _PACKAGES = ("outbox-pipeline", "psycopg", "psycopg-binary", "psycopg-c", "confluent-kafka", "click")

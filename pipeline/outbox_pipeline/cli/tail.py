@@ -7,11 +7,11 @@ from dataclasses import replace
 
 import click
 
+from outbox_connectors.connector.record_format import headers_of
 from outbox_connectors.definition import Definition
 from outbox_connectors.errors import ExitCode
 from outbox_connectors.record import HEADERS
-from outbox_connectors.record_format import headers_of
-from outbox_connectors.service.standard_output import reader_gone
+from outbox_connectors.shared.service.standard_output import reader_gone
 from outbox_pipeline.cli import Invocation, output, pass_invocation
 from outbox_pipeline.cli.finite_range import FiniteRange
 from outbox_pipeline.servers import topic_reader as reading

@@ -11,7 +11,7 @@ import click
 
 from outbox_connectors.definition import Definition
 from outbox_connectors.errors import ExitCode, UsageError
-from outbox_connectors.text.escaping import excerpt
+from outbox_connectors.shared.text.escaping import excerpt
 from outbox_consumers.failures import administration
 from outbox_pipeline.cli import Invocation, consumer_database, output, pass_invocation
 from outbox_pipeline.cli.audited_consumer import AuditedConsumer, audited_consumer

@@ -18,7 +18,7 @@ from psycopg.rows import TupleRow
 
 from outbox_connectors.definition import Definition
 from outbox_connectors.errors import ExitCode, Failed, Refused, UsageError
-from outbox_connectors.service import background_thread
+from outbox_connectors.shared.service import background_thread
 from outbox_pipeline.cli import Invocation, output, pass_invocation
 from outbox_pipeline.cli.finite_range import FiniteRange
 from outbox_pipeline.cli.secret_options import notify_option

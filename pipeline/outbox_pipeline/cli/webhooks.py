@@ -12,8 +12,8 @@ from uuid import UUID
 import click
 
 from outbox_connectors.errors import ExitCode, UsageError
-from outbox_connectors.text import quantities
-from outbox_connectors.text.escaping import excerpt
+from outbox_connectors.shared.text import quantities
+from outbox_connectors.shared.text.escaping import excerpt
 from outbox_consumers import application
 from outbox_consumers.inbox.claims import DEFAULT_TABLE
 from outbox_consumers.webhooks import Endpoints, Webhooks

@@ -13,7 +13,7 @@ from typing import Any, Final
 import requests
 from requests.adapters import HTTPAdapter
 
-from outbox_connectors.service.deadline_reader import DeadlineReader
+from outbox_connectors.shared.service.deadline_reader import DeadlineReader
 from outbox_pipeline.servers import time_limits
 
 MAX_ANSWER_BYTES: Final = 8_000_000

@@ -7,7 +7,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
-from outbox_connectors.text.masking import without_passwords
+from outbox_connectors.shared.text.masking import without_passwords
 
 # Exceptions from these packages report only that a socket failed. The host is in the wrapping exception.
 _SOCKET_PACKAGES = ("java.net.", "java.io.", "java.nio.", "javax.net.")

@@ -14,10 +14,10 @@ from types import TracebackType
 from typing import Self
 from urllib.parse import quote
 
+from outbox_connectors.connector.profile import Version
+from outbox_connectors.connector.record_format import DEBEZIUM_POSTGRES
 from outbox_connectors.definition import Connect
 from outbox_connectors.definition_file import kept_properties
-from outbox_connectors.profile import Version
-from outbox_connectors.record_format import DEBEZIUM_POSTGRES
 from outbox_pipeline.connect import answers
 from outbox_pipeline.connect.answers import (
     ConnectorStatus,

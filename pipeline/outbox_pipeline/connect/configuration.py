@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any
 
 from outbox_connectors.connector import strimzi
-from outbox_connectors.text import masking
+from outbox_connectors.shared.text import masking
 from outbox_pipeline.errors import UsageError
 
 _MAX_FILE_CHARACTERS = 1_000_000

@@ -14,13 +14,13 @@ from typing import Final
 from outbox_connectors import checks
 from outbox_connectors.checks import CapturedTable
 from outbox_connectors.connector.config_view import View, passes_filters
+from outbox_connectors.connector.profile import Version
+from outbox_connectors.connector.record_format import DEBEZIUM_POSTGRES
 from outbox_connectors.connector.wire_form import deviations
 from outbox_connectors.definition import Definition
 from outbox_connectors.findings import Finding, Severity
-from outbox_connectors.profile import Version
-from outbox_connectors.record_format import DEBEZIUM_POSTGRES
-from outbox_connectors.text.escaping import json_text
-from outbox_connectors.text.masking import HIDDEN
+from outbox_connectors.shared.text.escaping import json_text
+from outbox_connectors.shared.text.masking import HIDDEN
 from outbox_pipeline.connect.client import ConnectClient, ConnectorStatus, FieldError
 from outbox_pipeline.connect.configuration import Difference, differences, literal_secrets
 from outbox_pipeline.errors import Failed

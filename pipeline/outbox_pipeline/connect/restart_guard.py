@@ -27,7 +27,7 @@ import psycopg
 from psycopg.rows import class_row
 
 from outbox_connectors.connector.config_view import View
-from outbox_connectors.profile import FIXES_COMMIT_OFFSETS, Version
+from outbox_connectors.connector.profile import FIXES_COMMIT_OFFSETS, Version
 from outbox_pipeline import sql
 from outbox_pipeline.connect.client import ConnectClient, SourceOffset
 from outbox_pipeline.errors import Refused

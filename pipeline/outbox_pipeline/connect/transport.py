@@ -14,8 +14,8 @@ import requests
 from requests.auth import AuthBase, HTTPBasicAuth
 
 from outbox_connectors.definition import Connect, ConnectAuth, ManagedBy
-from outbox_connectors.service import backoff
-from outbox_connectors.text.masking import without_passwords
+from outbox_connectors.shared.service import backoff
+from outbox_connectors.shared.text.masking import without_passwords
 from outbox_pipeline.connect.answer_limits import TimedSession, limited_content
 from outbox_pipeline.errors import AccessDenied, DefinitionError, Failed, LoginFailed, Refused, Unreachable
 from outbox_pipeline.servers import time_limits

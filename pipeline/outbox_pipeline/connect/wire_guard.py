@@ -9,9 +9,9 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
+from outbox_connectors.connector.profile import render_for_oldest
 from outbox_connectors.connector.wire_form import deviations
 from outbox_connectors.definition import Definition
-from outbox_connectors.profile import render_for_oldest
 from outbox_pipeline.connect.client import ConnectClient
 from outbox_pipeline.errors import Refused
 from outbox_pipeline.servers.row_format import ONLY_THE_CONNECTOR

@@ -14,7 +14,7 @@ from typing import Any
 import sqlalchemy
 from alembic import op
 
-from outbox_connectors import loading
+from outbox_connectors.definition_file import loading
 from outbox_connectors.errors import UsageError
 from outbox_consumers.inbox.claims import DEFAULT_TABLE
 from outbox_pipeline.frameworks import ddl

@@ -15,9 +15,9 @@ import psycopg
 from confluent_kafka import Message
 from psycopg import sql
 
-from outbox_connectors.clients.record_headers import read_headers
+from outbox_connectors.connector.profile import render_for_oldest
 from outbox_connectors.definition import Definition, TableName
-from outbox_connectors.profile import render_for_oldest
+from outbox_connectors.shared.clients.record_headers import read_headers
 from outbox_pipeline.operations import delivery, in_tables
 from outbox_pipeline.operations.audit_report import MAX_LISTED, AuditReport
 from outbox_pipeline.operations.delivery import Connection, Say

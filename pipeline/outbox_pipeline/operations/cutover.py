@@ -13,8 +13,8 @@ import psycopg
 from psycopg import sql
 from psycopg.rows import TupleRow
 
-from outbox_connectors.clients import table_locks
 from outbox_connectors.definition import Definition
+from outbox_connectors.shared.clients import table_locks
 from outbox_pipeline import sql as statements
 from outbox_pipeline.errors import Refused
 from outbox_pipeline.provision import tables

@@ -23,9 +23,9 @@ import psycopg
 from psycopg import sql
 from psycopg.rows import TupleRow
 
-from outbox_connectors.clients import table_locks
 from outbox_connectors.definition import Definition
 from outbox_connectors.definition_file import shard_limits
+from outbox_connectors.shared.clients import table_locks
 from outbox_pipeline import provision
 from outbox_pipeline import sql as statements
 from outbox_pipeline.connect import canary, registration, restart_guard

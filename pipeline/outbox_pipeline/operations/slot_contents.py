@@ -9,8 +9,8 @@ from __future__ import annotations
 import psycopg
 from psycopg import sql
 
+from outbox_connectors.connector.profile import render_for_oldest
 from outbox_connectors.definition import Definition
-from outbox_connectors.profile import render_for_oldest
 from outbox_pipeline import sql as statements
 from outbox_pipeline.connect.client import ConnectClient
 from outbox_pipeline.provision import captured_table

@@ -19,11 +19,11 @@ from confluent_kafka import Message
 from psycopg import sql
 from psycopg.rows import TupleRow
 
-from outbox_connectors.clients.record_headers import read_headers
+from outbox_connectors.connector.profile import render_for_oldest
 from outbox_connectors.definition import Definition, Encoding
 from outbox_connectors.errors import Unreachable
-from outbox_connectors.profile import render_for_oldest
 from outbox_connectors.record import partition_of
+from outbox_connectors.shared.clients.record_headers import read_headers
 from outbox_pipeline.reconciliation import Outcome, Reconciler
 from outbox_pipeline.servers import outbox_shape
 from outbox_pipeline.servers.offset_reader import OffsetReader, Partition

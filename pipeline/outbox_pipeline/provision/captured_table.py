@@ -9,7 +9,7 @@ from psycopg.rows import TupleRow
 
 from outbox_connectors.connector.config_view import CapturedTable, TableColumn, passes_filters
 from outbox_connectors.definition import HEARTBEAT_SUFFIX, TableName
-from outbox_connectors.text.masking import holds_reference
+from outbox_connectors.shared.text.masking import holds_reference
 from outbox_pipeline import sql as statements
 from outbox_pipeline.provision import publications, tables
 from outbox_pipeline.servers.positions import publication_of

@@ -10,9 +10,9 @@ from functools import partial
 import psycopg
 from psycopg.rows import TupleRow
 
+from outbox_connectors.connector.profile import render
 from outbox_connectors.definition import Definition, ManagedBy
-from outbox_connectors.profile import render
-from outbox_connectors.text.masking import shown
+from outbox_connectors.shared.text.masking import shown
 from outbox_pipeline.connect import offsets, restart_guard
 from outbox_pipeline.connect.client import (
     DELETED_BY_ANOTHER,

@@ -15,8 +15,8 @@ import psycopg
 from psycopg import sql
 from psycopg.rows import TupleRow
 
-from outbox_connectors.clients import table_locks
 from outbox_connectors.definition import Definition, TableName
+from outbox_connectors.shared.clients import table_locks
 from outbox_pipeline import sql as statements
 from outbox_pipeline.connect.client import ConnectClient
 from outbox_pipeline.errors import Failed, OutboxError, Refused, Unreachable

@@ -14,10 +14,10 @@ from psycopg.rows import TupleRow
 
 from outbox_connectors import checks
 from outbox_connectors.checks import Finding, Severity, transport_rules
+from outbox_connectors.connector.profile import Version, known_losses, protected_overrides
 from outbox_connectors.definition import Capture, Definition
 from outbox_connectors.errors import ExitCode
 from outbox_connectors.findings import NextStep
-from outbox_connectors.profile import Version, known_losses, protected_overrides
 from outbox_pipeline import provision
 from outbox_pipeline.connect import heartbeat_check, offsets, registration
 from outbox_pipeline.connect.client import ConnectClient, ConnectorStatus

@@ -11,8 +11,8 @@ from collections.abc import Iterator, Mapping
 from confluent_kafka import KafkaError, KafkaException
 
 from outbox_connectors.connector.ownership import has_heartbeat_table
+from outbox_connectors.connector.profile import HEARTBEAT_TOPIC_RETENTION_MS
 from outbox_connectors.definition import Definition, Kafka, TopicSpec
-from outbox_connectors.profile import HEARTBEAT_TOPIC_RETENTION_MS
 from outbox_connectors.record import DEFAULT_TOPIC_LIMIT_BYTES
 from outbox_pipeline.errors import Failed
 from outbox_pipeline.servers import time_limits, topics

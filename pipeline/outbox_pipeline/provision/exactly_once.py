@@ -18,8 +18,8 @@ from confluent_kafka.admin import (
     ResourceType,
 )
 
-from outbox_connectors.clients.kafka_refusals import missing_acl
 from outbox_connectors.definition import Definition
+from outbox_connectors.shared.clients.kafka_refusals import missing_acl
 from outbox_pipeline.connect.client import ConnectClient
 from outbox_pipeline.errors import OutboxError
 from outbox_pipeline.servers import time_limits

@@ -13,10 +13,10 @@ from psycopg import sql
 from psycopg.pq import TransactionStatus
 from psycopg.rows import TupleRow
 
-from outbox_connectors.clients import table_locks
 from outbox_connectors.connector.ownership import has_heartbeat_table
 from outbox_connectors.definition import Definition
-from outbox_connectors.service import background_thread
+from outbox_connectors.shared.clients import table_locks
+from outbox_connectors.shared.service import background_thread
 from outbox_pipeline import sql as statements
 from outbox_pipeline.connect.client import ConnectClient
 from outbox_pipeline.errors import AccessDenied, Failed, OutboxError, Refused, Unreachable

@@ -12,8 +12,8 @@ from typing import Any
 import psycopg
 from psycopg.rows import TupleRow, class_row
 
+from outbox_connectors.connector.profile import OLDEST_POSTGRES
 from outbox_connectors.findings import Finding, NextStep, Severity
-from outbox_connectors.profile import OLDEST_POSTGRES
 from outbox_pipeline import sql as statements
 from outbox_pipeline.servers.plan import FieldChange, ObjectPlan, State, blocked
 from outbox_pipeline.servers.positions import PLUGIN

@@ -22,9 +22,14 @@ from confluent_kafka import (
 )
 
 from outbox_connectors import record
-from outbox_connectors.clients.kafka_refusals import missing_acl
-from outbox_connectors.clients.record_headers import HEADER_ERRORS, ask_headers, give_up_headers, read_headers
 from outbox_connectors.definition import Encoding, Kafka
+from outbox_connectors.shared.clients.kafka_refusals import missing_acl
+from outbox_connectors.shared.clients.record_headers import (
+    HEADER_ERRORS,
+    ask_headers,
+    give_up_headers,
+    read_headers,
+)
 from outbox_pipeline.errors import AccessDenied
 from outbox_pipeline.servers import time_limits, topics
 from outbox_pipeline.servers.kafka import administrator, client_settings, log, new_client, unreachable

@@ -26,8 +26,8 @@ from confluent_kafka.admin import AclOperation
 from psycopg import sql
 from psycopg.rows import TupleRow
 
-from outbox_connectors.clients.watermarks import watermarks
 from outbox_connectors.definition import Definition
+from outbox_connectors.shared.clients.watermarks import watermarks
 from outbox_pipeline import sql as statements
 from outbox_pipeline.connect import wire_guard
 from outbox_pipeline.errors import AccessDenied, Failed, Refused, Unreachable

@@ -17,9 +17,9 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from threading import Event, Lock
 from typing import Final
 
-from outbox_connectors.clients.amqp_message import row_message, why_unsendable
 from outbox_connectors.definition import RabbitMQ
 from outbox_connectors.record import Row
+from outbox_connectors.shared.clients.amqp_message import row_message, why_unsendable
 from outbox_pipeline.errors import Unreachable
 from outbox_pipeline.relay.producer import BrokenRows
 from outbox_pipeline.relay.progress import Abandoned

@@ -10,8 +10,8 @@ from typing import Final
 
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
 
-from outbox_connectors.service.health_port import serving
-from outbox_connectors.service.http_port import base_url
+from outbox_connectors.shared.service.health_port import serving
+from outbox_connectors.shared.service.http_port import base_url
 from outbox_pipeline.relay.counters import RelayCounters
 
 # An iteration of a worker's loop normally takes a few seconds at most, but longer for a batch of large rows.

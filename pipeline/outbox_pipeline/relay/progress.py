@@ -17,7 +17,7 @@ from typing import Any, Final
 
 from confluent_kafka import Consumer, KafkaError, KafkaException, TopicPartition
 
-from outbox_connectors.clients.watermarks import watermarks
+from outbox_connectors.shared.clients.watermarks import watermarks
 from outbox_pipeline.errors import AccessDenied, OutboxError, Unreachable
 from outbox_pipeline.servers.kafka import new_client
 

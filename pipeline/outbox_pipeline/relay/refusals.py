@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from outbox_connectors.clients.amqp_message import UNROUTABLE
 from outbox_connectors.definition import Kafka
 from outbox_connectors.record import Row
+from outbox_connectors.shared.clients.amqp_message import UNROUTABLE
 from outbox_pipeline.errors import Failed
 from outbox_pipeline.relay.destinations import TopicUnavailable
 from outbox_pipeline.relay.poison import Fault, OnPoison, Search, fault_of, why_no_topic, why_undeliverable

@@ -11,7 +11,7 @@ from confluent_kafka import KafkaError
 
 from outbox_connectors.connector.connect_json import NoRecord
 from outbox_connectors.record import MAX_TOPIC, Record, Row
-from outbox_connectors.service import backoff
+from outbox_connectors.shared.service import backoff
 from outbox_pipeline.relay.batch_numbers import Progress
 from outbox_pipeline.relay.destinations import Destinations
 from outbox_pipeline.relay.exchange_producer import ExchangeProducer

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import Final
 
-from outbox_connectors.service import backoff
+from outbox_connectors.shared.service import backoff
 
 FIRST_SECONDS: Final = 2.0
 LONGEST_SECONDS: Final = 60.0

@@ -7,7 +7,7 @@ import selectors
 from dataclasses import dataclass
 from typing import Any, Final
 
-from outbox_connectors.service import backoff
+from outbox_connectors.shared.service import backoff
 
 SHORTEST_SECONDS: Final = 0.005
 LONGEST_SECONDS: Final = 2.0

@@ -20,7 +20,7 @@ from typing import Any, Final
 import psycopg
 
 from outbox_connectors.definition import Definition
-from outbox_connectors.service import backoff
+from outbox_connectors.shared.service import backoff
 from outbox_pipeline.errors import AccessDenied, Failed, Unreachable
 from outbox_pipeline.relay import admission, refusals
 from outbox_pipeline.relay.batch_numbers import Progress, resume

@@ -10,11 +10,11 @@ import psycopg
 from psycopg import conninfo as libpq
 from psycopg.rows import TupleRow
 
-from outbox_connectors.clients.keepalive import kept_alive
-from outbox_connectors.clients.pooler import shares_sessions
-from outbox_connectors.clients.refused_connection import unreachable
 from outbox_connectors.definition import Definition, Secret
 from outbox_connectors.errors import AccessDenied, DefinitionError, Failed, OutboxError, Refused, Unreachable
+from outbox_connectors.shared.clients.keepalive import kept_alive
+from outbox_connectors.shared.clients.pooler import shares_sessions
+from outbox_connectors.shared.clients.refused_connection import unreachable
 from outbox_pipeline import sql as statements
 from outbox_pipeline.servers import time_limits, trust
 

@@ -13,8 +13,8 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Final, Self
 
-from outbox_connectors.clients.record_headers import Headers
 from outbox_connectors.connector.wire_form import header_names
+from outbox_connectors.shared.clients.record_headers import Headers
 from outbox_pipeline.servers.outbox_shape import IdKind, OutboxShape, packed
 
 _UUID: Final = re.compile(

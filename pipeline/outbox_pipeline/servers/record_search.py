@@ -10,8 +10,8 @@ from typing import Final
 
 from confluent_kafka import OFFSET_BEGINNING, OFFSET_END, Consumer, KafkaError, Message, TopicPartition
 
-from outbox_connectors.clients.kafka_refusals import missing_acl
 from outbox_connectors.definition import Kafka
+from outbox_connectors.shared.clients.kafka_refusals import missing_acl
 from outbox_pipeline.servers.kafka import new_client
 from outbox_pipeline.servers.offset_reader import OffsetReader, Partition
 from outbox_pipeline.servers.unread_records import reader_settings

@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from enum import StrEnum
 from ipaddress import ip_address
 
-from outbox_connectors.text.masking import holds_reference
+from outbox_connectors.shared.text.masking import holds_reference
 
 DEBEZIUM = "Debezium"  # application_name of its sessions: "Debezium Streaming" and the like
 _LOOK = "SELECT usename, application_name, client_addr, backend_start FROM pg_stat_activity WHERE pid = $1"

@@ -27,12 +27,12 @@ from confluent_kafka import (
     TopicPartition,
 )
 
-from outbox_connectors.clients.kafka_refusals import missing_acl
-from outbox_connectors.clients.record_headers import read_headers
-from outbox_connectors.clients.watermarks import watermarks
 from outbox_connectors.definition import Kafka
 from outbox_connectors.record import HEADERS
-from outbox_connectors.text.escaping import escaped, json_text
+from outbox_connectors.shared.clients.kafka_refusals import missing_acl
+from outbox_connectors.shared.clients.record_headers import read_headers
+from outbox_connectors.shared.clients.watermarks import watermarks
+from outbox_connectors.shared.text.escaping import escaped, json_text
 from outbox_pipeline.errors import Unreachable
 from outbox_pipeline.servers import time_limits
 from outbox_pipeline.servers.kafka import (

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import LiteralString
 
-from outbox_connectors.clients import statements
+from outbox_connectors.shared.clients import statements
 
 
 def get(name: str, server_major: int = 0) -> LiteralString:

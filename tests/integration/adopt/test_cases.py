@@ -9,10 +9,10 @@ from pathlib import Path
 import pytest
 
 from fixtures.existing_outbox import ExistingOutbox
-from outbox_connectors import loading
+from outbox_connectors.connector.profile import pattern
+from outbox_connectors.definition_file import loading
 from outbox_connectors.errors import ExitCode
-from outbox_connectors.profile import pattern
-from outbox_connectors.text.masking import holds_reference, shown
+from outbox_connectors.shared.text.masking import holds_reference, shown
 from outbox_pipeline.connect import configuration
 
 CASES = Path(__file__).parent / "cases"

@@ -13,7 +13,7 @@ from confluent_kafka import Message
 
 from fixtures.consumer import running
 from fixtures.existing_outbox import ExistingOutbox, tables_connector
-from outbox_connectors.record_format import JSON_CONVERTER
+from outbox_connectors.connector.record_format import JSON_CONVERTER
 from outbox_consumers import Consumer, Event, claim
 from outbox_consumers.inbox import schema
 from support.waiting import until

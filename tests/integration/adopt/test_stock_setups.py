@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from fixtures.existing_outbox import DEBEZIUM_DEFAULT, ExistingOutbox, StockSetup
+from outbox_connectors.connector.record_format import BINARY_CONVERTERS, JSON_CONVERTER, STRING_CONVERTER
 from outbox_connectors.errors import ExitCode
-from outbox_connectors.record_format import BINARY_CONVERTERS, JSON_CONVERTER, STRING_CONVERTER
 from support.waiting import until
 
 pytestmark = pytest.mark.usefixtures("quick_apply")

@@ -15,8 +15,8 @@ import pytest
 
 from fixtures.existing_outbox import ExistingOutbox, tables_connector
 from fixtures.verdicts import QUICK
+from outbox_connectors.connector.record_format import JSON_CONVERTER
 from outbox_connectors.errors import ExitCode
-from outbox_connectors.record_format import JSON_CONVERTER
 from outbox_pipeline.cli import status
 from support.free_port import free_port
 from support.pages import blocks, read

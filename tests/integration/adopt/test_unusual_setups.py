@@ -15,8 +15,8 @@ from fixtures.stack import Stack
 from local_stack.instance import load
 from local_stack.layout import Layout
 from outbox_connectors.connector import strimzi
+from outbox_connectors.connector.record_format import JSON_CONVERTER
 from outbox_connectors.errors import ExitCode
-from outbox_connectors.record_format import JSON_CONVERTER
 from outbox_consumers import RecordLayout
 from outbox_consumers.identity import USUAL
 from outbox_consumers.records.mapped_event import read_event

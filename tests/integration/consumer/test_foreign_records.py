@@ -16,7 +16,7 @@ from opentelemetry.sdk.trace import TracerProvider
 from uuid_utils.compat import uuid7
 
 from fixtures.consumer import QUICK, Bench, create_topic, running, write_effect
-from outbox_connectors.clients.record_headers import read_headers
+from outbox_connectors.shared.clients.record_headers import read_headers
 from outbox_consumers import Consumer, DurableInbox, Event, Reject, RetryStrategy
 from outbox_consumers.durable import steps
 from outbox_consumers.failures import dead_letter

@@ -18,7 +18,7 @@ import pytest
 
 from fixtures.consumer import Bench, running, write_effect
 from outbox_connectors.errors import Unreachable
-from outbox_connectors.service.health_port import serving
+from outbox_connectors.shared.service.health_port import serving
 from outbox_consumers import Event
 from support.waiting import PATIENCE_SECONDS, until
 

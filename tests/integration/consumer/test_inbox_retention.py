@@ -17,7 +17,7 @@ from uuid_utils.compat import uuid7
 
 from fixtures.consumer import Bench, running, write_effect
 from fixtures.stack import Database
-from outbox_connectors.clients import table_locks
+from outbox_connectors.shared.clients import table_locks
 from outbox_consumers import claim
 from outbox_consumers.errors import Stopped
 from outbox_consumers.failures import dead_letter

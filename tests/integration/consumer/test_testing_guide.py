@@ -16,8 +16,8 @@ from psycopg.conninfo import conninfo_to_dict
 from uuid_utils.compat import uuid7
 
 from fixtures.stack import Database
-from outbox_connectors import loading
 from outbox_connectors.definition import Payload
+from outbox_connectors.definition_file import loading
 from outbox_consumers import claim
 from outbox_consumers.inbox import schema
 from outbox_pipeline import outbox

@@ -22,7 +22,7 @@ from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapProp
 
 from fixtures.consumer import Bench, running, write_effect
 from fixtures.stack import Database
-from outbox_connectors import loading
+from outbox_connectors.definition_file import loading
 from outbox_consumers import Event, Reject, Skip
 from outbox_consumers.handlers.optional_tracing import trace_handlers
 from outbox_consumers.handlers.routes import Route, Routes

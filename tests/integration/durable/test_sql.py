@@ -14,7 +14,7 @@ from psycopg.pq import ExecStatus
 
 from fixtures.provision import PROGRAM, Site
 from fixtures.stack import Database
-from outbox_connectors.clients.statements import variants
+from outbox_connectors.shared.clients.statements import variants
 from outbox_consumers import sql
 from outbox_consumers.inbox import job_tables, schema
 from outbox_consumers.webhooks import webhook_tables

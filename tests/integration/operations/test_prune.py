@@ -12,8 +12,8 @@ import psycopg
 import pytest
 
 from fixtures.relay import NewRelayed, Relayed
-from outbox_connectors.clients import table_locks
 from outbox_connectors.errors import ExitCode
+from outbox_connectors.shared.clients import table_locks
 from outbox_pipeline import sql as statements
 from outbox_pipeline.errors import Refused
 from outbox_pipeline.operations import prune

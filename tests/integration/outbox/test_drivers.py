@@ -22,8 +22,8 @@ from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column
 import outbox_consumers
 from fixtures.pooler import PGBOUNCER, pgbouncer
 from fixtures.stack import Database
-from outbox_connectors import loading
 from outbox_connectors.definition import Payload, TableName
+from outbox_connectors.definition_file import loading
 from outbox_consumers import Consumer, DurableInbox, Event, Job
 from outbox_consumers.errors import InboxUnusable
 from outbox_consumers.inbox import job_tables, schema

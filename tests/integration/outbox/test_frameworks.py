@@ -16,7 +16,7 @@ from django.db.backends.base.base import BaseDatabaseWrapper
 from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column
 
 from fixtures.stack import Database
-from outbox_connectors import loading
+from outbox_connectors.definition_file import loading
 from outbox_consumers.inbox import schema
 from outbox_pipeline import outbox
 from outbox_pipeline.errors import UsageError

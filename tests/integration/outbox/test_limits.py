@@ -15,8 +15,9 @@ from psycopg import sql
 
 from fixtures.provision import MAJORS
 from fixtures.stack import Stack
-from outbox_connectors import loading, record
+from outbox_connectors import record
 from outbox_connectors.definition import TableName
+from outbox_connectors.definition_file import loading
 from outbox_pipeline.provision import tables
 
 pytestmark = pytest.mark.matrix

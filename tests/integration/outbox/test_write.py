@@ -19,8 +19,8 @@ from psycopg.rows import dict_row
 from psycopg.types.json import set_json_dumps
 
 from fixtures.stack import Database
-from outbox_connectors import loading
 from outbox_connectors.definition import Outbox, Payload, TableName
+from outbox_connectors.definition_file import loading
 from outbox_pipeline import outbox
 from outbox_pipeline.errors import EventError, UsageError
 from outbox_pipeline.provision import tables

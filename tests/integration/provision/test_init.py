@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from fixtures.provision import Pipeline
-from outbox_connectors import loading
+from outbox_connectors.definition_file import loading
 from outbox_pipeline.cli import run
 from outbox_pipeline.interruption import Interruption
 

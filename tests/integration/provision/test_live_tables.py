@@ -16,9 +16,9 @@ from psycopg import sql
 from fixtures.provision import NewSite, Site, run_outboxctl
 from fixtures.relay import NewRelayed, Relayed
 from fixtures.stack import Stack
-from outbox_connectors.clients import table_locks
 from outbox_connectors.definition import TableName
 from outbox_connectors.errors import ExitCode
+from outbox_connectors.shared.clients import table_locks
 from outbox_consumers.inbox import schema
 from outbox_pipeline import outbox, provision
 from outbox_pipeline.errors import Failed

@@ -20,7 +20,7 @@ from outbox_pipeline.errors import Failed, Refused
 from outbox_pipeline.operations import reshard
 from outbox_pipeline.relay import inherited_rows
 from outbox_pipeline.servers.plan import ObjectPlan, State
-from outbox_pipeline.watch.sampling import Sampler
+from outbox_pipeline.watch.sources.sampling import Sampler
 from support.waiting import PATIENCE_SECONDS, until
 from support.watch_samples import verdict
 

@@ -8,8 +8,8 @@ from pathlib import Path
 from confluent_kafka import Producer
 
 from fixtures.stack import Stack
-from outbox_connectors import loading
 from outbox_connectors.definition import TopicSpec
+from outbox_connectors.definition_file import loading
 from outbox_pipeline.relay import admission, progress
 from outbox_pipeline.relay.names import relay_names
 from outbox_pipeline.servers import topics

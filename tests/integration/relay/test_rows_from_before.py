@@ -12,7 +12,7 @@ import pytest
 
 from fixtures.provision import Answer, run_outboxctl
 from fixtures.stack import Database, Stack
-from outbox_connectors import loading
+from outbox_connectors.definition_file import loading
 from outbox_connectors.errors import ExitCode
 from outbox_pipeline.operations import take_over
 from outbox_pipeline.servers import topics

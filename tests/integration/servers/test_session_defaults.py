@@ -25,8 +25,8 @@ from outbox_consumers.handlers.session import ConsumerSession, Database
 from outbox_pipeline import outbox
 from outbox_pipeline.operations import cutover
 from outbox_pipeline.servers import postgres, slots
-from outbox_pipeline.watch.sampling import Sampler
 from outbox_pipeline.watch.sources.sample import PostgresSample
+from outbox_pipeline.watch.sources.sampling import Sampler
 from support.durable_workers import JobDatabase, finish, new_inbox, write_effect
 from support.waiting import until
 

@@ -15,9 +15,9 @@ from psycopg import sql
 from psycopg.pq import ExecStatus
 
 from fixtures.provision import Site
-from outbox_connectors.clients.statements import variants
 from outbox_connectors.definition import OutboxColumns, Payload, TableName
 from outbox_connectors.record import WRITTEN
+from outbox_connectors.shared.clients.statements import variants
 from outbox_consumers.inbox import job_tables, schema
 from outbox_consumers.webhooks import webhook_tables
 from outbox_pipeline import provision

@@ -17,7 +17,7 @@ import pytest
 from fixtures.connector import Pipeline
 from fixtures.stack import Stack
 from outbox_connectors.errors import ExitCode
-from outbox_pipeline.watch.one_shot import LOOK_SECONDS
+from outbox_pipeline.watch.run.one_shot import LOOK_SECONDS
 
 pytestmark = pytest.mark.stack
 

@@ -22,7 +22,7 @@ from fixtures.stack import Database, Stack, in_use, run
 from local_stack.exports import variables
 from local_stack.instance import load
 from local_stack.layout import Layout
-from outbox_connectors import loading
+from outbox_connectors.definition_file import loading
 from outbox_pipeline import sql as statements
 from outbox_pipeline.servers import lsn
 from outbox_pipeline.watch.actions import ticker as heartbeat

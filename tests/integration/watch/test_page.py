@@ -6,7 +6,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from outbox_pipeline.watch.long_running import WatchState
+from outbox_pipeline.watch.assessment.long_running import WatchState
 from outbox_pipeline.watch.output.serve import StatusPages, StatusServer
 from outbox_pipeline.watch.thresholds import Thresholds
 from page_screenshots.browser import CHROMIUM, BrowserTab, browser_tab

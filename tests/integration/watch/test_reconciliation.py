@@ -11,11 +11,11 @@ from fixtures.relay import Relayed
 from outbox_connectors.definition import Definition, Secret
 from outbox_pipeline.reconciliation import Standing
 from outbox_pipeline.servers import gap_table
-from outbox_pipeline.watch.assess import findings_of
-from outbox_pipeline.watch.facts import facts_of
-from outbox_pipeline.watch.gap_memory import GapMemory
-from outbox_pipeline.watch.sampling import Sampler
+from outbox_pipeline.watch.assessment.assess import findings_of
+from outbox_pipeline.watch.estimates.facts import facts_of
+from outbox_pipeline.watch.run.gap_memory import GapMemory
 from outbox_pipeline.watch.sources.reconciliation import ReconciliationSource
+from outbox_pipeline.watch.sources.sampling import Sampler
 from outbox_pipeline.watch.thresholds import Thresholds
 from support.free_port import free_port
 from support.hand_published import HandPublished

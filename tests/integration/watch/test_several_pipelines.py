@@ -18,7 +18,7 @@ from fixtures.provision import Answer, Pipeline, overlaid, run_outboxctl
 from fixtures.stack import Database
 from local_stack.processes import raise_file_limit
 from outbox_connectors.errors import ExitCode
-from outbox_pipeline.watch import served_status
+from outbox_pipeline.watch.run import served_status
 from support.served_watch import served_watch
 from support.waiting import until
 

@@ -21,7 +21,7 @@ from fixtures.relay import NewRelayed
 from fixtures.stack import Database
 from fixtures.webhooks import REFERENCE, SECRET, Hooks
 from outbox_connectors.findings import NextStep, Severity
-from outbox_connectors.service.health_port import serving
+from outbox_connectors.shared.service.health_port import serving
 from outbox_consumers.webhooks import DeliveryPolicy
 from outbox_pipeline import cli
 from outbox_pipeline.interruption import Interruption

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from outbox_connectors.definition import Definition
-from outbox_connectors.loading import loads
+from outbox_connectors.definition_file.loading import loads
 
 MINIMAL = """\
 pipeline: shop

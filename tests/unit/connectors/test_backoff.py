@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from outbox_connectors.service import backoff
+from outbox_connectors.shared.service import backoff
 
 
 def test_the_delay_doubles_up_to_its_limit() -> None:

@@ -18,9 +18,9 @@ from outbox_connectors.checks import (
     value_rules,
     worst,
 )
+from outbox_connectors.connector.profile import Version, render
 from outbox_connectors.errors import ExitCode
 from outbox_connectors.findings import FindingKind
-from outbox_connectors.profile import Version, render
 from outbox_connectors.record import COLUMNS
 from unit.connectors.definitions import definition
 

@@ -11,9 +11,9 @@ import pytest
 from outbox_connectors.checks import Severity, check, renamed_rules, value_rules, worst
 from outbox_connectors.checks.finding_kinds import KINDS, mentioned
 from outbox_connectors.connector.config_view import CapturedTable, TableColumn
+from outbox_connectors.connector.profile import Version
 from outbox_connectors.errors import ExitCode
 from outbox_connectors.findings import FindingKind
-from outbox_connectors.profile import Version
 
 PACKAGE: Final = Path(value_rules.__file__).parent
 V370: Final = Version.parse("3.7.0.Final")

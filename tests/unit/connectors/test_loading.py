@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 
 from outbox_connectors.definition import Definition, Partitioning, Payload, TableName
+from outbox_connectors.definition_file.loading import MAX_FILE_BYTES, load, loads
 from outbox_connectors.errors import DefinitionError, ExitCode
-from outbox_connectors.loading import MAX_FILE_BYTES, load, loads
 from unit.connectors.definitions import FULL, MINIMAL, definition
 
 ROOT = Path(__file__).parents[3]

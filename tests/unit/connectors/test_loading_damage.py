@@ -7,8 +7,8 @@ from pathlib import Path
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from outbox_connectors.definition_file.loading import loads
 from outbox_connectors.errors import DefinitionError
-from outbox_connectors.loading import loads
 
 WHOLE = (Path(__file__).parents[3] / "connectors/outbox.yaml").read_text("utf-8")
 ENVIRON = {"OUTBOX_CDC_PASSWORD": "hunter2-and-more"}

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from outbox_connectors.text.masking import is_literal_secret, shown
+from outbox_connectors.shared.text.masking import is_literal_secret, shown
 
 
 @pytest.mark.parametrize(

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from outbox_connectors.connector.ownership import foreign_properties, why_foreign, why_no_heartbeat
-from outbox_connectors.profile import Version, render
+from outbox_connectors.connector.profile import Version, render
 from unit.connectors.definitions import definition
 
 DEFINITION = definition()

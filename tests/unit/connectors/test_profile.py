@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from outbox_connectors.profile import (
+from outbox_connectors.connector.profile import (
     Version,
     known_losses,
     pattern,

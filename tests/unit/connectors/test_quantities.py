@@ -6,7 +6,7 @@ from datetime import timedelta
 
 import pytest
 
-from outbox_connectors.text.quantities import duration, size
+from outbox_connectors.shared.text.quantities import duration, size
 
 
 @pytest.mark.parametrize(

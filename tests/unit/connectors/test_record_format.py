@@ -10,12 +10,12 @@ import pytest
 from outbox_connectors.connector import connect_json, strimzi
 from outbox_connectors.connector.config_view import TableColumn
 from outbox_connectors.connector.drift import drift
+from outbox_connectors.connector.profile import Version, render, render_for_oldest
 from outbox_connectors.connector.router_records import RouterRecords, obstacles
 from outbox_connectors.connector.wire_form import deviations
 from outbox_connectors.definition_file import kept_properties
+from outbox_connectors.definition_file.loading import loads
 from outbox_connectors.errors import DefinitionError, Failed, UsageError
-from outbox_connectors.loading import loads
-from outbox_connectors.profile import Version, render, render_for_oldest
 from unit.connectors.definitions import FULL, MINIMAL, definition
 
 RENDERED = json.loads((Path(__file__).parent / "rendered.json").read_text("utf-8"))

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from outbox_connectors.clients.refused_connection import unreachable
 from outbox_connectors.errors import AccessDenied, ExitCode, LoginFailed, Unreachable
+from outbox_connectors.shared.clients.refused_connection import unreachable
 
 
 @pytest.mark.parametrize(

@@ -15,8 +15,8 @@ import yaml
 
 from outbox_connectors.definition_file.key_reference import json_schema, markdown_table, write
 from outbox_connectors.definition_file.keys import KEYS, SECTIONS
+from outbox_connectors.definition_file.loading import loads
 from outbox_connectors.errors import DefinitionError
-from outbox_connectors.loading import loads
 from unit.connectors.definitions import FULL, MINIMAL
 
 ROOT = Path(__file__).parents[3]

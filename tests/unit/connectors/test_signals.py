@@ -7,7 +7,7 @@ import threading
 
 import pytest
 
-from outbox_connectors.service.signals import Stopping
+from outbox_connectors.shared.service.signals import Stopping
 from support.waiting import until
 
 

@@ -13,7 +13,7 @@ from support.waiting import PATIENCE_SECONDS
 
 PROGRAM = """
 import os, signal, subprocess, sys
-from outbox_connectors.service.standard_output import outlive_readers, reader_gone
+from outbox_connectors.shared.service.standard_output import outlive_readers, reader_gone
 outlive_readers()
 print("x" * 100_000, flush=True)
 print("more")
@@ -61,7 +61,7 @@ def test_nobody_reads_anything(without_reader: int) -> None:
 def test_streams_that_are_closed_take_no_connection_for_themselves() -> None:
     check = (
         "import os, socket, sys\n"
-        "from outbox_connectors.service.standard_output import outlive_readers\n"
+        "from outbox_connectors.shared.service.standard_output import outlive_readers\n"
         "outlive_readers()\n"
         "number = socket.socket().fileno()\n"
         "print('lost'); print('lost', file=sys.stderr)\n"
@@ -74,7 +74,7 @@ def test_streams_that_are_closed_take_no_connection_for_themselves() -> None:
 def test_children_get_the_default_action_back() -> None:
     check = (
         "import signal, subprocess, sys\n"
-        "from outbox_connectors.service.standard_output import outlive_readers\n"
+        "from outbox_connectors.shared.service.standard_output import outlive_readers\n"
         "outlive_readers()\n"
         "assert signal.getsignal(signal.SIGPIPE) is signal.SIG_IGN\n"
         "code = subprocess.run(['sh', '-c', 'kill -PIPE $$']).returncode\n"
@@ -86,7 +86,7 @@ def test_children_get_the_default_action_back() -> None:
 def test_a_command_on_change_that_ignores_its_input() -> None:
     """The document is larger than a pipe holds: what the command does not read is its own affair."""
     check = (
-        "from outbox_connectors.service.standard_output import outlive_readers\n"
+        "from outbox_connectors.shared.service.standard_output import outlive_readers\n"
         "from outbox_pipeline.watch.output import notify\n"
         "outlive_readers()\n"
         "for command in ('true', 'exec <&-; sleep 0.1'):\n"

@@ -10,7 +10,7 @@ import pytest
 PROGRAM = """
 import multiprocessing, os, signal, sys, threading, time
 from outbox_connectors.errors import OutboxError
-from outbox_connectors.service.supervisor import Supervisor
+from outbox_connectors.shared.service.supervisor import Supervisor
 
 def works(place, channel):
     channel.send("started")

@@ -7,10 +7,10 @@ from pathlib import Path
 import pytest
 import yaml
 
-from outbox_connectors import profile
+from outbox_connectors.connector import profile
+from outbox_connectors.connector.profile import Version, render
 from outbox_connectors.connector.wire_form import deviations, header_names
 from outbox_connectors.definition import Definition
-from outbox_connectors.profile import Version, render
 from unit.connectors.definitions import definition
 
 V370 = Version.parse("3.7.0.Final")

@@ -8,7 +8,7 @@ from typing import Any
 import psycopg
 import pytest
 
-from outbox_connectors.clients.drivers import PackedIds
+from outbox_connectors.shared.clients.drivers import PackedIds
 from outbox_consumers import Consumer, Event
 from outbox_consumers.application import load
 from outbox_consumers.errors import UsageError

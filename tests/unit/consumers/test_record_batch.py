@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from confluent_kafka import Message
 
-from outbox_connectors.clients.record_headers import Headers
+from outbox_connectors.shared.clients.record_headers import Headers
 from outbox_consumers.event import Event
 from outbox_consumers.handlers.routes import Route, Routes
 from outbox_consumers.identity import USUAL

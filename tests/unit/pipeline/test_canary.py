@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from outbox_connectors import loading
+from outbox_connectors.definition_file import loading
 from outbox_pipeline.connect.canary import PathState, explain_failure
 from outbox_pipeline.connect.client import ConnectorStatus, SourceOffset, TaskStatus
 from outbox_pipeline.servers.slots import LiveSlot

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 from psycopg.conninfo import conninfo_to_dict
 
-from outbox_connectors import loading
+from outbox_connectors.definition_file import loading
 from outbox_connectors.findings import NextStep
 from outbox_pipeline.servers.shell_commands import CommandTarget, psql
 

@@ -6,7 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from outbox_connectors import checks, profile
+from outbox_connectors import checks
+from outbox_connectors.connector import profile
 from outbox_connectors.errors import ExitCode
 from outbox_pipeline import cli
 from outbox_pipeline.interruption import Interruption

@@ -9,10 +9,10 @@ from contextlib import ExitStack, contextmanager, suppress
 
 import pytest
 
-from outbox_connectors.service import http_port
-from outbox_connectors.service.health_port import serving
+from outbox_connectors.shared.service import http_port
+from outbox_connectors.shared.service.health_port import serving
 from outbox_consumers import Consumer
-from outbox_pipeline.watch.long_running import WatchState
+from outbox_pipeline.watch.assessment.long_running import WatchState
 from outbox_pipeline.watch.output.serve import StatusPages, StatusServer
 from outbox_pipeline.watch.thresholds import Thresholds
 from support.waiting import PATIENCE_SECONDS, until

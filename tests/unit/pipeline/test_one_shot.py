@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from outbox_pipeline.watch.one_shot import FIRST_SECONDS, LOOK_SECONDS, seconds_left
+from outbox_pipeline.watch.run.one_shot import FIRST_SECONDS, LOOK_SECONDS, seconds_left
 
 
 @pytest.mark.parametrize("waited", [0.0, 0.1, 0.5, 1.0, 2.0, 2.4, FIRST_SECONDS, LOOK_SECONDS, 10.0])

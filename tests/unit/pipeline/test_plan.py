@@ -12,9 +12,9 @@ import pytest
 from psycopg import sql
 
 from outbox_connectors.definition import Definition, Outbox, TopicSpec
+from outbox_connectors.definition_file.loading import loads
 from outbox_connectors.errors import ExitCode
 from outbox_connectors.findings import Severity
-from outbox_connectors.loading import loads
 from outbox_pipeline.connect.client import ConnectorStatus, TaskStatus
 from outbox_pipeline.provision import debezium_connector, event_topics, publications, roles, server, tables
 from outbox_pipeline.provision.publications import LivePublication

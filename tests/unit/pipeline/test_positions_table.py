@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from outbox_connectors import loading
+from outbox_connectors.definition_file import loading
 from outbox_connectors.findings import Finding, Severity
 from outbox_pipeline.connect import canary, offsets
 from outbox_pipeline.connect.client import ConnectorStatus, SourceOffset, TaskStatus
@@ -27,8 +27,8 @@ from outbox_pipeline.servers.positions import (
     PositionCode,
 )
 from outbox_pipeline.servers.slots import LiveSlot
-from outbox_pipeline.watch.assess import RULES
-from outbox_pipeline.watch.facts import facts_of
+from outbox_pipeline.watch.assessment.assess import RULES
+from outbox_pipeline.watch.estimates.facts import facts_of
 from outbox_pipeline.watch.sources.sample import Sample, Slot
 from outbox_pipeline.watch.thresholds import Thresholds
 from outbox_pipeline.watch.verdict import VerdictKey

@@ -13,7 +13,7 @@ from outbox_pipeline import cli
 from outbox_pipeline.cli.exit_codes import PRECEDENCE
 from outbox_pipeline.cli.several_pipelines import exit_code
 from outbox_pipeline.interruption import Interruption
-from outbox_pipeline.watch.turns import AT_ONCE, Turns
+from outbox_pipeline.watch.run.turns import AT_ONCE, Turns
 
 
 @pytest.mark.parametrize(

@@ -10,20 +10,20 @@ from typing import Any
 import pytest
 import yaml
 
+from outbox_connectors.connector.profile import render_for_oldest
 from outbox_connectors.definition import CaptureShard, Definition
+from outbox_connectors.definition_file.loading import loads
 from outbox_connectors.errors import DefinitionError, ExitCode, Unreachable
-from outbox_connectors.loading import loads
-from outbox_connectors.profile import render_for_oldest
 from outbox_pipeline import cli
 from outbox_pipeline.cli.connect_target import ConnectTarget, each_shard
 from outbox_pipeline.interruption import Interruption
 from outbox_pipeline.servers import shard_layout
 from outbox_pipeline.servers.shard_layout import ShardPhase
-from outbox_pipeline.watch.across_shards import combine
-from outbox_pipeline.watch.assess import Assessment
-from outbox_pipeline.watch.gap_memory import present_gaps
-from outbox_pipeline.watch.long_running import WatchCounts, WatchState
+from outbox_pipeline.watch.assessment.across_shards import combine
+from outbox_pipeline.watch.assessment.assess import Assessment
+from outbox_pipeline.watch.assessment.long_running import WatchCounts, WatchState
 from outbox_pipeline.watch.output import alerting, metrics
+from outbox_pipeline.watch.run.gap_memory import present_gaps
 from outbox_pipeline.watch.sources.sample import Sample
 from outbox_pipeline.watch.thresholds import Thresholds
 from support.watch_samples import (

@@ -12,10 +12,10 @@ import pytest
 from outbox_connectors.errors import AccessDenied, LoginFailed, Unreachable
 from outbox_connectors.findings import Severity
 from outbox_pipeline.connect.transport import NotKafkaConnect
-from outbox_pipeline.watch.one_shot import look
 from outbox_pipeline.watch.past import history
-from outbox_pipeline.watch.sampling import Sampler
+from outbox_pipeline.watch.run.one_shot import look
 from outbox_pipeline.watch.sources.sample import KafkaSample, Sample
+from outbox_pipeline.watch.sources.sampling import Sampler
 from outbox_pipeline.watch.thresholds import Thresholds
 from outbox_pipeline.watch.verdict import VerdictKey
 from support.watch_samples import (

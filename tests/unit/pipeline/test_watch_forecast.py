@@ -10,6 +10,7 @@ from dataclasses import replace
 import pytest
 
 from outbox_pipeline.watch.estimates import checkpoints
+from outbox_pipeline.watch.estimates.facts import facts_of
 from outbox_pipeline.watch.estimates.forecast import (
     Rates,
     earliest_seconds,
@@ -18,7 +19,6 @@ from outbox_pipeline.watch.estimates.forecast import (
     rates_of,
 )
 from outbox_pipeline.watch.estimates.wal_pattern import WalPattern
-from outbox_pipeline.watch.facts import facts_of
 from outbox_pipeline.watch.past.history import BUCKET_SECONDS, DAY_SECONDS, Bucket, remember
 from outbox_pipeline.watch.past.points import Point
 from outbox_pipeline.watch.sources.sample import Slot

@@ -6,12 +6,12 @@ from pathlib import Path
 
 import pytest
 
-from outbox_connectors import loading
+from outbox_connectors.definition_file import loading
 from outbox_pipeline.servers.positions import LogMark, contradicts
-from outbox_pipeline.watch.assess import verdict_of
-from outbox_pipeline.watch.facts import Facts, facts_of
-from outbox_pipeline.watch.gap_memory import GapMemory, present_gaps
+from outbox_pipeline.watch.assessment.assess import verdict_of
+from outbox_pipeline.watch.estimates.facts import Facts, facts_of
 from outbox_pipeline.watch.rules.slot import history_diverged
+from outbox_pipeline.watch.run.gap_memory import GapMemory, present_gaps
 from outbox_pipeline.watch.sources.sample import Sample
 from outbox_pipeline.watch.thresholds import Thresholds
 from support.watch_samples import (

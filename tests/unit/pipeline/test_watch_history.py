@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from outbox_pipeline.watch.facts import facts_of, rate
+from outbox_pipeline.watch.estimates.facts import facts_of, rate
 from outbox_pipeline.watch.past.history import (
     BUCKETS,
     POINTS,

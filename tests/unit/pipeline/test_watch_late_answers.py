@@ -7,7 +7,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from outbox_pipeline.watch.sampling import Sampler
+from outbox_pipeline.watch.sources.sampling import Sampler
 from support.watch_samples import CONNECT, MIB, NAMES, POSTGRES, WAL, verdict
 
 

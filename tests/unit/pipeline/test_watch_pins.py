@@ -8,7 +8,7 @@ from dataclasses import replace
 import pytest
 
 from outbox_connectors.findings import Severity
-from outbox_pipeline.watch.assess import assess
+from outbox_pipeline.watch.assessment.assess import assess
 from outbox_pipeline.watch.estimates.pins import standing_limit, usual_step
 from outbox_pipeline.watch.past.history import History, remember
 from outbox_pipeline.watch.sources.sample import Holder, Sample, Slot

@@ -13,7 +13,7 @@ from outbox_pipeline.watch.actions.restarts import (
     decide,
     failed_task,
 )
-from outbox_pipeline.watch.facts import Facts, facts_of
+from outbox_pipeline.watch.estimates.facts import Facts, facts_of
 from outbox_pipeline.watch.sources.sample import Sample, TaskSample
 from outbox_pipeline.watch.thresholds import Thresholds
 from support.watch_samples import HEALTHY, history_of, relayed, with_connect

@@ -15,13 +15,13 @@ from uuid import UUID
 import pytest
 from rich.console import Console
 
-from outbox_connectors.service.http_port import listen_address
+from outbox_connectors.shared.service.http_port import listen_address
 from outbox_pipeline.errors import Failed, UsageError
 from outbox_pipeline.servers.heartbeats import Heartbeat
 from outbox_pipeline.watch.actions.latency import LatencyProbe
-from outbox_pipeline.watch.assess import Assessment, verdict_of
-from outbox_pipeline.watch.facts import facts_of
-from outbox_pipeline.watch.long_running import WatchState
+from outbox_pipeline.watch.assessment.assess import Assessment, verdict_of
+from outbox_pipeline.watch.assessment.long_running import WatchState
+from outbox_pipeline.watch.estimates.facts import facts_of
 from outbox_pipeline.watch.output import document, headlines, page, stages, view
 from outbox_pipeline.watch.output.serve import StatusPages, StatusServer
 from outbox_pipeline.watch.past import history

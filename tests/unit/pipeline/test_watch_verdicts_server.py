@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from outbox_connectors.findings import Severity
-from outbox_pipeline.watch.assess import RELAY_RULES, RULES
+from outbox_pipeline.watch.assessment.assess import RELAY_RULES, RULES
 from outbox_pipeline.watch.sources.sample import Sample
 from outbox_pipeline.watch.verdict import VerdictKey
 from support.watch_samples import (

@@ -15,8 +15,8 @@ from typing import Any
 from django.db import Error, connections, transaction
 from django.utils.connection import ConnectionDoesNotExist
 
-from outbox_connectors.clients.drivers import UserTransaction, transaction_of
-from outbox_connectors.clients.drivers.protocol import not_postgresql
+from outbox_connectors.shared.clients.drivers import UserTransaction, transaction_of
+from outbox_connectors.shared.clients.drivers.protocol import not_postgresql
 from outbox_consumers.errors import UsageError
 from outbox_consumers.handlers.orm.transaction import OrmTransaction, Status, libpq_dsn, no_connection
 from outbox_consumers.handlers.other_connections import HOLDS_TRANSACTION

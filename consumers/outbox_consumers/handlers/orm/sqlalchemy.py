@@ -23,9 +23,9 @@ from sqlalchemy.pool import SingletonThreadPool, StaticPool
 from sqlalchemy.util import await_only, greenlet_spawn
 from sqlalchemy.util.concurrency import in_greenlet
 
-from outbox_connectors.clients.drivers import UserTransaction, transaction_of
-from outbox_connectors.clients.drivers.protocol import not_postgresql
-from outbox_connectors.clients.drivers.sqlalchemy import refuse_commit_without_await
+from outbox_connectors.shared.clients.drivers import UserTransaction, transaction_of
+from outbox_connectors.shared.clients.drivers.protocol import not_postgresql
+from outbox_connectors.shared.clients.drivers.sqlalchemy import refuse_commit_without_await
 from outbox_consumers.errors import (
     HandlerInterrupted,
     Skip,

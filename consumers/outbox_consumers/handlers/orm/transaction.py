@@ -19,8 +19,8 @@ import psycopg
 from psycopg import conninfo, pq
 from psycopg.sql import quote
 
-from outbox_connectors.clients.drivers import Rows, UserTransaction, sqlstate_of
-from outbox_connectors.clients.drivers.protocol import Values
+from outbox_connectors.shared.clients.drivers import Rows, UserTransaction, sqlstate_of
+from outbox_connectors.shared.clients.drivers.protocol import Values
 from outbox_consumers import sql
 from outbox_consumers.errors import (
     NoConnection,

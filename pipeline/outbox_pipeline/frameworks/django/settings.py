@@ -10,10 +10,10 @@ from typing import Final
 
 from django.conf import settings
 
-from outbox_connectors import loading
 from outbox_connectors.definition import Definition
+from outbox_connectors.definition_file import loading
 from outbox_connectors.errors import UsageError
-from outbox_connectors.text.nearest_word import nearest
+from outbox_connectors.shared.text.nearest_word import nearest
 
 _WHERE: Final = "settings.OUTBOX"
 # key -> its types, and an example

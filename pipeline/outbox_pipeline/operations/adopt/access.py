@@ -8,10 +8,10 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from urllib.parse import unquote, urlsplit
 
-from outbox_connectors.clients import client_properties
 from outbox_connectors.definition import Connect, ConnectAuth, Kafka, Secret, TopicSpec
 from outbox_connectors.definition_file import value_types
-from outbox_connectors.text.masking import is_literal_secret
+from outbox_connectors.shared.clients import client_properties
+from outbox_connectors.shared.text.masking import is_literal_secret
 from outbox_pipeline.errors import UsageError
 from outbox_pipeline.operations.adopt.definition_text import Tree, Variable
 from outbox_pipeline.operations.adopt.survey import ANY_TOPIC

@@ -10,13 +10,14 @@ from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from typing import Final
 
-from outbox_connectors import checks, profile
+from outbox_connectors import checks
 from outbox_connectors.checks.value_rules import EXPECTATIONS
+from outbox_connectors.connector import profile
 from outbox_connectors.connector.config_view import View, passes_filters
 from outbox_connectors.connector.ownership import EXCLUDED, why_no_heartbeat
+from outbox_connectors.connector.record_format import DELEGATING_CONVERTERS, JSON_CONVERTER, TOPIC_MATCHES
 from outbox_connectors.definition import Definition, Encoding
 from outbox_connectors.findings import Finding, FindingKind
-from outbox_connectors.record_format import DELEGATING_CONVERTERS, JSON_CONVERTER, TOPIC_MATCHES
 from outbox_pipeline.operations.adopt.survey import Survey
 from outbox_pipeline.servers.auxiliary_tables import SUFFIXES
 

@@ -9,8 +9,8 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Final
 
-from outbox_connectors.starting_file import scalar
-from outbox_connectors.text.masking import PROVIDER_REFERENCE
+from outbox_connectors.definition_file.starting_file import scalar
+from outbox_connectors.shared.text.masking import PROVIDER_REFERENCE
 from outbox_pipeline.operations.adopt.corrections import Correction
 
 Tree = dict[str, Any]

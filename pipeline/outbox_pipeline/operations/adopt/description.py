@@ -11,16 +11,17 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Final
 
-from outbox_connectors import loading, profile
+from outbox_connectors.connector import profile
 from outbox_connectors.connector.config_view import TableColumn
+from outbox_connectors.connector.record_format import ROUTER, encoding_of
 from outbox_connectors.connector.router_records import CONTEXT
 from outbox_connectors.connector.wire_form import placed_in
 from outbox_connectors.definition import Definition, Encoding, ManagedBy, Payload
+from outbox_connectors.definition_file import loading
 from outbox_connectors.definition_file.interpolation import refers_to_provider
 from outbox_connectors.definition_file.kept_properties import ABSENT, SECRET
 from outbox_connectors.record import DEFAULT_TOPIC_LIMIT_BYTES
-from outbox_connectors.record_format import ROUTER, encoding_of
-from outbox_connectors.text.masking import holds_reference, is_literal_secret
+from outbox_connectors.shared.text.masking import holds_reference, is_literal_secret
 from outbox_pipeline.operations.adopt import corrections, definition_text
 from outbox_pipeline.operations.adopt.corrections import Correction
 from outbox_pipeline.operations.adopt.definition_text import Tree, Variable

@@ -14,10 +14,10 @@ from urllib.parse import urlsplit
 
 from psycopg.conninfo import make_conninfo
 
-from outbox_connectors import loading
 from outbox_connectors.definition import Capture, Definition, Secret
-from outbox_connectors.definition_set import DefinitionSet
-from outbox_connectors.service import background_thread
+from outbox_connectors.definition_file import loading
+from outbox_connectors.definition_file.definition_set import DefinitionSet
+from outbox_connectors.shared.service import background_thread
 from outbox_pipeline.connect.client import ConnectClient
 from outbox_pipeline.errors import OutboxError, Unreachable, UsageError
 from outbox_pipeline.operations.adopt import survey

@@ -6,11 +6,11 @@ import re
 from collections.abc import Iterator, Mapping
 from typing import Final
 
-from outbox_connectors import loading
 from outbox_connectors.connector.config_view import TableColumn
+from outbox_connectors.connector.record_format import headers_of
 from outbox_connectors.definition import Definition, Payload, TableName
+from outbox_connectors.definition_file import loading
 from outbox_connectors.record import COLUMNS
-from outbox_connectors.record_format import headers_of
 from outbox_pipeline.errors import Refused, UsageError
 from outbox_pipeline.operations.adopt import definition_text
 from outbox_pipeline.operations.adopt.definition_text import Tree, Variable

@@ -6,11 +6,12 @@ import re
 from collections.abc import Iterator
 from dataclasses import dataclass
 
-from outbox_connectors import checks, profile
+from outbox_connectors import checks
+from outbox_connectors.connector import profile
+from outbox_connectors.connector.record_format import headers_of
 from outbox_connectors.connector.wire_form import deviations
 from outbox_connectors.definition import Definition
 from outbox_connectors.findings import FindingKind, Severity
-from outbox_connectors.record_format import headers_of
 from outbox_pipeline import provision
 from outbox_pipeline.connect import offsets
 from outbox_pipeline.connect.client import ConnectClient

@@ -7,11 +7,11 @@ from dataclasses import dataclass, field, replace
 from typing import Final
 
 from outbox_connectors.connector.config_view import CapturedTable, View
+from outbox_connectors.connector.profile import Version
+from outbox_connectors.connector.record_format import COLUMN_OPTIONS
 from outbox_connectors.connector.wire_form import topic_template
 from outbox_connectors.definition import CaptureShard, Kafka, TableName
-from outbox_connectors.profile import Version
-from outbox_connectors.record_format import COLUMN_OPTIONS
-from outbox_connectors.text.masking import holds_reference, is_secret
+from outbox_connectors.shared.text.masking import holds_reference, is_secret
 from outbox_pipeline.connect.client import ConnectClient
 from outbox_pipeline.errors import Refused, UsageError
 from outbox_pipeline.provision import captured_table, publications

@@ -23,8 +23,8 @@ from pika import spec
 from pika.adapters.select_connection import IOLoop
 from pika.channel import Channel
 
-from outbox_connectors.clients.amqp_message import UNROUTABLE, AmqpMessage
 from outbox_connectors.definition import RabbitMQ
+from outbox_connectors.shared.clients.amqp_message import UNROUTABLE, AmqpMessage
 from outbox_pipeline.errors import DefinitionError, Failed, Unreachable
 from outbox_pipeline.servers import time_limits
 from outbox_pipeline.servers.rabbitmq.connecting import CLIENT_ERRORS, failure, parameters

@@ -11,8 +11,8 @@ from pika import exceptions, spec
 from pika.adapters.utils.connection_workflow import AMQPConnectorException, AMQPConnectorStackTimeout
 from pika.credentials import ExternalCredentials
 
-from outbox_connectors.clients import secret_reference
 from outbox_connectors.definition import RabbitMQ
+from outbox_connectors.shared.clients import secret_reference
 from outbox_pipeline.errors import AccessDenied, DefinitionError, LoginFailed, Unreachable
 from outbox_pipeline.servers import time_limits
 

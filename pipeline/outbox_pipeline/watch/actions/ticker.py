@@ -17,7 +17,7 @@ from typing import Any
 import psycopg
 
 from outbox_connectors.definition import Definition
-from outbox_connectors.service import backoff
+from outbox_connectors.shared.service import backoff
 from outbox_pipeline.errors import Unreachable
 from outbox_pipeline.servers import heartbeats, lsn, slots
 from outbox_pipeline.servers.heartbeats import Heartbeat

@@ -10,8 +10,8 @@ from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from http import HTTPStatus
 
-from outbox_connectors.service.http_port import JSON, PLAIN, Reply
-from outbox_connectors.text.escaping import json_text
+from outbox_connectors.shared.service.http_port import JSON, PLAIN, Reply
+from outbox_connectors.shared.text.escaping import json_text
 from outbox_pipeline.errors import OutboxError
 from outbox_pipeline.watch.output import index_page, metrics, overview, page
 from outbox_pipeline.watch.output.serve import HTML, METRICS, StatusPages, health_reply

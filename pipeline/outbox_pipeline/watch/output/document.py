@@ -11,7 +11,7 @@ from typing import Any
 
 from outbox_connectors.findings import Finding
 from outbox_pipeline.servers import lsn
-from outbox_pipeline.watch.facts import Facts, retained_bytes, unconfirmed_bytes
+from outbox_pipeline.watch.estimates.facts import Facts, retained_bytes, unconfirmed_bytes
 from outbox_pipeline.watch.output import runbook
 from outbox_pipeline.watch.rules.relay import oldest_event_seconds, relayed
 from outbox_pipeline.watch.sources.sample import PostgresSample, Slot, WebhooksSample

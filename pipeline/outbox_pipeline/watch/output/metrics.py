@@ -17,10 +17,10 @@ from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metri
 from prometheus_client.exposition import generate_latest
 from prometheus_client.registry import Collector, CollectorRegistry
 
-from outbox_pipeline.watch.assess import Assessment
+from outbox_pipeline.watch.assessment.assess import Assessment
+from outbox_pipeline.watch.assessment.long_running import WatchCounts
+from outbox_pipeline.watch.estimates.facts import Facts
 from outbox_pipeline.watch.estimates.pins import nearest
-from outbox_pipeline.watch.facts import Facts
-from outbox_pipeline.watch.long_running import WatchCounts
 from outbox_pipeline.watch.output import relay_metrics
 from outbox_pipeline.watch.rules.relay import oldest_event_seconds
 from outbox_pipeline.watch.verdict import End, VerdictKey, rank

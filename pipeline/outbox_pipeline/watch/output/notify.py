@@ -14,7 +14,7 @@ from typing import Any
 from urllib.parse import urlsplit
 
 from outbox_connectors.findings import Severity
-from outbox_connectors.text.escaping import escaped, excerpt
+from outbox_connectors.shared.text.escaping import escaped, excerpt
 from outbox_pipeline.errors import Failed, UsageError
 from outbox_pipeline.watch.verdict import Verdict, VerdictKey, rank
 

@@ -14,9 +14,9 @@ from hashlib import sha256
 from importlib import resources
 
 from outbox_connectors.findings import Severity
-from outbox_connectors.text.escaping import escaped
-from outbox_pipeline.watch.assess import Assessment
-from outbox_pipeline.watch.long_running import VerdictChange
+from outbox_connectors.shared.text.escaping import escaped
+from outbox_pipeline.watch.assessment.assess import Assessment
+from outbox_pipeline.watch.assessment.long_running import VerdictChange
 from outbox_pipeline.watch.output import chart_svg, runbook, stages
 from outbox_pipeline.watch.output.charts import Chart, charts_of, forecast_of
 from outbox_pipeline.watch.output.headlines import HEADLINES, remarks

@@ -10,10 +10,10 @@ from dataclasses import dataclass
 from http import HTTPStatus
 from typing import Protocol
 
-from outbox_connectors.service.http_port import JSON, PLAIN, HttpPort, Reply
-from outbox_connectors.text.escaping import json_text
+from outbox_connectors.shared.service.http_port import JSON, PLAIN, HttpPort, Reply
+from outbox_connectors.shared.text.escaping import json_text
 from outbox_pipeline.errors import Failed
-from outbox_pipeline.watch.long_running import AssessmentLog, WatchCounts
+from outbox_pipeline.watch.assessment.long_running import AssessmentLog, WatchCounts
 from outbox_pipeline.watch.output import document, metrics, page
 
 HTML = "text/html; charset=utf-8"

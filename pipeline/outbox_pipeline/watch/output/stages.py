@@ -9,11 +9,11 @@ from rich.cells import cell_len
 
 from outbox_connectors.definition import Capture
 from outbox_connectors.findings import Severity
-from outbox_connectors.text.escaping import escaped
+from outbox_connectors.shared.text.escaping import escaped
 from outbox_pipeline.servers import lsn
-from outbox_pipeline.watch.assess import Assessment
+from outbox_pipeline.watch.assessment.assess import Assessment
+from outbox_pipeline.watch.estimates.facts import Facts, GroupFacts
 from outbox_pipeline.watch.estimates.pins import nearest
-from outbox_pipeline.watch.facts import Facts, GroupFacts
 from outbox_pipeline.watch.output.headlines import STAGE_KINDS
 from outbox_pipeline.watch.output.text_width import padded, shortened, wrapped
 from outbox_pipeline.watch.rules import delivery, severity_by_time

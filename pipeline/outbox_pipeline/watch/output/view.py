@@ -10,9 +10,9 @@ from rich.console import Group, RenderableType
 from rich.text import Text
 
 from outbox_connectors.findings import Severity
-from outbox_connectors.text.escaping import escaped, excerpt
-from outbox_pipeline.watch.assess import Assessment
-from outbox_pipeline.watch.long_running import VerdictChange
+from outbox_connectors.shared.text.escaping import escaped, excerpt
+from outbox_pipeline.watch.assessment.assess import Assessment
+from outbox_pipeline.watch.assessment.long_running import VerdictChange
 from outbox_pipeline.watch.output import runbook, stages
 from outbox_pipeline.watch.output.charts import Chart, ChartSeries, charts_of
 from outbox_pipeline.watch.output.headlines import HEADLINES, remarks

@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from math import inf
 
-from outbox_pipeline.watch import publishing
+from outbox_pipeline.watch.sources import publishing
 from outbox_pipeline.watch.sources.sample import ConnectSample, KafkaSample, PostgresSample, Sample
 
 WAITING_KEPT = 32  # per group, the partitions whose next record is the oldest

@@ -6,7 +6,7 @@ from collections.abc import Callable
 from typing import TypeAlias
 
 from outbox_connectors.findings import Finding, Severity
-from outbox_pipeline.watch.facts import Facts
+from outbox_pipeline.watch.estimates.facts import Facts
 from outbox_pipeline.watch.rules.formatting import duration, size, span
 from outbox_pipeline.watch.sources.sample import PostgresSample, Slot
 from outbox_pipeline.watch.thresholds import Thresholds

@@ -12,7 +12,7 @@ from outbox_connectors.definition import Capture
 from outbox_connectors.findings import Finding, NextStep, Severity
 from outbox_pipeline.servers.positions import SET_UP, PositionCode, SlotHolder
 from outbox_pipeline.servers.slot_holder import HolderKind
-from outbox_pipeline.watch.facts import Facts, standing_since
+from outbox_pipeline.watch.estimates.facts import Facts, standing_since
 from outbox_pipeline.watch.past.sessions import restarts_of
 from outbox_pipeline.watch.rules import delivery, task_failures, time_left, urgency, waiting
 from outbox_pipeline.watch.rules.formatting import count, duration, size

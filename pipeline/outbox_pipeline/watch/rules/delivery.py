@@ -7,7 +7,7 @@ from outbox_pipeline.reconciliation import Outcome, Standing, Unconfirmed
 from outbox_pipeline.servers.gaps import described
 from outbox_pipeline.servers.positions import APPLY, RECOVER, RECOVERY
 from outbox_pipeline.servers.shell_commands import shell_word
-from outbox_pipeline.watch.facts import Facts, standing_since
+from outbox_pipeline.watch.estimates.facts import Facts, standing_since
 from outbox_pipeline.watch.rules import slot
 from outbox_pipeline.watch.rules.divergence import remembered
 from outbox_pipeline.watch.rules.formatting import count, duration

@@ -15,7 +15,7 @@ from itertools import pairwise
 
 from outbox_pipeline.servers.gaps import Gap
 from outbox_pipeline.servers.positions import LogMark, contradicts
-from outbox_pipeline.watch.facts import Facts
+from outbox_pipeline.watch.estimates.facts import Facts
 from outbox_pipeline.watch.past.points import Point
 
 # The sources of a sample answer one after the other, up to this long apart.

@@ -7,7 +7,7 @@ from datetime import UTC
 from outbox_connectors.findings import Finding, NextStep, Severity
 from outbox_pipeline.servers.expired_records import Expired
 from outbox_pipeline.servers.shell_commands import shell_word
-from outbox_pipeline.watch.facts import Facts, GroupFacts, StuckPartition
+from outbox_pipeline.watch.estimates.facts import Facts, GroupFacts, StuckPartition
 from outbox_pipeline.watch.rules.formatting import count, duration
 from outbox_pipeline.watch.verdict import VerdictKey
 

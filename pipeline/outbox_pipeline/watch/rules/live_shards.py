@@ -6,7 +6,7 @@ from dataclasses import replace
 
 from outbox_connectors.findings import Finding, Severity
 from outbox_pipeline.servers import shard_layout
-from outbox_pipeline.watch.facts import Facts
+from outbox_pipeline.watch.estimates.facts import Facts
 from outbox_pipeline.watch.rules import time_left
 from outbox_pipeline.watch.verdict import VerdictKey
 

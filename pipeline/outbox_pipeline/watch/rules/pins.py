@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from outbox_connectors.findings import Finding, NextStep, Severity
-from outbox_pipeline.watch.facts import Facts
+from outbox_pipeline.watch.estimates.facts import Facts
 from outbox_pipeline.watch.rules import (
     kept_by,
     severity_by_time,

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from outbox_connectors.findings import Finding, NextStep, Severity
 from outbox_pipeline.servers.positions import APPLY
-from outbox_pipeline.watch.facts import Facts
+from outbox_pipeline.watch.estimates.facts import Facts
 from outbox_pipeline.watch.rules import relay, since
 from outbox_pipeline.watch.rules.formatting import count
 from outbox_pipeline.watch.sources.relay_sample import DEAD_LETTERS_COUNTED, RelaySample

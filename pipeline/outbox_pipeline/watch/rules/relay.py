@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 from outbox_connectors.findings import Finding, NextStep, Severity
-from outbox_pipeline.watch import publishing
-from outbox_pipeline.watch.facts import SECOND_LOOK_SECONDS, Facts, rate
+from outbox_pipeline.watch.estimates.facts import SECOND_LOOK_SECONDS, Facts, rate
 from outbox_pipeline.watch.rules import delivery, since
 from outbox_pipeline.watch.rules.formatting import count, duration, number
+from outbox_pipeline.watch.sources import publishing
 from outbox_pipeline.watch.sources.relay_sample import DEAD_LETTERS_COUNTED, RelaySample
 from outbox_pipeline.watch.verdict import VerdictKey
 

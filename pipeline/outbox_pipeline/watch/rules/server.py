@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from outbox_connectors.findings import Finding, NextStep, Severity
 from outbox_pipeline.servers.shell_commands import psql
-from outbox_pipeline.watch.facts import Facts
+from outbox_pipeline.watch.estimates.facts import Facts
 from outbox_pipeline.watch.rules import kept_by, since, slot_title, time_left, urgency, waiting
 from outbox_pipeline.watch.rules.formatting import count, duration, number, size
 from outbox_pipeline.watch.rules.next_steps import change_setting, look_at, look_at_connector

@@ -7,7 +7,7 @@ from outbox_pipeline.servers import lsn
 from outbox_pipeline.servers.positions import APPLY, RECOVER, SET_UP, PositionCode
 from outbox_pipeline.servers.shell_commands import psql
 from outbox_pipeline.watch.estimates import checkpoints
-from outbox_pipeline.watch.facts import Facts
+from outbox_pipeline.watch.estimates.facts import Facts
 from outbox_pipeline.watch.rules.formatting import duration, size
 from outbox_pipeline.watch.rules.next_steps import change_setting
 from outbox_pipeline.watch.rules.quoting import add_table, identifier, quoted, table

@@ -21,7 +21,7 @@ from outbox_pipeline.servers.positions import (
     judge,
 )
 from outbox_pipeline.servers.slot_holder import DEBEZIUM, HolderKind, Process, holder_kind
-from outbox_pipeline.watch.facts import Facts
+from outbox_pipeline.watch.estimates.facts import Facts
 from outbox_pipeline.watch.rules.divergence import diverged
 from outbox_pipeline.watch.sources.sample import ConnectSample, Holder, PostgresSample, Sender, Slot
 

@@ -8,7 +8,7 @@ from outbox_connectors.definition import Capture
 from outbox_connectors.findings import Finding, NextStep, Severity
 from outbox_pipeline.servers.positions import show_slot
 from outbox_pipeline.servers.shell_commands import NEW_SNAPSHOT
-from outbox_pipeline.watch.facts import Facts
+from outbox_pipeline.watch.estimates.facts import Facts
 from outbox_pipeline.watch.rules import Rule, consumer, pins, server, slot, slot_title, time_left, waiting
 from outbox_pipeline.watch.rules.formatting import duration, number, size
 from outbox_pipeline.watch.rules.slot_and_offset import snapshot_session

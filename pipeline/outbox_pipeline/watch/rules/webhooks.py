@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from outbox_connectors.findings import Finding, NextStep, Severity
-from outbox_connectors.text.escaping import excerpt
+from outbox_connectors.shared.text.escaping import excerpt
 from outbox_pipeline.servers.shell_commands import shell_word
-from outbox_pipeline.watch.facts import Facts
+from outbox_pipeline.watch.estimates.facts import Facts
 from outbox_pipeline.watch.rules.formatting import count, duration
 from outbox_pipeline.watch.sources.sample import EndpointSample, WebhooksSample
 from outbox_pipeline.watch.verdict import VerdictKey

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from outbox_connectors.definition import Connect
-from outbox_connectors.text.masking import shown
+from outbox_connectors.shared.text.masking import shown
 from outbox_pipeline.connect.client import ConnectClient
 from outbox_pipeline.servers import time_limits
 from outbox_pipeline.watch.sources.sample import ConnectSample, TaskSample

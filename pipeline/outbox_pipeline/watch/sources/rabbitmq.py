@@ -8,8 +8,8 @@ from dataclasses import replace
 from typing import Any
 from urllib.parse import quote
 
-from outbox_connectors.clients import secret_reference
 from outbox_connectors.definition import RabbitMQ
+from outbox_connectors.shared.clients import secret_reference
 from outbox_pipeline.connect.answer_limits import TimedSession, limited_content
 from outbox_pipeline.errors import AccessDenied, Unreachable
 from outbox_pipeline.servers import time_limits

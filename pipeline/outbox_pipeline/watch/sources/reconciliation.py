@@ -14,7 +14,7 @@ import psycopg
 
 from outbox_connectors.definition import Definition
 from outbox_connectors.errors import OutboxError
-from outbox_connectors.service import background_thread
+from outbox_connectors.shared.service import background_thread
 from outbox_pipeline.reconciliation import Reconciler, Standing
 from outbox_pipeline.servers import heartbeats, postgres
 

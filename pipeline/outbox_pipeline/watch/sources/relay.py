@@ -11,7 +11,7 @@ from typing import Any
 import psycopg
 from psycopg import sql as composed
 
-from outbox_connectors.clients.amqp_message import UNROUTABLE
+from outbox_connectors.shared.clients.amqp_message import UNROUTABLE
 from outbox_pipeline import sql
 from outbox_pipeline.servers.outbox_shape import OutboxShape
 from outbox_pipeline.servers.relay_names import RelayNames, shard_of

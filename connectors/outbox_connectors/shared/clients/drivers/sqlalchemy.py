@@ -14,9 +14,9 @@ from sqlalchemy import Connection, event
 from sqlalchemy.exc import UnboundExecutionError
 from sqlalchemy.orm import Session, SessionTransaction, scoped_session
 
-from outbox_connectors.clients.drivers.parameters import numbered, plain_rows, pyformat
-from outbox_connectors.clients.drivers.protocol import Rows, Values, closed, not_postgresql
 from outbox_connectors.errors import UsageError
+from outbox_connectors.shared.clients.drivers.parameters import numbered, plain_rows, pyformat
+from outbox_connectors.shared.clients.drivers.protocol import Rows, Values, closed, not_postgresql
 
 _CALLS: Final = "outbox_calls"  # in Session.info: our coroutines of this transaction
 

@@ -8,8 +8,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
-from outbox_connectors import loading
 from outbox_connectors.definition import Definition
+from outbox_connectors.definition_file import loading
 from outbox_connectors.errors import DefinitionError, OutboxError
 
 SUFFIXES: Final = (".yaml", ".yml")

@@ -16,8 +16,8 @@ from outbox_connectors.findings import Severity
 from outbox_pipeline.errors import OutboxError
 from outbox_pipeline.servers import gap_table, lsn, postgres
 from outbox_pipeline.servers.gaps import Gap
-from outbox_pipeline.watch.assess import findings_of
-from outbox_pipeline.watch.facts import Facts
+from outbox_pipeline.watch.assessment.assess import findings_of
+from outbox_pipeline.watch.estimates.facts import Facts
 from outbox_pipeline.watch.rules.relay import relayed
 from outbox_pipeline.watch.rules.slot_and_offset import seen_before
 from outbox_pipeline.watch.verdict import VerdictKey

@@ -8,8 +8,8 @@ from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 
-from outbox_pipeline.watch.assess import Assessment, verdict_of
-from outbox_pipeline.watch.facts import Facts, facts_of
+from outbox_pipeline.watch.assessment.assess import Assessment, verdict_of
+from outbox_pipeline.watch.estimates.facts import Facts, facts_of
 from outbox_pipeline.watch.past.history import History, remember
 from outbox_pipeline.watch.past.trend import TrendPoint, extended
 from outbox_pipeline.watch.sources.sample import Sample

@@ -18,8 +18,8 @@ from socketserver import ThreadingTCPServer
 from typing import Any, Final, Self
 
 from outbox_connectors.errors import UsageError
-from outbox_connectors.service.deadline_reader import DeadlineReader
-from outbox_connectors.text.escaping import excerpt
+from outbox_connectors.shared.service.deadline_reader import DeadlineReader
+from outbox_connectors.shared.text.escaping import excerpt
 
 log = logging.getLogger("outbox_connectors")
 

@@ -16,7 +16,7 @@ from multiprocessing.process import BaseProcess
 from typing import Final, Protocol
 
 from outbox_connectors.errors import OutboxError
-from outbox_connectors.service import backoff
+from outbox_connectors.shared.service import backoff
 
 CHECK_SECONDS: Final = 0.5
 LONG_RUN_SECONDS: Final = 60.0

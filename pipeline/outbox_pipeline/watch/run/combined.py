@@ -11,15 +11,15 @@ from contextlib import ExitStack
 from functools import partial
 
 from outbox_connectors.definition import Definition
-from outbox_connectors.definition_set import DefinitionSet
-from outbox_connectors.service import background_thread
-from outbox_connectors.service.http_port import Reply, listen_address
+from outbox_connectors.definition_file.definition_set import DefinitionSet
+from outbox_connectors.shared.service import background_thread
+from outbox_connectors.shared.service.http_port import Reply, listen_address
 from outbox_pipeline.errors import Failed, OutboxError
-from outbox_pipeline.watch.assess import Assessment
-from outbox_pipeline.watch.live import RunningWatch
+from outbox_pipeline.watch.assessment.assess import Assessment
 from outbox_pipeline.watch.output.combined_pages import CombinedPages
 from outbox_pipeline.watch.output.serve import StatusServer
-from outbox_pipeline.watch.turns import Turns
+from outbox_pipeline.watch.run.live import RunningWatch
+from outbox_pipeline.watch.run.turns import Turns
 
 START_GAP_SECONDS = 0.1  # between two pipelines, so that they do not all connect and sample at once
 RESTART_SECONDS = 30.0

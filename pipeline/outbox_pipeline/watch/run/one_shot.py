@@ -8,14 +8,14 @@ from contextlib import suppress
 from pathlib import Path
 
 from outbox_connectors.findings import Severity
-from outbox_pipeline.watch.assess import Assessment, comparing, findings_of, verdict_of
-from outbox_pipeline.watch.facts import Facts, facts_of
+from outbox_pipeline.watch.assessment.assess import Assessment, comparing, findings_of, verdict_of
+from outbox_pipeline.watch.estimates.facts import Facts, facts_of
 from outbox_pipeline.watch.past import history
 from outbox_pipeline.watch.past.history import History
 from outbox_pipeline.watch.past.points import Point
 from outbox_pipeline.watch.rules import delivery
-from outbox_pipeline.watch.sampling import Sampler
 from outbox_pipeline.watch.sources.sample import PostgresSample
+from outbox_pipeline.watch.sources.sampling import Sampler
 from outbox_pipeline.watch.thresholds import Thresholds
 from outbox_pipeline.watch.verdict import VerdictKey
 

@@ -9,7 +9,7 @@ from typing import Final
 
 import yaml
 
-from outbox_connectors import profile
+from outbox_connectors.connector import profile
 from outbox_connectors.definition import Definition
 from outbox_connectors.definition_file import sections
 from outbox_connectors.definition_file.interpolation import BrokenReference, MissingVariable, interpolate

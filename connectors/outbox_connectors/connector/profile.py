@@ -17,10 +17,10 @@ from typing import Final, Self
 import yaml
 
 from outbox_connectors import record
+from outbox_connectors.connector.record_format import ROUTER, format_properties, router_alias
 from outbox_connectors.definition import Definition, TopicSpec
 from outbox_connectors.findings import Finding, NextStep, Severity
-from outbox_connectors.record_format import ROUTER, format_properties, router_alias
-from outbox_connectors.text.masking import shown
+from outbox_connectors.shared.text.masking import shown
 
 _VERSION = re.compile(r"(\d+)\.(\d+)(?:\.(\d+))?(?:[.-]([A-Za-z]+)(\d*))?.*")
 _QUALIFIERS = ("snapshot", "alpha", "beta", "cr", "final")

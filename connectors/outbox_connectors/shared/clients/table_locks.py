@@ -17,8 +17,8 @@ import psycopg
 from psycopg import errors, sql
 from psycopg.rows import class_row
 
-from outbox_connectors.clients import statements
 from outbox_connectors.errors import Failed
+from outbox_connectors.shared.clients import statements
 
 T = TypeVar("T")
 
@@ -30,7 +30,7 @@ FIRST_PAUSE_SECONDS: Final = 1.0
 LONGEST_PAUSE_SECONDS: Final = 4.0
 PATIENCE_SECONDS = 60.0  # no further attempt begins after this time
 
-_PACKAGE: Final = "outbox_connectors.clients"
+_PACKAGE: Final = "outbox_connectors.shared.clients"
 _VACUUM_LOCK: Final = "ShareUpdateExclusiveLock"
 
 

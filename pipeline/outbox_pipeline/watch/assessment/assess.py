@@ -8,7 +8,7 @@ from __future__ import annotations
 from dataclasses import dataclass, replace
 
 from outbox_connectors.findings import Finding, Severity
-from outbox_pipeline.watch.facts import Facts, facts_of
+from outbox_pipeline.watch.estimates.facts import Facts, facts_of
 from outbox_pipeline.watch.past.history import History, remember
 from outbox_pipeline.watch.past.trend import TrendPoint
 from outbox_pipeline.watch.rules import (

@@ -7,7 +7,7 @@ import re
 from importlib.resources import files
 from pathlib import Path
 
-from outbox_connectors import loading
+from outbox_connectors.definition_file import loading
 from outbox_connectors.definition_file.key_reference import SCHEMA_FILE, schema_text
 from outbox_connectors.errors import DefinitionError, UsageError
 from outbox_connectors.record import MAX_AGGREGATE_TYPE, MAX_TOPIC

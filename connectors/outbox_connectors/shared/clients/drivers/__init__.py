@@ -13,8 +13,9 @@ from functools import lru_cache, wraps
 from importlib import import_module
 from typing import Any, Final, NamedTuple, TypeVar, cast
 
-from outbox_connectors.clients.drivers.parameters import PackedIds
-from outbox_connectors.clients.drivers.protocol import (
+from outbox_connectors.errors import UsageError
+from outbox_connectors.shared.clients.drivers.parameters import PackedIds
+from outbox_connectors.shared.clients.drivers.protocol import (
     AsyncUserTransaction,
     Joined,
     Rows,
@@ -24,7 +25,6 @@ from outbox_connectors.clients.drivers.protocol import (
     run_async,
     sqlstate_of,
 )
-from outbox_connectors.errors import UsageError
 
 __all__ = [
     "AsyncUserTransaction",

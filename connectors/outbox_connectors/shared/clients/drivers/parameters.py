@@ -18,7 +18,7 @@ from uuid import UUID
 
 from psycopg import sql
 
-from outbox_connectors.clients.drivers.protocol import Rows, Values
+from outbox_connectors.shared.clients.drivers.protocol import Rows, Values
 
 _UUID_OID: Final = 2950
 _SIXTEEN: Final = struct.pack("!i", 16)

@@ -14,7 +14,7 @@ from prometheus_client.exposition import CONTENT_TYPE_LATEST, generate_latest
 from prometheus_client.registry import Collector, CollectorRegistry
 
 from outbox_connectors.errors import Unreachable
-from outbox_connectors.service.http_port import JSON, PLAIN, HttpPort, Reply
+from outbox_connectors.shared.service.http_port import JSON, PLAIN, HttpPort, Reply
 
 
 class Monitored(Protocol):

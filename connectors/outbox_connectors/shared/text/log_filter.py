@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 import traceback
 
-from outbox_connectors.text.escaping import excerpt
+from outbox_connectors.shared.text.escaping import excerpt
 
 
 def escape_log_record(record: logging.LogRecord) -> bool:

@@ -17,11 +17,10 @@ import psycopg
 from confluent_kafka import KafkaException
 from psycopg.rows import TupleRow
 
-from outbox_connectors import profile
-from outbox_connectors.connector import drift, ownership
+from outbox_connectors.connector import drift, ownership, profile
 from outbox_connectors.definition import Capture, Definition
 from outbox_connectors.errors import AccessDenied, LoginFailed, OutboxError, Refused
-from outbox_connectors.service import background_thread
+from outbox_connectors.shared.service import background_thread
 from outbox_pipeline.connect import registration
 from outbox_pipeline.connect.transport import NotKafkaConnect
 from outbox_pipeline.servers import postgres, shard_filter, slots

@@ -6,8 +6,8 @@ from collections.abc import Callable, Sequence
 from dataclasses import replace
 
 from outbox_connectors.findings import Finding, Severity
-from outbox_connectors.service import background_thread
-from outbox_pipeline.watch.assess import RULES, Assessment
+from outbox_connectors.shared.service import background_thread
+from outbox_pipeline.watch.assessment.assess import RULES, Assessment
 from outbox_pipeline.watch.verdict import Verdict, VerdictKey, rank
 
 # Within a severity, causes come before their effects. One unproven shard makes the pipeline unproven.

@@ -18,30 +18,31 @@ import psycopg
 from psycopg.rows import TupleRow
 
 from outbox_connectors.definition import Definition
-from outbox_connectors.service.http_port import listen_address
+from outbox_connectors.shared.service.http_port import listen_address
 from outbox_pipeline.connect import failed_tasks
 from outbox_pipeline.connect.client import ConnectClient
 from outbox_pipeline.connect.heartbeat_check import HeartbeatCheck
 from outbox_pipeline.errors import OutboxError, Refused, Unreachable
 from outbox_pipeline.servers import gap_table, postgres, publisher
 from outbox_pipeline.servers.publisher import Publisher
-from outbox_pipeline.watch import pacing, publishing, served_status
-from outbox_pipeline.watch.across_shards import assess_all
 from outbox_pipeline.watch.actions import scheduled
 from outbox_pipeline.watch.actions import ticker as heartbeat
 from outbox_pipeline.watch.actions.latency import LatencyProbe
 from outbox_pipeline.watch.actions.restarts import FailedTaskRestarts
 from outbox_pipeline.watch.actions.scheduled import ScheduledRuns
-from outbox_pipeline.watch.assess import Assessment
-from outbox_pipeline.watch.gap_memory import GapMemory
-from outbox_pipeline.watch.long_running import AssessmentLog, WatchCounts, WatchState
+from outbox_pipeline.watch.assessment.across_shards import assess_all
+from outbox_pipeline.watch.assessment.assess import Assessment
+from outbox_pipeline.watch.assessment.long_running import AssessmentLog, WatchCounts, WatchState
 from outbox_pipeline.watch.output import document, notify
 from outbox_pipeline.watch.output.notify import Notice, NotificationState
 from outbox_pipeline.watch.output.serve import StatusPages, StatusServer
 from outbox_pipeline.watch.past import history
-from outbox_pipeline.watch.sampling import APPLICATION_NAME, LONGEST_SECONDS, TICKER_NAME, Sampler
+from outbox_pipeline.watch.run import pacing, served_status
+from outbox_pipeline.watch.run.gap_memory import GapMemory
+from outbox_pipeline.watch.sources import publishing
 from outbox_pipeline.watch.sources.reconciliation import STEP_SECONDS, ReconciliationSource
 from outbox_pipeline.watch.sources.sample import PostgresSample, Sample
+from outbox_pipeline.watch.sources.sampling import APPLICATION_NAME, LONGEST_SECONDS, TICKER_NAME, Sampler
 from outbox_pipeline.watch.thresholds import thresholds_of
 
 SAVE_SECONDS = 60.0

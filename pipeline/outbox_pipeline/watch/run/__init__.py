@@ -1,0 +1,1 @@
+"""Run the watch: sample, assess, act and serve, once or until it is stopped."""
