@@ -579,7 +579,7 @@ tests:
   - name: OutboxNotTidied fires
     interval: 1m
     input_series:
-      - series: 'outbox_watch_failed_tidies_in_a_row{pipeline="shop"}'
+      - series: 'outbox_watch_maintenance_failures_in_a_row{pipeline="shop"}'
         values: '0x5 1x5 2x30'
     alert_rule_test:
       - eval_time: 20m
@@ -592,7 +592,7 @@ tests:
   - name: OutboxNotTidied keeps quiet
     interval: 1m
     input_series:
-      - series: 'outbox_watch_failed_tidies_in_a_row{pipeline="shop"}'
+      - series: 'outbox_watch_maintenance_failures_in_a_row{pipeline="shop"}'
         values: '1x30'
     alert_rule_test:
       - eval_time: 15m
@@ -601,7 +601,7 @@ tests:
   - name: OutboxNotTidied resolves when its metric vanishes
     interval: 1m
     input_series:
-      - series: 'outbox_watch_failed_tidies_in_a_row{pipeline="shop"}'
+      - series: 'outbox_watch_maintenance_failures_in_a_row{pipeline="shop"}'
         values: '2x0 _x90'
     alert_rule_test:
       - eval_time: 80m

@@ -42,7 +42,7 @@ def measure(name: str, rounds: int, events: int, log: Log) -> list[Figure]:
     with running(name, ("postgres", "rabbitmq"), keep=False):
         definition = loads(text, source="bench", environ=os.environ)
         with postgres.as_admin(definition, "bench") as conn:
-            relay_objects.init(conn, definition, relay_objects.SetUpOptions(shards=8), say=lambda _: None)
+            relay_objects.init(conn, definition, relay_objects.SetUpOptions(stripes=8), say=lambda _: None)
             _round(definition, conn, events // WARM_UP_SHARE)
             log(f"rabbitmq: {rounds} rounds of {events:,} events")
             ours, textbook = zip(*(_round(definition, conn, events) for _ in range(rounds)), strict=True)

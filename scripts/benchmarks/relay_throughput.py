@@ -70,8 +70,10 @@ def measure(servers: Servers, rounds: int, events: int, seconds: float, log: Log
         conn.execute("SET search_path = public")  # an administrative session searches only pg_catalog
         conn.execute("CREATE EXTENSION IF NOT EXISTS pg_walinspect")
         conn.execute("DROP TABLE IF EXISTS outbox CASCADE")
-        conn.execute("DROP TABLE IF EXISTS outbox_relay, outbox_relay_batch, outbox_dead_letter, outbox_road")
-        relay_objects.init(conn, definition, relay_objects.SetUpOptions(shards=8), say=lambda _: None)
+        conn.execute(
+            "DROP TABLE IF EXISTS outbox_relay, outbox_relay_batch, outbox_dead_letter, outbox_publisher"
+        )
+        relay_objects.init(conn, definition, relay_objects.SetUpOptions(stripes=8), say=lambda _: None)
         topics.create(definition.kafka, [TopicSpec(PEER_TOPIC, 6, 1, {})])
         found = _backlogs(servers, definition, conn, rounds, events, log)
         for variant in (EXACTLY, AT_LEAST):

@@ -191,7 +191,7 @@ def test_nothing_is_lost_doubled_or_reordered(cluster: Stack, tmp_path: Path) ->
     cdc = new_pipeline(cluster, "cdc", tmp_path).changed(postgres={"shards": 4})
     relayed, admin = new_pipeline(cluster, "relayed", tmp_path), admin_of(cluster)
     succeed(cdc, "apply", "--no-wait")
-    succeed(relayed, "relay", "--init", "--shards", "2")
+    succeed(relayed, "relay", "--init", "--stripes", "2")
     with under_load(cdc, "watch", "--tick-only") as first, under_load(relayed, "relay") as second:
         loaded = {"CDC": first, "relay": second}
         gaps_after(lambda: None, loaded)  # until everything has started

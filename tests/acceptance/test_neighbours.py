@@ -286,7 +286,7 @@ def consume(ours: Operator) -> None:
 
 def change_the_publisher(ours: Operator, application: Application) -> None:
     with application.open_transaction():
-        ours.run("relay --init --archive --shards 1")
+        ours.run("relay --init --archive --stripes 1")
     ours.run("switch --to relay")
     archived = "SELECT count(*) FROM outbox_history"
     before = rows(application.database, archived)

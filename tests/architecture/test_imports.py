@@ -36,7 +36,7 @@ def test_writing_an_event_loads_psycopg_and_nothing_heavier() -> None:
     assert "psycopg" in loaded
 
 
-def test_consuming_never_loads_the_road() -> None:
+def test_consuming_never_loads_the_pipeline() -> None:
     loaded = loaded_by("from outbox_consumers import *")
     assert loaded & {"django", "sqlalchemy", "outbox_pipeline", "requests", "yaml", "click", "rich"} == set()
 

@@ -113,7 +113,7 @@ VERDICT_KEYS = {
     "relay_behind",
     "relay_dead_letters",
     "relay_not_running",
-    "relay_shard_unowned",
+    "relay_stripe_unowned",
     "rescue_window",
     "sink_not_acking",
     "slot_foreign",
@@ -154,8 +154,8 @@ WATCH_METRICS = {
     "outbox_relay_dead_letter_rows",
     "outbox_relay_oldest_unpublished_seconds",
     "outbox_relay_publishes",
-    "outbox_relay_shards",
-    "outbox_relay_unowned_shards",
+    "outbox_relay_stripes",
+    "outbox_relay_unowned_stripes",
     "outbox_relay_workers",
     "outbox_reserve_seconds",
     "outbox_rows_inserted_total",
@@ -179,13 +179,13 @@ WATCH_METRICS = {
     "outbox_wal_directory_bytes",
     "outbox_wal_written_bytes_total",
     "outbox_watch_failed_ticks_total",
-    "outbox_watch_failed_tidies_in_a_row",
-    "outbox_watch_failed_tidies_total",
+    "outbox_watch_maintenance_failures_in_a_row",
+    "outbox_watch_maintenance_failures_total",
     "outbox_watch_last_tidy_timestamp_seconds",
     "outbox_watch_sample_duration_seconds",
     "outbox_watch_samples_total",
     "outbox_watch_ticks_total",
-    "outbox_watch_tidies_total",
+    "outbox_watch_maintenance_runs_total",
     "outbox_watch_verdict_changes_total",
 }
 CONSUMER_METRICS = {
@@ -247,7 +247,7 @@ RELAY_METRICS = {
     "outbox_relay_dead_letters_total",
     "outbox_relay_fenced_total",
     "outbox_relay_healthy",
-    "outbox_relay_owned_shards",
+    "outbox_relay_owned_stripes",
     "outbox_relay_published_total",
     "outbox_relay_refused_total",
     "outbox_relay_seconds_since_loop",
@@ -327,7 +327,7 @@ INBOX_TABLES = {
     "inbox_worker",
 }
 RELAY_TABLES = ["outbox_relay", "outbox_relay_batch", "outbox_dead_letter", "outbox_history"]
-OTHER_OUTBOX_SUFFIXES = {"_dedup", "_default", "_replay", "_road"}
+OTHER_OUTBOX_SUFFIXES = {"_dedup", "_default", "_replay", "_publisher"}
 
 
 def series(name_and_labels: str) -> str:

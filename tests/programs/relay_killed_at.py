@@ -17,7 +17,7 @@ from unittest import mock
 from outbox_connectors.definition_file.loading import load
 from outbox_pipeline import relay
 from outbox_pipeline.relay import worker_session
-from outbox_pipeline.relay.producer import ShardProducer
+from outbox_pipeline.relay.producer import StripeProducer
 from outbox_pipeline.relay.worker_session import RelaySession
 
 POINTS = (
@@ -53,9 +53,9 @@ def arrange(point: str, die: Callable[..., None]) -> None:
     """Call `die` whenever a worker comes to the point."""
     read, call, send, take = (
         RelaySession.next_rows,
-        ShardProducer._call,
-        ShardProducer._produce,
-        ShardProducer.take_over,
+        StripeProducer._call,
+        StripeProducer._produce,
+        StripeProducer.take_over,
     )
 
     def next_rows(self: RelaySession, *args: Any, **kwargs: Any) -> Any:
@@ -67,7 +67,7 @@ def arrange(point: str, die: Callable[..., None]) -> None:
             die()
         return rows
 
-    def transactional(self: ShardProducer, one: Any) -> None:
+    def transactional(self: StripeProducer, one: Any) -> None:
         name = getattr(one, "__name__", "")
         if point == "before commit" and name == "commit_transaction":
             die()
@@ -75,23 +75,23 @@ def arrange(point: str, die: Callable[..., None]) -> None:
         if point == "after commit" and name == "commit_transaction":
             die()
 
-    def produce(self: ShardProducer, at: int | None, made: Any, *partition: int) -> None:
+    def produce(self: StripeProducer, at: int | None, made: Any, *partition: int) -> None:
         if point == "before produce" and at == 0:
             die()
         send(self, at, made, *partition)
         if point == "after produce" and at == 99:
             die()
 
-    def take_over(self: ShardProducer) -> int | None:
+    def take_over(self: StripeProducer) -> int | None:
         found = take(self)
         if point == "in take-over":
             die()
         return found
 
     mock.patch.object(RelaySession, "next_rows", next_rows).start()
-    mock.patch.object(ShardProducer, "_call", transactional).start()
-    mock.patch.object(ShardProducer, "_produce", produce).start()
-    mock.patch.object(ShardProducer, "take_over", take_over).start()
+    mock.patch.object(StripeProducer, "_call", transactional).start()
+    mock.patch.object(StripeProducer, "_produce", produce).start()
+    mock.patch.object(StripeProducer, "take_over", take_over).start()
 
 
 if __name__ == "__main__":

@@ -30,7 +30,7 @@ POINTS: Final[dict[str, dict[str, tuple[Any, str, int]]]] = {
         "offset forgotten": (switch, "detach", 1),
         "second sweep": (switch, "_archive_published", 2),
         "slot dropped": (switch, "_drop_slot", 1),
-        "road written": (publisher, "write", 1),
+        "publisher written": (publisher, "write", 1),
     },
     "cdc": {
         "slot made": (provision, "apply_postgres", 1),

@@ -107,7 +107,7 @@ def test_to_the_relay_and_back(scene: Scene) -> None:
             status = scene.await_status(VerdictKey.HEALTHY)
             assert status["publisher"] == "relay"
             assert status["relay"]["workers"] == 1
-            assert status["relay"]["unowned_shards"] == 0
+            assert status["relay"]["unowned_stripes"] == 0
             assert not scene.critical
             ran(scene, "switch", "--to", "cdc")
         scene.expect(VerdictKey.HEALTHY, steady=3)

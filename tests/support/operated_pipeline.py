@@ -99,7 +99,7 @@ class OperatedPipeline:
         shards = 2 if self.mode is Mode.SHARDS else 1
         self.edit(postgres={"admin": self.database.conninfo, "shards": shards}, watch={"ticker": "1s"})
         if self.mode is Mode.RELAY:
-            self.run("relay", "--init", "--archive", "--shards", "4")
+            self.run("relay", "--init", "--archive", "--stripes", "4")
             self.start("relay --mode archive")
         else:
             self.run("apply")

@@ -518,8 +518,8 @@ def relay_killed(p: OperatedPipeline, follow: Follow) -> None:
     follow()
 
 
-@case(Key.RELAY_SHARD_UNOWNED, RELAYED, Mode.RELAY, person="stops the old worker")
-def worker_takes_no_shard(p: OperatedPipeline, follow: Follow) -> None:
+@case(Key.RELAY_STRIPE_UNOWNED, RELAYED, Mode.RELAY, person="stops the old worker")
+def worker_takes_no_stripe(p: OperatedPipeline, follow: Follow) -> None:
     p.kill("relay")
     p.lower(relay_unowned=2.0)
     with closing(RelaySession.open(p.definition, relay_names(p.definition), 4)) as stuck:

@@ -123,7 +123,7 @@ RELAY = RelaySample(
     stored=StoredPublisher("relay", "switch to relay", NOW - 3600),
     set_up=True,
     pipeline="shop",
-    shards=8,
+    stripes=8,
     workers=2,
     held=frozenset(range(8)),
     dead_letters=0,
@@ -209,7 +209,7 @@ def with_standing(sample: Sample, **changes: Any) -> Sample:
 
 
 def relayed(sample: Sample, **changes: Any) -> Sample:
-    """Let the relay publish: no slot, the connector stopped, every shard owned and nothing waiting."""
+    """Let the relay publish: no slot, the connector stopped, every stripe owned and nothing waiting."""
     sample = with_connect(sample, state="STOPPED", tasks=(), offset_lsn=None, offset_type=None)
     return with_postgres(sample, slots=(), senders=(), relay=replace(RELAY, **changes))
 

@@ -77,7 +77,7 @@ def _for_rabbitmq(root: Section, found: Definition) -> Definition:
     Raises DefinitionError if it uses connector shards, custom columns or a custom record format.
     """
     if found.postgres.shards > 1:
-        remedy = "remove it; the relay's shards are set by outboxctl relay --init --shards"
+        remedy = "remove it; the relay's stripes are set by outboxctl relay --init --stripes"
         raise root.section("postgres").fault("shards", "applies only to connectors", remedy)
     if not found.follows_contract:
         problem = "can publish to RabbitMQ only from the standard table that apply creates"

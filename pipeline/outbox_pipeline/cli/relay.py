@@ -13,7 +13,7 @@ from outbox_pipeline import relay
 from outbox_pipeline.cli import Invocation, output, pass_invocation
 from outbox_pipeline.relay import dead_letters, relay_objects
 from outbox_pipeline.relay.counters import RelayCounters
-from outbox_pipeline.relay.names import DEFAULT_SHARDS, MAX_SHARDS, relay_names
+from outbox_pipeline.relay.names import DEFAULT_STRIPES, MAX_STRIPES, relay_names
 from outbox_pipeline.relay.settings import DEFAULT_BATCH, MAX_BATCH
 from outbox_pipeline.relay.wakeup import Waiter
 from outbox_pipeline.relay.worker_session import read_settings
@@ -66,9 +66,9 @@ from outbox_pipeline.servers.plan import State
     "--init", "set_up", is_flag=True, help="Create the relay's tables and topic or exchange, and exit."
 )
 @click.option(
-    "--shards",
-    type=click.IntRange(1, MAX_SHARDS),
-    help=f"With --init: number of shards, which limits the number of workers.  [default: {DEFAULT_SHARDS}]",
+    "--stripes",
+    type=click.IntRange(1, MAX_STRIPES),
+    help=f"With --init: number of stripes, which limits the number of workers.  [default: {DEFAULT_STRIPES}]",
 )
 @click.option("--no-notify", is_flag=True, help="With --init: omit the trigger that notifies the workers.")
 @click.option(
@@ -86,7 +86,7 @@ def relay_(
     batch: int,
     listen: str | None,
     set_up: bool,
-    shards: int | None,
+    stripes: int | None,
     no_notify: bool,
     archive: bool,
     dry_run: bool,
@@ -99,10 +99,10 @@ def relay_(
     After SIGTERM or Ctrl-C, the relay finishes the batches in flight and exits.
     """
     if set_up:
-        return _init(invocation, shards, notify=not no_notify, archive=archive, dry_run=dry_run)
+        return _init(invocation, stripes, notify=not no_notify, archive=archive, dry_run=dry_run)
     address = listen_address(listen) if listen else None
-    if shards or no_notify or archive or dry_run:
-        raise UsageError("--shards, --no-notify, --archive and --dry-run require --init")
+    if stripes or no_notify or archive or dry_run:
+        raise UsageError("--stripes, --no-notify, --archive and --dry-run require --init")
     settings = relay.RelaySettings(
         workers=workers,
         batch=batch,
@@ -112,7 +112,7 @@ def relay_(
         until_empty=until_empty,
     )
     if not settings.transactions:
-        output.warning("transactions are off: after a crash up to one batch per shard is published again")
+        output.warning("transactions are off: after a crash up to one batch per stripe is published again")
     stop, waiter = Event(), Waiter()
 
     def end() -> None:
@@ -162,11 +162,11 @@ def _stored_mode(invocation: Invocation) -> relay.Mode:
     return relay.Mode.ARCHIVE if archives else relay.Mode.DELETE
 
 
-def _init(invocation: Invocation, shards: int | None, *, notify: bool, archive: bool, dry_run: bool) -> int:
+def _init(invocation: Invocation, stripes: int | None, *, notify: bool, archive: bool, dry_run: bool) -> int:
     definition = invocation.definition()
     with postgres.as_admin(definition, "outboxctl relay") as conn:
         stored = read_settings(conn, relay_names(definition))
-        number = shards or (stored[1] if stored else DEFAULT_SHARDS)
+        number = stripes or (stored[1] if stored else DEFAULT_STRIPES)
         options = relay_objects.SetUpOptions(number, notify=notify, archive=archive)
         if dry_run:
             found = relay_objects.plan(conn, definition, options)

@@ -69,7 +69,7 @@ def switch_(
                 "cdc": "stop the relay's workers, create a slot, let the relay publish the earlier rows, "
                 "start the connector",
             }[publisher]
-            found = {"road": publisher, "now": live, "plan": plan}
+            found = {"publisher": publisher, "now": live, "plan": plan}
             if invocation.json:
                 output.json_document(found)
             else:
@@ -82,7 +82,7 @@ def switch_(
         else:
             done = switch.to_cdc(conn, client, definition, say=output.progress)
     if invocation.json:
-        output.json_document({"road": done.publisher, "rows": done.rows})
+        output.json_document({"publisher": done.publisher, "rows": done.rows})
     elif publisher == "relay":
         output.line("the relay is the publisher now: start outboxctl relay")
     else:
@@ -104,7 +104,7 @@ def _from_poller(invocation: Invocation, condition: str, dry_run: bool) -> int:
         )
     if invocation.json:
         counts = found or take_over.RowCounts()
-        output.json_document({"road": "relay", "rows": counts.published, "pending": counts.pending})
+        output.json_document({"publisher": "relay", "rows": counts.published, "pending": counts.pending})
     elif found is None:
         output.line("the relay has taken over with this condition already")
     else:

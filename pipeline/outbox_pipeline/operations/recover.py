@@ -278,7 +278,7 @@ def _preflight(conn: Connection, client: ConnectClient, definition: Definition, 
         (
             partial(preflight.slot_rights, conn, definition),
             partial(preflight.table_rights, conn, outbox.schema, wanted),
-            partial(wide_publications.refuse_new_tables, conn, outbox, "replay", "dead_letter", "road"),
+            partial(wide_publications.refuse_new_tables, conn, outbox, "replay", "dead_letter", "publisher"),
             topics,
             partial(preflight.room_for_ids, conn, definition),
         )

@@ -76,11 +76,11 @@ class _RelayedOutbox:
     conn: Connection
     definition: Definition
     names: RelayNames
-    shards: int
+    stripes: int
     rows: RowFormat
 
     def run(self, name: LiteralString, **values: object) -> tuple[object, ...] | None:
-        query = sql.SQL(statements.get(name)).format(**identifiers(self.names, self.rows, self.shards))
+        query = sql.SQL(statements.get(name)).format(**identifiers(self.names, self.rows, self.stripes))
         cursor = self.conn.execute(query, values)
         return cursor.fetchone() if cursor.description else None
 
@@ -258,7 +258,7 @@ def _refuse_unknown(relayed: _RelayedOutbox, found: Comparison) -> None:
 
 
 def _archive(relayed: _RelayedOutbox, ids: list[EventId]) -> int:
-    identified = identifiers(relayed.names, relayed.rows, relayed.shards)
+    identified = identifiers(relayed.names, relayed.rows, relayed.stripes)
     query = sql.SQL(statements.get("switch_archive")).format(**identified)
     return relayed.conn.execute(query, {"ids": ids}).rowcount
 
@@ -371,7 +371,7 @@ def _relay_remaining(relayed: _RelayedOutbox, until: int, say: Say) -> int:
     worker = RelayWorker(
         relayed.definition,
         relayed.names,
-        relayed.shards,
+        relayed.stripes,
         RelaySettings(until_empty=True, mode=Mode.ARCHIVE),
         say=say,
         waiter=Waiter(),

@@ -48,7 +48,7 @@ _AUXILIARY = {
     "gap": "closed_by",
     "checkpoint": "state",
     "expired": "accounted",
-    "road": "road",
+    "publisher": "publisher",
 }
 
 Say = Callable[[str], None]

@@ -28,7 +28,7 @@ COMMENT: Final = "created by outboxctl apply to run outboxctl watch"  # `destroy
 # The tables beside the outbox, by suffix.
 _PLANNED: Final = ("checkpoint", expired_records.SUFFIX)  # created by an earlier step
 _WRITTEN: Final = (*_PLANNED, "gap")
-_READ: Final = ("road", "relay", "relay_batch", "dead_letter", "history")
+_READ: Final = ("publisher", "relay", "relay_batch", "dead_letter", "history")
 
 
 @dataclass(frozen=True, slots=True)

@@ -72,7 +72,7 @@ class RowGroup:
 def read_state(conn: Connection, definition: Definition, shape: OutboxShape) -> ServerState:
     """Read the server's state. One query, on catalogs."""
     outbox = definition.outbox.table
-    suffixes = ("history", "road", "relay", "dead_letter", "checkpoint")
+    suffixes = ("history", "publisher", "relay", "dead_letter", "checkpoint")
     names = [outbox, *(auxiliary_tables.name(outbox, suffix) for suffix in suffixes)]
     values = {
         "schema": outbox.schema,
@@ -145,7 +145,7 @@ class Rows:
         """Return whether the relay publishes the outbox."""
         if own_slots(self.state, self._definition):
             return False
-        if "road" in self.state.readable:
+        if "publisher" in self.state.readable:
             table = self.names.qualified(self.names.publisher)
             if row := self.conn.execute(self._statement("publisher_read", publisher=table)).fetchone():
                 return bool(row[0] == "relay")

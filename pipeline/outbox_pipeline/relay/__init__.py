@@ -4,8 +4,8 @@
 
     relay.run(definition, relay.RelaySettings(workers=4), say=print, stop=threading.Event())
 
-The order of each aggregate's events is kept: aggregates are hashed to shards, a shard has one owner, and its
-rows are published in the order of `position`. That is the commit order if only one transaction at a time
+The order of each aggregate's events is kept: aggregates are hashed to stripes, a stripe has one owner, and
+its rows are published in the order of `position`. That is the commit order if only one transaction at a time
 writes to an aggregate (because of a row lock, or a version that must match). Events that concurrent
 transactions write about one aggregate have no defined order, neither with the relay nor with Debezium.
 
@@ -60,16 +60,16 @@ def run(
         settings = replace(settings, transactions=False)
     try:
         with postgres.as_admin(definition, "outboxctl relay") as conn:
-            shards = admission.check_start(conn, definition, settings)
+            stripes = admission.check_start(conn, definition, settings)
     except psycopg.OperationalError as error:
         problem = " ".join((error.diag.message_primary or str(error)).split())
         where = f"PostgreSQL, database {definition.postgres.connector.database}"
         raise Unreachable(problem, where=where, remedy="run the command again") from error
     waiter = waiter or Waiter()
     if settings.workers > 1:
-        return supervise(definition, shards, settings, say=say, stop=stop, waiter=waiter, listen=listen)
+        return supervise(definition, stripes, settings, say=say, stop=stop, waiter=waiter, listen=listen)
     worker = RelayWorker(
-        definition, relay_names(definition), shards, settings, say=say, waiter=waiter, stop=stop
+        definition, relay_names(definition), stripes, settings, say=say, waiter=waiter, stop=stop
     )
     shown = MonitoredRelay(definition.pipeline, 1, lambda: (worker.report,))
     with serving_relay(shown, listen, say):

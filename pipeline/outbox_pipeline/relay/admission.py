@@ -52,7 +52,7 @@ _SET_UP: Final = "run outboxctl relay --init"
 def check_start(conn: Connection, definition: Definition, settings: RelaySettings) -> int:
     """Check that the relay can start without losing or duplicating events.
 
-    Returns the number of shards.
+    Returns the number of stripes.
 
     Raises Failed if something that the relay needs, such as a table, is missing. Raises Unreachable
     if a server does not respond. Raises Refused in these cases:
@@ -67,11 +67,11 @@ def check_start(conn: Connection, definition: Definition, settings: RelaySetting
     found = read_settings(conn, names)
     if found is None:
         raise Failed(f"outbox {definition.outbox.table} is not set up for a relay", remedy=_SET_UP)
-    pipeline, shards = found
+    pipeline, stripes = found
     _check_table(conn, definition)
     tables.refuse_referenced(conn, definition.outbox.table)
     rows = row_format.read(conn, definition)
-    options = relay_objects.SetUpOptions(shards, notify=False, archive=settings.mode is Mode.ARCHIVE)
+    options = relay_objects.SetUpOptions(stripes, notify=False, archive=settings.mode is Mode.ARCHIVE)
     live = relay_objects.read(conn, names)
     planned = relay_objects.plan_objects(live, found, names, rows, options)
     if planned.why:
@@ -88,14 +88,20 @@ def check_start(conn: Connection, definition: Definition, settings: RelaySetting
         exchange.require_writable(definition.rabbitmq)
     published: dict[int, int] = {}
     if settings.transactions:
-        _check_progress_topic(definition, names, shards)
-        published = last_published(definition, names, shards)
+        _check_progress_topic(definition, names, stripes)
+        published = last_published(definition, names, stripes)
     admit(conn, definition, names, published)
-    return shards
+    return stripes
 
 
 def open_session(
-    definition: Definition, names: RelayNames, shards: int, *, transactions: bool, waiter: Waiter, stop: Event
+    definition: Definition,
+    names: RelayNames,
+    stripes: int,
+    *,
+    transactions: bool,
+    waiter: Waiter,
+    stop: Event,
 ) -> RelaySession | None:
     """Open a database session and register it as a relay worker.
 
@@ -107,11 +113,11 @@ def open_session(
     Other failures raise Unreachable or psycopg.Error.
     """
     published = (
-        last_published(definition, names, shards, timeout_seconds=SESSION_TIMEOUT_SECONDS)
+        last_published(definition, names, stripes, timeout_seconds=SESSION_TIMEOUT_SECONDS)
         if transactions
         else {}
     )
-    session = RelaySession.open(definition, names, shards)
+    session = RelaySession.open(definition, names, stripes)
     try:
         while not session.try_enter():
             if stop.is_set():
@@ -121,7 +127,7 @@ def open_session(
         publisher.check_still_relay(session.conn, definition)
         tables.refuse_referenced(session.conn, definition.outbox.table)  # it may have been added since
         _refuse_other_destination(session.conn, definition, names)
-        if shards_ahead(session.conn, names, published):
+        if stripes_ahead(session.conn, names, published):
             # `admit` reads all topics, which takes longer than a worker's session may be idle.
             with postgres.as_admin(definition, "outboxctl relay") as conn:
                 admit(conn, definition, names, published)
@@ -151,7 +157,7 @@ def _refuse_other_destination(conn: Connection, definition: Definition, names: R
 def admit(conn: Connection, definition: Definition, names: RelayNames, published: Mapping[int, int]) -> None:
     """Check that the relay can start without publishing rows that are already in Kafka.
 
-    `published` maps each shard to its last batch number in Kafka.
+    `published` maps each stripe to its last batch number in Kafka.
 
     A lower number in PostgreSQL suggests that the database was restored from a backup. In that case,
     the topics are searched for the outbox rows. If no row is found, PostgreSQL's numbers are updated to
@@ -159,43 +165,43 @@ def admit(conn: Connection, definition: Definition, names: RelayNames, published
 
     Raises Refused if rows could be published twice, and Unreachable if a server does not respond.
     """
-    found = shards_ahead(conn, names, published)
+    found = stripes_ahead(conn, names, published)
     inherited_rows.admit_relay(conn, definition, restored=bool(found))
     catch_up = sql.SQL(statements.get("relay_adopt_batch_number")).format(batch=names.qualified(names.batch))
-    for shard, n in found.items():
-        conn.execute(catch_up, {"shard": shard, "n": n})
+    for stripe, n in found.items():
+        conn.execute(catch_up, {"stripe": stripe, "n": n})
 
 
-def shards_ahead(conn: Connection, names: RelayNames, published: Mapping[int, int]) -> dict[int, int]:
-    """Find the entries of `published`, Kafka's last batch numbers by shard, that are ahead of PostgreSQL.
+def stripes_ahead(conn: Connection, names: RelayNames, published: Mapping[int, int]) -> dict[int, int]:
+    """Find the entries of `published`, Kafka's last batch numbers by stripe, that are ahead of PostgreSQL.
 
     The caller reads Kafka first, and this function reads PostgreSQL afterwards. The order matters: if
     PostgreSQL were read first, a batch published between the two reads would make Kafka appear ahead.
     """
     query = sql.SQL(statements.get("relay_read_batches")).format(batch=names.qualified(names.batch))
-    noted = {int(shard): int(n) for shard, n in conn.execute(query)}
-    return {shard: n for shard, n in published.items() if n > noted.get(shard, 0)}
+    noted = {int(stripe): int(n) for stripe, n in conn.execute(query)}
+    return {stripe: n for stripe, n in published.items() if n > noted.get(stripe, 0)}
 
 
 def last_published(
-    definition: Definition, names: RelayNames, shards: int, *, timeout_seconds: float = START_TIMEOUT_SECONDS
+    definition: Definition, names: RelayNames, stripes: int, *, timeout_seconds: float = START_TIMEOUT_SECONDS
 ) -> dict[int, int]:
-    """Return {shard: number of its last committed batch}, read from the relay's progress topic in Kafka.
+    """Return {stripe: number of its last committed batch}, read from the relay's progress topic in Kafka.
 
-    A shard without a committed batch is left out. Raises Unreachable.
+    A stripe without a committed batch is left out. Raises Unreachable.
     """
     servers = f"Kafka at {definition.kafka.client.get('bootstrap.servers', '')}"
     consumer = new_client(Consumer, progress_config(definition, names))
     try:
         searches = {}
-        for shard in range(shards):
-            low, end = watermarks(consumer, names.progress_topic, shard, timeout_seconds)
-            searches[shard] = progress.search_starts(low, end)
+        for stripe in range(stripes):
+            low, end = watermarks(consumer, names.progress_topic, stripe, timeout_seconds)
+            searches[stripe] = progress.search_starts(low, end)
         found: dict[int, int] = {}
         while tails := [
-            TopicPartition(names.progress_topic, shard, begin)
-            for shard, starts in searches.items()
-            if shard not in found and (begin := next(starts, None)) is not None
+            TopicPartition(names.progress_topic, stripe, begin)
+            for stripe, starts in searches.items()
+            if stripe not in found and (begin := next(starts, None)) is not None
         ]:
             consumer.assign(tails)
             found |= _last_numbers(consumer, len(tails), servers, timeout_seconds)
@@ -216,12 +222,12 @@ def _last_numbers(
         if time.monotonic() > deadline:
             raise Unreachable("Kafka does not answer", where=servers)
         for message in consumer.consume(500, 0.2):
-            error, shard = message.error(), message.partition()
-            if error is None and shard is not None:
+            error, stripe = message.error(), message.partition()
+            if error is None and stripe is not None:
                 if (number := progress.parse_number(message.value())) is not None:
-                    found[shard] = number
+                    found[stripe] = number
             elif error is not None and error.code() == KafkaError._PARTITION_EOF:
-                ended.add(shard)
+                ended.add(stripe)
     return found
 
 
@@ -234,10 +240,10 @@ def _check_table(conn: Connection, definition: Definition) -> None:
         raise Failed(planned.why, where=f"table {planned.name}", remedy=planned.remedy)
 
 
-def _check_progress_topic(definition: Definition, names: RelayNames, shards: int) -> None:
+def _check_progress_topic(definition: Definition, names: RelayNames, stripes: int) -> None:
     found = topics.inspect(definition.kafka, [names.progress_topic])[names.progress_topic]
-    if found is None or found.partitions < shards:
-        have = "is missing" if found is None else f"has {found.partitions} partitions for {shards} shards"
+    if found is None or found.partitions < stripes:
+        have = "is missing" if found is None else f"has {found.partitions} partitions for {stripes} stripes"
         raise Failed(have, where=f"topic {names.progress_topic}", remedy=_SET_UP)
     _check_rights(definition, names.progress_topic)
 

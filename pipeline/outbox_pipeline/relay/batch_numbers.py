@@ -1,4 +1,4 @@
-"""Decide whether a shard's last batch must be sent again when a worker takes over the shard. Pure.
+"""Decide whether a stripe's last batch must be sent again when a worker takes over the stripe. Pure.
 
 The relay publishes each batch in three steps:
 
@@ -16,7 +16,7 @@ from dataclasses import dataclass
 
 @dataclass(frozen=True, slots=True)
 class Progress:
-    """How far the relay has got in publishing one shard's numbered batches.
+    """How far the relay has got in publishing one stripe's numbered batches.
 
     - `last`: the highest batch number used so far.
     - `published`: the number of a batch that is in Kafka, but whose rows may still be in the outbox.
@@ -31,7 +31,7 @@ class Progress:
 
 
 def resume(noted: int | None, committed: int | None) -> Progress:
-    """Return the state from which a worker continues after taking over a shard.
+    """Return the state from which a worker continues after taking over a stripe.
 
     `noted` is the latest batch number in PostgreSQL, and `committed` is the number in Kafka. Either is None
     if none is stored.

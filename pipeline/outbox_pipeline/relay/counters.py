@@ -14,7 +14,7 @@ class RelayCounters:
     sent_again: int = 0  # events of a previous owner's last batch, and those that RabbitMQ did not confirm
     refused: int = 0  # batches that Kafka refused
     fenced: int = 0  # producers that were replaced, mostly because another producer fenced them
-    taken: int = 0  # shards taken over
+    taken: int = 0  # stripes taken over
     dead_letters: int = 0
 
     def __add__(self, other: RelayCounters) -> RelayCounters:

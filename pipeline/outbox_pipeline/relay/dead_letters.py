@@ -14,7 +14,7 @@ from outbox_connectors.definition import Definition
 from outbox_pipeline import sql as statements
 from outbox_pipeline.errors import Failed
 from outbox_pipeline.provision import tables
-from outbox_pipeline.relay.names import DEFAULT_SHARDS, identifiers, relay_names
+from outbox_pipeline.relay.names import DEFAULT_STRIPES, identifiers, relay_names
 from outbox_pipeline.servers import outbox_shape
 from outbox_pipeline.servers.row_format import RowFormat
 
@@ -116,5 +116,7 @@ def _exists(conn: Connection, definition: Definition) -> bool:
 
 def _statement(conn: Connection, definition: Definition, name: LiteralString) -> sql.Composed:
     rows = RowFormat(definition, outbox_shape.read(conn, definition.outbox))
-    places = identifiers(relay_names(definition), rows, DEFAULT_SHARDS)  # none of these statements has shards
+    places = identifiers(
+        relay_names(definition), rows, DEFAULT_STRIPES
+    )  # none of these statements has stripes
     return sql.SQL(statements.get(name)).format(**places)

@@ -6,7 +6,7 @@ RabbitMQ has confirmed the previous event of the same aggregate. Events of diffe
 sent together.
 
 If one queue rejects a message (nack), the other queues keep it, and get a duplicate with each further
-attempt. So a shard limits its unconfirmed messages to a window, which is one message at first and after
+attempt. So a stripe limits its unconfirmed messages to a window, which is one message at first and after
 each failure, and grows with each success.
 """
 
@@ -64,9 +64,9 @@ def rounds(rows: Iterable[Row]) -> list[list[Row]]:
 
 
 class SharedExchange:
-    """The RabbitMQ connection shared by a worker's shards.
+    """The RabbitMQ connection shared by a worker's stripes.
 
-    A problem that affects several shards is reported only once.
+    A problem that affects several stripes is reported only once.
     """
 
     def __init__(self, broker: RabbitMQ, pipeline: str, say: Callable[[str], None]) -> None:
@@ -94,33 +94,33 @@ class SharedExchange:
                 self._client.require_queues()
                 self._next_queue_check = time.monotonic() + QUEUE_CHECK_SECONDS
 
-    def report_failure(self, shard: int, error: Unreachable) -> None:
-        """Record a shard's error, and print it unless the same problem has already been reported.
+    def report_failure(self, stripe: int, error: Unreachable) -> None:
+        """Record a stripe's error, and print it unless the same problem has already been reported.
 
         Two errors count as the same problem if they have the same `remedy` text.
         """
         with self._lock:
             if error.remedy not in self._problems.values():
                 self._say(f"{error}; the rows wait in the outbox")
-            self._problems[shard] = error.remedy
+            self._problems[stripe] = error.remedy
 
-    def report_success(self, shard: int) -> None:
-        """Clear a shard's error, and print a recovery message if it was the last failing shard."""
+    def report_success(self, stripe: int) -> None:
+        """Clear a stripe's error, and print a recovery message if it was the last failing stripe."""
         with self._lock:
-            if self._problems.pop(shard, None) is not None and not self._problems:
+            if self._problems.pop(stripe, None) is not None and not self._problems:
                 self._say(f"{self.broker}: confirms messages again")
 
-    def forget(self, shard: int) -> None:
-        """Clear the recorded error of a shard that the worker no longer owns."""
+    def forget(self, stripe: int) -> None:
+        """Clear the recorded error of a stripe that the worker no longer owns."""
         with self._lock:
-            self._problems.pop(shard, None)
+            self._problems.pop(stripe, None)
 
 
 class ExchangeProducer:
-    """Publishes the batches of one shard on a dedicated RabbitMQ channel."""
+    """Publishes the batches of one stripe on a dedicated RabbitMQ channel."""
 
-    def __init__(self, exchange: SharedExchange, shard: int) -> None:
-        self._exchange, self._shard = exchange, shard
+    def __init__(self, exchange: SharedExchange, stripe: int) -> None:
+        self._exchange, self._stripe = exchange, stripe
         self._batch = 0
         self._delivered: set[str] = set()  # ids already delivered from the current batch
         self._sent: set[str] = set()  # ids of the current batch that the broker may have received
@@ -135,7 +135,7 @@ class ExchangeProducer:
     def take_over(self) -> int | None:
         """Return None, because RabbitMQ cannot tell which batch it received last.
 
-        The shard's new owner therefore repeats a batch that may have been published already.
+        The stripe's new owner therefore repeats a batch that may have been published already.
         """
         return None
 
@@ -161,7 +161,7 @@ class ExchangeProducer:
                 if self.abandoned.is_set():
                     raise Abandoned("the worker has stopped waiting")
                 some, messages = messages[: self._window], messages[self._window :]
-                confirms = self._exchange.connection.publish(self._shard, some)
+                confirms = self._exchange.connection.publish(self._stripe, some)
                 self.sent_again += len(confirms.sent & self._sent)
                 self._sent |= confirms.sent
                 self._delivered |= confirms.delivered
@@ -173,11 +173,11 @@ class ExchangeProducer:
                 if confirms.error is not None:
                     rejected = len(confirms.sent - confirms.delivered)
                     raise self._unconfirmed(confirms.error, len(self._delivered) - before, rejected)
-        self._exchange.report_success(self._shard)
+        self._exchange.report_success(self._stripe)
 
     def _unconfirmed(self, error: Unreachable, delivered: int = 0, rejected: int = 0) -> UnconfirmedBatch:
         if not self.abandoned.is_set():
-            self._exchange.report_failure(self._shard, error)
+            self._exchange.report_failure(self._stripe, error)
         return UnconfirmedBatch(error.problem, delivered=delivered, rejected=rejected)
 
 

@@ -23,7 +23,7 @@ HELP: Final = {
     "sent_again": "Events sent again after a change of worker, or because RabbitMQ did not confirm them.",
     "refused": "Batches that the broker refused.",
     "fenced": "Producers that were fenced by another producer.",
-    "taken": "Shards that were taken over.",
+    "taken": "Stripes that were taken over.",
     "dead_letters": "Rows that could not be published.",
 }
 
@@ -38,7 +38,7 @@ class WorkerReport:
     counters: RelayCounters = field(default_factory=RelayCounters)
     came_round_at: float = 0.0  # start of the latest loop iteration, or 0 before the first
     database: bool = False  # whether it has a session
-    shards: int = 0  # the number of shards that it owns
+    stripes: int = 0  # the number of stripes that it owns
 
 
 @dataclass(frozen=True, slots=True)
@@ -51,7 +51,7 @@ class RelayHealth:
     wanted_workers: int
     seconds_since_loop: float
     database: bool
-    shards: int
+    stripes: int
 
 
 class MonitoredRelay:
@@ -90,7 +90,7 @@ class MonitoredRelay:
             self._wanted,
             round(silent, 3),
             database,
-            sum(report.shards for report in begun),
+            sum(report.stripes for report in begun),
         )
 
     def collect(self) -> Iterator[Metric]:
@@ -106,7 +106,7 @@ class MonitoredRelay:
         for name, number, text in (
             ("healthy", float(health.healthy), "1 while every worker is connected and its loop is running"),
             ("worker_processes", health.workers, "Workers of this relay that have started"),
-            ("owned_shards", health.shards, "Shards that this relay's workers own"),
+            ("owned_stripes", health.stripes, "Stripes that this relay's workers own"),
             ("seconds_since_loop", health.seconds_since_loop, "Seconds since the slowest loop began a round"),
         ):
             gauge = GaugeMetricFamily(f"outbox_relay_{name}", text, labels=["pipeline"])

@@ -14,26 +14,26 @@ from outbox_pipeline.servers.outbox_shape import (
     column_list,
     without_parameters,
 )
-from outbox_pipeline.servers.relay_names import RelayNames, relay_names, shard_of
+from outbox_pipeline.servers.relay_names import RelayNames, relay_names, stripe_of
 from outbox_pipeline.servers.row_format import RowFormat
 
 __all__ = [
-    "DEFAULT_SHARDS",
-    "MAX_SHARDS",
+    "DEFAULT_STRIPES",
+    "MAX_STRIPES",
     "WAKE_TRIGGER",
     "RelayNames",
     "identifiers",
     "index_key",
     "relay_names",
-    "shard_of",
+    "stripe_of",
 ]
 
-DEFAULT_SHARDS: Final = 8
-MAX_SHARDS: Final = 256
+DEFAULT_STRIPES: Final = 8
+MAX_STRIPES: Final = 256
 WAKE_TRIGGER: Final = "wake_relay"
 
 
-def identifiers(names: RelayNames, rows: RowFormat, shards: int) -> Mapping[str, sql.Composable]:
+def identifiers(names: RelayNames, rows: RowFormat, stripes: int) -> Mapping[str, sql.Composable]:
     """Return the SQL to substitute for each placeholder in the relay's SQL templates."""
     binary = rows.definition.outbox.payload is Payload.BYTEA
     places = rows.places()
@@ -51,17 +51,17 @@ def identifiers(names: RelayNames, rows: RowFormat, shards: int) -> Mapping[str,
         "channel": sql.Identifier(names.channel),
         "channel_name": sql.Literal(names.channel),
         "pipeline": sql.Literal(names.pipeline),
-        "shards": sql.Literal(shards),
+        "stripes": sql.Literal(stripes),
         "payload_type": sql.SQL("bytea" if binary else "jsonb"),
         "payload_bytes": size if rows.shape.is_ours else sql.SQL("payload_bytes"),
-        "shard_of": shard_of(shards),
+        "stripe_of": stripe_of(stripes),
     }
 
 
-def index_key(rows: RowFormat, shards: int) -> sql.Composed:
-    """Return the key of the index that the relay reads by: shard, then position."""
+def index_key(rows: RowFormat, stripes: int) -> sql.Composed:
+    """Return the key of the index that the relay reads by: stripe, then position."""
     places = rows.places()
-    key = sql.SQL("({}), {}").format(shard_of(shards, places["aggregate_id"]), places["position"])
+    key = sql.SQL("({}), {}").format(stripe_of(stripes, places["aggregate_id"]), places["position"])
     return without_parameters(key)
 
 

@@ -1,8 +1,8 @@
-"""Kafka producers that publish the batches of one shard.
+"""Kafka producers that publish the batches of one stripe.
 
-ShardProducer writes each batch in one Kafka transaction. PlainProducer works without transactions.
+StripeProducer writes each batch in one Kafka transaction. PlainProducer works without transactions.
 
-ShardProducer learns the outcome from `commit_transaction` rather than from delivery callbacks, because
+StripeProducer learns the outcome from `commit_transaction` rather than from delivery callbacks, because
 confluent-kafka raises SystemError when it runs a callback after a fatal error.
 """
 
@@ -27,7 +27,7 @@ _BY_KEY: Final = -1  # RD_KAFKA_PARTITION_UA: the partitioner decides
 
 
 class Fenced(OutboxError):
-    """Another producer has taken over this shard, or the broker refuses this producer.
+    """Another producer has taken over this stripe, or the broker refuses this producer.
 
     A new producer is needed.
     """
@@ -54,13 +54,13 @@ class BrokenRows(RefusedBatch):
         self.found = found
 
 
-class ShardProducer:
-    """The transactional Kafka producer of one shard.
+class StripeProducer:
+    """The transactional Kafka producer of one stripe.
 
     With each batch, it writes the batch's number to the relay's progress topic.
     """
 
-    def __init__(self, config: dict[str, Any], progress: Mapping[str, Any], topic: str, shard: int) -> None:
+    def __init__(self, config: dict[str, Any], progress: Mapping[str, Any], topic: str, stripe: int) -> None:
         """Create the producer from the librdkafka properties in `config`.
 
         `topic` is the progress topic. `progress` holds the librdkafka properties for reading that topic.
@@ -68,7 +68,7 @@ class ShardProducer:
         self._producer = new_client(Producer, config)
         self._progress = progress
         self._topic = topic
-        self._shard = shard
+        self._stripe = stripe
         self._calling_since: float | None = None
         self.abandoned = Event()
 
@@ -81,16 +81,16 @@ class ShardProducer:
         return since is not None and now - since > STUCK_SECONDS
 
     def take_over(self) -> int | None:
-        """Fence the shard's previous Kafka producer, and return the last committed batch number.
+        """Fence the stripe's previous Kafka producer, and return the last committed batch number.
 
-        Returns None if Kafka holds no batch number for the shard. If the previous producer left a
+        Returns None if Kafka holds no batch number for the stripe. If the previous producer left a
         transaction open, Kafka completes or aborts it first. Blocks while the broker is unavailable.
 
         Raises Fenced if another producer takes over, Abandoned if the worker cancels the wait, and
         Unreachable if Kafka denies access.
         """
         self._call(self._producer.init_transactions)
-        return read_number(self._progress, self._topic, self._shard, self.abandoned)
+        return read_number(self._progress, self._topic, self._stripe, self.abandoned)
 
     def send(self, records: Sequence[Record], n: int) -> None:
         """Publish the records in order, together with their batch number `n`, in one Kafka transaction.
@@ -98,7 +98,7 @@ class ShardProducer:
         Blocks while the broker is unavailable. Raises:
 
         - RefusedBatch if the broker rejects the batch.
-        - Fenced if this producer can no longer be used, for example because another took over its shard.
+        - Fenced if this producer can no longer be used, for example because another took over its stripe.
         - Abandoned if the worker loses its database session or is shutting down.
         """
         try:
@@ -111,13 +111,13 @@ class ShardProducer:
         self._call(self._producer.commit_transaction)
 
     def _produce_number(self, n: int) -> None:
-        number = Record(self._topic, str(self._shard).encode(), str(n).encode(), ())
+        number = Record(self._topic, str(self._stripe).encode(), str(n).encode(), ())
         try:
-            self._produce(None, number, self._shard)
+            self._produce(None, number, self._stripe)
         except RefusedBatch as error:  # not caused by a row
             if error.code == KafkaError._QUEUE_FULL:
                 raise
-            where = f"topic {self._topic}, partition {self._shard}"
+            where = f"topic {self._topic}, partition {self._stripe}"
             raise Fenced(
                 f"the batch's sequence number cannot be written: {error.problem}", where=where
             ) from error
@@ -192,9 +192,9 @@ class PlainProducer:
         return False
 
     def take_over(self) -> int | None:
-        """Return None, meaning that the number of the shard's last published batch is unknown.
+        """Return None, meaning that the number of the stripe's last published batch is unknown.
 
-        A worker that takes over a shard therefore sends the last batch again.
+        A worker that takes over a stripe therefore sends the last batch again.
         """
         return None
 

@@ -1,7 +1,7 @@
 """Read the progress topic, in which the relay stores the number of each batch that it publishes.
 
-The topic has one partition per shard. The number is written as a record, in the same Kafka transaction as the
-batch's events.
+The topic has one partition per stripe. The number is written as a record, in the same Kafka transaction as
+the batch's events.
 
 Storing the number as a consumer group's offset (`send_offsets_to_transaction`) would be unsafe in librdkafka
 2.16. If two producers in one process retry that call at the same time, one of them hangs forever
@@ -59,11 +59,11 @@ def check_rights(reason: KafkaError, topic: str, *, about_topic: bool) -> None:
         )
 
 
-def read_number(config: Mapping[str, Any], topic: str, shard: int, abandoned: Event) -> int | None:
-    """Read the number of a shard's last committed batch from the progress topic, `topic`.
+def read_number(config: Mapping[str, Any], topic: str, stripe: int, abandoned: Event) -> int | None:
+    """Read the number of a stripe's last committed batch from the progress topic, `topic`.
 
-    Returns None if the topic holds no number for the shard. The caller must first fence the shard's
-    earlier producers, so that the shard's partition has no open Kafka transaction.
+    Returns None if the topic holds no number for the stripe. The caller must first fence the stripe's
+    earlier producers, so that the stripe's partition has no open Kafka transaction.
 
     Blocks while the broker is unavailable, and raises Abandoned once `abandoned` is set. Raises
     Unreachable if access is denied or the partition does not exist. Can also raise DefinitionError.
@@ -73,7 +73,7 @@ def read_number(config: Mapping[str, Any], topic: str, shard: int, abandoned: Ev
     try:
         while not abandoned.is_set():
             try:
-                return _newest(consumer, TopicPartition(topic, shard), abandoned)
+                return _newest(consumer, TopicPartition(topic, stripe), abandoned)
             except KafkaException as error:
                 reason = error.args[0]
                 check_rights(reason, topic, about_topic=True)
@@ -81,7 +81,7 @@ def read_number(config: Mapping[str, Any], topic: str, shard: int, abandoned: Ev
                     found_at = time.monotonic()
                 elif time.monotonic() - found_at > MISSING_SECONDS:
                     raise Unreachable(
-                        f"partition {shard} does not exist any more: {reason.str()}",
+                        f"partition {stripe} does not exist any more: {reason.str()}",
                         where=f"topic {topic}",
                         remedy="run outboxctl relay --init",
                     ) from error

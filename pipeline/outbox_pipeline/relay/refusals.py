@@ -12,7 +12,7 @@ from outbox_pipeline.errors import Failed
 from outbox_pipeline.relay.destinations import TopicUnavailable
 from outbox_pipeline.relay.poison import Fault, OnPoison, Search, fault_of, why_no_topic, why_undeliverable
 from outbox_pipeline.relay.producer import BrokenRows, RefusedBatch
-from outbox_pipeline.relay.shard_publisher import ShardPublisher
+from outbox_pipeline.relay.stripe_publisher import StripePublisher
 
 
 @dataclass(frozen=True, slots=True)
@@ -42,7 +42,7 @@ def broken(rows: Sequence[Row], *, contract: bool) -> BrokenRows | None:
 
 
 def decide(
-    owned: ShardPublisher,
+    owned: StripePublisher,
     error: RefusedBatch | TopicUnavailable,
     kafka: Kafka,
     on_poison: OnPoison,
@@ -70,13 +70,13 @@ def decide(
     return RefusalDecision(search, rows=rows[: search.limit(len(rows))])
 
 
-def _hold_back_type(owned: ShardPublisher, aggregate_type: str) -> RefusalDecision:
+def _hold_back_type(owned: StripePublisher, aggregate_type: str) -> RefusalDecision:
     others = [row for row in owned.rows if row.aggregate_type != aggregate_type]
     return RefusalDecision(Search(), rows=others, unwritable=aggregate_type)
 
 
 def _with_dead_letters(
-    owned: ShardPublisher, found: Sequence[tuple[int, str]], on_poison: OnPoison
+    owned: StripePublisher, found: Sequence[tuple[int, str]], on_poison: OnPoison
 ) -> RefusalDecision:
     rows = owned.rows
     if on_poison is OnPoison.STOP:

@@ -1,7 +1,7 @@
 """Plan and create the database and broker objects that the relay needs.
 
-The number of shards is fixed at setup, because it is built into the outbox index through which workers find
-each shard's rows. Workers therefore read that number from the database, not from the command line.
+The number of stripes is fixed at setup, because it is built into the outbox index through which workers find
+each stripe's rows. Workers therefore read that number from the database, not from the command line.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ from outbox_pipeline.provision.pipeline import (
     monitoring_steps,
     table_steps,
 )
-from outbox_pipeline.relay.names import DEFAULT_SHARDS, RelayNames, identifiers, index_key, relay_names
+from outbox_pipeline.relay.names import DEFAULT_STRIPES, RelayNames, identifiers, index_key, relay_names
 from outbox_pipeline.relay.worker_session import read_settings
 from outbox_pipeline.servers import outbox_shape, publisher, row_format, topics, wide_publications
 from outbox_pipeline.servers.outbox_shape import OutboxShape
@@ -45,7 +45,7 @@ Say = Callable[[str], None]
 class SetUpOptions:
     """How the relay should be set up."""
 
-    shards: int
+    stripes: int
     notify: bool = True  # create a trigger that notifies the workers; without it they poll
     archive: bool = False  # create the history, to which `--mode archive` moves published rows
 
@@ -59,7 +59,7 @@ class RelayObjects:
     dead_letter: bool
     history: bool
     notify: bool
-    shard_of: str | None  # the expression in the index, as the server prints it
+    stripe_of: str | None  # the expression in the index, as the server prints it
     index_valid: bool
     wakes: bool
     history_columns: Sequence[str] = ()
@@ -83,7 +83,7 @@ def current_options(conn: psycopg.Connection[TupleRow], definition: Definition) 
     names = relay_names(definition)
     stored = read_settings(conn, names)
     return (
-        SetUpOptions(stored[1], notify=read(conn, names).notify) if stored else SetUpOptions(DEFAULT_SHARDS)
+        SetUpOptions(stored[1], notify=read(conn, names).notify) if stored else SetUpOptions(DEFAULT_STRIPES)
     )
 
 
@@ -110,7 +110,7 @@ def _steps(
     def objects() -> ObjectPlan:
         tables.refuse_referenced(conn, outbox.table)
         wide_publications.refuse_new_tables(
-            conn, outbox.table, "relay", "history" if options.archive else "road"
+            conn, outbox.table, "relay", "history" if options.archive else "publisher"
         )
         shape = outbox_shape.read_planned(conn, outbox)
         if not shape.is_ours:
@@ -125,7 +125,7 @@ def _steps(
 
     def index() -> ObjectPlan:
         rows = RowFormat(definition, outbox_shape.read_planned(conn, outbox))
-        return indexes.plan(indexes.read(conn, outbox.table, names.index), index_key(rows, options.shards))
+        return indexes.plan(indexes.read(conn, outbox.table, names.index), index_key(rows, options.stripes))
 
     yield from table_steps(conn, definition, say)
     yield ProvisioningStep(KIND, f"{names.schema}.{names.settings}", objects, create_objects)
@@ -141,11 +141,11 @@ def _steps(
             exchange.KIND, broker.exchange, partial(exchange.plan, broker), lambda _: exchange.declare(broker)
         )
     else:
-        yield from _topic_steps(definition, options.shards)
+        yield from _topic_steps(definition, options.stripes)
 
 
-def _topic_steps(definition: Definition, shards: int) -> Iterator[ProvisioningStep]:
-    own = progress_topic(definition, shards)
+def _topic_steps(definition: Definition, stripes: int) -> Iterator[ProvisioningStep]:
+    own = progress_topic(definition, stripes)
     for spec in [*definition.kafka.aggregates.values(), own]:
 
         def topic(spec: TopicSpec = spec) -> ObjectPlan:
@@ -181,14 +181,14 @@ def _plan_own_topic(live: TopicState | None, spec: TopicSpec) -> ObjectPlan:
     return planned
 
 
-def progress_topic(definition: Definition, shards: int) -> TopicSpec:
-    """Return the specification of the progress topic, with one partition per shard.
+def progress_topic(definition: Definition, stripes: int) -> TopicSpec:
+    """Return the specification of the progress topic, with one partition per stripe.
 
     It is compacted, because only the newest number is needed.
     """
     config = {"cleanup.policy": "compact", "segment.bytes": "16777216"}
     return TopicSpec(
-        relay_names(definition).progress_topic, shards, definition.kafka.defaults.replication_factor, config
+        relay_names(definition).progress_topic, stripes, definition.kafka.defaults.replication_factor, config
     )
 
 
@@ -201,16 +201,16 @@ def plan_objects(
 ) -> ObjectPlan:
     """Plan the creation of the relay tables and trigger that `options` requires. Pure."""
     name = f"{names.schema}.{names.settings}"
-    if settings is not None and settings != (names.pipeline, options.shards):
+    if settings is not None and settings != (names.pipeline, options.stripes):
         return _other_settings(name, settings, names, options)
-    if live.shard_of is not None and not _bare(live.shard_of).endswith(f"&2147483647%{options.shards}"):
+    if live.stripe_of is not None and not _bare(live.stripe_of).endswith(f"&2147483647%{options.stripes}"):
         return blocked(
             KIND,
             name,
-            f"index {names.index} was not created for {options.shards} shards",
+            f"index {names.index} was not created for {options.stripes} stripes",
             f"stop the relay, DROP INDEX {names.schema}.{names.index}, and run relay --init again",
         )
-    values = {**identifiers(names, rows, options.shards), "channel": sql.Literal(names.channel)}
+    values = {**identifiers(names, rows, options.stripes), "channel": sql.Literal(names.channel)}
     missing = [
         (what, outbox_shape.without_parameters(sql.SQL(statements.get(statement)).format(**values)))
         for what, statement in _missing(live, settings, rows.shape, options)
@@ -259,7 +259,7 @@ def _missing_in_history(
 def _other_settings(
     name: str, settings: tuple[str, int], names: RelayNames, options: SetUpOptions
 ) -> ObjectPlan:
-    pipeline, shards = settings
+    pipeline, stripes = settings
     if pipeline != names.pipeline:
         return blocked(
             KIND,
@@ -270,8 +270,8 @@ def _other_settings(
     return blocked(
         KIND,
         name,
-        f"is set up with {shards} shards, not {options.shards}",
-        "leave out --shards: changing the number would let two workers read one aggregate",
+        f"is set up with {stripes} stripes, not {options.stripes}",
+        "leave out --stripes: changing the number would let two workers read one aggregate",
     )
 
 

@@ -1,8 +1,8 @@
-"""Track where to start scanning the outbox for each shard, so that scans skip deleted rows. Pure.
+"""Track where to start scanning the outbox for each stripe, so that scans skip deleted rows. Pure.
 
 Deleted rows stay in the index for as long as any snapshot can see them. If a transaction stays open for ten
 minutes, a scan from the start of the index must skip ten minutes of deleted events for every batch. Workers
-avoid this by remembering a "scan start" for each shard: a position below which the shard has no rows.
+avoid this by remembering a "scan start" for each stripe: a position below which the stripe has no rows.
 It never moves past a dead letter, which may be requeued at its old position at any time.
 
 The scan start must never move past a row that is not committed yet. A worker finds a safe limit like this:
@@ -20,7 +20,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Final
 
-# After this time a shard is read from the beginning again, for rows inserted by hand at an old position.
+# After this time a stripe is read from the beginning again, for rows inserted by hand at an old position.
 FORGET_SECONDS: Final = 60.0
 
 
@@ -39,30 +39,30 @@ class Horizon:
 
 @dataclass(slots=True)
 class ScanStarts:
-    """Remembers, for each shard, where a relay worker starts scanning the outbox for new rows.
+    """Remembers, for each stripe, where a relay worker starts scanning the outbox for new rows.
 
-    A scan start is valid only while the worker holds the shard's lock.
+    A scan start is valid only while the worker holds the stripe's lock.
     """
 
     _lowest: dict[int, int] = field(default_factory=dict)
     _candidate: Horizon | None = None
     _since: float = 0.0
 
-    def of(self, shard: int) -> int:
-        """Return the position from which the shard has to be read; 0 means from the beginning."""
-        return self._lowest.get(shard, 0)
+    def of(self, stripe: int) -> int:
+        """Return the position from which the stripe has to be read; 0 means from the beginning."""
+        return self._lowest.get(stripe, 0)
 
-    def forget(self, shard: int | None = None) -> None:
-        """Make the next outbox scan for `shard` start from the beginning. None means all shards.
+    def forget(self, stripe: int | None = None) -> None:
+        """Make the next outbox scan for `stripe` start from the beginning. None means all stripes.
 
-        Call this when acquiring a shard. Another worker may have owned the shard in the meantime, so the
+        Call this when acquiring a stripe. Another worker may have owned the stripe in the meantime, so the
         remembered start position may be out of date.
         """
-        if shard is None:
+        if stripe is None:
             self._lowest.clear()
             self._candidate = None
         else:
-            self._lowest.pop(shard, None)
+            self._lowest.pop(stripe, None)
 
     def settled(self, seen: Horizon, now: float) -> int | None:
         """Return an outbox position at or below which no new row can appear, or None if not yet known.
@@ -82,10 +82,10 @@ class ScanStarts:
         return candidate.position if candidate is not None else None
 
     def raise_to(self, lowest: Mapping[int, int]) -> None:
-        """Set, for each shard in `lowest`, the outbox position at which future scans start.
+        """Set, for each stripe in `lowest`, the outbox position at which future scans start.
 
         First call `settled`, which returns a position up to which no new row can appear. Only then query
-        the position of each shard's first row or dead letter. Pass that position, but at most the result of
+        the position of each stripe's first row or dead letter. Pass that position, but at most the result of
         `settled` plus one. If you query first, a row could still be committed at a lower position, and
         scans would miss that row.
         """

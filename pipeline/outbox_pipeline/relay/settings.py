@@ -44,9 +44,9 @@ class RelaySettings:
 
 
 def producer_config(
-    definition: Definition, names: RelayNames, shard: int, *, transactions: bool
+    definition: Definition, names: RelayNames, stripe: int, *, transactions: bool
 ) -> dict[str, Any]:
-    """Return librdkafka's properties for the producer of a shard.
+    """Return librdkafka's properties for the producer of a stripe.
 
     The definition's `kafka.client` can override the defaults, except those that affect ordering or
     partitioning.
@@ -71,7 +71,7 @@ def producer_config(
     if transactions:
         # The open transaction of a crashed relay blocks read_committed readers for this time.
         config["transaction.timeout.ms"] = TRANSACTION_TIMEOUT_MS
-        config["transactional.id"] = names.transactional_id(shard)
+        config["transactional.id"] = names.transactional_id(stripe)
     else:
         # Without a time-out no record can fail while later ones are delivered, which would break the order.
         config["message.timeout.ms"] = 0

@@ -1,10 +1,10 @@
-"""The relay worker, which acquires shards of the outbox and publishes their rows until stopped.
+"""The relay worker, which acquires stripes of the outbox and publishes their rows until stopped.
 
 The main thread owns the PostgreSQL session and makes all decisions. Blocking calls to the broker
-run in separate threads, one per shard, so the session stays active even when the broker is slow.
+run in separate threads, one per stripe, so the session stays active even when the broker is slow.
 
 A session that stays idle therefore indicates a frozen process. PostgreSQL ends the idle session,
-and other workers can then take over the shards.
+and other workers can then take over the stripes.
 """
 
 from __future__ import annotations
@@ -29,11 +29,11 @@ from outbox_pipeline.relay.destinations import Destinations, TopicUnavailable
 from outbox_pipeline.relay.exchange_producer import ExchangeProducer, SharedExchange, UnconfirmedBatch
 from outbox_pipeline.relay.health import WorkerReport
 from outbox_pipeline.relay.names import RelayNames
-from outbox_pipeline.relay.producer import Fenced, PlainProducer, RefusedBatch, ShardProducer
+from outbox_pipeline.relay.producer import Fenced, PlainProducer, RefusedBatch, StripeProducer
 from outbox_pipeline.relay.progress import Abandoned
 from outbox_pipeline.relay.settings import RelaySettings, producer_config, progress_config
-from outbox_pipeline.relay.shard_publisher import Phase, ShardPublisher, publish
-from outbox_pipeline.relay.shards import moves
+from outbox_pipeline.relay.stripe_publisher import Phase, StripePublisher, publish
+from outbox_pipeline.relay.stripes import moves
 from outbox_pipeline.relay.unwritable_topics import UnwritableTopics
 from outbox_pipeline.relay.wakeup import PollingDelay, Waiter
 from outbox_pipeline.relay.worker_session import RelaySession
@@ -52,13 +52,13 @@ Say = Callable[[str], None]
 
 
 class RelayWorker:
-    """Publishes the outbox rows of the shards that it owns. Call `run` only once per instance."""
+    """Publishes the outbox rows of the stripes that it owns. Call `run` only once per instance."""
 
     def __init__(
         self,
         definition: Definition,
         names: RelayNames,
-        shards: int,
+        stripes: int,
         settings: RelaySettings,
         *,
         say: Say,
@@ -77,14 +77,14 @@ class RelayWorker:
         self.counters = self.report.counters
         self._definition = definition
         self._names = names
-        self._shards = shards
+        self._stripes = stripes
         self._settings = settings
         self._say = say
         self._waiter = waiter
         self._stop = stop
         self._clock = clock
         self._rng = rng or random.Random()
-        self._mine: dict[int, ShardPublisher] = {}
+        self._mine: dict[int, StripePublisher] = {}
         self._destinations = Destinations(definition)
         self._exchange: SharedExchange | None = None
         self._unwritable = UnwritableTopics()
@@ -128,12 +128,12 @@ class RelayWorker:
                 failures = self._back_off(failures, f"lost the session with PostgreSQL: {error}")
             finally:
                 self._abandon()
-                self.report.database, self.report.shards = False, 0
+                self.report.database, self.report.stripes = False, 0
                 session.close()
         return self.counters
 
     def _open(self) -> RelaySession | None:
-        place = (self._definition, self._names, self._shards)
+        place = (self._definition, self._names, self._stripes)
         if self._until is not None:
             session = RelaySession.open(*place)
             session.until = self._until
@@ -159,19 +159,19 @@ class RelayWorker:
         return failures
 
     def _abandon(self) -> None:
-        """Give up all shards and cancel their broker calls.
+        """Give up all stripes and cancel their broker calls.
 
-        Called when the database session ends, because that releases the shards' locks.
+        Called when the database session ends, because that releases the stripes' locks.
         """
         self._waiter.watch(None)
         for owned in list(self._mine.values()):
             owned.producer.abandoned.set()
-            self._forget(owned.shard)
+            self._forget(owned.stripe)
 
-    def _forget(self, shard: int) -> None:
-        del self._mine[shard]
+    def _forget(self, stripe: int) -> None:
+        del self._mine[stripe]
         if self._exchange is not None:
-            self._exchange.forget(shard)
+            self._exchange.forget(stripe)
 
     # -- the loop ------------------------------------------------------------------------------------
 
@@ -181,7 +181,7 @@ class RelayWorker:
         self._next_rebalance = self._next_read = 0.0
         grace_ends: float | None = None
         while True:
-            self.report.came_round_at, self.report.shards = time.monotonic(), len(self._mine)
+            self.report.came_round_at, self.report.stripes = time.monotonic(), len(self._mine)
             self.report.database = True
             self._collect(session)
             if self._stop.is_set():
@@ -191,7 +191,7 @@ class RelayWorker:
             elif self._clock() >= self._next_rebalance:
                 self._rebalance(session)
             if session.notified() or self._clock() >= self._next_read:
-                self._find_shards_with_rows(session)
+                self._find_stripes_with_rows(session)
             self._advance(session)
             self._raise_scan_starts(session)
             if grace_ends is not None and (not self._mine or self._clock() >= grace_ends):
@@ -220,31 +220,33 @@ class RelayWorker:
         workers = (
             max(seen.workers, self._settings.workers) if now < self._started + START_SECONDS else seen.workers
         )
-        todo = moves(self._shards, workers, mine=self._mine.keys(), held=seen.held, rng=self._rng)
-        for shard in todo.release:
-            self._mine[shard].to_release = True
-        for shard in todo.take:
-            if session.try_shard(shard):
+        todo = moves(self._stripes, workers, mine=self._mine.keys(), held=seen.held, rng=self._rng)
+        for stripe in todo.release:
+            self._mine[stripe].to_release = True
+        for stripe in todo.take:
+            if session.try_stripe(stripe):
                 self.counters.taken += 1
-                self._take_over(shard)
+                self._take_over(stripe)
 
-    def _take_over(self, shard: int) -> None:
-        """Start taking over a shard from the worker that published it before.
+    def _take_over(self, stripe: int) -> None:
+        """Start taking over a stripe from the worker that published it before.
 
         With Kafka transactions, a background thread fences the previous worker's producer.
 
-        This worker's database session must already hold the lock on the shard.
+        This worker's database session must already hold the lock on the stripe.
         """
-        producer = ExchangeProducer(self._exchange, shard) if self._exchange else self._kafka_producer(shard)
-        self._mine[shard] = ShardPublisher(shard, producer, self._in_thread(producer.take_over))
+        producer = (
+            ExchangeProducer(self._exchange, stripe) if self._exchange else self._kafka_producer(stripe)
+        )
+        self._mine[stripe] = StripePublisher(stripe, producer, self._in_thread(producer.take_over))
 
-    def _kafka_producer(self, shard: int) -> ShardProducer | PlainProducer:
+    def _kafka_producer(self, stripe: int) -> StripeProducer | PlainProducer:
         config = producer_config(
-            self._definition, self._names, shard, transactions=self._settings.transactions
+            self._definition, self._names, stripe, transactions=self._settings.transactions
         )
         if self._settings.transactions:
             progress = progress_config(self._definition, self._names)
-            return ShardProducer(config, progress, self._names.progress_topic, shard)
+            return StripeProducer(config, progress, self._names.progress_topic, stripe)
         return PlainProducer(config)
 
     def _in_thread(self, function: Callable[..., int | None], *args: Any) -> Future[int | None]:
@@ -292,7 +294,7 @@ class RelayWorker:
             else:
                 self._succeeded(session, owned, answer)
 
-    def _wait_for_broker(self, owned: ShardPublisher, error: Unreachable) -> None:
+    def _wait_for_broker(self, owned: StripePublisher, error: Unreachable) -> None:
         if owned.phase is Phase.TAKING or isinstance(error, AccessDenied):
             raise error
         if isinstance(error, UnconfirmedBatch):
@@ -300,14 +302,14 @@ class RelayWorker:
             owned.attempts = error.attempts_to_count(owned.attempts)
         owned.pause(self._clock())
 
-    def _succeeded(self, session: RelaySession, owned: ShardPublisher, answer: int | None) -> None:
+    def _succeeded(self, session: RelaySession, owned: StripePublisher, answer: int | None) -> None:
         if owned.phase is Phase.TAKING:
-            # If the query below succeeds, this session still held the shard's lock after init_transactions.
+            # If the query below succeeds, this session still held the stripe's lock after init_transactions.
             # From then on, only a later owner can fence this producer.
             owned.phase = Phase.READY
-            owned.progress = resume(session.noted(owned.shard), answer)
+            owned.progress = resume(session.noted(owned.stripe), answer)
             if owned.progress.unsent is not None:
-                owned.rows = session.noted_rows(owned.shard)
+                owned.rows = session.noted_rows(owned.stripe)
                 self.counters.sent_again += len(owned.rows)
                 self._check_and_send(session, owned)
             else:
@@ -318,29 +320,29 @@ class RelayWorker:
         owned.search = owned.search.sent(len(owned.rows))
         self._finished(owned)
 
-    def _finished(self, owned: ShardPublisher) -> None:
+    def _finished(self, owned: StripePublisher) -> None:
         last = owned.progress.last
         owned.progress = Progress(last=last, published=last)
         owned.rows, owned.attempts, owned.phase = [], 0, Phase.READY
 
-    def _replace_producer(self, session: RelaySession, owned: ShardPublisher, error: Fenced) -> None:
-        """Replace a shard's unusable Kafka producer, provided that this worker still owns the shard.
+    def _replace_producer(self, session: RelaySession, owned: StripePublisher, error: Fenced) -> None:
+        """Replace a stripe's unusable Kafka producer, provided that this worker still owns the stripe.
 
-        If `session` has lost the shard's lock, the worker gives up the shard instead. Another worker may
-        own the shard by now, and creating a producer here would make Kafka fence that worker's producer.
+        If `session` has lost the stripe's lock, the worker gives up the stripe instead. Another worker may
+        own the stripe by now, and creating a producer here would make Kafka fence that worker's producer.
 
-        The shard's retry state is carried over to the new producer.
+        The stripe's retry state is carried over to the new producer.
         """
         self.counters.fenced += 1
-        self._say(f"shard {owned.shard}: {error.problem}")
-        del self._mine[owned.shard]
-        if owned.shard in session.workers().mine:
-            self._take_over(owned.shard)
-            new = self._mine[owned.shard]
+        self._say(f"stripe {owned.stripe}: {error.problem}")
+        del self._mine[owned.stripe]
+        if owned.stripe in session.workers().mine:
+            self._take_over(owned.stripe)
+            new = self._mine[owned.stripe]
             new.search, new.attempts, new.resume_at = owned.search, owned.attempts, owned.resume_at
 
     def _refused(
-        self, session: RelaySession, owned: ShardPublisher, error: RefusedBatch | TopicUnavailable
+        self, session: RelaySession, owned: StripePublisher, error: RefusedBatch | TopicUnavailable
     ) -> None:
         self.counters.refused += 1
         decision = refusals.decide(
@@ -353,7 +355,7 @@ class RelayWorker:
                 self._say(f"dead letter {row.id}: {cause}")
                 session.add_dead_letter(row, cause, attempts=owned.attempts + 1, blocks=decision.blocks)
             if decision.rows is not None:
-                session.note(owned.shard, n, decision.rows)
+                session.note(owned.stripe, n, decision.rows)
         if decision.unwritable:
             self._say(f"{decision.unwritable}: {error.problem}; its rows wait, the others are published")
             self._unwritable.pause(decision.unwritable, self._clock())
@@ -370,7 +372,7 @@ class RelayWorker:
 
     # -- batches -------------------------------------------------------------------------------------
 
-    def _send(self, session: RelaySession, owned: ShardPublisher) -> None:
+    def _send(self, session: RelaySession, owned: StripePublisher) -> None:
         if not owned.rows:
             self._finished(owned)
             return
@@ -387,12 +389,12 @@ class RelayWorker:
             self._destinations,
         )
 
-    def _find_shards_with_rows(self, session: RelaySession) -> None:
-        """Poll the idle shards with one query, flag those that have rows, and schedule the next poll."""
-        ready = [c.shard for c in self._mine.values() if c.phase is Phase.READY and not c.may_have_rows]
+    def _find_stripes_with_rows(self, session: RelaySession) -> None:
+        """Poll the idle stripes with one query, flag those that have rows, and schedule the next poll."""
+        ready = [c.stripe for c in self._mine.values() if c.phase is Phase.READY and not c.may_have_rows]
         found = session.waiting(ready, self._unwritable.now(self._clock())) if ready else frozenset()
-        for shard in found:
-            self._mine[shard].may_have_rows = True
+        for stripe in found:
+            self._mine[stripe].may_have_rows = True
         if found:
             self._polling_delay.found()
         else:
@@ -400,7 +402,7 @@ class RelayWorker:
         self._next_read = self._clock() + self._polling_delay.seconds
 
     def _advance(self, session: RelaySession) -> None:
-        """Send the next batch for each ready shard, or release the shard if it is marked for release."""
+        """Send the next batch for each ready stripe, or release the stripe if it is marked for release."""
         now = self._clock()
         for owned in list(self._mine.values()):
             if owned.phase is Phase.PAUSING and owned.to_release and self._exchange is not None:
@@ -415,7 +417,7 @@ class RelayWorker:
                 self._read(session, owned)
 
     def _raise_scan_starts(self, session: RelaySession) -> None:
-        """Advance the position from which this worker scans the outbox for each of its shards.
+        """Advance the position from which this worker scans the outbox for each of its stripes.
 
         Does nothing unless RAISE_SECONDS have passed and RAISE_ROWS rows have been published since the last
         advance.
@@ -425,18 +427,18 @@ class RelayWorker:
             self._raise_at = self.counters.published + RAISE_ROWS
             self._next_raise = self._clock() + RAISE_SECONDS
 
-    def _release(self, session: RelaySession, owned: ShardPublisher) -> None:
+    def _release(self, session: RelaySession, owned: StripePublisher) -> None:
         published = owned.progress.published
         if published is not None:
-            session.clear(owned.shard, published, self._settings.mode)
-        session.release_shard(owned.shard)
-        self._forget(owned.shard)
+            session.clear(owned.stripe, published, self._settings.mode)
+        session.release_stripe(owned.stripe)
+        self._forget(owned.stripe)
 
-    def _read(self, session: RelaySession, owned: ShardPublisher) -> None:
+    def _read(self, session: RelaySession, owned: StripePublisher) -> None:
         progress = owned.progress
         n = progress.last + 1
         rows = session.next_rows(
-            owned.shard,
+            owned.stripe,
             n,
             owned.search.limit(self._settings.batch),
             published=progress.published,
@@ -450,7 +452,7 @@ class RelayWorker:
         owned.progress, owned.rows = Progress(last=n, unsent=n), rows
         self._check_and_send(session, owned)
 
-    def _check_and_send(self, session: RelaySession, owned: ShardPublisher) -> None:
+    def _check_and_send(self, session: RelaySession, owned: StripePublisher) -> None:
         broken = refusals.broken(owned.rows, contract=self._definition.follows_contract)
         if broken:
             self._refused(session, owned, broken)
@@ -469,9 +471,9 @@ class RelayWorker:
         ):
             return False
         unwritable = self._unwritable.now(self._clock())
-        if session.waiting(range(self._shards), unwritable):
+        if session.waiting(range(self._stripes), unwritable):
             return False
-        if unwritable and session.waiting(range(self._shards), ()):
+        if unwritable and session.waiting(range(self._stripes), ()):
             raise Failed(
                 f"rows of {', '.join(sorted(unwritable))} remain unpublished: their topic is not writable",
                 remedy="create the topic or grant write access to it, then run the relay again",

@@ -38,7 +38,7 @@ Say = Callable[[str], None]
 
 def supervise(
     definition: Definition,
-    shards: int,
+    stripes: int,
     settings: RelaySettings,
     *,
     say: Say,
@@ -53,7 +53,7 @@ def supervise(
     GRACE_SECONDS is killed. If the parent process is killed, the workers exit as well. `listen` is the (host,
     port) for the combined health status and metrics.
     """
-    processes = _WorkerProcesses(definition, shards, settings, say, stop)
+    processes = _WorkerProcesses(definition, stripes, settings, say, stop)
     # The tracker would unblock SIGINT again if it were started with the first process.
     resource_tracker.ensure_running()
     supervisor = Supervisor(
@@ -78,7 +78,7 @@ class _WorkerProcesses:
     """Starts the worker processes of a relay and collects their reports."""
 
     definition: Definition
-    shards: int
+    stripes: int
     settings: RelaySettings
     say: Say
     stop: Event
@@ -94,7 +94,7 @@ class _WorkerProcesses:
     def target(self, place: str, channel: Connection) -> tuple[Callable[..., object], tuple[object, ...]]:
         self.started.discard(place)
         self.reports[place] = WorkerReport()
-        return _work, (self.definition, self.shards, self.settings, channel)
+        return _work, (self.definition, self.stripes, self.settings, channel)
 
     def ask_to_stop(self, process: BaseProcess, channel: Connection | None) -> None:
         if channel is not None:
@@ -135,7 +135,7 @@ class _WorkerProcesses:
         raise error
 
 
-def _work(definition: Definition, shards: int, settings: RelaySettings, channel: Connection) -> None:
+def _work(definition: Definition, stripes: int, settings: RelaySettings, channel: Connection) -> None:
     trace_crashes()
     signal.signal(signal.SIGTERM, signal.SIG_IGN)
     stop, waiter, ended = Event(), Waiter(), Event()
@@ -159,7 +159,7 @@ def _work(definition: Definition, shards: int, settings: RelaySettings, channel:
     send_to_parent(STARTED)
     Thread(target=listen, daemon=True).start()
     worker = RelayWorker(
-        definition, relay_names(definition), shards, settings, say=send_to_parent, waiter=waiter, stop=stop
+        definition, relay_names(definition), stripes, settings, say=send_to_parent, waiter=waiter, stop=stop
     )
     reporter = Thread(target=report, daemon=True)
     reporter.start()

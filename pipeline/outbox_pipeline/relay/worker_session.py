@@ -1,10 +1,10 @@
 """A relay worker's PostgreSQL session: one connection for locks, batches and notifications.
 
-A worker owns a shard by holding an advisory lock in this session. If the session ends, the worker loses all
-its shards. A successful query therefore proves that the worker still owns them.
+A worker owns a stripe by holding an advisory lock in this session. If the session ends, the worker loses all
+its stripes. A successful query therefore proves that the worker still owns them.
 
-The worker needs this proof after it creates a Kafka producer for a shard. A new producer locks out
-(fences) the shard's earlier producers, and only the shard's owner may lock them out.
+The worker needs this proof after it creates a Kafka producer for a stripe. A new producer locks out
+(fences) the stripe's earlier producers, and only the stripe's owner may lock them out.
 """
 
 from __future__ import annotations
@@ -34,9 +34,9 @@ LAST_POSITION = 2**63 - 1
 class WorkersSeen:
     """The state of a relay's workers, as one worker reads it from PostgreSQL.
 
-    `workers` is the number of workers. `held` contains the shards that any worker owns, and `mine` those that
-    this worker owns. `slot` is True if the connector's replication slot exists, a sign that a connector may
-    be publishing the same outbox.
+    `workers` is the number of workers. `held` contains the stripes that any worker owns, and `mine` those
+    that this worker owns. `slot` is True if the connector's replication slot exists, a sign that a connector
+    may be publishing the same outbox.
     """
 
     workers: int
@@ -48,24 +48,24 @@ class WorkersSeen:
 class RelaySession:
     """One relay worker's connection to PostgreSQL. Its methods may raise psycopg errors."""
 
-    def __init__(self, conn: Connection, names: RelayNames, rows: RowFormat, shards: int) -> None:
+    def __init__(self, conn: Connection, names: RelayNames, rows: RowFormat, stripes: int) -> None:
         self.row_format = rows
         self.conn = conn
         self.until = LAST_POSITION  # this worker does not publish rows after this position
         self.slot = ""  # the slot through which a connector would read this outbox
         self._names = names
-        self._placeholders = identifiers(names, rows, shards)
+        self._placeholders = identifiers(names, rows, stripes)
         self._composed: dict[str, sql.Composed] = {}
         self._notified = True  # rows may have been written before LISTEN
         self._starts = ScanStarts()
         conn.add_notify_handler(self._on_notify)  # for notifications that arrive with a query's result
 
     @classmethod
-    def open(cls, definition: Definition, names: RelayNames, shards: int) -> RelaySession:
+    def open(cls, definition: Definition, names: RelayNames, stripes: int) -> RelaySession:
         """Connect, configure the session and LISTEN. Raises Unreachable."""
         conn = postgres.as_admin(definition, f"outboxctl relay {definition.pipeline}")
         try:
-            session = cls(conn, names, row_format.read(conn, definition), shards)
+            session = cls(conn, names, row_format.read(conn, definition), stripes)
             session.slot = definition.postgres.slot
             conn.execute(statements.get("relay_set_session"), {"idle_milliseconds": str(IDLE_SESSION_MS)})
             conn.execute(session._statement("relay_listen"))
@@ -109,28 +109,28 @@ class RelaySession:
         return bool(row and row[0])
 
     def workers(self) -> WorkersSeen:
-        """Read the number of workers and which shards have an owner."""
+        """Read the number of workers and which stripes have an owner."""
         with self.conn.cursor(row_factory=args_row(_workers_seen)) as cursor:
             asked = {"lock": self._names.lock, "slot": self.slot}
             found = cursor.execute(statements.get("relay_read_workers"), asked).fetchone()
         return found or WorkersSeen(0, frozenset(), frozenset())
 
-    def try_shard(self, shard: int) -> bool:
-        """Try to acquire a shard's lock; return whether this session holds it now."""
-        values = {"lock": self._names.lock, "shard": shard}
-        self._starts.forget(shard)
-        row = self.conn.execute(statements.get("relay_try_shard_lock"), values).fetchone()
+    def try_stripe(self, stripe: int) -> bool:
+        """Try to acquire a stripe's lock; return whether this session holds it now."""
+        values = {"lock": self._names.lock, "stripe": stripe}
+        self._starts.forget(stripe)
+        row = self.conn.execute(statements.get("relay_try_stripe_lock"), values).fetchone()
         return bool(row and row[0])
 
-    def release_shard(self, shard: int) -> None:
-        """Release a shard's lock."""
-        values = {"lock": self._names.lock, "shard": shard}
-        self.conn.execute(statements.get("relay_release_shard_lock"), values)
+    def release_stripe(self, stripe: int) -> None:
+        """Release a stripe's lock."""
+        values = {"lock": self._names.lock, "stripe": stripe}
+        self.conn.execute(statements.get("relay_release_stripe_lock"), values)
 
     # -- scan starts --------------------------------------------------------------------------------------
 
-    def raise_scan_starts(self, shards: Collection[int], now: float) -> None:
-        """Advance the position at which scans of these shards start, as far as is safe.
+    def raise_scan_starts(self, stripes: Collection[int], now: float) -> None:
+        """Advance the position at which scans of these stripes start, as far as is safe.
 
         Takes three round trips.
         """
@@ -138,8 +138,8 @@ class RelaySession:
         if settled is None:
             return
         values = {
-            "shards": list(shards),
-            "starts": [self._starts.of(shard) for shard in shards],
+            "stripes": list(stripes),
+            "starts": [self._starts.of(stripe) for stripe in stripes],
             "until": settled,
         }
         self._starts.raise_to(
@@ -156,31 +156,31 @@ class RelaySession:
 
     # -- batches -------------------------------------------------------------------------------------
 
-    def waiting(self, shards: Collection[int], unwritable: Collection[str]) -> frozenset[int]:
-        """Return the subset of `shards` with rows to publish, ignoring the `unwritable` aggregate types."""
+    def waiting(self, stripes: Collection[int], unwritable: Collection[str]) -> frozenset[int]:
+        """Return the subset of `stripes` with rows to publish, ignoring the `unwritable` aggregate types."""
         values = {
-            "shards": list(shards),
-            "starts": [self._starts.of(shard) for shard in shards],
+            "stripes": list(stripes),
+            "starts": [self._starts.of(stripe) for stripe in stripes],
             "unwritable": list(unwritable),
             "until": self.until,
         }
         return frozenset(
-            found for (found,) in self.conn.execute(self._statement("relay_read_waiting_shards"), values)
+            found for (found,) in self.conn.execute(self._statement("relay_read_waiting_stripes"), values)
         )
 
-    def noted(self, shard: int) -> int | None:
-        """Return the shard's last batch number in PostgreSQL, or None if there has been no batch."""
-        row = self.conn.execute(self._statement("relay_read_batch"), {"shard": shard}).fetchone()
+    def noted(self, stripe: int) -> int | None:
+        """Return the stripe's last batch number in PostgreSQL, or None if there has been no batch."""
+        row = self.conn.execute(self._statement("relay_read_batch"), {"stripe": stripe}).fetchone()
         return int(row[0]) if row else None
 
-    def noted_rows(self, shard: int) -> list[Row]:
-        """Read the outbox rows of the last batch recorded for `shard`, so that they can be sent again."""
+    def noted_rows(self, stripe: int) -> list[Row]:
+        """Read the outbox rows of the last batch recorded for `stripe`, so that they can be sent again."""
         with self.conn.cursor(row_factory=args_row(Row), binary=True) as cursor:
-            return cursor.execute(self._statement("relay_read_batch_rows"), {"shard": shard}).fetchall()
+            return cursor.execute(self._statement("relay_read_batch_rows"), {"stripe": stripe}).fetchall()
 
     def next_rows(
         self,
-        shard: int,
+        stripe: int,
         n: int,
         limit: int,
         *,
@@ -188,7 +188,7 @@ class RelaySession:
         unwritable: Collection[str],
         mode: Mode,
     ) -> list[Row]:
-        """Remove the previous batch from the outbox, and return the rows of the shard's next batch.
+        """Remove the previous batch from the outbox, and return the rows of the stripe's next batch.
 
         `published` is the number of the previous batch.
 
@@ -197,15 +197,15 @@ class RelaySession:
 
         Keep this a single SQL statement. Sending several statements in psycopg's pipeline mode can disable
         PostgreSQL's idle_session_timeout, because a final Flush message stops the timer. A frozen worker
-        would then keep its session and its shards forever (see test_frozen_owner.py).
+        would then keep its session and its stripes forever (see test_frozen_owner.py).
         """
         choice = {
-            "shard": shard,
+            "stripe": stripe,
             "n": n,
             "limit": limit,
             "max_bytes": MAX_BATCH_BYTES,
             "published": published,
-            "start": self._starts.of(shard),
+            "start": self._starts.of(stripe),
             "until": self.until,
             "unwritable": list(unwritable),
         }
@@ -213,17 +213,17 @@ class RelaySession:
         with self.conn.cursor(row_factory=args_row(Row), binary=True) as cursor:
             return cursor.execute(self._statement(name), choice).fetchall()
 
-    def clear(self, shard: int, published: int, mode: Mode) -> None:
+    def clear(self, stripe: int, published: int, mode: Mode) -> None:
         """Remove the rows of the batch with the number `published` from the outbox."""
         name: LiteralString = "relay_delete_batch" if mode is Mode.DELETE else "relay_archive_batch"
-        self.conn.execute(self._statement(name), {"shard": shard, "n": published})
+        self.conn.execute(self._statement(name), {"stripe": stripe, "n": published})
 
-    def note(self, shard: int, n: int, rows: Sequence[Row]) -> None:
-        """Store the ids of `rows` in the database as the contents of the shard's batch number `n`.
+    def note(self, stripe: int, n: int, rows: Sequence[Row]) -> None:
+        """Store the ids of `rows` in the database as the contents of the stripe's batch number `n`.
 
         Call this before any of the rows has been published.
         """
-        values = {"shard": shard, "n": n, "ids": [row.id for row in rows]}
+        values = {"stripe": stripe, "n": n, "ids": [row.id for row in rows]}
         self.conn.execute(self._statement("relay_write_batch_ids"), values)
 
     def add_dead_letter(self, row: Row, cause: str, *, attempts: int, blocks: bool) -> None:
@@ -241,7 +241,7 @@ def _workers_seen(workers: int, held: Sequence[int], mine: Sequence[int], slot: 
 
 
 def read_settings(conn: Connection, names: RelayNames) -> tuple[str, int] | None:
-    """Read the relay's settings from the database, and return (pipeline name, number of shards).
+    """Read the relay's settings from the database, and return (pipeline name, number of stripes).
 
     Returns None if the outbox is not set up for a relay.
     """

@@ -22,7 +22,15 @@ CREATED: Final[Mapping[str, tuple[str, ...]]] = {
     "gap": ("gap_create",),
 }
 # The tables that a command creates when it needs them.
-_ON_DEMAND: Final = ("road", "relay", "relay_batch", "dead_letter", "history", "history_default", "replay")
+_ON_DEMAND: Final = (
+    "publisher",
+    "relay",
+    "relay_batch",
+    "dead_letter",
+    "history",
+    "history_default",
+    "replay",
+)
 SUFFIXES: Final = ("default", *CREATED, *_ON_DEMAND)
 
 

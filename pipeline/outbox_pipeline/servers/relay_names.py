@@ -25,18 +25,18 @@ class RelayNames:
 
     @property
     def settings(self) -> str:
-        """The one-row table that stores the pipeline name and the number of shards."""
+        """The one-row table that stores the pipeline name and the number of stripes."""
         return relay_settings_name(self.outbox)
 
     @property
     def batch(self) -> str:
-        """The table that stores, for each shard, the batch of rows that is being published."""
+        """The table that stores, for each stripe, the batch of rows that is being published."""
         return f"{self.outbox}_relay_batch"
 
     @property
     def publisher(self) -> str:
         """The name of the one-row table that records who publishes the outbox: relay or connector."""
-        return f"{self.outbox}_road"
+        return f"{self.outbox}_publisher"
 
     @property
     def dead_letter(self) -> str:
@@ -88,12 +88,12 @@ class RelayNames:
 
     @property
     def progress_topic(self) -> str:
-        """The topic that records how far the relay has published, with one partition per shard."""
+        """The topic that records how far the relay has published, with one partition per stripe."""
         return f"{self.pipeline}.relay"
 
-    def transactional_id(self, shard: int) -> str:
-        """Return a shard's Kafka `transactional.id`, which lets a new producer fence its predecessor."""
-        return f"{self.pipeline}.relay.{shard}"
+    def transactional_id(self, stripe: int) -> str:
+        """Return a stripe's Kafka `transactional.id`, which lets a new producer fence its predecessor."""
+        return f"{self.pipeline}.relay.{stripe}"
 
     def qualified(self, name: str) -> sql.Identifier:
         """Return `name` as an SQL identifier qualified with the outbox's schema."""
@@ -106,14 +106,14 @@ def relay_names(definition: Definition) -> RelayNames:
     return RelayNames(table.schema, table.name, definition.pipeline)
 
 
-def shard_of(shards: int, key: sql.Composable | None = None) -> sql.Composed:
-    """Build the SQL expression that assigns an outbox row to one of `shards` shards by hashing `key`.
+def stripe_of(stripes: int, key: sql.Composable | None = None) -> sql.Composed:
+    """Build the SQL expression that assigns an outbox row to one of `stripes` stripes by hashing `key`.
 
-    A NULL key also gets a shard, so that no row is overlooked. The relay's index is built on this expression,
-    so queries must use exactly the same one.
+    A NULL key also gets a stripe, so that no row is overlooked. The relay's index is built on this
+    expression, so queries must use exactly the same one.
     """
-    text = sql.SQL("((hashtext(coalesce({key}, ''::text)) & 2147483647) %% {shards})")
-    return text.format(key=key or sql.SQL("aggregate_id"), shards=sql.Literal(shards))
+    text = sql.SQL("((hashtext(coalesce({key}, ''::text)) & 2147483647) %% {stripes})")
+    return text.format(key=key or sql.SQL("aggregate_id"), stripes=sql.Literal(stripes))
 
 
 def internal_topics(definition: Definition) -> set[str]:

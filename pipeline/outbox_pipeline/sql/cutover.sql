@@ -24,7 +24,7 @@ SELECT pg_current_wal_insert_lsn()::text
 -- Create the one-row table that stores the last publisher of the outbox. Needs CREATE on the schema the first time.
 CREATE TABLE IF NOT EXISTS {publisher} (
     only_row boolean NOT NULL PRIMARY KEY DEFAULT true CHECK (only_row),
-    road text NOT NULL CHECK (road IN ('cdc', 'relay')),
+    publisher text NOT NULL CHECK (publisher IN ('cdc', 'relay')),
     why text NOT NULL,
     since timestamptz NOT NULL DEFAULT now()
 )
@@ -39,14 +39,14 @@ SELECT NOT EXISTS (SELECT FROM {table}) AS empty
 
 -- name: publisher_read
 -- Read the stored publisher of the outbox, and the reason.
-SELECT road, why FROM {publisher}
+SELECT publisher, why FROM {publisher}
 
 -- name: publisher_write
 -- Store which publisher the outbox has. The relay is not stored as the publisher while the connector's slot exists.
-INSERT INTO {publisher} (road, why)
+INSERT INTO {publisher} (publisher, why)
 SELECT %(publisher)s, %(why)s
 WHERE %(publisher)s = 'cdc' OR NOT EXISTS (SELECT FROM pg_replication_slots WHERE slot_name ~ ('^' || %(slot)s || '(_[0-9]+of[0-9]+)?$'))
-ON CONFLICT (only_row) DO UPDATE SET road = excluded.road, why = excluded.why, since = now()
+ON CONFLICT (only_row) DO UPDATE SET publisher = excluded.publisher, why = excluded.why, since = now()
 
 -- name: switch_allow_relay_start
 -- Let relay workers start again.

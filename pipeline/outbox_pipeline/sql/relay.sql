@@ -1,22 +1,22 @@
 -- Reading and removing rows, and the locks of the relay's workers.
 
 -- name: relay_adopt_batch_number
--- Raise a shard's batch number to the one committed in Kafka. Needed after an older backup of the database was restored.
+-- Raise a stripe's batch number to the one committed in Kafka. Needed after an older backup of the database was restored.
 WITH seen AS (
-    SELECT n FROM {batch} WHERE shard = %(shard)s
+    SELECT n FROM {batch} WHERE stripe = %(stripe)s
 ),
 forgotten AS (
-    DELETE FROM {batch} WHERE shard = %(shard)s AND n < %(n)s
+    DELETE FROM {batch} WHERE stripe = %(stripe)s AND n < %(n)s
 )
-INSERT INTO {batch} (shard, n, ids)
-SELECT %(shard)s, %(n)s, '{{}}'
+INSERT INTO {batch} (stripe, n, ids)
+SELECT %(stripe)s, %(n)s, '{{}}'
 WHERE NOT EXISTS (SELECT FROM seen WHERE n >= %(n)s)
 
 -- name: relay_archive_batch
 -- Move the rows of a published batch to the history, in one statement.
 WITH gone AS (
     DELETE FROM {table}
-    WHERE {id} = ANY ((SELECT ids FROM {batch} WHERE shard = %(shard)s AND n = %(n)s)::{id_type}[])
+    WHERE {id} = ANY ((SELECT ids FROM {batch} WHERE stripe = %(stripe)s AND n = %(n)s)::{id_type}[])
     RETURNING *
 )
 INSERT INTO {history} ({columns})
@@ -25,7 +25,7 @@ SELECT {columns} FROM gone
 -- name: relay_delete_batch
 -- Delete the rows of a published batch.
 DELETE FROM {table}
-WHERE {id} = ANY ((SELECT ids FROM {batch} WHERE shard = %(shard)s AND n = %(n)s)::{id_type}[])
+WHERE {id} = ANY ((SELECT ids FROM {batch} WHERE stripe = %(stripe)s AND n = %(n)s)::{id_type}[])
 
 -- name: relay_last_position
 -- Read the last value of the outbox's position sequence, independent of any snapshot. Returns no row if sessions cache values or writers can set the position themselves.
@@ -39,49 +39,49 @@ WHERE seqrelid = pg_get_serial_sequence(%(table)s, %(column)s::text)::regclass A
 LISTEN {channel}
 
 -- name: relay_read_batch
--- Read the number of a shard's last batch in flight.
-SELECT n FROM {batch} WHERE shard = %(shard)s ORDER BY n DESC LIMIT 1
+-- Read the number of a stripe's last batch in flight.
+SELECT n FROM {batch} WHERE stripe = %(stripe)s ORDER BY n DESC LIMIT 1
 
 -- name: relay_read_batch_rows
--- Read the rows of a shard's last batch in flight, to publish exactly those again.
+-- Read the rows of a stripe's last batch in flight, to publish exactly those again.
 SELECT
     id::text, aggregate_type, aggregate_id, event_type, event_version::text, {payload_on_the_wire} AS payload,
     occurred_at::text, traceparent, correlation_id, causation_id, headers::text
 FROM {rows} AS o
-WHERE id = ANY ((SELECT ids FROM {batch} WHERE shard = %(shard)s ORDER BY n DESC LIMIT 1)::{id_type}[])
+WHERE id = ANY ((SELECT ids FROM {batch} WHERE stripe = %(stripe)s ORDER BY n DESC LIMIT 1)::{id_type}[])
 ORDER BY position
 
 -- name: relay_read_batches
--- Read, for each shard, the number of its last batch in flight.
-SELECT shard, n FROM {batch}
+-- Read, for each stripe, the number of its last batch in flight.
+SELECT stripe, n FROM {batch}
 
 -- name: relay_read_lowest_positions
--- Read the lowest position at which each shard has a row or a dead letter, at most `until` + 1. Uses the relay's index; reads all dead letters.
+-- Read the lowest position at which each stripe has a row or a dead letter, at most `until` + 1. Uses the relay's index; reads all dead letters.
 WITH dead AS MATERIALIZED (
-    SELECT {shard_of} AS shard, min(position) AS position FROM {dead_letter} GROUP BY 1
+    SELECT {stripe_of} AS stripe, min(position) AS position FROM {dead_letter} GROUP BY 1
 )
 SELECT
-    s.shard,
+    s.stripe,
     least(
         (
             SELECT o.position
             FROM {rows} AS o
-            WHERE {shard_of} = s.shard AND o.position >= s.start AND o.position <= %(until)s
+            WHERE {stripe_of} = s.stripe AND o.position >= s.start AND o.position <= %(until)s
             ORDER BY o.position
             LIMIT 1
         ),
-        (SELECT d.position FROM dead AS d WHERE d.shard = s.shard),
+        (SELECT d.position FROM dead AS d WHERE d.stripe = s.stripe),
         %(until)s + 1
     )
-FROM unnest(%(shards)s::integer[], %(starts)s::bigint[]) AS s (shard, start)
+FROM unnest(%(stripes)s::integer[], %(starts)s::bigint[]) AS s (stripe, start)
 
 -- name: relay_read_next
--- Delete a shard's published batch, select the next rows in the order of their positions, and store them as batch n, in one statement.
+-- Delete a stripe's published batch, select the next rows in the order of their positions, and store them as batch n, in one statement.
 WITH found AS (
     SELECT *
     FROM {rows} AS o
-    WHERE {shard_of} = %(shard)s
-        AND o.id NOT IN (SELECT unnest(ids) FROM {batch} WHERE shard = %(shard)s AND n = %(published)s)
+    WHERE {stripe_of} = %(stripe)s
+        AND o.id NOT IN (SELECT unnest(ids) FROM {batch} WHERE stripe = %(stripe)s AND n = %(published)s)
         AND o.position >= %(start)s
         AND o.position <= %(until)s
         AND coalesce(o.aggregate_type, '') <> ALL (%(unwritable)s::text[])
@@ -107,18 +107,18 @@ next AS MATERIALIZED (
     SELECT * FROM sized WHERE bytes_before < %(max_bytes)s
 ),
 noted AS (
-    INSERT INTO {batch} (shard, n, ids)
-    SELECT %(shard)s, %(n)s, array_agg(id ORDER BY position) FROM next HAVING count(*) > 0
+    INSERT INTO {batch} (stripe, n, ids)
+    SELECT %(stripe)s, %(n)s, array_agg(id ORDER BY position) FROM next HAVING count(*) > 0
 ),
 forgotten AS (
     DELETE FROM {batch}
-    WHERE shard = %(shard)s
-        AND n = (SELECT b.n FROM {batch} AS b WHERE b.shard = %(shard)s ORDER BY b.n DESC LIMIT 1)
+    WHERE stripe = %(stripe)s
+        AND n = (SELECT b.n FROM {batch} AS b WHERE b.stripe = %(stripe)s ORDER BY b.n DESC LIMIT 1)
         AND EXISTS (SELECT FROM next)
 ),
 gone AS (
     DELETE FROM {table}
-    WHERE {id} = ANY ((SELECT ids FROM {batch} WHERE shard = %(shard)s AND n = %(published)s)::{id_type}[])
+    WHERE {id} = ANY ((SELECT ids FROM {batch} WHERE stripe = %(stripe)s AND n = %(published)s)::{id_type}[])
 )
 SELECT
     id::text, aggregate_type, aggregate_id, event_type, event_version::text, {payload_on_the_wire} AS payload,
@@ -127,12 +127,12 @@ FROM next
 ORDER BY position
 
 -- name: relay_read_next_archiving
--- Move a shard's published batch to the history, select the next rows in the order of their positions, and store them as batch n, in one statement.
+-- Move a stripe's published batch to the history, select the next rows in the order of their positions, and store them as batch n, in one statement.
 WITH found AS (
     SELECT *
     FROM {rows} AS o
-    WHERE {shard_of} = %(shard)s
-        AND o.id NOT IN (SELECT unnest(ids) FROM {batch} WHERE shard = %(shard)s AND n = %(published)s)
+    WHERE {stripe_of} = %(stripe)s
+        AND o.id NOT IN (SELECT unnest(ids) FROM {batch} WHERE stripe = %(stripe)s AND n = %(published)s)
         AND o.position >= %(start)s
         AND o.position <= %(until)s
         AND coalesce(o.aggregate_type, '') <> ALL (%(unwritable)s::text[])
@@ -158,18 +158,18 @@ next AS MATERIALIZED (
     SELECT * FROM sized WHERE bytes_before < %(max_bytes)s
 ),
 noted AS (
-    INSERT INTO {batch} (shard, n, ids)
-    SELECT %(shard)s, %(n)s, array_agg(id ORDER BY position) FROM next HAVING count(*) > 0
+    INSERT INTO {batch} (stripe, n, ids)
+    SELECT %(stripe)s, %(n)s, array_agg(id ORDER BY position) FROM next HAVING count(*) > 0
 ),
 forgotten AS (
     DELETE FROM {batch}
-    WHERE shard = %(shard)s
-        AND n = (SELECT b.n FROM {batch} AS b WHERE b.shard = %(shard)s ORDER BY b.n DESC LIMIT 1)
+    WHERE stripe = %(stripe)s
+        AND n = (SELECT b.n FROM {batch} AS b WHERE b.stripe = %(stripe)s ORDER BY b.n DESC LIMIT 1)
         AND EXISTS (SELECT FROM next)
 ),
 gone AS (
     DELETE FROM {table}
-    WHERE {id} = ANY ((SELECT ids FROM {batch} WHERE shard = %(shard)s AND n = %(published)s)::{id_type}[])
+    WHERE {id} = ANY ((SELECT ids FROM {batch} WHERE stripe = %(stripe)s AND n = %(published)s)::{id_type}[])
     RETURNING *
 ),
 archived AS (
@@ -182,13 +182,13 @@ SELECT
 FROM next
 ORDER BY position
 
--- name: relay_read_waiting_shards
--- Read which shards have rows that may be published. Uses the relay's index.
-SELECT s.shard
-FROM unnest(%(shards)s::integer[], %(starts)s::bigint[]) AS s (shard, start)
+-- name: relay_read_waiting_stripes
+-- Read which stripes have rows that may be published. Uses the relay's index.
+SELECT s.stripe
+FROM unnest(%(stripes)s::integer[], %(starts)s::bigint[]) AS s (stripe, start)
 WHERE EXISTS (
     SELECT FROM {rows} AS o
-    WHERE {shard_of} = s.shard
+    WHERE {stripe_of} = s.stripe
         AND o.position >= s.start
         AND o.position <= %(until)s
         AND coalesce(o.aggregate_type, '') <> ALL (%(unwritable)s::text[])
@@ -203,7 +203,7 @@ WHERE EXISTS (
 )
 
 -- name: relay_read_workers
--- Read the number of relay workers, the shards that are owned, those owned by this session, and whether the connector's slot exists. Reads pg_locks.
+-- Read the number of relay workers, the stripes that are owned, those owned by this session, and whether the connector's slot exists. Reads pg_locks.
 SELECT
     count(*) FILTER (WHERE objid = 0) AS workers,
     coalesce(array_agg(objid::bigint - 1) FILTER (WHERE objid > 0), ARRAY[]::bigint[]) AS held,
@@ -225,9 +225,9 @@ WHERE locktype = 'relation' AND mode = 'RowExclusiveLock'
         OR relation IN (SELECT relid FROM pg_partition_tree(%(table)s::regclass))
     )
 
--- name: relay_release_shard_lock
--- Release the session-level advisory lock of a shard.
-SELECT pg_advisory_unlock(hashtext(%(lock)s), %(shard)s + 1) AS given
+-- name: relay_release_stripe_lock
+-- Release the session-level advisory lock of a stripe.
+SELECT pg_advisory_unlock(hashtext(%(lock)s), %(stripe)s + 1) AS given
 
 -- name: relay_set_session
 -- Set up the relay's session: output formats, plans that use the relay's index, synchronous commit, time-outs that end a hung owner's session.
@@ -243,14 +243,14 @@ SELECT
     set_config('idle_session_timeout', %(idle_milliseconds)s, false),
     set_config('idle_in_transaction_session_timeout', %(idle_milliseconds)s, false)
 
--- name: relay_try_shard_lock
--- Take the session-level advisory lock of a shard, if it is free.
-SELECT pg_try_advisory_lock(hashtext(%(lock)s), %(shard)s + 1) AS taken
+-- name: relay_try_stripe_lock
+-- Take the session-level advisory lock of a stripe, if it is free.
+SELECT pg_try_advisory_lock(hashtext(%(lock)s), %(stripe)s + 1) AS taken
 
 -- name: relay_try_worker_lock
 -- Register this session as a relay worker with a shared advisory lock; fails while a switch blocks the start of workers.
 SELECT pg_try_advisory_lock_shared(hashtext(%(lock)s), 0) AS entered
 
 -- name: relay_write_batch_ids
--- Replace the row ids of a shard's unpublished batch. Rows that are left out stay in the outbox for a later batch.
-UPDATE {batch} SET ids = %(ids)s::{id_type}[] WHERE shard = %(shard)s AND n = %(n)s
+-- Replace the row ids of a stripe's unpublished batch. Rows that are left out stay in the outbox for a later batch.
+UPDATE {batch} SET ids = %(ids)s::{id_type}[] WHERE stripe = %(stripe)s AND n = %(n)s

@@ -5,12 +5,12 @@
 ALTER TABLE {history} ADD COLUMN {column} {type}
 
 -- name: relay_create_batch
--- Create the table of the batches in flight: shard, number and row ids of each. Needs CREATE on the schema.
+-- Create the table of the batches in flight: stripe, number and row ids of each. Needs CREATE on the schema.
 CREATE TABLE {batch} (
-    shard integer NOT NULL,
+    stripe integer NOT NULL,
     n bigint NOT NULL,
     ids {id_type}[] NOT NULL,
-    PRIMARY KEY (shard, n)
+    PRIMARY KEY (stripe, n)
 )
 
 -- name: relay_create_history
@@ -43,11 +43,11 @@ CREATE TRIGGER wake_relay AFTER INSERT ON {table}
     FOR EACH STATEMENT EXECUTE FUNCTION {notify}({channel})
 
 -- name: relay_create_settings
--- Create the one-row table that stores which pipeline relays the outbox and how many shards it has. Needs CREATE on the schema.
+-- Create the one-row table that stores which pipeline relays the outbox and how many stripes it has. Needs CREATE on the schema.
 CREATE TABLE {settings} (
     only_row boolean NOT NULL PRIMARY KEY DEFAULT true CHECK (only_row),
     pipeline text NOT NULL,
-    shards integer NOT NULL CHECK (shards BETWEEN 1 AND 256),
+    stripes integer NOT NULL CHECK (stripes BETWEEN 1 AND 256),
     until_position bigint
 )
 
@@ -67,7 +67,7 @@ SELECT
     to_regclass(%(dead_letter)s) IS NOT NULL AS dead_letter,
     to_regclass(%(history)s) IS NOT NULL AS history,
     to_regprocedure(%(notify)s) IS NOT NULL AS notify,
-    (SELECT pg_get_indexdef(indexrelid, 1, true) FROM pg_index WHERE indexrelid = to_regclass(%(index)s)) AS shard_of,
+    (SELECT pg_get_indexdef(indexrelid, 1, true) FROM pg_index WHERE indexrelid = to_regclass(%(index)s)) AS stripe_of,
     coalesce((SELECT indisvalid FROM pg_index WHERE indexrelid = to_regclass(%(index)s)), false) AS index_valid,
     EXISTS (
         SELECT FROM pg_trigger
@@ -88,9 +88,9 @@ FROM (
 ) AS workers
 
 -- name: relay_read_settings
--- Read which pipeline relays the outbox and how many shards it has.
-SELECT pipeline, shards FROM {settings}
+-- Read which pipeline relays the outbox and how many stripes it has.
+SELECT pipeline, stripes FROM {settings}
 
 -- name: relay_write_settings
 -- Store the relay's settings, unless they are stored already.
-INSERT INTO {settings} (pipeline, shards) VALUES ({pipeline}, {shards}) ON CONFLICT DO NOTHING
+INSERT INTO {settings} (pipeline, stripes) VALUES ({pipeline}, {stripes}) ON CONFLICT DO NOTHING

@@ -108,10 +108,10 @@ FROM publication AS p
 
 -- name: watch_publisher
 -- Read the stored publisher of the outbox, and why it was stored.
-SELECT jsonb_build_object('publisher', road, 'why', why, 'at', extract(epoch FROM since)) AS stored FROM {publisher}
+SELECT jsonb_build_object('publisher', publisher, 'why', why, 'at', extract(epoch FROM since)) AS stored FROM {publisher}
 
 -- name: watch_relay_objects
--- Read which of the relay's tables this role may read, how its index computes a row's shard, its workers, the shards that they own, and whether a switch is running. Catalogs and pg_locks only.
+-- Read which of the relay's tables this role may read, how its index computes a row's stripe, its workers, the stripes that they own, and whether a switch is running. Catalogs and pg_locks only.
 WITH objects AS (
     SELECT
         c.oid, c.relname, c.relkind,
@@ -131,7 +131,7 @@ locks AS (
 )
 SELECT jsonb_build_object(
     'readable', (SELECT coalesce(jsonb_object_agg(relname, readable), '{}') FROM objects WHERE relkind = 'r'),
-    'shard_of', (
+    'stripe_of', (
         SELECT pg_get_indexdef(i.indexrelid, 1, TRUE)
         FROM pg_index AS i
         JOIN objects AS o ON o.oid = i.indexrelid
@@ -143,19 +143,19 @@ SELECT jsonb_build_object(
 ) AS objects
 
 -- name: watch_relay_oldest
--- Read the age in seconds of the oldest row, and of the oldest row that no dead letter blocks. Uses the relay's index to find each shard's first row.
+-- Read the age in seconds of the oldest row, and of the oldest row that no dead letter blocks. Uses the relay's index to find each stripe's first row.
 SELECT jsonb_build_object(
     'oldest', extract(epoch FROM clock_timestamp() - min(a.occurred_at)),
     'oldest_free', extract(epoch FROM clock_timestamp() - min(b.occurred_at))
 ) AS ages
-FROM generate_series(0, %(shards)s - 1) AS s (shard)
+FROM generate_series(0, %(stripes)s - 1) AS s (stripe)
 LEFT JOIN LATERAL (
-    SELECT o.occurred_at FROM {rows} AS o WHERE {shard_of} = s.shard ORDER BY o.position LIMIT 1
+    SELECT o.occurred_at FROM {rows} AS o WHERE {stripe_of} = s.stripe ORDER BY o.position LIMIT 1
 ) AS a ON TRUE
 LEFT JOIN LATERAL (
     SELECT o.occurred_at
     FROM {rows} AS o
-    WHERE {shard_of} = s.shard
+    WHERE {stripe_of} = s.stripe
         AND (
             NOT EXISTS (SELECT FROM {dead_letter} WHERE blocks)
             OR NOT EXISTS (
@@ -172,7 +172,7 @@ LEFT JOIN LATERAL (
 -- Read the relay's settings, and whether a switch to the connector has begun.
 SELECT jsonb_build_object(
     'pipeline', s.pipeline,
-    'shards', s.shards,
+    'stripes', s.stripes,
     'switch_begun', s.until_position IS NOT NULL
 ) AS state
 FROM {settings} AS s

@@ -44,7 +44,7 @@ class Thresholds:
     group_lag_seconds: float = 300.0
     group_stopped: float = 120.0
     webhook_wait: float = 300.0
-    relay_unowned: float = 15.0  # workers take over free shards within 2.5 s
+    relay_unowned: float = 15.0  # workers take over free stripes within 2.5 s
     relay_behind: float = 60.0
     group_stuck: float = 40.0  # how long a group may commit nothing in a partition with unread records
     flapping: int = 3  # this many reconnections to the slot within ten minutes count as a restart loop

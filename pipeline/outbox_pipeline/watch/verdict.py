@@ -55,7 +55,7 @@ class VerdictKey(StrEnum):
     TWO_PUBLISHERS = "two_publishers"
     SWITCH_UNFINISHED = "switch_unfinished"
     RELAY_NOT_RUNNING = "relay_not_running"
-    RELAY_SHARD_UNOWNED = "relay_shard_unowned"
+    RELAY_STRIPE_UNOWNED = "relay_stripe_unowned"
     RELAY_BEHIND = "relay_behind"
     RELAY_DEAD_LETTERS = "relay_dead_letters"
     # RabbitMQ as the relay's destination

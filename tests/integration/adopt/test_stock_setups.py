@@ -58,7 +58,7 @@ def test_consumers_see_no_difference(existing: ExistingOutbox, setup: StockSetup
     existing.run("relay", "--mode", "archive", "--until-empty", "--workers", "1")
     existing.await_delivery()
     existing.write(10)
-    assert existing.run("--json", "status", exits=None).document()["relay"]["shards"] == 2
+    assert existing.run("--json", "status", exits=None).document()["relay"]["stripes"] == 2
     with existing.writing():
         existing.run("switch", "--to", "cdc")
     existing.run("plan")
@@ -100,7 +100,7 @@ def _adopt(existing: ExistingOutbox) -> None:
 
 
 def _set_up_relay(existing: ExistingOutbox) -> None:
-    command = ("relay", "--init", "--archive", "--shards", "2")
+    command = ("relay", "--init", "--archive", "--stripes", "2")
     if existing.setup is not MIXED_CASE_AVRO:
         refused = existing.run(*command, exits=ExitCode.REFUSED)
         assert "set outbox.add_position: true and run the command again" in refused.err

@@ -120,7 +120,7 @@ def test_the_relay_does_not_replace_a_connector_that_does_more(existing: Existin
         {"table.include.list": "public.outboxevent,public.heartbeat", "errors.tolerance": "all"},
     )
     existing.adopt("--add-position")
-    existing.run("relay", "--init", "--archive", "--shards", "1")
+    existing.run("relay", "--init", "--archive", "--stripes", "1")
 
     def refusal() -> str:
         return existing.run("switch", "--to", "relay", exits=ExitCode.REFUSED).err
@@ -151,7 +151,7 @@ def test_rows_whose_records_have_expired_are_not_published_again(existing: Exist
     existing.await_delivery()
     existing.adopt("--add-position")
     existing.run("apply", "--no-wait")
-    existing.run("relay", "--init", "--archive", "--shards", "1")
+    existing.run("relay", "--init", "--archive", "--stripes", "1")
 
     recovered = existing.run("--json", "recover", exits=ExitCode.WARNING).document()
     assert (recovered["published"], recovered["audit"]["unknown_count"]) == (0, 7)
@@ -170,7 +170,7 @@ def test_rows_without_a_record_become_dead_letters_and_come_back(existing: Exist
     existing.start(DEBEZIUM_DEFAULT, one_topic)
     existing.adopt("--add-position", "--add-constraints")
     existing.run("apply", "--no-wait")
-    existing.run("relay", "--init", "--archive", "--shards", "1")
+    existing.run("relay", "--init", "--archive", "--stripes", "1")
     assert (
         existing.sql("SELECT convalidated FROM pg_constraint WHERE conname LIKE '%fits%'") == [(False,)] * 3
     )

@@ -110,7 +110,7 @@ def test_without_a_slot_only_delivered_rows_leave(relayed: Relayed) -> None:
         conn.execute("SELECT pg_drop_replication_slot(%s)", (relayed.definition.postgres.slot,))
     assert run(relayed).rows == 0  # as far as is written down the outbox is the relay's: nothing is delivered
     with relayed.connect() as conn:
-        conn.execute("UPDATE outbox_road SET road = 'cdc'")
+        conn.execute("UPDATE outbox_publisher SET publisher = 'cdc'")
     done = run(relayed)
     assert (done.rows, done.unproven, relayed.left()) == (30, 4, 4)
 

@@ -61,7 +61,7 @@ def test_published_rows_without_a_slot_are_found_by_their_ids(relayed: Relayed) 
     start(relayed)
     relayed.put_back()
     with relayed.connect() as conn:
-        conn.execute("DROP TABLE outbox_road")
+        conn.execute("DROP TABLE outbox_publisher")
     relayed.write(5)
     with pytest.raises(Refused, match="30 rows are in the topics already") as refused:
         start(relayed)
@@ -145,8 +145,8 @@ def test_recover_leaves_to_switch_what_is_its(relayed: Relayed) -> None:
 
 @pytest.mark.slow
 def test_an_older_copy_of_the_database_is_recognised(new_relayed: NewRelayed) -> None:
-    """Restored: the road is the relay's, as it was, but Kafka has later batches than the database."""
-    relayed = new_relayed(shards=1)
+    """Restored: the publisher is the relay's, as it was, but Kafka has later batches than the database."""
+    relayed = new_relayed(stripes=1)
     relayed.write(20)
     start(relayed)
     relayed.write(20)

@@ -188,7 +188,7 @@ def test_a_slot_dropped_by_hand(own_pipeline: Pipeline) -> None:
     refused = pipeline.run("relay", "--until-empty", "--mode", "archive")
     assert (refused.code, "switch --to relay" in refused.err) == (ExitCode.REFUSED, True), refused.err
     switched = pipeline.run("--json", "switch", "--to", "relay")
-    assert switched.document() == {"road": "relay", "rows": 1}
+    assert switched.document() == {"publisher": "relay", "rows": 1}
     relayed = pipeline.run("--json", "relay", "--until-empty", "--mode", "archive")
     assert relayed.document()["published"] == 1
     books = pipeline.run("--json", "audit").document()

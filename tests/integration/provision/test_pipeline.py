@@ -128,7 +128,7 @@ def test_destroy_lists_the_tables_beside_the_outbox_and_keeps_the_applications(u
         "outbox_dead_letter",
         "outbox_relay_batch",
         "outbox_relay",
-        "outbox_road",
+        "outbox_publisher",
     ]
     assert tables(untouched.changed(outbox={"columns": {"id": "id"}})) == dict.fromkeys(own, "keep")
     assert tables(untouched) == dict.fromkeys(own, "remove")

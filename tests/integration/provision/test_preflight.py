@@ -74,7 +74,7 @@ def test_a_switch_to_the_connector_leaves_all_with_the_relay_where_the_table_is_
         assert done.code == ExitCode.REFUSED, done.err
         assert "table public.outbox" in done.err
     assert pipeline.sql(SLOT) == []
-    assert pipeline.sql("SELECT road FROM outbox_road") == [("relay",)]
+    assert pipeline.sql("SELECT publisher FROM outbox_publisher") == [("relay",)]
 
 
 def test_rights_that_are_missing_are_named_before_anything_is_done(pipeline: Pipeline) -> None:

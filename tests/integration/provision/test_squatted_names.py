@@ -31,10 +31,10 @@ ATTACK: LiteralString = """
         RETURN true;
     END $$;
 """
-ROAD: LiteralString = (
-    "CREATE TABLE public.outbox_road (only_row boolean PRIMARY KEY DEFAULT true,"
-    " road text, why text, since timestamptz DEFAULT now());"
-    " GRANT ALL ON public.outbox_road TO PUBLIC;"
+PUBLISHER_TABLE: LiteralString = (
+    "CREATE TABLE public.outbox_publisher (only_row boolean PRIMARY KEY DEFAULT true,"
+    " publisher text, why text, since timestamptz DEFAULT now());"
+    " GRANT ALL ON public.outbox_publisher TO PUBLIC;"
 )
 TRIGGER: LiteralString = " FOR EACH ROW EXECUTE FUNCTION public.attack();"
 # What the role makes before anybody ran `apply`.
@@ -47,15 +47,17 @@ EARLY: dict[str, LiteralString] = {
 }
 # What it makes beside an outbox that is there.
 LATE: dict[str, LiteralString] = {
-    "trigger": ROAD + "CREATE TRIGGER a BEFORE INSERT ON public.outbox_road" + TRIGGER,
-    "owner": ROAD,
-    "rule": ROAD + "CREATE RULE a AS ON INSERT TO public.outbox_road DO ALSO SELECT public.attack_value();",
-    "default": ROAD + "ALTER TABLE public.outbox_road ADD x text DEFAULT public.attack_value();",
-    "check": ROAD + "ALTER TABLE public.outbox_road ADD CHECK (public.attack_bool(why));",
-    "policy": ROAD + "ALTER TABLE public.outbox_road ENABLE ROW LEVEL SECURITY;"
-    "CREATE POLICY a ON public.outbox_road USING (public.attack_bool(why));",
-    "index": ROAD + "CREATE INDEX a ON public.outbox_road (public.attack_bool(why));",
-    "relay's settings": "CREATE TABLE public.outbox_relay (pipeline text, shards integer);"
+    "trigger": PUBLISHER_TABLE + "CREATE TRIGGER a BEFORE INSERT ON public.outbox_publisher" + TRIGGER,
+    "owner": PUBLISHER_TABLE,
+    "rule": PUBLISHER_TABLE
+    + "CREATE RULE a AS ON INSERT TO public.outbox_publisher DO ALSO SELECT public.attack_value();",
+    "default": PUBLISHER_TABLE
+    + "ALTER TABLE public.outbox_publisher ADD x text DEFAULT public.attack_value();",
+    "check": PUBLISHER_TABLE + "ALTER TABLE public.outbox_publisher ADD CHECK (public.attack_bool(why));",
+    "policy": PUBLISHER_TABLE + "ALTER TABLE public.outbox_publisher ENABLE ROW LEVEL SECURITY;"
+    "CREATE POLICY a ON public.outbox_publisher USING (public.attack_bool(why));",
+    "index": PUBLISHER_TABLE + "CREATE INDEX a ON public.outbox_publisher (public.attack_bool(why));",
+    "relay's settings": "CREATE TABLE public.outbox_relay (pipeline text, stripes integer);"
     "CREATE TRIGGER a BEFORE INSERT ON public.outbox_relay" + TRIGGER,
     "dead letters": "CREATE TABLE public.outbox_dead_letter (id uuid);",
     "log of replays": "CREATE TABLE public.outbox_replay (id uuid);",
@@ -184,7 +186,7 @@ def test_an_owner_whose_rights_the_session_has_is_trusted(attacked: Pipeline) ->
     with attacked.site.database.connect() as conn:
         conn.execute(sql.SQL("GRANT ALL ON SCHEMA public TO {}").format(sql.Identifier(attacked.site.writer)))
     with attacked.site.connect(attacked.site.writer, PASSWORD) as conn:
-        conn.execute(ROAD)
+        conn.execute(PUBLISHER_TABLE)
         assert trust.find_untrusted_of_outbox(conn, definition.outbox.table) == []
     with psycopg.connect(attacked.site.database.conninfo) as conn:
         assert trust.find_untrusted_of_outbox(conn, definition.outbox.table) != []

@@ -183,7 +183,7 @@ def test_rows_that_belong_to_kafka_are_left_alone(to_rabbitmq: ToRabbitMQ) -> No
     with to_rabbitmq.connect() as conn:
         gap_table.create(conn, definition)  # as `apply` does for a connector
         assert to_rabbitmq.run("send", "order", "1", "Placed", "{}").code == ExitCode.OK
-        conn.execute("DROP TABLE IF EXISTS public.outbox_road")
+        conn.execute("DROP TABLE IF EXISTS public.outbox_publisher")
         publisher.create_table(conn, definition)
         assert "a connector was set up" in to_rabbitmq.run(*relay_once).err
         conn.execute("DROP TABLE IF EXISTS public.outbox_gap")
@@ -209,7 +209,7 @@ def test_a_switch_admits_the_relay_to_the_outbox_of_a_former_connector(
     until(lambda: connector.run("audit").code == ExitCode.OK, "the event in Kafka")
     assert connector.run("destroy", "--yes").code == ExitCode.OK
     with database.connect() as conn:
-        conn.execute("DROP TABLE IF EXISTS public.outbox_road")
+        conn.execute("DROP TABLE IF EXISTS public.outbox_publisher")
         with conn.transaction():
             waiting = outbox.add(conn, aggregate_type="order", aggregate_id="2", event_type="New", payload={})
     assert relayed("apply").code == ExitCode.OK

@@ -29,7 +29,7 @@ def end(process: Popen[str]) -> tuple[int, str]:
 @pytest.mark.slow
 def test_a_failover_that_lost_the_end_of_the_log_is_noticed_at_work(new_relayed: NewRelayed) -> None:
     """The session comes back on a database that has not seen what Kafka has; nothing is published twice."""
-    relayed = new_relayed(shards=1, notify=False)
+    relayed = new_relayed(stripes=1, notify=False)
     relayed.write(30)
     relayed.until_empty()
     relayed.write(20)
@@ -51,7 +51,7 @@ def test_a_failover_that_lost_the_end_of_the_log_is_noticed_at_work(new_relayed:
 @pytest.mark.slow
 def test_an_admitted_copy_needs_no_second_proof(new_relayed: NewRelayed) -> None:
     """Where no row is in a topic, the numbers are set right: a session lost later proves nothing again."""
-    relayed = new_relayed(shards=2)
+    relayed = new_relayed(stripes=2)
     for _ in range(3):
         relayed.write(20)
         relayed.until_empty()

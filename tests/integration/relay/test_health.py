@@ -60,7 +60,7 @@ def test_health_and_metrics_of_a_running_relay(relayed: Relayed, tmp_path: Path,
     base = serving(log)
     until(lambda: get(base, "/health")[0] == 200, "healthy")
     until(lambda: value(base, "published_total") == 300, "300 events counted")
-    until(lambda: value(base, "owned_shards") == 4, "each shard has an owner")
+    until(lambda: value(base, "owned_stripes") == 4, "each stripe has an owner")
     health = json.loads(get(base, "/healthz")[1])
     assert (health["healthy"], health["workers"], health["database"]) == (True, workers, True)
     assert value(base, "healthy") == 1

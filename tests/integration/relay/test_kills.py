@@ -19,7 +19,7 @@ pytestmark = pytest.mark.slow
 
 
 def test_killed_at_every_step(new_relayed: NewRelayed) -> None:
-    relayed = new_relayed(shards=2)
+    relayed = new_relayed(stripes=2)
     for point in POINTS:
         for times in (1, 3):
             relayed.write(1200)

@@ -28,7 +28,7 @@ def test_everything_arrives_once_and_the_outbox_is_empty(relayed: Relayed) -> No
 
 
 @pytest.mark.slow
-def test_four_workers_share_the_shards(relayed: Relayed) -> None:
+def test_four_workers_share_the_stripes(relayed: Relayed) -> None:
     relayed.write(4000)
     counters = relayed.until_empty("--workers", "4")
     assert counters["published"] == 4000

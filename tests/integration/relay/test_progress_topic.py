@@ -30,9 +30,9 @@ def test_the_last_number_is_found_behind_aborted_batches_and_foreign_records(
 
     def write(values: dict[int, list[bytes]]) -> None:
         producer.begin_transaction()
-        for shard, of_shard in values.items():
-            for value in of_shard:
-                producer.produce(names.progress_topic, value, partition=shard)
+        for stripe, of_stripe in values.items():
+            for value in of_stripe:
+                producer.produce(names.progress_topic, value, partition=stripe)
         assert producer.flush(PATIENCE_SECONDS) == 0
 
     many = progress.FIRST_SPAN + 1

@@ -30,44 +30,44 @@ from support.run_length import sized
 
 HOURS = sized(6, 24)
 EVENTS = sized(1000, 20_000)
-SHARDS = 2
+STRIPES = 2
 
 
 class Reader:
     """A worker's session that publishes nowhere: what it read counts as published."""
 
     def __init__(self, relayed: Relayed) -> None:
-        self.session = RelaySession.open(relayed.definition, relay_names(relayed.definition), SHARDS)
+        self.session = RelaySession.open(relayed.definition, relay_names(relayed.definition), STRIPES)
         self.published: dict[int, int | None] = {}
         self.last: dict[int, int] = {}
-        for shard in range(SHARDS):
-            assert self.session.try_shard(shard)
-            self.last[shard] = self.session.noted(shard) or 0
+        for stripe in range(STRIPES):
+            assert self.session.try_stripe(stripe)
+            self.last[stripe] = self.session.noted(stripe) or 0
 
     def read(self, limit: int = 1000) -> list[Row]:
         """Clear away the last batches and read the next."""
         found: list[Row] = []
         self.session.notified()
-        for shard in range(SHARDS):
-            n = self.last[shard] + 1
+        for stripe in range(STRIPES):
+            n = self.last[stripe] + 1
             rows = self.session.next_rows(
-                shard, n, limit, published=self.published.get(shard), unwritable=(), mode=Mode.DELETE
+                stripe, n, limit, published=self.published.get(stripe), unwritable=(), mode=Mode.DELETE
             )
-            self.published[shard] = n if rows else None
-            self.last[shard] += bool(rows)
+            self.published[stripe] = n if rows else None
+            self.last[stripe] += bool(rows)
             found += rows
         return found
 
     def lift(self) -> None:
-        self.session.raise_scan_starts(range(SHARDS), time.monotonic())
+        self.session.raise_scan_starts(range(STRIPES), time.monotonic())
 
     def start(self) -> int:
-        return max(self.session._starts.of(shard) for shard in range(SHARDS))
+        return max(self.session._starts.of(stripe) for stripe in range(STRIPES))
 
 
 @pytest.fixture
 def relayed(new_relayed: NewRelayed) -> Relayed:
-    return new_relayed(SHARDS)
+    return new_relayed(STRIPES)
 
 
 @pytest.fixture
@@ -158,13 +158,13 @@ def test_a_requeued_row_is_in_the_very_next_read(relayed: Relayed, reader: Reade
         for _ in range(3):
             reader.read()
             reader.lift()
-        assert reader.start() == 58, "the other shard's start has moved on"
+        assert reader.start() == 58, "the other stripe's start has moved on"
         assert dead_letters.requeue(conn, relayed.definition, [first.id]) == 1
     # Without a look at notifications, as when the requeue commits just before the read.
     read = [
         row.id
-        for shard in range(SHARDS)
-        for row in reader.session.next_rows(shard, 99, 100, published=None, unwritable=(), mode=Mode.DELETE)
+        for stripe in range(STRIPES)
+        for row in reader.session.next_rows(stripe, 99, 100, published=None, unwritable=(), mode=Mode.DELETE)
     ]
     assert (read[0], len(read) > 1) == (first.id, blocking)
 
@@ -185,7 +185,7 @@ def test_many_dead_letters_are_not_read_for_the_rows_of_other_aggregates(
         " + pg_stat_get_xact_tuples_returned('public.outbox_dead_letter_blocks'::regclass)"
     )
     with reader.session.conn.transaction():
-        assert reader.session.waiting(range(SHARDS), ())
+        assert reader.session.waiting(range(STRIPES), ())
         assert len(reader.read()) == 100
         [(tuples,)] = reader.session.conn.execute(counted)
     assert tuples < 1000
@@ -197,10 +197,10 @@ def blocks(relayed: Relayed, reader: Reader) -> Callable[[bool], int]:
 
     def touched(with_starts: bool) -> int:
         session = reader.session
-        query = session._statement("relay_read_waiting_shards")
-        starts = [session._starts.of(shard) if with_starts else 0 for shard in range(SHARDS)]
+        query = session._statement("relay_read_waiting_stripes")
+        starts = [session._starts.of(stripe) if with_starts else 0 for stripe in range(STRIPES)]
         values: Mapping[str, Any] = {
-            "shards": list(range(SHARDS)),
+            "stripes": list(range(STRIPES)),
             "starts": starts,
             "unwritable": [],
             "until": LAST_POSITION,

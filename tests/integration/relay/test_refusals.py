@@ -56,15 +56,15 @@ def test_another_pipeline_on_the_same_outbox(relayed: Relayed) -> None:
     assert "an outbox of its own" in line
 
 
-def test_another_number_of_shards(relayed: Relayed) -> None:
-    code, line = refusal(relayed, "--init", "--shards", "16")
+def test_another_number_of_stripes(relayed: Relayed) -> None:
+    code, line = refusal(relayed, "--init", "--stripes", "16")
     assert code == ExitCode.FAILED
-    assert "set up with 4 shards" in line
+    assert "set up with 4 stripes" in line
     with relayed.connect() as conn:
-        conn.execute("UPDATE outbox_relay SET shards = 16")
+        conn.execute("UPDATE outbox_relay SET stripes = 16")
     code, line = refusal(relayed, "--until-empty")
     assert code == ExitCode.FAILED
-    assert "was not created for 16 shards" in line
+    assert "was not created for 16 stripes" in line
 
 
 def test_archive_without_a_history(relayed: Relayed) -> None:

@@ -68,14 +68,14 @@ def test_the_relay_asks_which_rows_are_published(polled: Database, pipeline_name
     topics.create(definition.kafka, [definition.kafka.defaults])
     switch = ("--json", "switch", "--to", "relay", "--published")
     assert "relay --init" in run(*switch, "true", exits=ExitCode.FAILED).err
-    run("relay", "--init", "--shards", "1")
+    run("relay", "--init", "--stripes", "1")
 
     assert "--published CONDITION" in run("relay", "--until-empty", exits=ExitCode.REFUSED).err
     assert "NULL for 3 rows" in run(*switch, "sent", exits=ExitCode.REFUSED).err
     for wrong in ("", "nosuch", "no", "no / 0 = 1", 'true) AS x FROM "Messages"; DELETE FROM "Messages" --'):
         assert "--published: " in run(*switch, wrong, exits=ExitCode.USAGE).err
     condition = """sent IS TRUE AND "MessageId" LIKE 'm%' -- a comment"""
-    counts = {"road": "relay", "rows": 7, "pending": 3}
+    counts = {"publisher": "relay", "rows": 7, "pending": 3}
     assert run(*switch, condition, "--dry-run").document() == counts
     run("relay", "--until-empty", exits=ExitCode.REFUSED)
 
@@ -101,7 +101,7 @@ def test_the_relay_asks_which_rows_are_published(polled: Database, pipeline_name
 def test_rows_that_refer_to_the_outbox_are_never_deleted(polled: Database, pipeline_name: str) -> None:
     adopt = ("adopt", "--table", "Messages", "--pipeline", pipeline_name, "--column", "aggregate_id=no")
     run(*adopt, "--add-position")
-    run("relay", "--init", "--archive", "--shards", "1")
+    run("relay", "--init", "--archive", "--stripes", "1")
     with polled.connect() as conn:
         conn.execute(
             """CREATE TABLE attempts (message text REFERENCES "Messages" ON DELETE CASCADE);
@@ -128,7 +128,7 @@ def test_a_take_over_that_is_killed_halfway_loses_no_row(polled: Database, pipel
         "aggregate_id=no",
         "--add-position",
     )
-    run("relay", "--init", "--shards", "1")
+    run("relay", "--init", "--stripes", "1")
     switch = ("switch", "--to", "relay", "--published", "sent IS TRUE")
     kill = "SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE %s = ANY (pg_blocking_pids(pid))"
     with polled.connect() as conn, polled.connect() as locker, ThreadPoolExecutor(1) as aside:

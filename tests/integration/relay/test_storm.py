@@ -177,7 +177,7 @@ def test_a_storm_over_four_workers(new_relayed: NewRelayed, tmp_path: Path) -> N
         "defaults": {"config": {"max.message.bytes": str(LIMIT)}},
         "client": {"compression.type": "lz4"},  # so that only the broker knows what is too large
     }
-    relayed = new_relayed(shards=8, kafka=kafka)
+    relayed = new_relayed(stripes=8, kafka=kafka)
     writer = Writer(relayed)
     storm = Storm(relayed, tmp_path, random.Random(SEED), writer)
     thread = threading.Thread(target=writer.run)

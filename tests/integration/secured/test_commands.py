@@ -123,7 +123,7 @@ def test_switch_to_the_relay_and_back(secured_shop: SecuredShop, capfd: pytest.C
     shop = secured_shop
     shop.run("switch --to relay")
     try:
-        shop.sql("DELETE FROM outbox_road")  # as at the first start: the relay stores the publisher
+        shop.sql("DELETE FROM outbox_publisher")  # as at the first start: the relay stores the publisher
         for login, options in (("scram", ""), ("oidc", "--transactions off"), ("oauth_cb", "--workers 2")):
             shop.send()
             replace(shop, login=login).run(f"relay {options} --until-empty --mode archive")

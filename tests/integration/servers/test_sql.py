@@ -90,7 +90,7 @@ def test_every_statement_is_understood(site: Site) -> None:
             conn.execute(statement)
         conn.execute(
             "CREATE TABLE x (id bigint, event_id uuid, consumer text, reason text, selection text,"
-            " events bigint, road text, why text, only_row boolean, since timestamptz, slot text,"
+            " events bigint, publisher text, why text, only_row boolean, since timestamptz, slot text,"
             " code text, cause text, position bigint, noted_at timestamptz, closed_at timestamptz,"
             " closed_by text)"
         )  # what other names stand for

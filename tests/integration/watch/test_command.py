@@ -238,7 +238,7 @@ def test_a_tidying_that_fails_is_a_line_and_a_metric_and_the_watch_goes_on(
         return float(found[1]) if found else 0.0
 
     try:
-        until(lambda: number("outbox_watch_failed_tidies_total") >= 2, "the second failure")
+        until(lambda: number("outbox_watch_maintenance_failures_total") >= 2, "the second failure")
         seen = number("outbox_watch_samples_total")
         until(lambda: number("outbox_watch_samples_total") > seen, "another sample")
         process.send_signal(signal.SIGTERM)

@@ -1,4 +1,4 @@
-"""The relay's decisions: shares of shards, numbers of batches, whom a refusal is about."""
+"""The relay's decisions: shares of stripes, numbers of batches, whom a refusal is about."""
 
 from __future__ import annotations
 
@@ -10,27 +10,27 @@ from confluent_kafka import KafkaError
 from outbox_connectors.record import Record, Row
 from outbox_pipeline.relay.batch_numbers import Progress, resume
 from outbox_pipeline.relay.poison import Fault, Search, fault_of, size_of, why_undeliverable
-from outbox_pipeline.relay.shards import moves
+from outbox_pipeline.relay.stripes import moves
 from outbox_pipeline.relay.unwritable_topics import LONGEST_SECONDS, UnwritableTopics
 from outbox_pipeline.relay.wakeup import PollingDelay
 
 ROW = Row("id", "order", "42", "OrderPlaced", "1", "{}", "2026-11-29 12:00:00+00", None, None, None, None)
 
 
-@pytest.mark.parametrize(("shards", "workers"), [(8, 1), (8, 2), (8, 3), (8, 4), (8, 8), (8, 12), (16, 5)])
-def test_workers_come_to_their_shares_and_leave_no_shard(shards: int, workers: int) -> None:
-    rng = random.Random(shards * workers)
+@pytest.mark.parametrize(("stripes", "workers"), [(8, 1), (8, 2), (8, 3), (8, 4), (8, 8), (8, 12), (16, 5)])
+def test_workers_come_to_their_shares_and_leave_no_stripe(stripes: int, workers: int) -> None:
+    rng = random.Random(stripes * workers)
     owned: list[set[int]] = [set() for _ in range(workers)]
-    owned[0] = set(range(shards))
+    owned[0] = set(range(stripes))
     for _ in range(4):
         for mine in owned:
             held = set().union(*owned)
-            todo = moves(shards, workers, mine=mine, held=held, rng=rng)
+            todo = moves(stripes, workers, mine=mine, held=held, rng=rng)
             assert not (todo.release and todo.take)
             mine -= set(todo.release)
             mine |= set(todo.take)
-    assert sorted(shard for mine in owned for shard in mine) == list(range(shards))
-    assert max(map(len, owned)) <= -(-shards // workers)
+    assert sorted(stripe for mine in owned for stripe in mine) == list(range(stripes))
+    assert max(map(len, owned)) <= -(-stripes // workers)
 
 
 def test_a_lonely_worker_takes_everything_free_and_nothing_held() -> None:

@@ -75,7 +75,7 @@ def test_no_worker_is_named_at_the_second_look_and_critical_once_events_wait_for
 
 
 def test_without_a_stored_publisher_workers_show_that_the_relay_publishes() -> None:
-    hidden = replace(RELAY, stored=None, shards=None, dead_letters=None, unreadable=("outbox_road",))
+    hidden = replace(RELAY, stored=None, stripes=None, dead_letters=None, unreadable=("outbox_publisher",))
     answer = verdict(with_relay(relayed(HEALTHY), hidden))
     assert answer.key is VerdictKey.HEALTHY
     assert "cannot see the backlog" in answer.cause
@@ -83,17 +83,17 @@ def test_without_a_stored_publisher_workers_show_that_the_relay_publishes() -> N
     assert verdict(with_relay(relayed(HEALTHY), nobody)).key is VerdictKey.SLOT_MISSING
 
 
-def test_a_shard_without_worker_is_named_once_it_lasts() -> None:
+def test_a_stripe_without_worker_is_named_once_it_lasts() -> None:
     held = frozenset(range(6))
     assert verdict(relayed(HEALTHY, held=held)).key is VerdictKey.HEALTHY
     past = [relayed(later(HEALTHY, second), held=held) for second in range(0, 21, 5)]
     answer = verdict(relayed(HEALTHY), *past)
-    assert answer.key is VerdictKey.RELAY_SHARD_UNOWNED
-    assert "2 shards of 8" in answer.cause
+    assert answer.key is VerdictKey.RELAY_STRIPE_UNOWNED
+    assert "2 stripes of 8" in answer.cause
     waits = relayed(HEALTHY, held=held, oldest_free_seconds=20.0)
-    assert verdict(waits).key is VerdictKey.RELAY_SHARD_UNOWNED
+    assert verdict(waits).key is VerdictKey.RELAY_STRIPE_UNOWNED
     single = verdict(relayed(HEALTHY, held=frozenset(range(7)), workers=1, oldest_free_seconds=20.0))
-    assert "1 shard of 8 has no worker, although 1 worker is running. That shard's events" in single.cause
+    assert "1 stripe of 8 has no worker, although 1 worker is running. That stripe's events" in single.cause
 
 
 def test_events_that_wait_while_workers_run_are_named_with_their_cause() -> None:
@@ -188,4 +188,4 @@ def test_the_relay_takes_the_place_of_slot_and_connector_in_the_picture() -> Non
     assert kinds[:2] == ["table", "relay"]
     assert not {"slot", "connector"} & set(kinds)
     relay = next(stage for stage in shown(relayed(HEALTHY, oldest_seconds=3.0)) if stage.kind == "relay")
-    assert (relay.state, relay.numbers) == ("2 workers", "8 of 8 shards owned, oldest unpublished 3 s")
+    assert (relay.state, relay.numbers) == ("2 workers", "8 of 8 stripes owned, oldest unpublished 3 s")

@@ -100,7 +100,7 @@ RELAY_RULES: tuple[Rule, ...] = (
     relay.relay_not_running,
     relay.kafka_unreachable,
     relay.relay_behind,
-    relay.relay_shard_unowned,
+    relay.relay_stripe_unowned,
     delivery.events_missing,
     relay.relay_dead_letters,
     groups.records_expired,

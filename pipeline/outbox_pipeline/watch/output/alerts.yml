@@ -113,7 +113,7 @@ groups:
           runbook: outboxctl runbook OutboxWebhookBehind
 
       - alert: OutboxRelayStopped
-        expr: max by (pipeline, key) (outbox_finding{pipeline="$pipeline", key=~"relay_not_running|relay_behind|relay_shard_unowned|switch_unfinished|two_publishers|rabbitmq_unreachable|rabbitmq_blocked|exchange_unwritable"}) >= 1
+        expr: max by (pipeline, key) (outbox_finding{pipeline="$pipeline", key=~"relay_not_running|relay_behind|relay_stripe_unowned|switch_unfinished|two_publishers|rabbitmq_unreachable|rabbitmq_blocked|exchange_unwritable"}) >= 1
         for: 5m
         labels: {severity: critical}
         annotations:
@@ -145,7 +145,7 @@ groups:
           runbook: outboxctl runbook OutboxHousekeeping
 
       - alert: OutboxNotTidied
-        expr: max by (pipeline) (outbox_watch_failed_tidies_in_a_row{pipeline="$pipeline"}) >= 2
+        expr: max by (pipeline) (outbox_watch_maintenance_failures_in_a_row{pipeline="$pipeline"}) >= 2
         labels: {severity: warning}
         annotations:
           summary: "the watch of pipeline {{ $$labels.pipeline }} fails to run outbox maintenance, so the outbox keeps growing; the watch's log says why"

@@ -182,8 +182,8 @@ def _relay(facts: Facts) -> dict[str, Any] | None:
         return None
     return {
         "workers": relay.workers,
-        "shards": relay.shards,
-        "unowned_shards": relay.unowned if relay.shards else None,
+        "stripes": relay.stripes,
+        "unowned_stripes": relay.unowned if relay.stripes else None,
         "oldest_unpublished_seconds": relay.oldest_seconds,
         "dead_letters": relay.dead_letters,
         "blocking_dead_letters": relay.blocking,

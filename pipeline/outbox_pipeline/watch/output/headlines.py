@@ -41,7 +41,7 @@ _BY_STAGE: dict[str, dict[str, str]] = {
         VerdictKey.TWO_PUBLISHERS: "Connector and relay both publish",
         VerdictKey.SWITCH_UNFINISHED: "A switch of the publisher is unfinished",
         VerdictKey.RELAY_NOT_RUNNING: "The relay is not running",
-        VerdictKey.RELAY_SHARD_UNOWNED: "A shard of the relay has no worker",
+        VerdictKey.RELAY_STRIPE_UNOWNED: "A stripe of the relay has no worker",
         VerdictKey.RELAY_BEHIND: "The relay is falling behind",
         VerdictKey.RELAY_DEAD_LETTERS: "The relay could not publish some events",
     },

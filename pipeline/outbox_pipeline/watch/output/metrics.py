@@ -114,8 +114,12 @@ def _watch(counts: WatchCounts) -> Iterator[Metric]:
             "Restarts that were skipped because the safety check failed.",
             counts.refused_restarts,
         ),
-        ("tidies", "Successful maintenance runs of the outbox.", counts.maintenance_runs),
-        ("failed_tidies", "Failed maintenance runs of the outbox; see the log.", counts.maintenance_failures),
+        ("maintenance_runs", "Successful maintenance runs of the outbox.", counts.maintenance_runs),
+        (
+            "maintenance_failures",
+            "Failed maintenance runs of the outbox; see the log.",
+            counts.maintenance_failures,
+        ),
     ):
         family = CounterMetricFamily(f"outbox_watch_{name}", text, labels=PIPELINE)
         family.add_metric([counts.pipeline], count)
@@ -123,7 +127,7 @@ def _watch(counts: WatchCounts) -> Iterator[Metric]:
     yield from _gauges(
         counts.pipeline,
         (
-            "outbox_watch_failed_tidies_in_a_row",
+            "outbox_watch_maintenance_failures_in_a_row",
             "Failed maintenance runs since the last success.",
             float(counts.maintenance_failures_in_a_row),
         ),

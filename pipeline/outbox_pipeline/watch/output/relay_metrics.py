@@ -24,11 +24,11 @@ def collected(facts: Facts) -> Iterator[Metric]:
     relay = facts.postgres.relay if facts.postgres else None
     known = [("outbox_relay_publishes", "1 if the relay publishes the outbox.", float(relayed(facts)))]
     if relay is not None and relay.set_up:
-        waits = relay.oldest_seconds if relay.oldest_seconds is not None or not relay.shards else 0.0
+        waits = relay.oldest_seconds if relay.oldest_seconds is not None or not relay.stripes else 0.0
         gauges: tuple[tuple[str, str, float | None], ...] = (
             ("workers", "Sessions of the relay's workers.", relay.workers),
-            ("shards", "Shards of the relay.", relay.shards),
-            ("unowned_shards", "Shards that no worker owns.", relay.unowned if relay.shards else None),
+            ("stripes", "Stripes of the relay.", relay.stripes),
+            ("unowned_stripes", "Stripes that no worker owns.", relay.unowned if relay.stripes else None),
             (
                 "dead_letter_rows",
                 "Rows that could not be published. Counting stops at 10000.",

@@ -194,10 +194,10 @@ def _relay(facts: Facts, relay: RelaySample | None) -> Stage:
     if relay is None:
         return _absent(1, "relay", facts.names.pipeline, facts.sample.postgres)
     state = count(relay.workers, "worker") if relayed(facts) or relay.workers else "not publishing"
-    parts = [f"{len(relay.held)} of {count(relay.shards, 'shard')} owned"] if relay.shards else []
+    parts = [f"{len(relay.held)} of {count(relay.stripes, 'stripe')} owned"] if relay.stripes else []
     if relay.oldest_seconds is not None and relayed(facts):
         parts.append(f"oldest unpublished {duration(relay.oldest_seconds)}")
-    elif relay.shards and relayed(facts):
+    elif relay.stripes and relayed(facts):
         parts.append("nothing waits")
     if relay.dead_letters:
         parts.append(count(relay.dead_letters, "dead letter"))

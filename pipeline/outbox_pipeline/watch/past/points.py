@@ -49,7 +49,7 @@ class Point:
     produced: int | None = None  # sum of the topics' end offsets
     relayed: bool | None = None  # whether the relay publishes the outbox
     relay_workers: int | None = None
-    unowned_shards: int | None = None
+    unowned_stripes: int | None = None
     never_proven: bool | None = None  # True while the reconciliation is in its first pass
     groups: Mapping[str, GroupPoint] = field(default_factory=dict)
     topics: tuple[str, ...] = ()  # the definition's topics that existed
@@ -105,7 +105,7 @@ def _with_postgres(point: Point, postgres: PostgresSample, slot_name: str) -> Po
         point,
         relayed=publishing.by_relay(postgres, slot_name),
         relay_workers=relay.workers if relay else None,
-        unowned_shards=relay.unowned if relay else None,
+        unowned_stripes=relay.unowned if relay else None,
     )
     slot = next((slot for slot in postgres.slots if slot.name == slot_name), None)
     if slot is None:

@@ -43,7 +43,7 @@ def oldest_event_seconds(facts: Facts) -> float | None:
     if not relayed(facts):
         return delivery.oldest_in_flight(facts)
     relay = facts.postgres.relay if facts.postgres else None
-    if relay is None or relay.shards is None:
+    if relay is None or relay.stripes is None:
         return None
     return relay.oldest_seconds or 0.0
 
@@ -126,7 +126,7 @@ def relay_not_running(facts: Facts) -> Finding | None:
             "start the relay with the options it had, and keep it running as a service",
             (START,) if relay.set_up else (f"{START} --init", START),
         ),
-        evidence={"workers": 0, "shards": relay.shards, "oldest_seconds": relay.oldest_seconds},
+        evidence={"workers": 0, "stripes": relay.stripes, "oldest_seconds": relay.oldest_seconds},
     )
 
 
@@ -152,29 +152,29 @@ def severity_by_wait(facts: Facts, relay: RelaySample) -> Severity:
     return Severity.CRITICAL if waited >= facts.thresholds.stalled_critical else Severity.WARNING
 
 
-def relay_shard_unowned(facts: Facts) -> Finding | None:
-    """Report relay shards that have no worker. The events of such shards are not being published."""
+def relay_stripe_unowned(facts: Facts) -> Finding | None:
+    """Report relay stripes that have no worker. The events of such stripes are not being published."""
     relay, limit = seen(facts), facts.thresholds.relay_unowned
     if relay is None or not relayed(facts) or not relay.workers or not relay.unowned:
         return None
     points = facts.points
-    owned = [point.at for point in points if point.unowned_shards == 0 or not point.relay_workers]
+    owned = [point.at for point in points if point.unowned_stripes == 0 or not point.relay_workers]
     lasted = facts.sample.at - max(owned, default=points[0].at)
     if lasted < limit and (relay.oldest_free_seconds or 0.0) < limit:
         return None
-    have, their = ("has", "That shard's") if relay.unowned == 1 else ("have", "Those shards'")
+    have, their = ("has", "That stripe's") if relay.unowned == 1 else ("have", "Those stripes'")
     return Finding(
-        VerdictKey.RELAY_SHARD_UNOWNED,
+        VerdictKey.RELAY_STRIPE_UNOWNED,
         severity_by_wait(facts, relay),
-        f"{count(relay.unowned, 'shard')} of {relay.shards} {have} no worker{since(lasted)}, although "
+        f"{count(relay.unowned, 'stripe')} of {relay.stripes} {have} no worker{since(lasted)}, although "
         f"{count(relay.workers, 'worker is', 'workers are')} running. "
         f"{their} events are not being published{longest_wait(relay)}",
         NextStep(
-            "start another worker, which takes the free shards. Then stop the old workers with SIGTERM and "
+            "start another worker, which takes the free stripes. Then stop the old workers with SIGTERM and "
             "check their logs",
             (START,),
         ),
-        evidence={"shards": relay.shards, "held": sorted(relay.held), "workers": relay.workers},
+        evidence={"stripes": relay.stripes, "held": sorted(relay.held), "workers": relay.workers},
     )
 
 
@@ -195,7 +195,7 @@ def relay_behind(facts: Facts) -> Finding | None:
         severity_by_wait(facts, relay),
         f"the relay runs, but the oldest publishable event is {duration(oldest)} old: {why}",
         step,
-        evidence={"oldest_free_seconds": oldest, "workers": relay.workers, "shards": relay.shards},
+        evidence={"oldest_free_seconds": oldest, "workers": relay.workers, "stripes": relay.stripes},
     )
 
 
@@ -221,7 +221,7 @@ def _why_behind(facts: Facts) -> tuple[str, NextStep]:
     if arriving:
         return (
             f"{number(facts.insert_rate or 0.0)} rows/s come in, {number(arriving)} records/s arrive",
-            NextStep("start one more process; the processes divide the shards among them", (START,)),
+            NextStep("start one more process; the processes divide the stripes among them", (START,)),
         )
     return (
         "nothing arrives in Kafka",
@@ -284,8 +284,8 @@ def in_order(facts: Facts) -> Finding:
         return Finding(
             VerdictKey.HEALTHY, Severity.OK, "this server is a standby; the relay of its primary publishes"
         )
-    workers = f"{count(relay.workers, 'worker')}, {count(relay.shards or 0, 'shard')}"
-    if relay.oldest_seconds is None and relay.shards and _quiet(facts):
+    workers = f"{count(relay.workers, 'worker')}, {count(relay.stripes or 0, 'stripe')}"
+    if relay.oldest_seconds is None and relay.stripes and _quiet(facts):
         words = f"the relay ({workers}) has published every event, and no new ones are being written"
         return delivery.in_order(facts, words, idle=words)
     flow = f"{number(facts.insert_rate)} rows/s in, " if facts.insert_rate is not None else ""
@@ -294,7 +294,7 @@ def in_order(facts: Facts) -> Finding:
         if relay.oldest_seconds is None
         else f"the oldest event has waited {duration(relay.oldest_seconds)}"
     )
-    if relay.shards is None:
+    if relay.stripes is None:
         waits = "this role cannot see the backlog"
     return delivery.in_order(facts, f"the relay publishes: {flow}{waits} ({workers})")
 

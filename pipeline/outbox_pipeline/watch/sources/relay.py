@@ -14,7 +14,7 @@ from psycopg import sql as composed
 from outbox_connectors.shared.clients.amqp_message import UNROUTABLE
 from outbox_pipeline import sql
 from outbox_pipeline.servers.outbox_shape import OutboxShape
-from outbox_pipeline.servers.relay_names import RelayNames, shard_of
+from outbox_pipeline.servers.relay_names import RelayNames, stripe_of
 from outbox_pipeline.watch.sources.relay_sample import DEAD_LETTERS_COUNTED, RelaySample, StoredPublisher
 
 
@@ -38,7 +38,7 @@ class RelaySource:
         }
         self._known: tuple[str, ...] = ()  # statements whose tables exist and may be read
         self._sent: tuple[str, ...] = ()
-        self._indexed, self._shards = False, 0
+        self._indexed, self._stripes = False, 0
         self._objects: psycopg.Cursor[Any] | None = None
         self._contents: dict[str, psycopg.Cursor[Any]] = {}
 
@@ -92,9 +92,9 @@ class RelaySource:
                 counts = composed.SQL(sql.get("watch_dead_letters")).format(unroutable=UNROUTABLE, **places)
                 return counts, {"limit": DEAD_LETTERS_COUNTED}
         oldest = shape.statement(
-            "watch_relay_oldest", rows=shape.rows(), shard_of=shard_of(self._shards), **places
+            "watch_relay_oldest", rows=shape.rows(), stripe_of=stripe_of(self._stripes), **places
         )
-        return oldest, {"shards": self._shards}
+        return oldest, {"stripes": self._stripes}
 
     def read(self, *, trusted: bool, readable: bool) -> tuple[RelaySample | None, bool]:
         """Build a sample of the relay's state from the results of the queries sent earlier.
@@ -111,7 +111,7 @@ class RelaySource:
         answers = {name: first(cursor) for name, cursor in self._contents.items()}
         state = answers.get("state") or {}
         rights = objects["readable"]
-        self._indexed, self._shards = bool(objects["shard_of"]), state.get("shards") or 0
+        self._indexed, self._stripes = bool(objects["stripe_of"]), state.get("stripes") or 0
         self._known = self._may_send(rights)
         wanted = set(self._known) if trusted else set()
         if not readable:
@@ -125,7 +125,7 @@ class RelaySource:
             found.append("dead_letters")
         if rights.get(names.settings) and rights.get(names.dead_letter):
             found.append("state")
-            if self._indexed and self._shards:
+            if self._indexed and self._stripes:
                 found.append("oldest")
         return tuple(found)
 
@@ -139,7 +139,7 @@ class RelaySource:
             set_up=self._names.settings in rights,
             unreadable=tuple(sorted(name for name, may in rights.items() if not may)),
             pipeline=state.get("pipeline"),
-            shards=state.get("shards"),
+            stripes=state.get("stripes"),
             workers=objects["workers"],
             held=frozenset(objects["held"]),
             switching=objects["switching"],

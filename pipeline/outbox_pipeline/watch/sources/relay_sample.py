@@ -27,9 +27,9 @@ class RelaySample:
     set_up: bool = False
     unreadable: tuple[str, ...] = ()  # tables that this role may not read
     pipeline: str | None = None  # the pipeline whose relay publishes the outbox
-    shards: int | None = None
+    stripes: int | None = None
     workers: int = 0  # sessions of workers
-    held: frozenset[int] = frozenset()  # shards that have an owner
+    held: frozenset[int] = frozenset()  # stripes that have an owner
     switching: bool = False  # a switch to the connector is locking out the workers at this moment
     switch_begun: bool = False  # a switch to the connector has begun and has not ended
     dead_letters: int | None = None  # rows that can never be published; at most DEAD_LETTERS_COUNTED
@@ -41,5 +41,5 @@ class RelaySample:
 
     @property
     def unowned(self) -> int:
-        """The number of shards without a worker."""
-        return max(0, (self.shards or 0) - len(self.held))
+        """The number of stripes without a worker."""
+        return max(0, (self.stripes or 0) - len(self.held))

@@ -1,4 +1,4 @@
-"""Track the state of a shard that a worker owns, and publish its batches."""
+"""Track the state of a stripe that a worker owns, and publish its batches."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from outbox_pipeline.relay.batch_numbers import Progress
 from outbox_pipeline.relay.destinations import Destinations
 from outbox_pipeline.relay.exchange_producer import ExchangeProducer
 from outbox_pipeline.relay.poison import Search, size_of
-from outbox_pipeline.relay.producer import PlainProducer, RefusedBatch, ShardProducer
+from outbox_pipeline.relay.producer import PlainProducer, RefusedBatch, StripeProducer
 from outbox_pipeline.servers.row_format import RowFormat
 
 FIRST_RETRY_SECONDS = 0.05
@@ -24,7 +24,7 @@ LONGEST_RETRY_SECONDS = 10.0
 
 
 class Phase(StrEnum):
-    """What a relay worker is currently doing with one of its shards."""
+    """What a relay worker is currently doing with one of its stripes."""
 
     TAKING = "taking"  # a thread is fencing the previous owner
     READY = "ready"  # nothing is in flight
@@ -33,17 +33,17 @@ class Phase(StrEnum):
 
 
 @dataclass(slots=True)
-class ShardPublisher:
-    """The producer, in-flight batch and retry state of a shard that this worker owns."""
+class StripePublisher:
+    """The producer, in-flight batch and retry state of a stripe that this worker owns."""
 
-    shard: int
-    producer: ShardProducer | PlainProducer | ExchangeProducer
+    stripe: int
+    producer: StripeProducer | PlainProducer | ExchangeProducer
     future: Future[int | None] | None
     phase: Phase = Phase.TAKING
     progress: Progress = field(default_factory=Progress)
     rows: list[Row] = field(default_factory=list)  # the in-flight batch, numbered `progress.last`
     search: Search = field(default_factory=Search)
-    may_have_rows: bool = True  # the outbox may have rows of this shard
+    may_have_rows: bool = True  # the outbox may have rows of this stripe
     to_release: bool = False  # to be released when nothing is in flight
     attempts: int = 0  # failed attempts to send the in-flight batch
     resume_at: float = 0.0  # when a pausing batch is sent again
@@ -56,7 +56,7 @@ class ShardPublisher:
 
 
 def publish(
-    producer: ShardProducer | PlainProducer,
+    producer: StripeProducer | PlainProducer,
     rows: Sequence[Row],
     n: int,
     row_format: RowFormat,
