@@ -37,7 +37,7 @@ pytestmark = [pytest.mark.stack, pytest.mark.slow, pytest.mark.timeout(7200)]
 DRIVEN_SECONDS = sized(60.0, 3600.0)
 LONGEST_SECONDS = sized(8.0, 60.0)  # how long a fault lasts
 SEEN_SECONDS = 20.0  # after its repair the watch may still speak of a fault so long
-AT_LAST = ("healthy", "idle", "consumer_flapping")
+AT_LAST = ("healthy", "idle", "connector_flapping")
 PAUSE_SECONDS = 0.05  # between two events
 
 

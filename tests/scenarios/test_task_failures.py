@@ -272,6 +272,6 @@ def follow(
 def runs_and_delivers(scene: Scene) -> None:
     until(lambda: [task.state for task in status(scene).tasks] == ["RUNNING"], "a running task")
     with scene.load():  # all causes restart one connector, and after three restarts that is said for a minute
-        scene.expect(VerdictKey.HEALTHY, VerdictKey.CONSUMER_FLAPPING)
+        scene.expect(VerdictKey.HEALTHY, VerdictKey.CONNECTOR_FLAPPING)
     done = scene.outboxctl("audit")
     assert done.returncode == 0, done.stdout + done.stderr

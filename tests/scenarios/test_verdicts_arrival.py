@@ -125,7 +125,7 @@ def test_a_slot_that_was_moved_forward_by_hand(scene: Scene) -> None:
         with restart_lsn_behind_stored_offset(scene):
             scene.expect(VerdictKey.HEALTHY, steady=3)
             scene.client.stop(name)
-            scene.expect(VerdictKey.CONNECTOR_STOPPED, VerdictKey.CONSUMER_DOWN, steady=10)
+            scene.expect(VerdictKey.CONNECTOR_STOPPED, VerdictKey.CONNECTOR_DOWN, steady=10)
             with scene.connect() as conn:
                 # This record lets the slot's restart_lsn advance. The server writes one every 15 s by itself.
                 conn.execute("SELECT pg_log_standby_snapshot()")

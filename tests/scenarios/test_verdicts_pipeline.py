@@ -55,7 +55,7 @@ def test_worker_frozen(scene: Scene) -> None:
     with scene.setting(wal_sender_timeout="0"), scene.load():  # or the server soon ends the session
         scene.expect(VerdictKey.HEALTHY)
         with scene.stack.frozen("connect"):
-            verdict = scene.expect(VerdictKey.CONSUMER_FROZEN, steady=0)
+            verdict = scene.expect(VerdictKey.CONNECTOR_FROZEN, steady=0)
         assert "Debezium" in verdict.cause
         scene.expect(VerdictKey.HEALTHY)
 

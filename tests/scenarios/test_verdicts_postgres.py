@@ -53,14 +53,14 @@ def test_a_role_without_rights_sees_enough(stage: Stage) -> None:
     with stage.consumer():
         verdict = stage.expect(VerdictKey.HEALTHY, stage.insert)
     assert "GRANT pg_monitor" in verdict.notes[0]
-    stage.expect(VerdictKey.CONSUMER_DOWN)
+    stage.expect(VerdictKey.CONNECTOR_DOWN)
     assert stage.sampler is not None
     stage.sampler.close()
     stage.admin.execute(sql.SQL("DROP ROLE {}").format(sql.Identifier(role)))
 
 
 def test_nobody_consumes(stage: Stage) -> None:
-    verdict = stage.expect(VerdictKey.CONSUMER_DOWN, stage.insert)
+    verdict = stage.expect(VerdictKey.CONNECTOR_DOWN, stage.insert)
     assert stage.names.slot in verdict.cause
 
 
@@ -80,7 +80,7 @@ def test_cap_passed_then_saved_then_lost(stage: Stage) -> None:
     verdict = stage.expect(VerdictKey.RESCUE_WINDOW)
     assert "pg_reload_conf" in str(verdict.next_step)
     stage.set(max_slot_wal_keep_size="2GB")
-    stage.expect(VerdictKey.CONSUMER_DOWN)
+    stage.expect(VerdictKey.CONNECTOR_DOWN)
     stage.set(max_slot_wal_keep_size="4MB")
     stage.expect(VerdictKey.RESCUE_WINDOW)
     verdict = stage.expect(VerdictKey.SLOT_LOST, stage.checkpoint)
@@ -91,7 +91,7 @@ def test_cap_passed_then_saved_then_lost(stage: Stage) -> None:
 
 
 def test_lost_without_ever_being_unreserved(stage: Stage) -> None:
-    stage.expect(VerdictKey.CONSUMER_DOWN)
+    stage.expect(VerdictKey.CONNECTOR_DOWN)
     stage.set(max_slot_wal_keep_size="4MB")
     stage.burn(60)
     stage.expect(VerdictKey.SLOT_LOST, stage.checkpoint)
@@ -109,7 +109,7 @@ def test_lost_by_idle_timeout(stage: Stage) -> None:
     if stage.major < 18:
         pytest.skip("idle_replication_slot_timeout comes with PostgreSQL 18")
     stage.set(idle_replication_slot_timeout="1h")
-    verdict = stage.expect(VerdictKey.CONSUMER_DOWN)
+    verdict = stage.expect(VerdictKey.CONNECTOR_DOWN)
     assert verdict.seconds_left is not None
     assert verdict.seconds_left.end is End.INVALIDATION
     stage.set(idle_replication_slot_timeout="1s")
@@ -118,7 +118,7 @@ def test_lost_by_idle_timeout(stage: Stage) -> None:
 
 
 def test_slot_dropped(stage: Stage) -> None:
-    stage.expect(VerdictKey.CONSUMER_DOWN)
+    stage.expect(VerdictKey.CONNECTOR_DOWN)
     stage.admin.execute("SELECT pg_drop_replication_slot(%s)", (stage.names.slot,))
     verdict = stage.expect(VerdictKey.SLOT_MISSING)
     assert "a moment ago" in verdict.cause
@@ -185,12 +185,12 @@ def test_sink_down(stage: Stage) -> None:
         stage.expect(VerdictKey.SINK_NOT_ACKING, stage.insert)
 
 
-def test_consumer_frozen(stage: Stage) -> None:
+def test_connector_frozen(stage: Stage) -> None:
     stage.set(wal_sender_timeout="0")  # or the server ends the session, on a slow machine unseen
     with stage.consumer() as client:
         stage.expect(VerdictKey.HEALTHY, stage.insert)
         client.manner = Manner.FROZEN
-        verdict = stage.expect(VerdictKey.CONSUMER_FROZEN, stage.insert, steady=0)
+        verdict = stage.expect(VerdictKey.CONNECTOR_FROZEN, stage.insert, steady=0)
     assert "has not answered" in verdict.cause
 
 

@@ -176,7 +176,7 @@ def test_a_standby_without_and_with_a_copy_of_the_slot(standby: Standby, acted: 
         _with_snapshots(
             primary, lambda: conn.execute("SELECT pg_create_logical_replication_slot('own', 'pgoutput')")
         )
-        standby.expect(own, VerdictKey.CONSUMER_DOWN, acted)
+        standby.expect(own, VerdictKey.CONNECTOR_DOWN, acted)
         conn.execute("SELECT pg_drop_replication_slot('own')")
 
 

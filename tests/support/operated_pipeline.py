@@ -323,7 +323,7 @@ class OperatedPipeline:
             good = good + 1 if found["severity"] == "ok" else 0
             if said[-2:-1] != said[-1:]:
                 since = time.monotonic()
-            elif found["verdict"] == VerdictKey.CONSUMER_FLAPPING:  # about the restarts of the repair
+            elif found["verdict"] == VerdictKey.CONNECTOR_FLAPPING:  # about the restarts of the repair
                 self.forget()
             elif not good and commands not in self._pasted and time.monotonic() - since > STEADY_SECONDS:
                 self.paste(commands)

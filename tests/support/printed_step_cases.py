@@ -212,7 +212,7 @@ def paused(p: OperatedPipeline, follow: Follow) -> None:
     follow()
 
 
-@case(Key.CONSUMER_DOWN, CAPTURED, Mode.CONNECTOR)
+@case(Key.CONNECTOR_DOWN, CAPTURED, Mode.CONNECTOR)
 def deleted(p: OperatedPipeline, follow: Follow) -> None:
     stop_connector(p)
     delete_connector(p)
@@ -329,7 +329,7 @@ def heartbeat_table_left_out(p: OperatedPipeline, follow: Follow) -> None:
     assert p.status()["tick"]["allowed"]
 
 
-@case(Key.CONSUMER_FROZEN, CAPTURED, person="gets no answer from Connect, and restarts the worker")
+@case(Key.CONNECTOR_FROZEN, CAPTURED, person="gets no answer from Connect, and restarts the worker")
 def worker_frozen(p: OperatedPipeline, follow: Follow) -> None:
     p.set(wal_sender_timeout="0")  # or the server soon ends the session
     p.lower(frozen=15.0)
@@ -337,7 +337,7 @@ def worker_frozen(p: OperatedPipeline, follow: Follow) -> None:
         follow()
 
 
-@case(Key.CONSUMER_FLAPPING, CAPTURED, person="finds in the log who ends the sessions, and stops that")
+@case(Key.CONNECTOR_FLAPPING, CAPTURED, person="finds in the log who ends the sessions, and stops that")
 def sessions_ended_again_and_again(p: OperatedPipeline, follow: Follow) -> None:
     def end_once_seen() -> None:
         if p.status()["slot"]["active"]:

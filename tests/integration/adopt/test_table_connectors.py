@@ -106,7 +106,7 @@ def test_verdicts(existing: ExistingOutbox) -> None:
         conn.execute("SELECT pg_advisory_lock(1)")
         existing.client.put_config(name, config)
         assert expect(existing, "snapshot_running")["severity"] == "ok"
-        assert "consumer_down" not in json.dumps(look(existing, "status"))
+        assert "connector_down" not in json.dumps(look(existing, "status"))
     write = "INSERT INTO inventory.customers (name) VALUES ('new')"
     fill = "INSERT INTO other (filler) SELECT repeat('x', 1000) FROM generate_series(1, 700)"
     catalog = existing.sql(CATALOG)
@@ -137,7 +137,7 @@ def test_verdicts(existing: ExistingOutbox) -> None:
         name, {**config, "value.converter": "org.apache.kafka.connect.converters.ByteArrayConverter"}
     )
     assert expect(existing, "task_failed", meanwhile=write)["severity"] == "critical"
-    expect(existing, "consumer_down", "--slot", name)
+    expect(existing, "connector_down", "--slot", name)
     existing.sql("SELECT pg_drop_replication_slot(%s)", name)
     assert "deleted in the gap" in expect(existing, "slot_missing")["next_step"]["advice"]
     take_a_new_snapshot(existing, config)

@@ -80,12 +80,12 @@ def test_a_changed_filter_is_found_and_the_remedy_restores_it(sharded: Site, row
 def test_the_watch_sees_the_filter_of_its_shard(sharded: Site) -> None:
     shard = sharded.definition.shards[1]
     with sharded.admin() as conn, Sampler.of(shard, only_postgres=True) as sampler:
-        assert verdict(sampler.take(longest_seconds=PATIENCE_SECONDS)).key == "consumer_down"
+        assert verdict(sampler.take(longest_seconds=PATIENCE_SECONDS)).key == "connector_down"
         conn.execute(f"ALTER PUBLICATION {shard.postgres.publication} SET TABLE outbox WHERE (position > 9)")
         found = verdict(sampler.take())
         assert found.key == "table_not_published"
         conn.execute(shlex.split(found.next_step.commands[0])[-1])
-        assert verdict(sampler.take()).key == "consumer_down"
+        assert verdict(sampler.take()).key == "connector_down"
 
 
 def test_an_outdated_definition_creates_no_slot_and_admits_no_relay(sharded: Site) -> None:

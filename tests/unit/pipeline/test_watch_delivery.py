@@ -131,7 +131,7 @@ def test_a_stale_proof_is_a_warning(sample: Sample) -> None:
 
 def test_a_fault_that_stops_delivery_explains_a_stale_proof() -> None:
     answer = verdict(down(with_standing(HEALTHY, proven_at=NOW - 301)))
-    assert (answer.key, answer.findings) == (VerdictKey.CONSUMER_DOWN, ())
+    assert (answer.key, answer.findings) == (VerdictKey.CONNECTOR_DOWN, ())
 
 
 @pytest.mark.parametrize(

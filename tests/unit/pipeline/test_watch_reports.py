@@ -108,7 +108,7 @@ def orphan_on_the_demoted_node() -> list[Sample]:
         (restart_lsn_stands_still, VerdictKey.PINNED_BY_TRANSACTION, Severity.CRITICAL),
         (catalog_held_for_weeks, VerdictKey.CATALOG_XMIN_OLD, Severity.CRITICAL),
         (standby_feedback_bloats_the_table, VerdictKey.OUTBOX_NOT_VACUUMABLE, Severity.WARNING),
-        (replicas_that_cannot_connect, VerdictKey.CONSUMER_DOWN, Severity.CRITICAL),
+        (replicas_that_cannot_connect, VerdictKey.CONNECTOR_DOWN, Severity.CRITICAL),
         (lost_and_nobody_notices, VerdictKey.SLOT_LOST, Severity.CRITICAL),
         (orphan_on_the_demoted_node, VerdictKey.FAILOVER_NOT_READY, Severity.WARNING),
     ],

@@ -319,7 +319,7 @@ def test_the_effects_of_the_verdict_take_one_line_and_the_forecast_is_given_once
     assert headlines.remarks(verdict) == headlines.Remarks(
         "Kafka Connect cannot be reached. Nothing is reading the slot", (), ()
     )
-    assert [found.code for found in verdict.findings] == ["connect_unreachable", "consumer_down"]
+    assert [found.code for found in verdict.findings] == ["connect_unreachable", "connector_down"]
     causes = " ".join([verdict.cause, *(found.cause for found in verdict.findings)])
     assert (causes.count("will be invalidated"), causes.count("of WAL waiting")) == (1, 1)
 

@@ -56,13 +56,13 @@ def test_a_silent_consumer_is_frozen_and_not_a_dead_sink() -> None:
         with_outbox(later(HEALTHY, s, wal=s * MIB, reply=False), inserted=5000 + s) for s in range(0, 45, 5)
     ]
     answer = verdict(*(with_connect(s, offset_lsn=WAL - 1000) for s in frozen))
-    assert (answer.key, answer.severity) == (VerdictKey.CONSUMER_FROZEN, Severity.WARNING)
+    assert (answer.key, answer.severity) == (VerdictKey.CONNECTOR_FROZEN, Severity.WARNING)
     assert VerdictKey.SINK_NOT_ACKING not in outranked(answer)
 
 
 def test_a_frozen_consumer_explains_that_connect_does_not_answer() -> None:
     answer = verdict(with_sender(replace(HEALTHY, connect=CONNECT_GONE), reply_at=NOW - 45))
-    assert answer.key is VerdictKey.CONSUMER_FROZEN
+    assert answer.key is VerdictKey.CONNECTOR_FROZEN
     assert VerdictKey.CONNECT_UNREACHABLE in outranked(answer)
 
 
@@ -78,7 +78,7 @@ def test_a_client_whose_clock_is_wrong_is_not_frozen() -> None:
 def test_a_long_wal_sender_timeout_makes_silence_normal() -> None:
     slow = with_settings(HEALTHY, wal_sender_timeout=300.0)
     assert verdict(with_sender(slow, reply_at=NOW - 100)).key is VerdictKey.HEALTHY
-    assert verdict(with_sender(slow, reply_at=NOW - 200)).key is VerdictKey.CONSUMER_FROZEN
+    assert verdict(with_sender(slow, reply_at=NOW - 200)).key is VerdictKey.CONNECTOR_FROZEN
 
 
 def test_spilling_again_and_again_is_a_decode_loop() -> None:
@@ -97,7 +97,7 @@ def test_a_loop_outranks_the_gap_between_two_rounds() -> None:
     rounds = [with_slot(down(later(HEALTHY, 20 * n)), spill_bytes=n * 50 * MIB) for n in range(4)]
     answer = verdict(*rounds)
     assert answer.key is VerdictKey.DECODE_LOOP
-    assert VerdictKey.CONSUMER_DOWN in outranked(answer)
+    assert VerdictKey.CONNECTOR_DOWN in outranked(answer)
 
 
 def test_one_large_transaction_spills_in_one_session_and_is_no_loop() -> None:
@@ -121,14 +121,14 @@ def killed(every: int, times: int, lasts: int, until: int) -> list[Sample]:
 @pytest.mark.parametrize("last", [145, 150, 155, 160, 165, 170])
 def test_a_consumer_that_is_killed_again_and_again_is_one_verdict(last: int) -> None:
     answer = verdict(*killed(30, 100, 15, last))
-    assert (answer.key, answer.severity) == (VerdictKey.CONSUMER_FLAPPING, Severity.WARNING)
+    assert (answer.key, answer.severity) == (VerdictKey.CONNECTOR_FLAPPING, Severity.WARNING)
     assert "4 times" in answer.cause or "5 times" in answer.cause
 
 
 def test_sessions_of_an_earlier_incident_do_not_count() -> None:
     assert verdict(*killed(30, 5, 15, 600)).key is VerdictKey.HEALTHY
     assert verdict(*killed(30, 5, 15, 1500), down(later(HEALTHY, 1505, wal=1500 * 1000))).key is (
-        VerdictKey.CONSUMER_DOWN
+        VerdictKey.CONNECTOR_DOWN
     )
 
 
@@ -221,7 +221,7 @@ def test_kafka_gone_explains_that_connect_and_the_slot_are_gone_too() -> None:
     """A worker keeps its state in Kafka: without it, REST hangs and the task ends (seen on 4.3.1)."""
     answer = verdict(replace(down(), connect=CONNECT_GONE, kafka=KAFKA_GONE))
     assert answer.key is VerdictKey.KAFKA_UNREACHABLE
-    assert outranked(answer) == {VerdictKey.CONNECT_UNREACHABLE, VerdictKey.CONSUMER_DOWN}
+    assert outranked(answer) == {VerdictKey.CONNECT_UNREACHABLE, VerdictKey.CONNECTOR_DOWN}
 
 
 def test_a_ticker_that_just_came_has_not_waited_since_the_last_watch() -> None:

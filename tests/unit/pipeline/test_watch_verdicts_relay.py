@@ -148,7 +148,7 @@ def test_a_switch_that_was_broken_off_is_to_be_finished(relay: RelaySample, slot
     answer = verdict(with_connect(sample, state="STOPPED", tasks=()))
     assert (answer.key, answer.severity) == (VerdictKey.SWITCH_UNFINISHED, Severity.CRITICAL)
     assert answer.next_step.command_line == step
-    assert not outranked(answer) & {"slot_missing", "connector_stopped", "consumer_down"}
+    assert not outranked(answer) & {"slot_missing", "connector_stopped", "connector_down"}
 
 
 def test_a_switch_that_runs_is_no_fault() -> None:

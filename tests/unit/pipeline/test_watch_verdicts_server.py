@@ -304,7 +304,7 @@ def test_the_more_urgent_speaks_first_and_then_the_more_exact() -> None:
     assert answer.key is VerdictKey.CATALOG_XMIN_OLD  # critical
     assert [finding.code for finding in answer.findings] == [
         VerdictKey.CONNECTOR_STOPPED,
-        VerdictKey.CONSUMER_DOWN,
+        VerdictKey.CONNECTOR_DOWN,
     ]
 
 

@@ -64,7 +64,7 @@ def test_a_slot_with_a_reason_is_lost(reason: str) -> None:
     answer = verdict(with_slot(down(), wal_status="lost", invalidation_reason=reason))
     assert (answer.key, answer.severity) == (VerdictKey.SLOT_LOST, Severity.CRITICAL)
     assert reason in answer.cause
-    assert VerdictKey.CONSUMER_DOWN not in outranked(answer)  # that a lost slot has no consumer is no news
+    assert VerdictKey.CONNECTOR_DOWN not in outranked(answer)  # that a lost slot has no consumer is no news
 
 
 def test_a_slot_lost_before_17_has_its_reason_from_its_position() -> None:
@@ -96,7 +96,7 @@ def test_unreserved_is_the_rescue_window() -> None:
     assert (answer.key, answer.severity) == (VerdictKey.RESCUE_WINDOW, Severity.CRITICAL)
     assert "600MB" in str(answer.next_step)
     assert "pg_reload_conf" in str(answer.next_step)
-    assert VerdictKey.CONSUMER_DOWN in outranked(answer)
+    assert VerdictKey.CONNECTOR_DOWN in outranked(answer)
 
 
 def test_extended_is_no_rescue_window() -> None:
@@ -216,7 +216,7 @@ def test_a_failed_task_hides_behind_a_running_connector() -> None:
     answer = verdict(with_connect(down(), tasks=(TaskSample(0, "FAILED", "FATAL: password authentication"),)))
     assert (answer.key, answer.severity) == (VerdictKey.TASK_FAILED, Severity.CRITICAL)
     assert "password authentication" in answer.cause
-    assert VerdictKey.CONSUMER_DOWN in outranked(answer)
+    assert VerdictKey.CONNECTOR_DOWN in outranked(answer)
 
 
 def test_a_failed_connector_without_tasks_counts_too() -> None:
@@ -242,7 +242,7 @@ def test_what_was_done_on_purpose_is_called_so(state: str, key: VerdictKey) -> N
 def test_connect_gone_and_slot_free_is_connect_unreachable() -> None:
     answer = verdict(replace(down(), connect=CONNECT_GONE))
     assert (answer.key, answer.severity) == (VerdictKey.CONNECT_UNREACHABLE, Severity.WARNING)
-    assert VerdictKey.CONSUMER_DOWN in outranked(answer)
+    assert VerdictKey.CONNECTOR_DOWN in outranked(answer)
     assert answer.unseen == (CONNECT_GONE,)
 
 
@@ -265,11 +265,11 @@ def test_connect_gone_while_the_slot_is_in_use_says_that_events_flow() -> None:
         (None, "status is unavailable"),
     ],
 )
-def test_a_free_slot_without_better_reason_is_consumer_down(
+def test_a_free_slot_without_better_reason_is_connector_down(
     connect: ConnectSample | None, words: str
 ) -> None:
     answer = verdict(replace(down(), connect=connect))
-    assert (answer.key, answer.severity) == (VerdictKey.CONSUMER_DOWN, Severity.WARNING)
+    assert (answer.key, answer.severity) == (VerdictKey.CONNECTOR_DOWN, Severity.WARNING)
     assert words in answer.cause
 
 

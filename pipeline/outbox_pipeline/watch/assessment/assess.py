@@ -13,7 +13,7 @@ from outbox_pipeline.watch.past.history import History, remember
 from outbox_pipeline.watch.past.trend import TrendPoint
 from outbox_pipeline.watch.rules import (
     Rule,
-    consumer,
+    connector,
     delivery,
     groups,
     live_shards,
@@ -46,28 +46,28 @@ RULES: tuple[Rule, ...] = (
     slot.publication_missing,
     slot.table_missing,
     slot.table_not_published,
-    consumer.slot_taken,  # before the offset: nothing can be recovered while another process holds the slot
+    connector.slot_taken,  # before the offset: nothing can be recovered while another process holds the slot
     slot.offset_ahead_of_slot,
     slot.history_diverged,
     slot.offset_behind_slot,
     slot.offset_unreadable,
     server.postgres_unreachable,
-    consumer.message_too_large,
-    consumer.task_failed,
-    consumer.connector_stopped,
-    consumer.connector_paused,
-    consumer.consumer_frozen,
-    consumer.decode_loop,
-    consumer.consumer_flapping,
-    consumer.sink_not_acking,
+    connector.message_too_large,
+    connector.task_failed,
+    connector.connector_stopped,
+    connector.connector_paused,
+    connector.connector_frozen,
+    connector.decode_loop,
+    connector.connector_flapping,
+    connector.sink_not_acking,
     server.kafka_unreachable,  # before Connect, which keeps its state in Kafka and does not answer without it
-    consumer.connect_unreachable,
-    consumer.consumer_down,
+    connector.connect_unreachable,
+    connector.connector_down,
     delivery.configuration_drift,
     delivery.events_missing,  # after the faults that exist now
     server.failover_not_ready,
     pins.pinned_by_transaction,
-    consumer.heartbeat_missing,
+    connector.heartbeat_missing,
     groups.records_expired,
     groups.group_stopped,
     groups.group_lagging,
@@ -83,7 +83,7 @@ RULES: tuple[Rule, ...] = (
     webhooks.webhook_lagging,
     delivery.proof_stale,
     tables.snapshot_running,
-    consumer.catching_up,
+    connector.catching_up,
 )
 
 # While the relay publishes there is no slot, and the connector is stopped on purpose.
@@ -242,7 +242,7 @@ def _unseen_webhooks(facts: Facts) -> tuple[Unseen, ...]:
 
 
 def _unseen_holder(facts: Facts) -> tuple[str, ...]:
-    note = consumer.unknown_holder(facts)
+    note = connector.unknown_holder(facts)
     return (note,) if note else ()
 
 

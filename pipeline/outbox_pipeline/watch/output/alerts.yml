@@ -49,7 +49,7 @@ groups:
           runbook: outboxctl runbook OutboxTimeRunsOutSoon
 
       - alert: OutboxDeliveryStopped
-        expr: max by (pipeline, shard) (outbox_verdict{pipeline="$pipeline", key=~"task_failed|message_too_large|consumer_down|consumer_frozen|sink_not_acking|kafka_unreachable|connect_unreachable|slot_taken|decode_loop|consumer_flapping|postgres_unreachable"}) == 1
+        expr: max by (pipeline, shard) (outbox_verdict{pipeline="$pipeline", key=~"task_failed|message_too_large|connector_down|connector_frozen|sink_not_acking|kafka_unreachable|connect_unreachable|slot_taken|decode_loop|connector_flapping|postgres_unreachable"}) == 1
         for: 5m
         labels: {severity: critical}
         annotations:

@@ -58,9 +58,9 @@ _BY_STAGE: dict[str, dict[str, str]] = {
         VerdictKey.SNAPSHOT_RUNNING: "The connector is taking a snapshot",
         VerdictKey.CONNECTOR_PAUSED: "The connector is paused",
         VerdictKey.CONNECTOR_STOPPED: "The connector is stopped",
-        VerdictKey.CONSUMER_DOWN: "Nothing is reading the slot",
-        VerdictKey.CONSUMER_FLAPPING: "The connector keeps reconnecting",
-        VerdictKey.CONSUMER_FROZEN: "The connector has stopped responding",
+        VerdictKey.CONNECTOR_DOWN: "Nothing is reading the slot",
+        VerdictKey.CONNECTOR_FLAPPING: "The connector keeps reconnecting",
+        VerdictKey.CONNECTOR_FROZEN: "The connector has stopped responding",
         VerdictKey.CONNECT_UNREACHABLE: "Kafka Connect cannot be reached",
         VerdictKey.OFFSET_AHEAD_OF_SLOT: "The stored offset is ahead of the slot",
         VerdictKey.OFFSET_BEHIND_SLOT: "The stored offset is behind the slot",
@@ -90,7 +90,7 @@ _BY_STAGE: dict[str, dict[str, str]] = {
 HEADLINES = {key: sentence for sentences in _BY_STAGE.values() for key, sentence in sentences.items()}
 STAGE_KINDS = {key: kind for kind, sentences in _BY_STAGE.items() for key in sentences if kind}
 
-_UNREAD = frozenset({VerdictKey.CONSUMER_DOWN, VerdictKey.HEARTBEAT_MISSING})
+_UNREAD = frozenset({VerdictKey.CONNECTOR_DOWN, VerdictKey.HEARTBEAT_MISSING})
 _NO_TASK = _UNREAD | {VerdictKey.TASK_FAILED, VerdictKey.SINK_NOT_ACKING}
 _RELAY_WAITS = frozenset({VerdictKey.RELAY_NOT_RUNNING, VerdictKey.RELAY_BEHIND})
 _NO_KAFKA = _UNREAD | _RELAY_WAITS | {VerdictKey.KAFKA_UNREACHABLE, VerdictKey.CONNECT_UNREACHABLE}
@@ -102,14 +102,14 @@ _SAME_CAUSE: dict[str, frozenset[VerdictKey]] = {
     VerdictKey.SLOT_TAKEN: _NO_TASK,
     VerdictKey.OFFSET_BEHIND_SLOT: _NO_TASK,
     VerdictKey.OFFSET_UNREADABLE: _NO_TASK,
-    VerdictKey.PUBLICATION_MISSING: _NO_TASK | {VerdictKey.CONSUMER_FLAPPING},
+    VerdictKey.PUBLICATION_MISSING: _NO_TASK | {VerdictKey.CONNECTOR_FLAPPING},
     VerdictKey.MESSAGE_TOO_LARGE: _NO_TASK,
     VerdictKey.TASK_FAILED: _UNREAD,
     VerdictKey.CONNECTOR_STOPPED: _UNREAD,
     VerdictKey.CONNECTOR_PAUSED: _UNREAD | {VerdictKey.SINK_NOT_ACKING},
-    VerdictKey.CONSUMER_FROZEN: _UNREAD | {VerdictKey.CONNECT_UNREACHABLE},
-    VerdictKey.DECODE_LOOP: _UNREAD | {VerdictKey.CONSUMER_FLAPPING},
-    VerdictKey.CONSUMER_FLAPPING: _UNREAD,
+    VerdictKey.CONNECTOR_FROZEN: _UNREAD | {VerdictKey.CONNECT_UNREACHABLE},
+    VerdictKey.DECODE_LOOP: _UNREAD | {VerdictKey.CONNECTOR_FLAPPING},
+    VerdictKey.CONNECTOR_FLAPPING: _UNREAD,
     VerdictKey.CONNECT_UNREACHABLE: _UNREAD,
     VerdictKey.SINK_NOT_ACKING: _NO_KAFKA,
     VerdictKey.KAFKA_UNREACHABLE: _NO_KAFKA,

@@ -31,11 +31,11 @@ NOT_DELIVERING = frozenset(
         VerdictKey.TASK_FAILED,
         VerdictKey.CONNECTOR_STOPPED,
         VerdictKey.CONNECTOR_PAUSED,
-        VerdictKey.CONSUMER_FROZEN,
+        VerdictKey.CONNECTOR_FROZEN,
         VerdictKey.DECODE_LOOP,
-        VerdictKey.CONSUMER_FLAPPING,
+        VerdictKey.CONNECTOR_FLAPPING,
         VerdictKey.CONNECT_UNREACHABLE,
-        VerdictKey.CONSUMER_DOWN,
+        VerdictKey.CONNECTOR_DOWN,
         VerdictKey.SINK_NOT_ACKING,
     }
 )

@@ -20,7 +20,7 @@ STEPS_OF_A_SWITCH = frozenset(
         VerdictKey.SLOT_MISSING,
         VerdictKey.CONNECTOR_STOPPED,
         VerdictKey.CONNECTOR_PAUSED,
-        VerdictKey.CONSUMER_DOWN,
+        VerdictKey.CONNECTOR_DOWN,
         VerdictKey.CATCHING_UP,
     }
 )

@@ -9,7 +9,7 @@ from outbox_connectors.findings import Finding, NextStep, Severity
 from outbox_pipeline.servers.positions import show_slot
 from outbox_pipeline.servers.shell_commands import NEW_SNAPSHOT
 from outbox_pipeline.watch.estimates.facts import Facts
-from outbox_pipeline.watch.rules import Rule, consumer, pins, server, slot, slot_title, time_left, waiting
+from outbox_pipeline.watch.rules import Rule, connector, pins, server, slot, slot_title, time_left, waiting
 from outbox_pipeline.watch.rules.formatting import duration, number, size
 from outbox_pipeline.watch.rules.slot_and_offset import snapshot_session
 from outbox_pipeline.watch.verdict import VerdictKey
@@ -53,13 +53,15 @@ def snapshot_running(facts: Facts) -> Finding | None:
 def reader_stands(facts: Facts) -> Finding | None:
     """Report a slot that does not advance, without assuming what kind of program reads it."""
     found = (
-        consumer.consumer_down(facts) or consumer.sink_not_acking(facts) or consumer.heartbeat_missing(facts)
+        connector.connector_down(facts)
+        or connector.sink_not_acking(facts)
+        or connector.heartbeat_missing(facts)
     )
     if found is None or facts.slot is None or facts.postgres is None:
         return None
     still = duration(facts.confirmed_still)
     words, advice = {
-        VerdictKey.CONSUMER_DOWN: (
+        VerdictKey.CONNECTOR_DOWN: (
             "has no reader",
             "start its reader, or ask its owner whether it may be dropped",
         ),
@@ -96,18 +98,18 @@ _OF_THE_SERVER: tuple[Rule, ...] = (
 # In the order of `assess.RULES`.
 RULES: dict[Capture, tuple[Rule, ...]] = {
     Capture.TABLES: (
-        *(slot_lost, slot.slot_foreign, slot.rescue_window, publication_missing, consumer.slot_taken),
+        *(slot_lost, slot.slot_foreign, slot.rescue_window, publication_missing, connector.slot_taken),
         *(slot.offset_ahead_of_slot, slot.history_diverged, slot.offset_behind_slot, slot.offset_unreadable),
-        *(server.postgres_unreachable, consumer.message_too_large, consumer.task_failed),
-        *(consumer.connector_stopped, consumer.connector_paused, consumer.consumer_frozen),
-        *(consumer.decode_loop, consumer.consumer_flapping, consumer.sink_not_acking),
-        *(server.kafka_unreachable, consumer.connect_unreachable, consumer.consumer_down),
-        *(server.failover_not_ready, pins.pinned_by_transaction, consumer.heartbeat_missing),
-        *(*_OF_THE_SERVER, snapshot_running, consumer.catching_up),
+        *(server.postgres_unreachable, connector.message_too_large, connector.task_failed),
+        *(connector.connector_stopped, connector.connector_paused, connector.connector_frozen),
+        *(connector.decode_loop, connector.connector_flapping, connector.sink_not_acking),
+        *(server.kafka_unreachable, connector.connect_unreachable, connector.connector_down),
+        *(server.failover_not_ready, pins.pinned_by_transaction, connector.heartbeat_missing),
+        *(*_OF_THE_SERVER, snapshot_running, connector.catching_up),
     ),
     Capture.UNKNOWN: (
-        *(slot_lost, slot.rescue_window, server.postgres_unreachable, consumer.consumer_frozen),
-        *(consumer.decode_loop, consumer.consumer_flapping, reader_stands, server.failover_not_ready),
+        *(slot_lost, slot.rescue_window, server.postgres_unreachable, connector.connector_frozen),
+        *(connector.decode_loop, connector.connector_flapping, reader_stands, server.failover_not_ready),
         *(pins.pinned_by_transaction, *_OF_THE_SERVER),
     ),
 }

@@ -1,8 +1,4 @@
-"""Rules that detect a failed, stopped, hung or unexpected consumer of the replication slot.
-
-In this module, "consumer" means the process that reads the slot, normally the connector. Kafka's consumer
-groups are covered by `rules.groups`.
-"""
+"""Rules that detect a failed, stopped or hung connector, or another process on its slot."""
 
 from __future__ import annotations
 
@@ -168,14 +164,16 @@ def _on_purpose(facts: Facts, state: str, key: VerdictKey, words: str) -> Findin
         return None
     return Finding(
         key,
-        urgency(facts, Severity.WARNING, down_seconds(facts)),  # never below consumer_down, which it explains
+        urgency(
+            facts, Severity.WARNING, down_seconds(facts)
+        ),  # never below connector_down, which it explains
         f"connector {facts.names.connector} {words}{waiting(facts)}{time_left(facts)}",
         RESUME,
         evidence={"connector_state": connect.state, "worker": connect.worker},
     )
 
 
-def consumer_frozen(facts: Facts) -> Finding | None:
+def connector_frozen(facts: Facts) -> Finding | None:
     """Report a connector that holds the slot but no longer answers: it hangs, or the network is down."""
     slot, sender, postgres = facts.slot, facts.sender, facts.postgres
     if slot is None or sender is None or postgres is None or sender.reply_at is None:
@@ -189,7 +187,7 @@ def consumer_frozen(facts: Facts) -> Finding | None:
         f"; the server ends the connection after wal_sender_timeout ({duration(timeout)})" if timeout else ""
     )
     return Finding(
-        VerdictKey.CONSUMER_FROZEN,
+        VerdictKey.CONNECTOR_FROZEN,
         urgency(facts, Severity.WARNING, silent),
         f"the consumer of slot {slot.name} (process {sender.pid}, {sender.application or 'unknown'}, "
         f"from {sender.client or 'this host'}) has not answered for {duration(silent)}: its process "
@@ -265,7 +263,7 @@ def decode_loop(facts: Facts) -> Finding | None:
     )
 
 
-def consumer_flapping(facts: Facts) -> Finding | None:
+def connector_flapping(facts: Facts) -> Finding | None:
     """Report a connector that keeps losing and reacquiring the slot, even if it is connected right now."""
     slot = facts.slot
     if slot is None or slot.lost or facts.is_copy:
@@ -275,7 +273,7 @@ def consumer_flapping(facts: Facts) -> Finding | None:
         return None
     moved = facts.confirmed_still < restarts.seconds
     return Finding(
-        VerdictKey.CONSUMER_FLAPPING,
+        VerdictKey.CONNECTOR_FLAPPING,
         urgency(facts, Severity.WARNING, facts.confirmed_still),
         f"slot {slot.name} was acquired {restarts.sessions} times within {duration(restarts.seconds)}: its "
         "consumer is being stopped or is failing again and again, "
@@ -305,7 +303,7 @@ def connect_unreachable(facts: Facts) -> Finding | None:
     )
 
 
-def consumer_down(facts: Facts) -> Finding | None:
+def connector_down(facts: Facts) -> Finding | None:
     """Report that no process uses the slot."""
     slot, connect = facts.slot, facts.connect
     if slot is None or slot.active or slot.lost or facts.is_copy or snapshot_session(facts):
@@ -314,7 +312,7 @@ def consumer_down(facts: Facts) -> Finding | None:
     why, step = _why_down(connect, facts.names.connector)
     seconds = f" for {duration(down)}" if down >= 1 else ""
     return Finding(
-        VerdictKey.CONSUMER_DOWN,
+        VerdictKey.CONNECTOR_DOWN,
         urgency(facts, Severity.WARNING, down),
         f"nobody has used slot {slot.name}{seconds}: {why}{waiting(facts)}{time_left(facts)}",
         step,
@@ -445,7 +443,7 @@ def unacknowledged_seconds(facts: Facts) -> float:
 
 def silent(facts: Facts) -> bool:
     """Return whether the connector has stopped sending status updates to PostgreSQL."""
-    return consumer_frozen(facts) is not None
+    return connector_frozen(facts) is not None
 
 
 def ticking(facts: Facts) -> bool:
