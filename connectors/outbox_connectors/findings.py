@@ -92,3 +92,15 @@ class Finding:
     kind: FindingKind | None = None
     assumes: tuple[str, ...] = ()
     any_format: bool = False
+
+    def document(self) -> dict[str, object]:
+        """Return the finding as JSON, in the one shape that every command prints."""
+        return {
+            "code": self.code,
+            "severity": self.severity.value,
+            "kind": self.kind,
+            "cause": self.cause,
+            "next_step": self.next_step.document(),
+            "source": self.source,
+            "evidence": dict(self.evidence),
+        }

@@ -15,6 +15,7 @@ from pathlib import Path
 import outbox_consumers
 from outbox_connectors.definition_file import loading
 from outbox_connectors.errors import ExitCode
+from outbox_connectors.findings import Finding, Severity
 from outbox_consumers.durable.counters import WorkCounters
 from outbox_consumers.durable.health import MonitoredWorker
 from outbox_consumers.inbox import job_tables, schema
@@ -295,6 +296,7 @@ STATUS_FIELDS = {
     "verdict",
     "webhooks",
 }
+FINDING_FIELDS = {"code", "severity", "kind", "cause", "next_step", "source", "evidence"}
 AUDIT_FIELDS = {
     "applied",
     "delivered",
@@ -410,6 +412,12 @@ def test_json_of_plan() -> None:
 def test_json_of_status() -> None:
     answer = watched()
     assert set(document.status(answer.facts, answer.verdict)) == STATUS_FIELDS
+
+
+def test_json_of_a_finding() -> None:
+    found = Finding("slot_lost", Severity.CRITICAL, "slot shop is lost").document()
+    assert set(found) == FINDING_FIELDS
+    assert found["next_step"] == {"advice": "", "commands": []}
 
 
 def test_json_of_audit() -> None:

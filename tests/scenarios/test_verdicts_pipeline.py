@@ -220,7 +220,7 @@ def _let_the_log_pass_the_stored_offset(scene: Scene) -> None:
     scene.expect(VerdictKey.HISTORY_DIVERGED)
     assert scene.await_status(VerdictKey.HISTORY_DIVERGED)["exit"] == 5
     shown = json.loads(scene.outboxctl("--json", "connectors", "offsets", "show").stdout)
-    assert shown["verdicts"][0]["code"] == "history_diverged"
+    assert shown["findings"][0]["code"] == "history_diverged"
     refused = scene.outboxctl("connectors", "resume", "--wait", "0")
     assert refused.returncode == 7, refused.stdout
     assert "from before the server was restored" in refused.stderr

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 from collections.abc import Sequence
-from dataclasses import asdict
 from pathlib import Path
 from typing import Any
 
@@ -212,12 +211,12 @@ def _session(database: str | None, admin: str) -> Connection:
 def _print(invocation: Invocation, result: AdoptionReport, text: str, *, written: bool) -> None:
     if invocation.json:
         output.json_document(
-            {**asdict(result), "file": str(invocation.file), "written": written, "content": text}
+            {**result.document(), "file": str(invocation.file), "written": written, "content": text}
         )
         return
     unsafe = []
     for risk in result.unsafe:
-        unsafe += [risk.cause, *(f"  apply: {change}" for change in risk.changes)]
+        unsafe += [risk.cause, *(f"  apply: {change}" for change in report.changes_of(risk))]
         unsafe += [f"  do: {risk.next_step}"] if risk.next_step else []
     _print_part("same: nothing changes for consumers", result.same)
     _print_part("unsafe: can lose events, stop delivery or expose data today", unsafe)

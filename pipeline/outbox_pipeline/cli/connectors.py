@@ -163,7 +163,10 @@ def validate(
                 invocation, target.name, config, everything, "Connect's REST API is read-only"
             )
     if invocation.json:
-        document = {"errors": _error_documents(plan.errors), "findings": _finding_documents(plan.findings)}
+        document = {
+            "errors": _error_documents(plan.errors),
+            "findings": [found.document() for found in plan.findings],
+        }
         output.json_document({"connector": plan.name, **document})
     else:
         _show_errors(plan.errors)
@@ -184,7 +187,7 @@ def _validate_alone(
     plan = registration.unregistered(given, config)
     if invocation.json:
         output.json_document(
-            {"connector": given, "errors": [], "findings": _finding_documents(plan.findings)}
+            {"connector": given, "errors": [], "findings": [found.document() for found in plan.findings]}
         )
     else:
         _show_findings(plan, everything=everything)
@@ -417,20 +420,6 @@ def _error_documents(errors: Sequence[FieldError]) -> list[dict[str, str]]:
     return [{"field": error.field, "message": error.message} for error in errors]
 
 
-def _finding_documents(findings: Sequence[checks.Finding]) -> list[dict[str, str | None]]:
-    return [
-        {
-            "code": f.code,
-            "severity": f.severity,
-            "kind": f.kind,
-            "cause": f.cause,
-            "remedy": str(f.next_step),
-            "source": f.source,
-        }
-        for f in findings
-    ]
-
-
 def _plan_document(plan: Registration, dry_run: bool) -> dict[str, Any]:
     return {
         "connector": plan.name,
@@ -438,5 +427,5 @@ def _plan_document(plan: Registration, dry_run: bool) -> dict[str, Any]:
         "dry_run": dry_run,
         "changes": [{"field": c.field, "have": c.have, "want": c.want} for c in plan.changes],
         "errors": _error_documents(plan.errors),
-        "findings": _finding_documents(plan.findings),
+        "findings": [found.document() for found in plan.findings],
     }

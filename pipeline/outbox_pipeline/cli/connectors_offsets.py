@@ -222,10 +222,7 @@ def _document(name: str, positions: Positions, verdicts: tuple[Finding, ...]) ->
         "offset": _offset_document(positions.offset),
         "slot": _slot_document(positions.slot_name, positions.slot),
         "log_end": lsn.text(positions.log_end),
-        "verdicts": [
-            {"code": v.code, "severity": v.severity, "cause": v.cause, "next_step": v.next_step.document()}
-            for v in verdicts
-        ],
+        "findings": [found.document() for found in verdicts],
     }
 
 

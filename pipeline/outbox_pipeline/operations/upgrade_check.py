@@ -61,15 +61,7 @@ class UpgradeReport:
             "target": self.target,
             "phase": self.phase,
             "severity": self.severity,
-            "findings": [
-                {
-                    "code": one.code,
-                    "severity": one.severity,
-                    "cause": one.cause,
-                    "next_step": one.next_step.document(),
-                }
-                for one in self.findings
-            ],
+            "findings": [found.document() for found in self.findings],
             "next_step": self.next_step,
         }
 

@@ -77,17 +77,7 @@ class Report:
         """Return the JSON document of `outboxctl doctor --json`."""
         return {
             "severity": self.severity.value,
-            "findings": [
-                {
-                    "code": found.code,
-                    "severity": found.severity.value,
-                    "kind": found.kind,
-                    "cause": found.cause,
-                    "remedy": str(found.next_step),
-                    "source": found.source,
-                }
-                for found in self.findings
-            ],
+            "findings": [found.document() for found in self.findings],
             "unseen": list(self.unseen),
         }
 

@@ -79,7 +79,7 @@ def _adopt(existing: ExistingOutbox) -> None:
     assert existing.client.config(existing.name) == before
     assert "newest records equal those that the relay would write" in report["same"][-1]
 
-    announced = [change for risk in report["unsafe"] for change in risk["changes"]]
+    announced = [change for risk in report["unsafe"] for change in risk["evidence"].get("changes", ())]
     objects = existing.run("--json", "plan", exits=ExitCode.DIFFERENT).document()["objects"]
     assert {one["kind"] for one in objects if one["state"] != "present"} == {
         "table",

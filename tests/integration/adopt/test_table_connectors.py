@@ -17,6 +17,7 @@ from fixtures.existing_outbox import ExistingOutbox, tables_connector
 from fixtures.verdicts import QUICK
 from outbox_connectors.connector.record_format import JSON_CONVERTER
 from outbox_connectors.errors import ExitCode
+from outbox_connectors.findings import NextStep
 from outbox_pipeline.cli import status
 from support.free_port import free_port
 from support.pages import blocks, read
@@ -70,13 +71,13 @@ def expect(existing: ExistingOutbox, key: str, *options: str, meanwhile: str = "
             else look(existing, *arguments)
         )
         assert "error" not in found
-        said = [{**found, "key": found["verdict"]}, *found["findings"]]
+        said = [{**found, "code": found["verdict"]}, *found["findings"]]
         assert not [one for one in said if ONLY_FOR_AN_OUTBOX.search(f"{one['cause']} {one['next_step']}")]
         # The stack's server may have no limit for its slots, which is a finding of its own.
-        others = {one["key"] for one in said} - {"wal_unbounded", "slots_nearly_full"}
+        others = {one["code"] for one in said} - {"wal_unbounded", "slots_nearly_full"}
         if key == "unproven" and not others:
             return found
-        return next(({**one, "slot": found["slot"]} for one in said if one["key"] == key), None)
+        return next(({**one, "slot": found["slot"]} for one in said if one["code"] == key), None)
 
     found = until(given, key)
     assert found is not None
@@ -190,7 +191,9 @@ def test_the_remedies_of_doctor(existing: ExistingOutbox) -> None:
 
     def remedies() -> dict[str, str]:
         return {
-            one["code"]: one["remedy"] for one in look(existing, "doctor")["findings"] if one["code"] in ours
+            one["code"]: str(NextStep(**one["next_step"]))
+            for one in look(existing, "doctor")["findings"]
+            if one["code"] in ours
         }
 
     with pytest.raises(psycopg.errors.ObjectNotInPrerequisiteState):

@@ -135,7 +135,7 @@ def test_the_relay_does_not_replace_a_connector_that_does_more(existing: Existin
     existing.assert_consumers_saw_no_difference()
 
     (tolerance,) = (one for one in existing.adopt("--dry-run")["unsafe"] if "tolerance" in one["cause"])
-    assert tolerance["changes"] == [], "without it, the first row of the other table would fail the task"
+    assert not tolerance["evidence"], "not corrected: the first row of the other table would fail the task"
 
 
 @pytest.mark.slow

@@ -175,7 +175,7 @@ def config(stack: Stack, database: Database, name: str) -> dict[str, str]:
 def test_looking_at_it_ends_no_session_and_writes_nothing(foreign: Foreign) -> None:
     status = foreign.outboxctl("--json", "status")
     found = json.loads(status.stdout)
-    assert "slot_taken" not in {found["verdict"], *(finding["key"] for finding in found["findings"])}
+    assert "slot_taken" not in {found["verdict"], *(finding["code"] for finding in found["findings"])}
     assert "terminate" not in status.stdout
     assert found["tick"]["allowed"] is False
     assert found["connector"]["made_by_apply"] is False
@@ -223,8 +223,8 @@ def test_its_advice_followed_to_the_letter_leaves_every_byte(foreign: Foreign, t
         findings = json.loads(said.stdout)["findings"]
         changes: dict[str, str] = {}
         for finding in findings:
-            if finding["remedy"].startswith("set "):
-                changes |= dict(re.findall(r"(?:set|and) ([\w.]+)=(\S+?)(?=,|;|\s|$)", finding["remedy"]))
+            if (advice := finding["next_step"]["advice"]).startswith("set "):
+                changes |= dict(re.findall(r"(?:set|and) ([\w.]+)=(\S+?)(?=,|;|\s|$)", advice))
         foreign.client.put_config(foreign.name, {**live, "value.converter": converter, **changes})
         until(
             lambda: (

@@ -141,7 +141,7 @@ def test_every_danger_of_a_start_is_named_and_refused(pipeline: Pipeline) -> Non
 def refuses(pipeline: Pipeline, code: str, text: str) -> None:
     shown = pipeline.outboxctl("offsets", "show", "--json")
     assert shown.code == 5, shown.text
-    assert [verdict["code"] for verdict in shown.document["verdicts"]] == [code]
+    assert [verdict["code"] for verdict in shown.document["findings"]] == [code]
     resumed = pipeline.outboxctl("resume", "--dry-run")
     assert resumed.code == 7, resumed.text
     assert text in resumed.err

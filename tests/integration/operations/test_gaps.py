@@ -82,7 +82,7 @@ def status(pipeline: Pipeline) -> dict[str, Any]:
 
 
 def keys(found: dict[str, Any]) -> set[str]:
-    return {found["verdict"], *(finding["key"] for finding in found["findings"])}
+    return {found["verdict"], *(finding["code"] for finding in found["findings"])}
 
 
 def written_rows(pipeline: Pipeline, written: list[int], more: int) -> None:

@@ -63,7 +63,7 @@ def test_doctor_finds_open_logins_and_its_advice_closes_them(secured_shop: Secur
             shop.connect("shop_cdc", **login).close()
         found = role_findings(shop)
     assert set(found) == {"role-open-login", "role-physical-replication", "role-other-databases"}
-    [advised] = {re.findall("`(.+)`", finding["remedy"])[0] for finding in found.values()}
+    [advised] = {re.findall("`(.+)`", finding["next_step"]["advice"])[0] for finding in found.values()}
     with configured(shop, "pg_hba.conf", f"{TIGHT.splitlines()[0]}\n{advised}\n{OPEN}"):
         assert role_findings(shop) == {}
         shop.connect("shop_cdc", replication="database").close()

@@ -121,7 +121,7 @@ def test_json_is_one_document_with_the_promised_fields(real: Bench) -> None:
     assert found["slot"]["active"] is False
     assert {unseen["source"] for unseen in found["unseen"]} == {"connect", "kafka"}
     assert found["sample"]["postgres"]["slots"]
-    assert "connector_down" in {finding["key"] for finding in found["findings"]}
+    assert "connector_down" in {finding["code"] for finding in found["findings"]}
 
 
 @pytest.mark.slow

@@ -49,7 +49,7 @@ class Watched:
             return found if whole and found["groups"][0]["lag"] == lag else {}
 
         found = until(seen, f"a lag of {lag}")
-        return {found["verdict"]: found} | {one["key"]: one for one in found["findings"]}
+        return {found["verdict"]: found} | {one["code"]: one for one in found["findings"]}
 
 
 def watched_by(new_relayed: NewRelayed, group: str, **config: str) -> Watched:

@@ -169,9 +169,9 @@ def test_status_names_the_endpoint_and_its_next_steps_work(
 
     def follow(key: str, cause: str) -> None:
         seen = status()
-        findings = [seen | {"key": seen["verdict"]}, *seen["findings"]]
-        [found] = [one for one in findings if one["key"].startswith("webhook")]
-        assert found["key"] == key
+        findings = [seen | {"code": seen["verdict"]}, *seen["findings"]]
+        [found] = [one for one in findings if one["code"].startswith("webhook")]
+        assert found["code"] == key
         assert found["cause"].startswith(f"webhook endpoint acme {cause}")
         outboxctl(NextStep(**found["next_step"]).command_line.partition("outboxctl ")[2])
 

@@ -10,6 +10,7 @@ from outbox_connectors.connector.config_view import TableColumn
 from outbox_connectors.connector.record_format import headers_of
 from outbox_connectors.definition import Definition, Payload, TableName
 from outbox_connectors.definition_file import loading
+from outbox_connectors.findings import Finding, NextStep, Severity
 from outbox_connectors.record import COLUMNS
 from outbox_pipeline.errors import Refused, UsageError
 from outbox_pipeline.operations.adopt import definition_text
@@ -22,7 +23,7 @@ from outbox_pipeline.operations.adopt.description import (
     Description,
     column_named,
 )
-from outbox_pipeline.operations.adopt.report import AdoptionReport, Risk
+from outbox_pipeline.operations.adopt.report import AdoptionReport
 from outbox_pipeline.operations.adopt.survey import ANY_TOPIC, untrusted_owner
 from outbox_pipeline.provision import tables
 from outbox_pipeline.relay import relay_objects
@@ -125,14 +126,17 @@ def report(conn: Connection, definition: Definition) -> AdoptionReport:
     with Reader(definition.kafka) as reader:
         topics = reader.topics(topic_pattern(template))
     unsafe = [
-        Risk(
+        Finding(
+            "poller-position-unknown",
+            Severity.CRITICAL,
             "it is not known which rows the poller has published, so the relay refuses to start",
-            next_step=f"follow {GUIDE}; if a connector reads this table, adopt with --connector NAME instead",
+            NextStep(f"follow {GUIDE}; if a connector reads this table, adopt with --connector NAME instead"),
         )
     ]
     if not topics:
         cause = f"no topic is named like {template}, so consumers would not get the events"
-        unsafe.append(Risk(cause, next_step="set kafka.topic to the name of the poller's topics"))
+        step = NextStep("set kafka.topic to the name of the poller's topics")
+        unsafe.append(Finding("no-such-topic", Severity.CRITICAL, cause, step))
     named = f"column {outbox.column('aggregate_type')}" if template == ANY_TOPIC else ", ".join(topics)
     headers = ", ".join(("id", *(placed.name for placed in headers_of(definition))))
     return AdoptionReport(

@@ -4,14 +4,14 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterator
-from dataclasses import dataclass
+from dataclasses import asdict, dataclass
 
 from outbox_connectors import checks
 from outbox_connectors.connector import profile
 from outbox_connectors.connector.record_format import headers_of
 from outbox_connectors.connector.wire_form import deviations
 from outbox_connectors.definition import Definition
-from outbox_connectors.findings import FindingKind, Severity
+from outbox_connectors.findings import Finding, FindingKind, NextStep, Severity
 from outbox_pipeline import provision
 from outbox_pipeline.connect import offsets
 from outbox_pipeline.connect.client import ConnectClient
@@ -28,15 +28,6 @@ _HARMFUL = (FindingKind.LOSES_EVENTS, FindingKind.STOPS, FindingKind.EXPOSES)
 
 
 @dataclass(frozen=True, slots=True)
-class Risk:
-    """A risk and its fix: either `changes` made by `apply`, or a manual `next_step`."""
-
-    cause: str
-    changes: tuple[str, ...] = ()
-    next_step: str = ""
-
-
-@dataclass(frozen=True, slots=True)
 class AdoptionReport:
     """The report that `outboxctl adopt` prints about an existing connector.
 
@@ -46,9 +37,19 @@ class AdoptionReport:
     """
 
     same: tuple[str, ...]
-    unsafe: tuple[Risk, ...]
+    unsafe: tuple[Finding, ...]
     different: tuple[str, ...]
     limits: tuple[str, ...]
+
+    def document(self) -> dict[str, object]:
+        """Return the report as JSON."""
+        return {**asdict(self), "unsafe": [found.document() for found in self.unsafe]}
+
+
+def changes_of(found: Finding) -> list[str]:
+    """Return the changes by which `apply` removes an unsafe finding. Empty if a person must act."""
+    changes = found.evidence.get("changes")
+    return changes if isinstance(changes, list) else []
 
 
 def build(
@@ -71,19 +72,23 @@ def build(
     if positions.offset is not None:
         lossy += [one for one in offsets.verdicts(positions) if one.severity is Severity.CRITICAL]
     changes: dict[str, list[str]] = {}
-    unsafe = [Risk(one.cause, next_step=str(one.next_step)) for one in lossy]
     for planned in provision.compare(conn, client, definition).objects:
         if planned.state is State.BLOCKED:
-            unsafe.append(Risk(f"{planned.kind} {planned.name} {planned.why}", next_step=planned.remedy))
+            code, cause = f"{planned.kind}-{planned.state}", f"{planned.kind} {planned.name} {planned.why}"
+            lossy.append(Finding(code, Severity.CRITICAL, cause, NextStep(planned.remedy)))
         else:
             for cause, change in _changes(planned, description):
                 changes.setdefault(cause, []).append(change)
     different = [one.cause for one in left if one.kind not in _HARMFUL]
     different += publications.surplus(survey.publication, definition) if survey.publication else ()
+    corrected = [
+        Finding("corrected-by-apply", Severity.WARNING, cause, evidence={"changes": made})
+        for cause, made in changes.items()
+    ]
     equal, limits = _limits(conn, survey, definition)
     return AdoptionReport(
         same=tuple(_same(survey, definition, positions, equal)),
-        unsafe=(*(Risk(cause, tuple(made)) for cause, made in changes.items()), *unsafe),
+        unsafe=(*corrected, *lossy),
         different=tuple(different),
         limits=limits,
     )

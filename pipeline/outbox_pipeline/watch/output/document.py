@@ -9,7 +9,6 @@ from collections.abc import Mapping
 from dataclasses import asdict
 from typing import Any
 
-from outbox_connectors.findings import Finding
 from outbox_pipeline.servers import lsn
 from outbox_pipeline.watch.estimates.facts import Facts, retained_bytes, unconfirmed_bytes
 from outbox_pipeline.watch.output import runbook
@@ -29,7 +28,7 @@ def status(facts: Facts, verdict: Verdict) -> dict[str, Any]:
         "next_step": verdict.next_step.document(),
         "runbook": runbook.command(verdict.key),
         "unseen": [asdict(unseen) for unseen in verdict.unseen],
-        "findings": [finding(found) for found in verdict.findings],
+        "findings": [found.document() for found in verdict.findings],
         "notes": list(verdict.notes),
         "catch_up_seconds": verdict.catch_up_seconds,
         "canary_seconds": facts.sample.canary_seconds,
@@ -79,17 +78,6 @@ def _tick(facts: Facts) -> dict[str, Any]:
         "wanted": bool(facts.names.ticker),
         "allowed": None if reason is None else not reason,
         "why_not": reason or "",
-    }
-
-
-def finding(found: Finding) -> dict[str, Any]:
-    """Convert a finding to an entry of the status document's `findings` list."""
-    return {
-        "key": found.code,
-        "severity": found.severity.value,
-        "cause": found.cause,
-        "next_step": found.next_step.document(),
-        "evidence": dict(found.evidence),
     }
 
 
