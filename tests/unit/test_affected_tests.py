@@ -22,7 +22,7 @@ SOURCES = {
         ("pkg/high", {"high"}),
         ("pkg/low", {"high", "low"}),
         ("pkg/__init__", {"high", "low"}),
-        ("outbox_pipeline/cli/send", {"command"}),
+        ("outbox_pipeline/cli/events", {"command"}),
     ],
 )
 def test_importers_are_found_through_other_modules(changed: str, tests: set[str]) -> None:

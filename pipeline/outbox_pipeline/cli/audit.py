@@ -1,4 +1,4 @@
-"""`outboxctl audit`: compare the event ids in the outbox, the Kafka topics and a consumer's inbox."""
+"""`outboxctl audit` and `prune`: compare the outbox with its topics, and remove delivered rows."""
 
 from __future__ import annotations
 
@@ -10,13 +10,12 @@ import click
 from psycopg import sql
 
 from outbox_connectors.definition import TableName
-from outbox_connectors.errors import UsageError
+from outbox_connectors.errors import ExitCode, UsageError
 from outbox_consumers.handlers.session import qualified
 from outbox_pipeline.cli import Invocation, output, pass_invocation
-from outbox_pipeline.cli.audited_consumer import AuditedConsumer, audited_consumer
-from outbox_pipeline.cli.finite_range import FiniteRange
-from outbox_pipeline.cli.moments import moment
-from outbox_pipeline.operations import audit
+from outbox_pipeline.cli.consumer_database import AuditedConsumer, audited_consumer
+from outbox_pipeline.cli.options import FiniteRange, moment
+from outbox_pipeline.operations import audit, prune
 from outbox_pipeline.operations.confirm_audit import audit_confirms
 from outbox_pipeline.servers import postgres, trust
 
@@ -168,3 +167,37 @@ def show_ids(what: str, ids: Sequence[str], count: int) -> None:
         output.line(f"{what} {one}")
     if len(ids) > SHOWN:
         output.line(f"and {count - SHOWN:,} more {what}: --json lists them")
+
+
+@click.command("prune")
+@click.option("--dry-run", is_flag=True, help="Show what would be removed and change nothing.")
+@pass_invocation
+def prune_(invocation: Invocation, dry_run: bool) -> int:
+    """Remove delivered rows that are older than outbox.keep.
+
+    A row is removed only if its record was found on Kafka, a compacted topic has superseded it, or it was
+    written off. In a table partitioned by day, whole partitions are dropped. Otherwise rows are deleted in
+    small batches.
+
+    The command is refused (exit code 7) if none of the old rows can be proven delivered. It is also
+    refused if a long-running transaction would prevent VACUUM from removing the deleted rows.
+    """
+    definition = invocation.definition()
+    with postgres.as_admin(definition, "outboxctl prune") as conn:
+        now = prune.read_clock(conn)
+        done = prune.prune(conn, definition, now, dry_run=dry_run, say=output.progress)
+    if invocation.json:
+        output.json_document({**done.document(), "dry_run": dry_run})
+        return ExitCode.OK
+    verb = "would be removed" if dry_run else "removed"
+    output.line(
+        f"{done.rows:,} rows {verb}, {len(done.partitions)} daily partitions dropped, "
+        f"{done.freed_bytes:,} bytes freed, {done.reusable_bytes:,} bytes reusable for new rows"
+    )
+    if done.stopped:
+        output.warning(f"stopped early: {done.stopped}")
+    if done.unproven:
+        output.warning(
+            f"{done.unproven:,} old rows are kept: they are not known to be delivered; run outboxctl audit"
+        )
+    return ExitCode.OK

@@ -16,7 +16,7 @@ import psycopg
 from outbox_connectors.definition import Connect, ConnectAuth, Definition, Secret
 from outbox_pipeline.cli import Invocation, output, report
 from outbox_pipeline.cli.exit_codes import most_important
-from outbox_pipeline.cli.finite_range import FiniteRange
+from outbox_pipeline.cli.options import FiniteRange
 from outbox_pipeline.connect import offsets
 from outbox_pipeline.connect.client import ConnectClient, ConnectorStatus
 from outbox_pipeline.connect.offsets import Positions

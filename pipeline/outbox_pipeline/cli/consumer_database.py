@@ -1,14 +1,27 @@
-"""Connect to a consumer's database."""
+"""Reach a consumer's database, and tell which events its inbox must contain."""
 
 from __future__ import annotations
 
+import re
+import sys
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import Final
+
 import psycopg
+from confluent_kafka import Message
 from psycopg.rows import TupleRow
 
 from outbox_connectors.definition import Secret
-from outbox_consumers import sql
+from outbox_connectors.errors import Failed, UsageError
+from outbox_consumers import RecordLayout, application, sql
+from outbox_consumers.failures.dead_letter import describe
 from outbox_consumers.inbox import job_tables as jobs
+from outbox_consumers.inbox.claims import DEFAULT_TABLE
+from outbox_consumers.records.subscription import Subscription
 from outbox_consumers.webhooks import webhook_tables
+from outbox_pipeline.cli.secret_options import connection_string
 from outbox_pipeline.servers import postgres, trust
 
 
@@ -34,3 +47,90 @@ def connect(dsn: str, command: str, table: str) -> psycopg.Connection[TupleRow]:
         conn.close()
         raise
     return conn
+
+
+_REFERENCE: Final = re.compile(r"[\w.]+:[\w.]+")  # a connection string has "=" or "://"
+# If --inbox is a DSN, the record layout is unknown, so the id and type are read from commonly used headers.
+_COMMON_HEADERS: Final = RecordLayout(
+    type=("header:event_type", "header:eventType", "header:type", "header:ce_type"),
+    header_encoding="connect_json",
+)
+
+
+@dataclass(frozen=True, slots=True)
+class AuditedConsumer:
+    """The consumer being audited: the location of its inbox, and the events that the inbox must contain.
+
+    Several consumers can share an inbox table, and `name` selects one of them. If `name` is None, an event
+    counts as applied if any of them has handled it.
+    """
+
+    dsn: Secret
+    table: str
+    name: str | None
+    subscription: Subscription
+
+    def inbox_ids(self, message: Message, outbox_id: bytes) -> Sequence[bytes]:
+        """Return the ids to look up in the inbox, to find out whether the consumer has applied `message`.
+
+        A consumer may store an event under an id other than `outbox_id`, so there can be several candidates.
+        The result is empty if the consumer ignores the record.
+
+        Raises Failed if the consumer's decoder fails on the record.
+        """
+        try:
+            ids = self.subscription.inbox_ids(message)
+        except Exception as error:
+            raise Failed(
+                f"the application cannot decode the record: {describe(error)}",
+                where=f"record {message.topic()}/{message.partition()}/{message.offset()}",
+                remedy="run the audit where the application's decoder works",
+            ) from error
+        return (*ids, outbox_id) if ids and outbox_id not in ids else ids
+
+
+def audited_consumer(
+    inbox: str,
+    *,
+    inbox_table: str | None,
+    consumer: str | None,
+    topics: tuple[str, ...],
+    types: tuple[str, ...],
+    id_scope: str | None,
+) -> AuditedConsumer:
+    """Describe the consumer to audit, from `--inbox` and the related command-line options.
+
+    `inbox` names a consumer application (MODULE:APP) or its database (a connection string or @FILE). Each
+    other option that is given overrides the application's own setting. Raises UsageError if a value is
+    invalid.
+    """
+    found = _named(inbox)
+    reads = found.subscription
+    kinds = frozenset(kind.encode(errors="surrogateescape") for kind in types)
+    reads = replace(reads, topics=topics or reads.topics, types=kinds or reads.types)
+    if id_scope:
+        reads = replace(reads, naming=replace(reads.naming, scope=id_scope))
+    elif id_scope is not None:
+        reads = replace(reads, unscoped=True)
+    for topic in reads.topics:
+        _check_pattern(topic)
+    return AuditedConsumer(found.dsn, inbox_table or found.table, consumer or found.name, reads)
+
+
+def _named(inbox: str) -> AuditedConsumer:
+    if not _REFERENCE.fullmatch(inbox):
+        dsn = Secret(connection_string(inbox, "--inbox"))
+        return AuditedConsumer(dsn, DEFAULT_TABLE, None, Subscription(layout=_COMMON_HEADERS))
+    sys.path.insert(0, str(Path.cwd()))
+    app = application.load(inbox)
+    return AuditedConsumer(app.dsn, app.table, app.name, app.subscription())
+
+
+def _check_pattern(topic: str) -> None:
+    try:
+        re.compile(topic)
+    except re.error as error:
+        raise UsageError(
+            f"topic {topic!r} is neither a name nor a regular expression: {error}",
+            remedy="write --topic orders, or --topic '^shop[.]'",
+        ) from None

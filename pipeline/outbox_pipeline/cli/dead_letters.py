@@ -1,4 +1,4 @@
-"""`outboxctl dead-letters` and `outboxctl parked`: list, retry and discard events that failed."""
+"""`outboxctl dead-letters` and `parked`: list, retry and discard events that failed."""
 
 from __future__ import annotations
 
@@ -6,27 +6,29 @@ import functools
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from dataclasses import replace
+from functools import partial
 from typing import Any
 
 import click
 import psycopg
+from psycopg.rows import TupleRow
 
-from outbox_connectors.errors import AccessDenied, Failed
+from outbox_connectors.errors import AccessDenied, Failed, UsageError
 from outbox_consumers.failures import administration, dead_letter, parked
 from outbox_consumers.inbox import schema
 from outbox_consumers.inbox.claims import DEFAULT_TABLE, inbox_missing
 from outbox_pipeline.cli import (
     Invocation,
     consumer_database,
-    outbox_dead_letters,
+    options,
     output,
-    paging,
     pass_invocation,
 )
 from outbox_pipeline.cli.confirmation import confirm
-from outbox_pipeline.cli.finite_range import FiniteRange
-from outbox_pipeline.cli.moments import moment
+from outbox_pipeline.cli.options import FiniteRange, moment
 from outbox_pipeline.cli.secret_options import dsn_option
+from outbox_pipeline.relay import dead_letters as unpublishable
+from outbox_pipeline.servers import postgres
 
 _PARKED = (dead_letter.PARKED,)
 _OPTIONS = (
@@ -43,9 +45,9 @@ _OPTIONS = (
         "limit",
         type=click.IntRange(min=1),
         metavar="N",
-        help=f"Maximum number of events. [default: all; {paging.PAGE_SIZE} for list and show]",
+        help=f"Maximum number of events. [default: all; {options.PAGE_SIZE} for list and show]",
     ),
-    paging.after_option,
+    options.after_option,
 )
 
 
@@ -76,7 +78,7 @@ def _filters(command: Callable[..., None]) -> Callable[..., None]:
             None if since is None else moment(since),
             error,
             limit,
-            dead_letter.ListCursor(*paging.cursor_numbers(after or "0-0-0", 3)),
+            dead_letter.ListCursor(*options.cursor_numbers(after or "0-0-0", 3)),
         )
         command(*args, wanted=wanted, **kwargs)
 
@@ -93,16 +95,13 @@ def dead_letters() -> None:
     """
 
 
-dead_letters.add_command(outbox_dead_letters.outbox)
-
-
 @dead_letters.command("list")
 @_filters
 @pass_invocation
 def list_(invocation: Invocation, dsn: str, table: str, wanted: dead_letter.DeadLetterFilter) -> None:
     """List dead letters and dead jobs, oldest first. Reads no payloads."""
     with _session(dsn, "dead-letters list", table) as conn:
-        paging.print_page(
+        options.print_page(
             lambda limit: administration.find(conn, replace(wanted, limit=limit), table),
             lambda found: _print_list(invocation, found, f"dead letters of {_inbox(conn, table)}"),
             wanted.limit,
@@ -128,7 +127,7 @@ def _print_list(invocation: Invocation, found: list[dict[str, Any]], title: str)
 def show(invocation: Invocation, dsn: str, table: str, wanted: dead_letter.DeadLetterFilter) -> None:
     """Show dead letters in full: record, error, headers and payload."""
     with _session(dsn, "dead-letters show", table) as conn:
-        paging.print_page(
+        options.print_page(
             lambda limit: administration.find(conn, replace(wanted, limit=limit), table),
             lambda found: _print_whole(invocation, administration.read_whole(conn, found, table)),
             wanted.limit,
@@ -216,7 +215,7 @@ def parked_events() -> None:
 def list_parked(invocation: Invocation, dsn: str, table: str, wanted: dead_letter.DeadLetterFilter) -> None:
     """List parked events, in order per key. Reads no payloads."""
     with _session(dsn, "parked list", table) as conn:
-        paging.print_page(
+        options.print_page(
             lambda limit: administration.find(conn, replace(wanted, limit=limit), table, _PARKED),
             lambda found: _print_list(invocation, found, f"parked events of {_inbox(conn, table)}"),
             wanted.limit,
@@ -229,7 +228,7 @@ def list_parked(invocation: Invocation, dsn: str, table: str, wanted: dead_lette
 def show_parked(invocation: Invocation, dsn: str, table: str, wanted: dead_letter.DeadLetterFilter) -> None:
     """Show parked events in full, with headers and payload."""
     with _session(dsn, "parked show", table) as conn:
-        paging.print_page(
+        options.print_page(
             lambda limit: administration.find(conn, replace(wanted, limit=limit), table, _PARKED),
             lambda found: _print_whole(invocation, administration.read_whole(conn, found, table)),
             wanted.limit,
@@ -340,3 +339,130 @@ def _text(value: bytes | None) -> str | None:
 
 def _short(text: str) -> str:
     return text if len(text) <= 60 else text[:59] + "…"
+
+
+_id = click.option("--id", "event_id", metavar="ID", help="Only this event.")
+_key = click.option("--key", metavar="TEXT", help="Only events of this aggregate id.")
+_all = click.option("--all", "every", is_flag=True, help="All dead letters.")
+_dry_run = click.option("--dry-run", is_flag=True, help="Show the dead letters and change nothing.")
+
+
+@dead_letters.group("outbox")
+def outbox() -> None:
+    """List, requeue or discard rows that can never be published."""
+
+
+@outbox.command("list")
+@_id
+@_key
+@click.option(
+    "--max",
+    "size",
+    type=click.IntRange(min=1),
+    default=options.PAGE_SIZE,
+    show_default=True,
+    metavar="N",
+    help="Maximum number of dead letters.",
+)
+@options.after_option
+@pass_invocation
+def list_rows(
+    invocation: Invocation, event_id: str | None, key: str | None, size: int, after: str | None
+) -> None:
+    """List dead letters with their causes, oldest failure first."""
+    cursor = options.cursor_numbers(after or "0-0", 2)
+    with _outbox_session(invocation) as conn:
+        find = partial(unpublishable.find, conn, invocation.definition(), event_id=event_id, aggregate_id=key)
+        options.print_page(
+            lambda limit: find(limit=limit, after=cursor, sizes=invocation.json),
+            lambda found: _print_rows(invocation, found),
+            size,
+        )
+
+
+def _print_rows(invocation: Invocation, found: list[dict[str, Any]]) -> None:
+    if invocation.json:
+        output.json_document(found)
+        return
+    output.table(
+        [_row(letter) for letter in found], ["FAILED", "TYPE", "KEY", "ID", "TRIES", "BLOCKS", "CAUSE"]
+    )
+
+
+def _row(letter: dict[str, Any]) -> list[str]:
+    return [
+        f"{letter['failed_at']:%Y-%m-%d %H:%M:%S}",
+        letter["aggregate_type"] or "-",
+        letter["aggregate_id"] or "-",
+        letter["id"],
+        str(letter["attempts"]),
+        "yes" if letter["blocks"] else "no",
+        letter["cause"],
+    ]
+
+
+@outbox.command()
+@_id
+@_key
+@_all
+@_dry_run
+@pass_invocation
+def requeue(
+    invocation: Invocation, event_id: str | None, key: str | None, every: bool, dry_run: bool
+) -> None:
+    """Move dead letters back to their original positions in the outbox.
+
+    Fix the cause of the failure first.
+    """
+    _change(invocation, event_id, key, every, dry_run, verb="requeued")
+
+
+@outbox.command("discard")
+@_id
+@_key
+@_all
+@_dry_run
+@click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
+@pass_invocation
+def discard_rows(
+    invocation: Invocation, event_id: str | None, key: str | None, every: bool, dry_run: bool, yes: bool
+) -> None:
+    """Delete dead letters permanently. This unblocks later events of the same aggregates."""
+    _change(invocation, event_id, key, every, dry_run, verb="discarded", ask=not yes)
+
+
+def _change(
+    invocation: Invocation,
+    event_id: str | None,
+    key: str | None,
+    every: bool,
+    dry_run: bool,
+    *,
+    verb: str,
+    ask: bool = False,
+) -> None:
+    if not (event_id or key or every):
+        raise UsageError("no dead letters are selected", remedy="give --id, --key or --all")
+    definition = invocation.definition()
+    with _outbox_session(invocation) as conn:
+        found = unpublishable.find(conn, definition, event_id=event_id, aggregate_id=key)
+        ids = [letter["id"] for letter in found]
+        if not dry_run:
+            question = f"Delete {len(ids):,} dead letter{'' if len(ids) == 1 else 's'} permanently?"
+            if ask and ids and not confirm(invocation, question, "discard"):
+                raise click.Abort
+            change = unpublishable.requeue if verb == "requeued" else unpublishable.discard
+            change(conn, definition, ids)
+    if invocation.json:
+        output.json_document({"ids": ids, verb: not dry_run})
+        return
+    for one in ids:
+        output.line(one)
+    output.progress(f"{len(ids)} {'would be ' if dry_run else ''}{verb}")
+
+
+@contextmanager
+def _outbox_session(invocation: Invocation) -> Iterator[psycopg.Connection[TupleRow]]:
+    definition = invocation.definition()
+    with postgres.as_admin(definition, "outboxctl dead-letters") as conn:
+        yield conn

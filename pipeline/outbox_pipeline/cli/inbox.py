@@ -22,7 +22,7 @@ from outbox_consumers.inbox.claims import DEFAULT_TABLE, inbox_missing
 from outbox_consumers.webhooks import webhook_tables
 from outbox_pipeline.cli import Invocation, consumer_database, output, pass_invocation
 from outbox_pipeline.cli.confirmation import confirm
-from outbox_pipeline.cli.moments import moment
+from outbox_pipeline.cli.options import moment
 from outbox_pipeline.cli.secret_options import dsn_option
 
 

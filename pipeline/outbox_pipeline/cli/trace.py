@@ -14,9 +14,8 @@ from outbox_connectors.errors import ExitCode, UsageError
 from outbox_connectors.shared.text.escaping import excerpt
 from outbox_consumers.failures import administration
 from outbox_pipeline.cli import Invocation, consumer_database, output, pass_invocation
-from outbox_pipeline.cli.audited_consumer import AuditedConsumer, audited_consumer
-from outbox_pipeline.cli.finite_range import FiniteRange
-from outbox_pipeline.cli.moments import moment
+from outbox_pipeline.cli.consumer_database import AuditedConsumer, audited_consumer
+from outbox_pipeline.cli.options import FiniteRange, moment
 from outbox_pipeline.operations.trace import Trace, Traces, Wanted, trace
 from outbox_pipeline.reconciliation import Outcome
 from outbox_pipeline.servers import outbox_shape, postgres

@@ -20,7 +20,7 @@ from outbox_connectors.definition import Definition
 from outbox_connectors.errors import ExitCode, Failed, Refused, UsageError
 from outbox_connectors.shared.service import background_thread
 from outbox_pipeline.cli import Invocation, output, pass_invocation
-from outbox_pipeline.cli.finite_range import FiniteRange
+from outbox_pipeline.cli.options import FiniteRange
 from outbox_pipeline.cli.secret_options import notify_option
 from outbox_pipeline.connect.heartbeat_check import HeartbeatCheck
 from outbox_pipeline.servers import heartbeats, lsn, postgres

@@ -17,7 +17,7 @@ from outbox_connectors.shared.text.escaping import excerpt
 from outbox_consumers import application
 from outbox_consumers.inbox.claims import DEFAULT_TABLE
 from outbox_consumers.webhooks import Endpoints, Webhooks
-from outbox_pipeline.cli import Invocation, consumer_database, output, paging, pass_invocation
+from outbox_pipeline.cli import Invocation, consumer_database, options, output, pass_invocation
 from outbox_pipeline.cli.confirmation import confirm
 from outbox_pipeline.cli.secret_options import dsn_option
 
@@ -219,11 +219,11 @@ def remove(invocation: Invocation, name: str, yes: bool, dsn: str, table: str, d
     "--max",
     "size",
     type=click.IntRange(1, 100_000),
-    default=paging.PAGE_SIZE,
+    default=options.PAGE_SIZE,
     show_default=True,
     help="Number of attempts to show.",
 )
-@paging.after_option
+@options.after_option
 @dsn_option
 @_table
 @pass_invocation
@@ -238,7 +238,7 @@ def deliveries(
     table: str,
 ) -> None:
     """Show an endpoint's delivery attempts, newest first."""
-    before = paging.cursor_numbers(after, 1)[0] if after else None
+    before = options.cursor_numbers(after, 1)[0] if after else None
 
     def read(limit: int) -> list[dict[str, Any]]:
         with _endpoints(dsn, table) as endpoints:
@@ -248,7 +248,7 @@ def deliveries(
             for row in found
         ]
 
-    paging.print_page(read, output.json_document if invocation.json else _show_attempts, size)
+    options.print_page(read, output.json_document if invocation.json else _show_attempts, size)
 
 
 @webhooks.command()

@@ -1,10 +1,11 @@
-"""`outboxctl init`: write a definition file to start with."""
+"""`outboxctl init` and `schema`: a definition file to start with, and its JSON Schema."""
 
 from __future__ import annotations
 
 import click
 
 from outbox_connectors.definition_file import starting_file
+from outbox_connectors.definition_file.key_reference import json_schema
 from outbox_connectors.errors import ExitCode
 from outbox_pipeline.cli import Invocation, output, pass_invocation
 
@@ -44,3 +45,14 @@ def init(invocation: Invocation, pipeline: str, database: str | None, destinatio
         output.progress("next: review the definition, then run outboxctl plan and outboxctl apply")
         output.progress("without Kafka Connect, run outboxctl relay --init and outboxctl relay instead")
     return ExitCode.OK
+
+
+@click.command()
+def schema() -> None:
+    """Print the JSON Schema of the definition file.
+
+    \b
+    Save it as outbox.schema.json. Editors use it for a definition that begins with
+      # yaml-language-server: $schema=outbox.schema.json
+    """
+    output.json_document(json_schema())

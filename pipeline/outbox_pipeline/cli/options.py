@@ -1,15 +1,40 @@
-"""Paginate long lists with `--max` (the page size) and `--after` (the cursor to continue from)."""
+"""Options and types of values that several commands share."""
 
 from __future__ import annotations
 
+import math
 import re
 from collections.abc import Callable
+from datetime import UTC, datetime
 from typing import Any, Final
 
 import click
 
 from outbox_connectors.errors import UsageError
 from outbox_pipeline.cli import output
+
+
+class FiniteRange(click.FloatRange):
+    """A FloatRange that rejects infinity and NaN. NaN would otherwise pass every bounds check."""
+
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> float:
+        number: float = super().convert(value, param, ctx)
+        if not math.isfinite(number):
+            self.fail(f"{number} is not a finite number", param, ctx)
+        return number
+
+
+def moment(text: str, option: str = "--since") -> datetime:
+    """Parse an ISO 8601 time and convert it to UTC. A time without an offset is assumed to be in UTC.
+
+    Raises UsageError if `text` is invalid.
+    """
+    try:
+        found = datetime.fromisoformat(text)
+        return found.astimezone(UTC) if found.tzinfo else found.replace(tzinfo=UTC)
+    except (ValueError, OverflowError):
+        raise UsageError(f"{option} {text}: not an ISO 8601 time", remedy="write 2026-01-31T12:00Z") from None
+
 
 PAGE_SIZE: Final = 100
 

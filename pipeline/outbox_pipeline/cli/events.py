@@ -1,9 +1,11 @@
-"""`outboxctl send`: write one event from a shell."""
+"""`outboxctl send` and `tail`: write one event, and print events as they arrive."""
 
 from __future__ import annotations
 
 import json
+import re
 import sys
+from dataclasses import replace
 from datetime import datetime
 from pathlib import Path
 from typing import BinaryIO
@@ -14,16 +16,20 @@ import psycopg
 from psycopg.rows import TupleRow
 
 from outbox_connectors import event as contract
+from outbox_connectors.connector.record_format import headers_of
 from outbox_connectors.definition import Definition, Payload, RabbitMQ
 from outbox_connectors.errors import AccessDenied, ExitCode, Failed, Refused, UsageError
-from outbox_connectors.record import WRITTEN, JsonText, OutboxEvent
+from outbox_connectors.record import HEADERS, WRITTEN, JsonText, OutboxEvent
 from outbox_connectors.shared.clients.amqp_message import routing_key_of
+from outbox_connectors.shared.service.standard_output import reader_gone
 from outbox_pipeline import outbox
 from outbox_pipeline.cli import Invocation, output, pass_invocation
+from outbox_pipeline.cli.options import FiniteRange
 from outbox_pipeline.outbox_table import OutboxTable, parameters
 from outbox_pipeline.provision import tables
 from outbox_pipeline.servers import outbox_shape, postgres, topic_reader
 from outbox_pipeline.servers.outbox_shape import IdKind, OutboxShape
+from outbox_pipeline.servers.relay_names import internal_topics
 
 _MAX_INPUT_BYTES = 5_000_000  # well above the limit of a payload, since JSON may be indented
 
@@ -279,3 +285,89 @@ def _moment(written: str) -> datetime:
         raise UsageError(
             f"--occurred-at {written!r} is not a valid time", remedy="write it as 2026-11-29T12:00:00Z"
         ) from None
+
+
+@click.command()
+@click.option("--from-beginning", is_flag=True, help="Start with the oldest records instead of new ones.")
+@click.option("--topic", "topics", multiple=True, metavar="NAME", help="Only this topic. Repeatable.")
+@click.option(
+    "--aggregate", "aggregates", multiple=True, metavar="TYPE", help="Only this aggregate type. Repeatable."
+)
+@click.option(
+    "--max", "limit", type=click.IntRange(min=1), metavar="N", help="Maximum number of records to print."
+)
+@click.option(
+    "--timeout",
+    "timeout_seconds",
+    type=FiniteRange(min=0, min_open=True),
+    metavar="SECONDS",
+    help="Stop after this time. Exit code 1 if --max was not reached by then.",
+)
+@pass_invocation
+def tail(
+    invocation: Invocation,
+    from_beginning: bool,
+    topics: tuple[str, ...],
+    aggregates: tuple[str, ...],
+    limit: int | None,
+    timeout_seconds: float | None,
+) -> int:
+    """Print the events that arrive on Kafka: time, topic, key, type, id, payload.
+
+    Joins no consumer group and commits nothing, so no consumer is affected. Control characters are escaped,
+    bytes that are not UTF-8 are shown as hex. Press Ctrl-C to stop. If the output pipe is closed, for example
+    by `head`, tail exits at the next record. The exit code is 0 in both cases.
+
+    With --json each record is one JSON object on a line of its own.
+    """
+    definition = invocation.definition()
+    kafka, pattern = definition.kafka, _pattern(definition, topics, aggregates)
+    shown, names = 0, _contract_names(definition)
+    try:
+        with topic_reader.Reader(kafka) as reader:
+            found = reader.follow(pattern, from_end=not from_beginning)
+            output.progress(
+                _beginning(found, ", ".join((*topics, *aggregates)) or kafka.topic, from_beginning)
+            )
+            for record in topic_reader.arrivals(
+                reader, pattern, limit=limit, timeout_seconds=timeout_seconds
+            ):
+                arrived = replace(
+                    record, headers=tuple((names.get(key, key), value) for key, value in record.headers)
+                )
+                if invocation.json:
+                    output.line(topic_reader.document_line(arrived))
+                else:
+                    output.line("  ".join(topic_reader.row(arrived)))
+                shown += 1
+                if reader_gone():
+                    return ExitCode.OK
+    except KeyboardInterrupt:
+        return ExitCode.OK
+    if limit is not None and shown < limit:
+        output.progress(f"{shown} of {limit} records arrived within {timeout_seconds:g} s")
+        return ExitCode.FAILED
+    return ExitCode.OK
+
+
+def _contract_names(definition: Definition) -> dict[str, str]:
+    """Map the pipeline's header names to the standard names, for example eventType to event_type."""
+    by_column = {definition.outbox.column(name): name for name in HEADERS}
+    return {placed.name: by_column.get(placed.column, placed.name) for placed in headers_of(definition)}
+
+
+def _pattern(definition: Definition, topics: tuple[str, ...], aggregates: tuple[str, ...]) -> re.Pattern[str]:
+    if definition.kafka.only_aggregates and not topics:
+        aggregates = aggregates or tuple(definition.kafka.aggregates)
+    names = [*topics, *(definition.kafka.topic_of(aggregate) for aggregate in aggregates)]
+    if names:
+        return re.compile("|".join(map(re.escape, names)))
+    others = "|".join(map(re.escape, internal_topics(definition)))
+    return re.compile(f"(?!(?:{others})\\Z){topic_reader.topic_pattern(definition.kafka.topic).pattern}")
+
+
+def _beginning(found: frozenset[str], wanted: str, from_beginning: bool) -> str:
+    if not found:
+        return f"no topic matches {wanted} yet; waiting for one"
+    start = "from the beginning" if from_beginning else "new records only (--from-beginning for all)"
+    return f"reading {', '.join(sorted(found))}, {start}"
