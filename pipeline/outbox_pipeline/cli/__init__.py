@@ -22,7 +22,10 @@ from outbox_pipeline.cli import output
 from outbox_pipeline.interruption import PROBLEM, REMEDY, Interruption
 
 if TYPE_CHECKING:
+    from contextlib import AbstractContextManager
+
     from outbox_connectors.definition import Definition
+    from outbox_pipeline.handle import Pipeline
     from outbox_pipeline.operations.adopt.observation import Observer
 
 # heading in --help -> name -> (module:attribute, line in --help)
@@ -148,6 +151,12 @@ class Invocation:
         if self._definition.rabbitmq is not None and self.command in KAFKA_ONLY:
             raise self.needs_kafka(self.command, KAFKA_ONLY[self.command])
         return self._definition
+
+    def pipeline(self) -> AbstractContextManager[Pipeline]:
+        """Open the pipeline's connections, in a session that is named after the command."""
+        from outbox_pipeline.handle import open_pipeline
+
+        return open_pipeline(self.definition(), f"outboxctl {self.command}", output.progress)
 
     @property
     def observes(self) -> bool:
