@@ -9,9 +9,7 @@ from functools import cache
 
 from outbox_connectors.definition import Definition
 from outbox_pipeline.connect.client import ConnectClient
-from outbox_pipeline.servers import Connection, postgres, time_limits
-
-Say = Callable[[str], None]
+from outbox_pipeline.servers import Connection, Say, postgres, time_limits
 
 
 def silent(line: str) -> None:

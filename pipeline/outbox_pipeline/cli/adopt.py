@@ -25,8 +25,7 @@ from outbox_pipeline.operations.adopt.description import (
 )
 from outbox_pipeline.operations.adopt.report import AdoptionReport
 from outbox_pipeline.operations.adopt.survey import ExistingConnector
-from outbox_pipeline.servers import postgres
-from outbox_pipeline.servers.outbox_shape import Connection
+from outbox_pipeline.servers import Connection, postgres
 
 _URL_OR_TABLE = "give --url, or --table if no connector reads the outbox"
 _FILE = click.Path(path_type=Path, dir_okay=False)

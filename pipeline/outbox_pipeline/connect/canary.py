@@ -14,7 +14,6 @@ from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass
 
 import psycopg
-from psycopg.rows import TupleRow
 
 from outbox_connectors.definition import Definition
 from outbox_connectors.findings import Severity
@@ -22,7 +21,7 @@ from outbox_pipeline.connect import heartbeat_check, offsets
 from outbox_pipeline.connect.client import ConnectClient, ConnectorStatus, SourceOffset
 from outbox_pipeline.connect.offsets import Positions
 from outbox_pipeline.errors import Failed, OutboxError, Refused
-from outbox_pipeline.servers import heartbeats, lsn, slots, time_limits
+from outbox_pipeline.servers import Connection, heartbeats, lsn, slots, time_limits
 from outbox_pipeline.servers.slots import LiveSlot
 from outbox_pipeline.servers.topic_reader import Reader
 
@@ -52,7 +51,7 @@ class PathState:
 
 
 def send_and_wait(
-    conn: psycopg.Connection[TupleRow],
+    conn: Connection,
     definition: Definition,
     *,
     timeout_seconds: float,
@@ -93,7 +92,7 @@ def send_and_wait(
     )
 
 
-def _send(conn: psycopg.Connection[TupleRow], definition: Definition) -> heartbeats.Heartbeat:
+def _send(conn: Connection, definition: Definition) -> heartbeats.Heartbeat:
     try:
         return heartbeats.write(conn, definition)
     except psycopg.ProgrammingError as error:  # the table or a right on it is missing
@@ -104,9 +103,7 @@ def _send(conn: psycopg.Connection[TupleRow], definition: Definition) -> heartbe
         ) from error
 
 
-def _refuse_harmful(
-    conn: psycopg.Connection[TupleRow], definition: Definition, diverged: Collection[int]
-) -> None:
+def _refuse_harmful(conn: Connection, definition: Definition, diverged: Collection[int]) -> None:
     """Raise an error if it is unsafe to send a canary.
 
     The exception is `Failed` if the slot or the connector is known to be broken. If sending is unsafe
@@ -125,7 +122,7 @@ def _refuse_harmful(
 
 
 def read_path(
-    conn: psycopg.Connection[TupleRow],
+    conn: Connection,
     definition: Definition,
     diverged: Collection[int],
     *,

@@ -5,19 +5,16 @@ from __future__ import annotations
 import time
 from collections.abc import Callable
 
-import psycopg
-from psycopg.rows import TupleRow
-
 from outbox_connectors.definition import Definition
 from outbox_pipeline.connect.client import ConnectClient
 from outbox_pipeline.errors import Failed
-from outbox_pipeline.servers import slots, time_limits
+from outbox_pipeline.servers import Connection, slots, time_limits
 
 _POLL_SECONDS = 0.1
 
 
 def detach(
-    conn: psycopg.Connection[TupleRow],
+    conn: Connection,
     client: ConnectClient,
     definition: Definition,
     change_offset: Callable[[str], None],

@@ -20,14 +20,13 @@ from outbox_connectors.definition import Definition, TableName
 from outbox_connectors.shared.clients.record_headers import read_headers
 from outbox_pipeline.operations import delivery, in_tables
 from outbox_pipeline.operations.audit_report import MAX_LISTED, AuditReport
-from outbox_pipeline.operations.delivery import Connection, Say
 from outbox_pipeline.operations.in_inbox import ExpectedEvents, InboxIds, expected_events
 from outbox_pipeline.operations.spool import Spool, temporary_spool
 from outbox_pipeline.provision import preflight
 from outbox_pipeline.provision.tables import identifier
 from outbox_pipeline.reconciliation import Comparison, Outcome, Reconciler, compare
 from outbox_pipeline.relay import dead_letters, relay_objects
-from outbox_pipeline.servers import gap_table, outbox_shape, publisher
+from outbox_pipeline.servers import Connection, Say, gap_table, outbox_shape, publisher
 from outbox_pipeline.servers.gaps import EVENTS_MISSING, Gap
 from outbox_pipeline.servers.kafka import administrator
 from outbox_pipeline.servers.outbox_shape import IdKind, OutboxShape

@@ -16,12 +16,11 @@ from outbox_pipeline.errors import Failed, UsageError
 from outbox_pipeline.operations import in_tables
 from outbox_pipeline.operations.audit import POLL_SECONDS, InboxTable, count_applied, id_texts
 from outbox_pipeline.operations.audit_report import MAX_LISTED, AuditReport
-from outbox_pipeline.operations.delivery import Connection
 from outbox_pipeline.operations.spool import Spool, temporary_spool
 from outbox_pipeline.provision.tables import identifier
 from outbox_pipeline.relay import relay_objects
 from outbox_pipeline.relay.names import relay_names
-from outbox_pipeline.servers import outbox_shape
+from outbox_pipeline.servers import Connection, outbox_shape
 
 _LIMITS = (
     "the audit does not read RabbitMQ's queues: an event counts as delivered once RabbitMQ has confirmed "

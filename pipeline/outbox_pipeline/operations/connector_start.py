@@ -4,9 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-import psycopg
-from psycopg.rows import TupleRow
-
 from outbox_connectors.connector.ownership import has_heartbeat_table
 from outbox_connectors.definition import Definition, ManagedBy
 from outbox_pipeline import provision
@@ -16,13 +13,11 @@ from outbox_pipeline.connect.client import ConnectClient
 from outbox_pipeline.errors import Refused
 from outbox_pipeline.provision import delivery_check
 from outbox_pipeline.provision.debezium_connector import HALTED
-from outbox_pipeline.servers import gap_table, lsn, slots, time_limits
-
-Say = Callable[[str], None]
+from outbox_pipeline.servers import Connection, Say, gap_table, lsn, slots, time_limits
 
 
 def start(
-    conn: psycopg.Connection[TupleRow],
+    conn: Connection,
     client: ConnectClient,
     definition: Definition,
     *,
@@ -44,7 +39,7 @@ def start(
 
 
 def resume(
-    conn: psycopg.Connection[TupleRow],
+    conn: Connection,
     client: ConnectClient,
     shard: Definition,
     outdated: Callable[[SourceOffset | None], bool],
@@ -62,7 +57,7 @@ def resume(
     return True
 
 
-def _start_at_slot(conn: psycopg.Connection[TupleRow], client: ConnectClient, definition: Definition) -> None:
+def _start_at_slot(conn: Connection, client: ConnectClient, definition: Definition) -> None:
     """Make a stopped connector start at its slot's position, without a snapshot of the table."""
     name, slot = definition.connect.connector, slots.read(conn, definition.postgres.slot)
     confirmed = lsn.parsed(slot.confirmed_flush_lsn) if slot else None
@@ -85,9 +80,7 @@ def refuse_operator(definition: Definition) -> None:
         )
 
 
-def wait_for_canary(
-    conn: psycopg.Connection[TupleRow], client: ConnectClient, definition: Definition, say: Say
-) -> None:
+def wait_for_canary(conn: Connection, client: ConnectClient, definition: Definition, say: Say) -> None:
     """Send a canary through the connector, and wait until it arrives in Kafka.
 
     Waits up to `time_limits.CANARY_AFTER_START` seconds per shard. See `canary.send_and_wait` for the

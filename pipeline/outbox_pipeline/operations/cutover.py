@@ -11,24 +11,23 @@ from contextlib import suppress
 
 import psycopg
 from psycopg import sql
-from psycopg.rows import TupleRow
 
 from outbox_connectors.definition import Definition
 from outbox_connectors.shared.clients import table_locks
 from outbox_pipeline import sql as statements
 from outbox_pipeline.errors import Refused
 from outbox_pipeline.provision import tables
-from outbox_pipeline.servers import outbox_shape, postgres
+from outbox_pipeline.servers import Connection, Say, outbox_shape, postgres
 from outbox_pipeline.servers.outbox_shape import OutboxShape
 
 
 def establish(
-    conn: psycopg.Connection[TupleRow],
+    conn: Connection,
     definition: Definition,
     note: Callable[[int], None] = lambda _: None,
     *,
     check: Callable[[], None] | None = None,
-    say: Callable[[str], None] = lambda _: None,
+    say: Say = lambda _: None,
 ) -> int:
     """Make the connector skip all existing outbox rows, and return the last `position` given out.
 
@@ -52,7 +51,7 @@ def establish(
         for shard in definition.shards:
             conn.execute(statements.get("cutover_advance_slot"), {"slot": shard.postgres.slot, "lsn": end})
 
-    def fix(other: psycopg.Connection[TupleRow]) -> tuple[int, str]:
+    def fix(other: Connection) -> tuple[int, str]:
         block_writers(conn, definition)
         # The sequence spares the writers a scan of the table. It is not used if it was set back.
         until = _last_assigned(conn, shape)
@@ -82,12 +81,12 @@ def establish(
     return until
 
 
-def _highest(conn: psycopg.Connection[TupleRow], shape: OutboxShape) -> int:
+def _highest(conn: Connection, shape: OutboxShape) -> int:
     ((position,),) = conn.execute(shape.statement("cutover_read_highest_position"), {})
     return int(position)
 
 
-def _last_assigned(conn: psycopg.Connection[TupleRow], shape: OutboxShape) -> int:
+def _last_assigned(conn: Connection, shape: OutboxShape) -> int:
     """Return the last value of the position's identity sequence, or 0 if it cannot be relied on or read."""
     column = {"table": tables.identifier(shape.table).as_string(None), "column": shape.columns["position"]}
     with suppress(psycopg.errors.InsufficientPrivilege), conn.transaction():
@@ -96,7 +95,7 @@ def _last_assigned(conn: psycopg.Connection[TupleRow], shape: OutboxShape) -> in
     return 0
 
 
-def block_writers(conn: psycopg.Connection[TupleRow], definition: Definition) -> None:
+def block_writers(conn: Connection, definition: Definition) -> None:
     """Wait for open outbox transactions to finish, then block writers for the rest of this transaction.
 
     Call it inside `table_locks.run`.

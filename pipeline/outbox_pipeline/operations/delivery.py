@@ -10,17 +10,13 @@ from itertools import chain, islice
 from typing import Final
 
 import psycopg
-from psycopg.rows import TupleRow
 
 from outbox_connectors.connector.ownership import has_heartbeat_table
 from outbox_connectors.definition import Definition
 from outbox_pipeline.connect import heartbeat_check
 from outbox_pipeline.reconciliation import OutboxRow, Outcome, Reconciler, Standing
 from outbox_pipeline.reconciliation.standing import CATCHING_UP
-from outbox_pipeline.servers import heartbeats, slots
-
-Connection = psycopg.Connection[TupleRow]
-Say = Callable[[str], None]
+from outbox_pipeline.servers import Connection, Say, heartbeats, slots
 
 DELETABLE: Final = (Outcome.DELIVERED, Outcome.SUPERSEDED, Outcome.WRITTEN_OFF)
 NOT_KNOWN: Final = (Outcome.UNKNOWN, Outcome.EXPIRED)

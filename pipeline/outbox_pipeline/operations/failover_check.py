@@ -16,8 +16,7 @@ from outbox_connectors.findings import Finding, NextStep, Severity
 from outbox_pipeline import sql as statements
 from outbox_pipeline.connect.client import ConnectClient
 from outbox_pipeline.errors import UsageError
-from outbox_pipeline.servers import lsn, slots
-from outbox_pipeline.servers.outbox_shape import Connection
+from outbox_pipeline.servers import Connection, lsn, slots
 from outbox_pipeline.servers.slots import LiveSlot
 
 SYNCS_SLOTS = 17  # the first major version that copies slots to a standby

@@ -8,14 +8,13 @@ from typing import Any, Final, LiteralString
 
 import psycopg
 from psycopg import sql
-from psycopg.rows import TupleRow
 
 from outbox_pipeline import sql as statements
 from outbox_pipeline.errors import Failed
 from outbox_pipeline.operations.spool import Spool
+from outbox_pipeline.servers import Connection
 from outbox_pipeline.servers.outbox_shape import OutboxShape
 
-Connection = psycopg.Connection[TupleRow]
 PAGES: Final = 4096  # pages of 8 kB for each query, so that its result stays small
 
 

@@ -2,24 +2,20 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from dataclasses import dataclass, replace
 from datetime import datetime
 
 import psycopg
-from psycopg.rows import TupleRow
 
 from outbox_connectors.definition import Definition, Partitioning
 from outbox_pipeline.errors import Refused
 from outbox_pipeline.operations import prune
 from outbox_pipeline.provision import preflight, tables
 from outbox_pipeline.provision.pipeline import execute_sql
-from outbox_pipeline.servers import admin_rights, postgres
+from outbox_pipeline.servers import Connection, Say, admin_rights, postgres
 from outbox_pipeline.servers.plan import ChangeKind, State
 
 APPLICATION_NAME = "outboxctl watch tidy"
-
-Say = Callable[[str], None]
 
 
 @dataclass(frozen=True, slots=True)
@@ -59,7 +55,7 @@ def maintain(definition: Definition, say: Say) -> MaintenanceResult:
             raise _refused(conn, definition, problem) from error
 
 
-def _refused(conn: psycopg.Connection[TupleRow], definition: Definition, problem: str) -> Refused:
+def _refused(conn: Connection, definition: Definition, problem: str) -> Refused:
     return Refused(
         f"role {conn.info.user} cannot run the maintenance: {problem}",
         where=f"table {definition.outbox.table}",
@@ -68,16 +64,14 @@ def _refused(conn: psycopg.Connection[TupleRow], definition: Definition, problem
     )
 
 
-def _maintain(conn: psycopg.Connection[TupleRow], definition: Definition, say: Say) -> MaintenanceResult:
+def _maintain(conn: Connection, definition: Definition, say: Say) -> MaintenanceResult:
     now = prune.read_clock(conn)
     created = create_partitions(conn, definition, now)
     done = prune.prune(conn, definition, now, say=say)
     return MaintenanceResult(created, tuple(done.partitions), done.rows)
 
 
-def create_partitions(
-    conn: psycopg.Connection[TupleRow], definition: Definition, now: datetime
-) -> tuple[str, ...]:
+def create_partitions(conn: Connection, definition: Definition, now: datetime) -> tuple[str, ...]:
     """Create any missing partitions for today and the coming days, and return their names.
 
     Runs in one transaction and changes only partitions. Adding a partition briefly locks the table

@@ -12,10 +12,9 @@ from outbox_connectors.definition import Definition
 from outbox_pipeline.connect.client import ConnectClient
 from outbox_pipeline.errors import Failed
 from outbox_pipeline.operations import delivery, replay, switch
-from outbox_pipeline.operations.delivery import Connection, Say
 from outbox_pipeline.reconciliation import OutboxRow, Outcome, compaction, compare
 from outbox_pipeline.relay import dead_letters
-from outbox_pipeline.servers import publisher, time_limits, topics
+from outbox_pipeline.servers import Connection, Say, publisher, time_limits, topics
 from outbox_pipeline.servers.kafka import administrator
 from outbox_pipeline.servers.publisher import Publisher
 from outbox_pipeline.servers.relay_names import relay_names

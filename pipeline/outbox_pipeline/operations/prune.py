@@ -8,15 +8,14 @@ avoid a long transaction. VACUUM cannot reclaim deleted rows while an older snap
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime
 from typing import Any, Final, LiteralString
 
-import psycopg
 from psycopg import sql
-from psycopg.rows import TupleRow, dict_row
+from psycopg.rows import dict_row
 
 from outbox_connectors.definition import Definition
 from outbox_connectors.shared.clients import table_locks
@@ -27,12 +26,9 @@ from outbox_pipeline.provision import dedup_table, preflight, tables
 from outbox_pipeline.reconciliation import Reconciler, compare
 from outbox_pipeline.relay import relay_objects
 from outbox_pipeline.relay.names import RelayNames, relay_names
-from outbox_pipeline.servers import outbox_shape, publisher, shard_layout
+from outbox_pipeline.servers import Connection, Say, outbox_shape, publisher, shard_layout
 from outbox_pipeline.servers.outbox_shape import EVERY_ROW, OutboxShape
 from outbox_pipeline.servers.publisher import Publisher
-
-Connection = psycopg.Connection[TupleRow]
-Say = Callable[[str], None]
 
 Pages = Mapping[str, str]  # the first and the last page of a range in a table
 RELAYED_AT = sql.Identifier("relayed_at")

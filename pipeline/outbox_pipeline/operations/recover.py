@@ -14,7 +14,7 @@ publisher that has merely skipped rows: those are published beside it.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from datetime import datetime
@@ -23,7 +23,6 @@ from typing import Any
 
 import psycopg
 from psycopg import sql
-from psycopg.rows import TupleRow
 
 from outbox_connectors.connector.ownership import why_no_heartbeat
 from outbox_connectors.definition import Definition
@@ -48,6 +47,8 @@ from outbox_pipeline.reconciliation import Outcome, compare
 from outbox_pipeline.relay import relay_objects
 from outbox_pipeline.relay.names import relay_names
 from outbox_pipeline.servers import (
+    Connection,
+    Say,
     gap_table,
     outbox_shape,
     publisher,
@@ -61,9 +62,6 @@ from outbox_pipeline.servers.outbox_shape import EventId
 from outbox_pipeline.servers.plan import ObjectPlan
 from outbox_pipeline.servers.positions import RECOVER, RECOVERABLE
 from outbox_pipeline.servers.publisher import Publisher
-
-Connection = psycopg.Connection[TupleRow]
-Say = Callable[[str], None]
 
 RATE = missing_rows.RATE
 # A working connector confirms within this time: Connect stores offsets, and then Debezium confirms them,

@@ -17,10 +17,9 @@ from datetime import datetime
 from functools import partial
 from typing import Any
 
-import psycopg
 from confluent_kafka import KafkaError, KafkaException, Producer
 from psycopg import sql
-from psycopg.rows import TupleRow, args_row
+from psycopg.rows import args_row
 
 from outbox_connectors.connector.connect_json import NoRecord
 from outbox_connectors.definition import Definition
@@ -35,6 +34,8 @@ from outbox_pipeline.relay.names import RelayNames, relay_names
 from outbox_pipeline.relay.poison import Fault, fault_of, why_no_topic, why_undeliverable
 from outbox_pipeline.relay.settings import producer_config
 from outbox_pipeline.servers import (
+    Connection,
+    Say,
     expired_records,
     outbox_shape,
     publisher,
@@ -50,7 +51,6 @@ from outbox_pipeline.servers.publisher import Publisher
 from outbox_pipeline.servers.row_format import RowFormat
 from outbox_pipeline.servers.topics import TopicNames
 
-Connection = psycopg.Connection[TupleRow]
 Undeliverable = Callable[[str, str], None]  # takes a row's id, and why it cannot be published
 CHUNK = 500
 FLUSH_SECONDS = 60.0
@@ -87,7 +87,7 @@ def replay(
     *,
     rate: float = 1000.0,
     dry_run: bool = False,
-    say: Callable[[str], None] = lambda _: None,
+    say: Say = lambda _: None,
     undeliverable: Undeliverable | None = None,
     sleep: Callable[[float], None] = time.sleep,
     clock: Callable[[], float] = time.monotonic,

@@ -13,15 +13,13 @@ An interrupted reshard can be resumed by running it again. `servers.shard_layout
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import AbstractContextManager
 from dataclasses import dataclass
 from datetime import datetime
 from typing import Any, LiteralString
 
-import psycopg
 from psycopg import sql
-from psycopg.rows import TupleRow
 
 from outbox_connectors.definition import Definition
 from outbox_connectors.definition_file import shard_limits
@@ -46,15 +44,21 @@ from outbox_pipeline.provision import (
     tables,
 )
 from outbox_pipeline.provision.pipeline import apply_slots_and_topics, refuse_blocked, steps
-from outbox_pipeline.servers import gap_table, lsn, publisher, shard_layout, slots, time_limits
+from outbox_pipeline.servers import (
+    Connection,
+    Say,
+    gap_table,
+    lsn,
+    publisher,
+    shard_layout,
+    slots,
+    time_limits,
+)
 from outbox_pipeline.servers.plan import State
 from outbox_pipeline.servers.positions import APPLY, RECOVER
 from outbox_pipeline.servers.postgres import server_major
 from outbox_pipeline.servers.publisher import Publisher
 from outbox_pipeline.servers.shard_layout import ShardPhase
-
-Connection = psycopg.Connection[TupleRow]
-Say = Callable[[str], None]
 
 LOCK_SECONDS = 3.0  # time allowed for the session of a killed command to close
 OFFSET_SECONDS = 60.0  # time allowed for a stopped task to store its last offset

@@ -29,7 +29,6 @@ from typing import LiteralString
 
 import psycopg
 from psycopg import sql
-from psycopg.rows import TupleRow
 
 from outbox_connectors.definition import Definition
 from outbox_pipeline import provision
@@ -46,13 +45,19 @@ from outbox_pipeline.relay.names import RelayNames, identifiers, relay_names
 from outbox_pipeline.relay.wakeup import Waiter
 from outbox_pipeline.relay.worker import RelayWorker
 from outbox_pipeline.relay.worker_session import read_settings
-from outbox_pipeline.servers import gap_table, outbox_shape, publisher, row_format, shard_layout, slots
+from outbox_pipeline.servers import (
+    Connection,
+    Say,
+    gap_table,
+    outbox_shape,
+    publisher,
+    row_format,
+    shard_layout,
+    slots,
+)
 from outbox_pipeline.servers.outbox_shape import EventId
 from outbox_pipeline.servers.publisher import Publisher
 from outbox_pipeline.servers.row_format import RowFormat
-
-Connection = psycopg.Connection[TupleRow]
-Say = Callable[[str], None]
 
 BATCH_ROWS = 5000
 WORKERS_EXIT_SECONDS = 180.0

@@ -8,7 +8,6 @@ history table, `audit` would miss them in the topics. The relay publishes all ro
 from __future__ import annotations
 
 import time
-from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
 
@@ -21,8 +20,8 @@ from outbox_pipeline.errors import Failed, Refused, UsageError
 from outbox_pipeline.provision import pipeline_lock, tables
 from outbox_pipeline.relay import relay_objects
 from outbox_pipeline.relay.names import relay_names
-from outbox_pipeline.servers import outbox_shape, publisher, trust, wide_publications
-from outbox_pipeline.servers.outbox_shape import Connection, OutboxShape
+from outbox_pipeline.servers import Connection, Say, outbox_shape, publisher, trust, wide_publications
+from outbox_pipeline.servers.outbox_shape import OutboxShape
 from outbox_pipeline.servers.plan import on_one_line
 from outbox_pipeline.servers.publisher import Publisher
 
@@ -75,9 +74,7 @@ def plan(conn: Connection, definition: Definition, condition: str) -> RowCounts 
     return found
 
 
-def take_over(
-    conn: Connection, definition: Definition, condition: str, *, say: Callable[[str], None]
-) -> RowCounts | None:
+def take_over(conn: Connection, definition: Definition, condition: str, *, say: Say) -> RowCounts | None:
     """Move the rows that meet `condition` out of the outbox, then record the relay as its publisher.
 
     Blocks no writer and deletes no row. After an interruption, call it again. Returns and raises as `plan`

@@ -17,7 +17,6 @@ from uuid import UUID
 import psycopg
 from confluent_kafka import Message
 from psycopg import sql
-from psycopg.rows import TupleRow
 
 from outbox_connectors.connector.profile import render_for_oldest
 from outbox_connectors.definition import Definition, Encoding
@@ -25,7 +24,7 @@ from outbox_connectors.errors import Unreachable
 from outbox_connectors.record import partition_of
 from outbox_connectors.shared.clients.record_headers import read_headers
 from outbox_pipeline.reconciliation import Outcome, Reconciler
-from outbox_pipeline.servers import outbox_shape
+from outbox_pipeline.servers import Connection, outbox_shape
 from outbox_pipeline.servers.offset_reader import OffsetReader, Partition
 from outbox_pipeline.servers.outbox_shape import EventId, IdKind, OutboxShape
 from outbox_pipeline.servers.record_id import HeaderNames, packed_id
@@ -33,7 +32,6 @@ from outbox_pipeline.servers.record_search import RecordSearch, record_search
 from outbox_pipeline.servers.relay_names import relay_names
 from outbox_pipeline.servers.topic_reader import Arrival, arrival, text, topic_pattern
 
-Connection = psycopg.Connection[TupleRow]
 # By how much the writer's clock may be ahead of the publisher's: usually, and at most.
 USUAL_SKEW: Final = timedelta(seconds=2)
 LARGEST_SKEW: Final = timedelta(minutes=10)

@@ -17,8 +17,7 @@ from outbox_pipeline.errors import Refused, UsageError
 from outbox_pipeline.operations import connector_start, recover, upgrade_rules
 from outbox_pipeline.operations.upgrade_rules import UpgradeConnector, UpgradeServer
 from outbox_pipeline.provision import captured_table
-from outbox_pipeline.servers import gap_table, publisher, shard_layout, slots
-from outbox_pipeline.servers.outbox_shape import Connection
+from outbox_pipeline.servers import Connection, gap_table, publisher, shard_layout, slots
 from outbox_pipeline.servers.publisher import Publisher
 
 _BEYOND_EVERY_COMMIT = 2**63 - 1

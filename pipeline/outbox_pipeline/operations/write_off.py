@@ -10,10 +10,9 @@ from outbox_connectors.definition import Definition
 from outbox_pipeline.errors import Refused, UsageError
 from outbox_pipeline.operations import delivery
 from outbox_pipeline.operations.audit_report import MAX_LISTED
-from outbox_pipeline.operations.delivery import Connection, Say
 from outbox_pipeline.provision import pipeline_lock
 from outbox_pipeline.reconciliation import Outcome, Reconciler
-from outbox_pipeline.servers import gap_table, outbox_shape
+from outbox_pipeline.servers import Connection, Say, gap_table, outbox_shape
 from outbox_pipeline.servers.gaps import Gap
 
 SETTLE_SECONDS = 10.0

@@ -4,18 +4,16 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-import psycopg
-from psycopg.rows import TupleRow
-
 from outbox_connectors.connector.config_view import CapturedTable, TableColumn, passes_filters
 from outbox_connectors.definition import HEARTBEAT_SUFFIX, TableName
 from outbox_connectors.shared.text.masking import holds_reference
 from outbox_pipeline import sql as statements
 from outbox_pipeline.provision import publications, tables
+from outbox_pipeline.servers import Connection
 from outbox_pipeline.servers.positions import publication_of
 
 
-def read(conn: psycopg.Connection[TupleRow], config: Mapping[str, str]) -> CapturedTable | None:
+def read(conn: Connection, config: Mapping[str, str]) -> CapturedTable | None:
     """Describe the single table that matches the connector's table.include.list.
 
     Returns None unless exactly one table matches. Also returns None if the setting is a ConfigProvider
@@ -26,9 +24,7 @@ def read(conn: psycopg.Connection[TupleRow], config: Mapping[str, str]) -> Captu
     return describe(conn, found[0], config) if len(found) == 1 else None
 
 
-def describe(
-    conn: psycopg.Connection[TupleRow], table: TableName, config: Mapping[str, str]
-) -> CapturedTable | None:
+def describe(conn: Connection, table: TableName, config: Mapping[str, str]) -> CapturedTable | None:
     """Return a table's columns, trigger and partitioning details, or None if the table does not exist.
 
     The result also tells whether the publication in `config` has `publish_via_partition_root` set.
@@ -51,7 +47,7 @@ def describe(
     )
 
 
-def captured_by(conn: psycopg.Connection[TupleRow], config: Mapping[str, str]) -> list[TableName]:
+def captured_by(conn: Connection, config: Mapping[str, str]) -> list[TableName]:
     """List the tables that match a connector's filters and belong to its publication.
 
     A partitioned table is listed instead of its partitions. If the publication does not exist, only the
@@ -66,7 +62,7 @@ def captured_by(conn: psycopg.Connection[TupleRow], config: Mapping[str, str]) -
     return [table for table in found if table in named or table.schema in publication.schemas]
 
 
-def _passing_filters(conn: psycopg.Connection[TupleRow], config: Mapping[str, str]) -> list[TableName]:
+def _passing_filters(conn: Connection, config: Mapping[str, str]) -> list[TableName]:
     """List the tables that pass the filters, by their own name or that of a published partition."""
     publication = publications.read(conn, config.get("publication.name") or "dbz_publication")
     via_root = publication is not None and publication.via_root
@@ -76,7 +72,7 @@ def _passing_filters(conn: psycopg.Connection[TupleRow], config: Mapping[str, st
     return list(dict.fromkeys(found))
 
 
-def _tables(conn: psycopg.Connection[TupleRow]) -> list[tuple[TableName, TableName, bool]]:
+def _tables(conn: Connection) -> list[tuple[TableName, TableName, bool]]:
     """List each table with its partition root or itself, and whether it holds rows of its own."""
     found = conn.execute(statements.get("list_tables"))
     return [(TableName(*row[:2]), TableName(*row[2:4]), row[4]) for row in found]

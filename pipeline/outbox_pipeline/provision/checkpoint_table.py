@@ -2,17 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Final
 
-import psycopg
 from psycopg import sql
-from psycopg.rows import TupleRow
 
 from outbox_connectors.definition import Definition, Outbox, TableName
 from outbox_pipeline.provision import indexes, tables
-from outbox_pipeline.servers import admin_rights, auxiliary_tables, wide_publications
+from outbox_pipeline.servers import Connection, Say, admin_rights, auxiliary_tables, wide_publications
 from outbox_pipeline.servers.plan import ObjectPlan, State, blocked, on_one_line, text_of
 
 KIND: Final = "checkpoint"
@@ -47,7 +45,7 @@ def name(definition: Definition) -> TableName:
     return auxiliary_tables.name(definition.outbox.table, KIND)
 
 
-def plan(conn: psycopg.Connection[TupleRow], definition: Definition) -> ObjectPlan:
+def plan(conn: Connection, definition: Definition) -> ObjectPlan:
     """Plan the table, and the one in which the watch counts expired records. Reads only catalogs."""
     outbox, table = definition.outbox.table, name(definition)
     missing = []
@@ -72,7 +70,7 @@ def plan(conn: psycopg.Connection[TupleRow], definition: Definition) -> ObjectPl
     return ObjectPlan(KIND, str(table), State.MISSING, statement=text_of(create), sql=create)
 
 
-def add(conn: psycopg.Connection[TupleRow], definition: Definition, say: Callable[[str], None]) -> None:
+def add(conn: Connection, definition: Definition, say: Say) -> None:
     """Create the table for an adopted connector, whose plan does not list it, or warn if it cannot be."""
     if not definition.connect.adopted:
         return

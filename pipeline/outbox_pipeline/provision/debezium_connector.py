@@ -7,9 +7,6 @@ from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from functools import partial
 
-import psycopg
-from psycopg.rows import TupleRow
-
 from outbox_connectors.connector.profile import render
 from outbox_connectors.definition import Definition, ManagedBy
 from outbox_connectors.shared.text.masking import shown
@@ -24,7 +21,7 @@ from outbox_pipeline.connect.configuration import differences
 from outbox_pipeline.connect.registration import await_restart, foreign, is_working, require_debezium
 from outbox_pipeline.errors import Failed
 from outbox_pipeline.provision import exactly_once
-from outbox_pipeline.servers import gap_table, postgres
+from outbox_pipeline.servers import Connection, gap_table, postgres
 from outbox_pipeline.servers.plan import FieldChange, ObjectPlan, State, blocked
 from outbox_pipeline.servers.positions import never_started
 
@@ -171,9 +168,7 @@ def check(client: ConnectClient, definition: Definition, postgres_major: int, *,
         restart_guard.protect_offset(client, name, "apply", partial(_connect_as_admin, definition))
 
 
-def check_start(
-    conn: psycopg.Connection[TupleRow], client: ConnectClient, definition: Definition, postgres_major: int
-) -> None:
+def check_start(conn: Connection, client: ConnectClient, definition: Definition, postgres_major: int) -> None:
     """Raise Refused if it is unsafe for `apply` to start or restart the existing connector.
 
     A start is unsafe if the connector would fail or skip events. A slot that has not been created yet is no
@@ -255,7 +250,7 @@ def refuse_undone(client: ConnectClient, name: str, wanted: Mapping[str, str]) -
     return live
 
 
-def _connect_as_admin(definition: Definition, database: str) -> psycopg.Connection[TupleRow]:
+def _connect_as_admin(definition: Definition, database: str) -> Connection:
     return postgres.connect(definition.postgres.admin, application_name="outboxctl", dbname=database)
 
 

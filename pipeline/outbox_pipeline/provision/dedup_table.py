@@ -6,20 +6,18 @@ rows. Writers get INSERT only, so none can read or remove the keys of another.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from datetime import datetime, timedelta
 from typing import Final
 
-import psycopg
 from psycopg import sql
-from psycopg.rows import TupleRow
 
 from outbox_connectors.definition import Definition, Outbox
 from outbox_pipeline import sql as statements
 from outbox_pipeline.provision import tables
 from outbox_pipeline.provision.tables import LiveTable
-from outbox_pipeline.servers import admin_rights, auxiliary_tables, wide_publications
+from outbox_pipeline.servers import Connection, Say, admin_rights, auxiliary_tables, wide_publications
 from outbox_pipeline.servers.plan import FieldChange, ObjectPlan, State, blocked, on_one_line, text_of
 
 KIND: Final = "dedup"
@@ -50,7 +48,7 @@ def is_wanted(definition: Definition) -> bool:
     return bool(outbox.writers) or (outbox.columns is None and not definition.connect.adopted)
 
 
-def read(conn: psycopg.Connection[TupleRow], outbox: Outbox) -> LiveDedup:
+def read(conn: Connection, outbox: Outbox) -> LiveDedup:
     """Read the table and its privileges. Reads only catalogs."""
     name, events = auxiliary_tables.name(outbox.table, KIND), tables.read(conn, outbox.table)
     roles = [*outbox.writers, *([events.owner] if events else [])]
@@ -61,7 +59,7 @@ def read(conn: psycopg.Connection[TupleRow], outbox: Outbox) -> LiveDedup:
     return LiveDedup(tables.read(conn, name), row[0], bool(row[1]), harm)
 
 
-def plan(conn: psycopg.Connection[TupleRow], definition: Definition) -> ObjectPlan:
+def plan(conn: Connection, definition: Definition) -> ObjectPlan:
     """Plan the table and the writers' grants."""
     outbox = definition.outbox
     live, rights = read(conn, outbox), admin_rights.read(conn, outbox.table.schema)
@@ -92,9 +90,7 @@ def plan(conn: psycopg.Connection[TupleRow], definition: Definition) -> ObjectPl
     return ObjectPlan(KIND, name, state, changes, text_of(found), sql=found)
 
 
-def prune(
-    conn: psycopg.Connection[TupleRow], outbox: Outbox, now: datetime, say: Callable[[str], None]
-) -> None:
+def prune(conn: Connection, outbox: Outbox, now: datetime, say: Say) -> None:
     """Delete the keys that are older than `outbox.keep` and KEPT_AT_LEAST, in batches that commit alone.
 
     Keys are no events, so this asks for no proof of delivery.

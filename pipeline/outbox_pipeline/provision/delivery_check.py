@@ -13,16 +13,13 @@ import time
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 
-import psycopg
-from psycopg.rows import TupleRow
-
 from outbox_connectors.connector.ownership import has_heartbeat_table
 from outbox_connectors.definition import Definition
 from outbox_pipeline.connect import canary
 from outbox_pipeline.connect.client import ConnectClient, ConnectorStatus
 from outbox_pipeline.errors import Failed
 from outbox_pipeline.provision import debezium_connector
-from outbox_pipeline.servers import gap_table, slots, time_limits
+from outbox_pipeline.servers import Connection, gap_table, slots, time_limits
 from outbox_pipeline.servers.postgres import server_major
 
 STEADY_SECONDS = 15.0
@@ -43,7 +40,7 @@ class DeliveryCheck:
 
 
 def check_delivery(
-    conn: psycopg.Connection[TupleRow],
+    conn: Connection,
     client: ConnectClient,
     definition: Definition,
     *,
@@ -86,7 +83,7 @@ def check_delivery(
 
 
 def _look(
-    conn: psycopg.Connection[TupleRow], client: ConnectClient, shard: Definition, wanted: Mapping[str, str]
+    conn: Connection, client: ConnectClient, shard: Definition, wanted: Mapping[str, str]
 ) -> tuple[ConnectorStatus | None, slots.LiveSlot | None]:
     debezium_connector.refuse_undone(client, shard.connect.connector, wanted)
     status = client.status(shard.connect.connector)
@@ -95,7 +92,7 @@ def _look(
 
 
 def _canary_seconds(
-    conn: psycopg.Connection[TupleRow], client: ConnectClient, shard: Definition, wanted: Mapping[str, str]
+    conn: Connection, client: ConnectClient, shard: Definition, wanted: Mapping[str, str]
 ) -> float:
     try:
         diverged = gap_table.diverged_offsets(conn, shard)

@@ -13,7 +13,6 @@ from typing import Any
 
 import psycopg
 from psycopg import sql
-from psycopg.rows import TupleRow
 
 from outbox_connectors.definition import Definition, TableName
 from outbox_connectors.shared.clients import table_locks
@@ -31,7 +30,7 @@ from outbox_pipeline.provision import (
     roles,
     tables,
 )
-from outbox_pipeline.servers import admin_rights, publisher, shard_layout, slots, topics
+from outbox_pipeline.servers import Connection, Say, admin_rights, publisher, shard_layout, slots, topics
 from outbox_pipeline.servers.positions import PLUGIN
 from outbox_pipeline.servers.relay_names import relay_names
 
@@ -50,8 +49,6 @@ _AUXILIARY = {
     "expired": "accounted",
     "publisher": "publisher",
 }
-
-Say = Callable[[str], None]
 
 
 @dataclass(frozen=True, slots=True)
@@ -82,7 +79,7 @@ class RemovalStep:
 
 
 def plan(
-    conn: psycopg.Connection[TupleRow],
+    conn: Connection,
     client: ConnectClient,
     definition: Definition,
     *,
@@ -103,7 +100,7 @@ def plan(
     return tuple(step.plan() for step in _steps(conn, client, definition, data, skip))
 
 
-def check(conn: psycopg.Connection[TupleRow], definition: Definition, removals: Iterable[Removal]) -> None:
+def check(conn: Connection, definition: Definition, removals: Iterable[Removal]) -> None:
     """Raise Refused if this role lacks the privileges to remove an object of `removals`. Changes nothing."""
     rights = admin_rights.read(conn, definition.outbox.table.schema)
     goes = {removal.kind for removal in removals if removal.removes}
@@ -135,7 +132,7 @@ def check(conn: psycopg.Connection[TupleRow], definition: Definition, removals: 
 
 
 def destroy(
-    conn: psycopg.Connection[TupleRow],
+    conn: Connection,
     client: ConnectClient,
     definition: Definition,
     *,
@@ -154,9 +151,7 @@ def destroy(
         return tuple(_remove_step(step, say) for step in _steps(conn, client, definition, data, skip))
 
 
-def remove_shard(
-    conn: psycopg.Connection[TupleRow], client: ConnectClient, shard: Definition, say: Say
-) -> None:
+def remove_shard(conn: Connection, client: ConnectClient, shard: Definition, say: Say) -> None:
     """Remove a shard's connector, slot and publication, and its topics for heartbeats.
 
     The shard must have delivered all its events, and the caller must hold the pipeline's lock. The
@@ -191,7 +186,7 @@ def _remove_step(step: RemovalStep, say: Say) -> Removal:
 
 
 def _steps(
-    conn: psycopg.Connection[TupleRow],
+    conn: Connection,
     client: ConnectClient,
     definition: Definition,
     data: bool,
@@ -214,7 +209,7 @@ def _steps(
     yield from _table_steps(conn, definition, data)
 
 
-def _all_shards(conn: psycopg.Connection[TupleRow], definition: Definition) -> list[Definition]:
+def _all_shards(conn: Connection, definition: Definition) -> list[Definition]:
     """Return the shards to remove: those in the definition, plus any others found in PostgreSQL.
 
     A slot that was left behind would keep retaining WAL.
@@ -225,7 +220,7 @@ def _all_shards(conn: psycopg.Connection[TupleRow], definition: Definition) -> l
 
 
 def _capture_steps(
-    conn: psycopg.Connection[TupleRow], client: ConnectClient, shard: Definition, skip: Collection[str]
+    conn: Connection, client: ConnectClient, shard: Definition, skip: Collection[str]
 ) -> Iterator[RemovalStep]:
     connector = RemovalStep(
         partial(_plan_connector, client, shard), partial(_remove_connector, client, shard)
@@ -280,7 +275,7 @@ def _remove_connector(client: ConnectClient, definition: Definition) -> None:
     client.delete(name)
 
 
-def _plan_slot(conn: psycopg.Connection[TupleRow], definition: Definition) -> Removal:
+def _plan_slot(conn: Connection, definition: Definition) -> Removal:
     name = definition.postgres.slot
     live = slots.read(conn, name)
     keep = ""
@@ -292,24 +287,24 @@ def _plan_slot(conn: psycopg.Connection[TupleRow], definition: Definition) -> Re
     return _removal(slots.KIND, name, live is not None, keep)
 
 
-def _remove_slot(conn: psycopg.Connection[TupleRow], definition: Definition) -> None:
+def _remove_slot(conn: Connection, definition: Definition) -> None:
     publisher.store_connector(conn, definition, "the connector is being destroyed")
     slots.drop(conn, definition.postgres.slot)
 
 
-def _plan_publication(conn: psycopg.Connection[TupleRow], definition: Definition) -> Removal:
+def _plan_publication(conn: Connection, definition: Definition) -> Removal:
     live = publications.read(conn, definition.postgres.publication)
     others = "" if live is None else publications.other_tables(live, definition)
     keep = f"it publishes {others} too" if others else ""
     return _removal(publications.KIND, definition.postgres.publication, live is not None, keep)
 
 
-def _remove_publication(conn: psycopg.Connection[TupleRow], definition: Definition) -> None:
+def _remove_publication(conn: Connection, definition: Definition) -> None:
     name = sql.Identifier(definition.postgres.publication)
     conn.execute(sql.SQL(statements.get("drop_publication")).format(publication=name))
 
 
-def _plan_heartbeat(conn: psycopg.Connection[TupleRow], definition: Definition) -> Removal:
+def _plan_heartbeat(conn: Connection, definition: Definition) -> Removal:
     live = heartbeat_table.read(conn, definition)
     own = {shard.postgres.publication for shard in _all_shards(conn, definition)}
     others = [name for name in live.named_by if name not in own]
@@ -318,7 +313,7 @@ def _plan_heartbeat(conn: psycopg.Connection[TupleRow], definition: Definition) 
     return _removal(heartbeat_table.KIND, str(definition.heartbeat_table), live.table is not None, keep)
 
 
-def _plan_role(conn: psycopg.Connection[TupleRow], definition: Definition) -> Removal:
+def _plan_role(conn: Connection, definition: Definition) -> Removal:
     name = definition.postgres.connector.user
     live = roles.read_role(conn, name)
     keep = ""
@@ -329,12 +324,12 @@ def _plan_role(conn: psycopg.Connection[TupleRow], definition: Definition) -> Re
     return _removal(roles.KIND, name, live is not None, keep)
 
 
-def _plan_watcher(conn: psycopg.Connection[TupleRow], definition: Definition, name: str) -> Removal:
+def _plan_watcher(conn: Connection, definition: Definition, name: str) -> Removal:
     live = monitoring.read(conn, definition, name)
     return _removal(roles.KIND, name, live.exists, "" if live.created else "apply did not create it")
 
 
-def _remove_role(conn: psycopg.Connection[TupleRow], definition: Definition) -> None:
+def _remove_role(conn: Connection, definition: Definition) -> None:
     """Revoke the privileges that `apply` granted and drop the connector's role, in one transaction.
 
     The transaction is rolled back if other objects depend on the role.
@@ -359,9 +354,7 @@ def _plan_topic(definition: Definition, name: str, data: bool) -> Removal:
     return _removal(event_topics.KIND, name, live is not None, "" if data else HOLDS_EVENTS)
 
 
-def _table_steps(
-    conn: psycopg.Connection[TupleRow], definition: Definition, data: bool
-) -> Iterator[RemovalStep]:
+def _table_steps(conn: Connection, definition: Definition, data: bool) -> Iterator[RemovalStep]:
     """Yield a step for the outbox, and one for each table that a command has created beside it."""
     outbox = definition.outbox.table
     keep = "" if data else HOLDS_EVENTS
@@ -379,11 +372,11 @@ def _table_steps(
         )
 
 
-def _plan_table(conn: psycopg.Connection[TupleRow], name: TableName, keep: str) -> Removal:
+def _plan_table(conn: Connection, name: TableName, keep: str) -> Removal:
     return _removal(tables.KIND, str(name), tables.read(conn, name) is not None, keep)
 
 
-def _remove_table(conn: psycopg.Connection[TupleRow], definition: Definition, name: TableName) -> None:
+def _remove_table(conn: Connection, definition: Definition, name: TableName) -> None:
     table, names = tables.identifier(name), relay_names(definition)
 
     def drop() -> None:

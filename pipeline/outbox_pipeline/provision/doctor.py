@@ -9,9 +9,6 @@ from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, replace
 from typing import Any
 
-import psycopg
-from psycopg.rows import TupleRow
-
 from outbox_connectors import checks
 from outbox_connectors.checks import Finding, Severity, transport_rules
 from outbox_connectors.connector.profile import Version, known_losses, protected_overrides
@@ -34,7 +31,7 @@ from outbox_pipeline.provision import (
     table_capture,
     topic_replicas,
 )
-from outbox_pipeline.servers import captured_tables, gap_table, postgres, shard_layout, slots
+from outbox_pipeline.servers import Connection, captured_tables, gap_table, postgres, shard_layout, slots
 from outbox_pipeline.servers.plan import ObjectPlan, State
 from outbox_pipeline.servers.positions import APPLY, RECOVERY, PositionCode
 from outbox_pipeline.servers.postgres import server_major
@@ -82,7 +79,7 @@ class Report:
         }
 
 
-def examine(conn: psycopg.Connection[TupleRow], client: ConnectClient, definition: Definition) -> Report:
+def examine(conn: Connection, client: ConnectClient, definition: Definition) -> Report:
     """Run all checks of `outboxctl doctor` and return the report.
 
     The checks leave the pipeline's objects unchanged and take no locks that block writers. If they discover a
@@ -204,7 +201,7 @@ def _with_position_next_step(found: list[Finding]) -> list[Finding]:
     ]
 
 
-def _slot_findings(conn: psycopg.Connection[TupleRow], definition: Definition) -> Iterator[Finding]:
+def _slot_findings(conn: Connection, definition: Definition) -> Iterator[Finding]:
     live = slots.read(conn, definition.postgres.slot)
     if live is None or live.lost:
         return  # the plan reports it
@@ -237,7 +234,7 @@ def _slot_findings(conn: psycopg.Connection[TupleRow], definition: Definition) -
     yield from _transaction_findings(conn)
 
 
-def _transport_findings(conn: psycopg.Connection[TupleRow], definition: Definition) -> Iterator[Finding]:
+def _transport_findings(conn: Connection, definition: Definition) -> Iterator[Finding]:
     mode = (
         next((option.val for option in conn.pgconn.info if option.keyword == b"sslmode"), None) or b"prefer"
     )
@@ -245,7 +242,7 @@ def _transport_findings(conn: psycopg.Connection[TupleRow], definition: Definiti
     yield from transport_rules.plain_http_findings(definition.connect)
 
 
-def _transaction_findings(conn: psycopg.Connection[TupleRow]) -> Iterator[Finding]:
+def _transaction_findings(conn: Connection) -> Iterator[Finding]:
     old = [writer for writer in slots.open_writers(conn) if writer.age_seconds > LONG_TRANSACTION_SECONDS]
     if old:
         cause = f"{old[0]} has an open write transaction: the slot keeps all WAL since it began"
@@ -256,7 +253,7 @@ def _transaction_findings(conn: psycopg.Connection[TupleRow]) -> Iterator[Findin
 
 
 def _heartbeat_findings(
-    conn: psycopg.Connection[TupleRow], client: ConnectClient | None, definition: Definition
+    conn: Connection, client: ConnectClient | None, definition: Definition
 ) -> Iterator[Finding]:
     """Yield a warning if ticks are configured but no process is sending them.
 
@@ -282,7 +279,7 @@ def _heartbeat_findings(
 
 
 def _positions(
-    conn: psycopg.Connection[TupleRow],
+    conn: Connection,
     client: ConnectClient,
     definition: Definition,
     config: Mapping[str, str],
@@ -295,9 +292,7 @@ def _positions(
     )
 
 
-def _connector_findings(
-    conn: psycopg.Connection[TupleRow], client: ConnectClient, definition: Definition
-) -> Iterator[Finding]:
+def _connector_findings(conn: Connection, client: ConnectClient, definition: Definition) -> Iterator[Finding]:
     name, major, version = definition.connect.connector, server_major(conn), client.debezium_version()
     yield from checks.releases(debezium=version, postgres_major=major)
     if version is not None:

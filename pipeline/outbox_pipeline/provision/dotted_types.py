@@ -13,15 +13,14 @@ from collections.abc import Iterable
 from dataclasses import replace
 from typing import Final
 
-import psycopg
 from psycopg import sql
-from psycopg.rows import TupleRow
 
 from outbox_connectors.definition import Definition
 from outbox_connectors.record import AGGREGATE_TYPE_PATTERN, collision_key
 from outbox_pipeline import sql as statements
 from outbox_pipeline.provision import tables
 from outbox_pipeline.provision.tables import LiveTable
+from outbox_pipeline.servers import Connection
 from outbox_pipeline.servers.plan import FieldChange, ObjectPlan, State, blocked, text_of
 
 CHECK: Final = "dotted_type_is_in_kafka_aggregates"
@@ -29,7 +28,7 @@ _FIRST_ARRAY: Final = re.compile(r"'\{([^}]*)\}'")
 
 
 def with_check(
-    conn: psycopg.Connection[TupleRow], definition: Definition, live: LiveTable | None, planned: ObjectPlan
+    conn: Connection, definition: Definition, live: LiveTable | None, planned: ObjectPlan
 ) -> ObjectPlan:
     """Return `planned`, the plan of the outbox table, with the constraint added or extended if necessary.
 

@@ -9,16 +9,14 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 
-import psycopg
 from psycopg import sql
-from psycopg.rows import TupleRow
 
 from outbox_connectors.definition import Definition
 from outbox_pipeline import sql as statements
 from outbox_pipeline.provision import publications, tables
 from outbox_pipeline.provision.publications import LivePublication
 from outbox_pipeline.provision.tables import LiveTable
-from outbox_pipeline.servers import auxiliary_tables, wide_publications
+from outbox_pipeline.servers import Connection, auxiliary_tables, wide_publications
 from outbox_pipeline.servers.admin_rights import Rights
 from outbox_pipeline.servers.plan import FieldChange, ObjectPlan, State, blocked, on_one_line, text_of
 from outbox_pipeline.servers.wide_publications import WidePublications
@@ -45,7 +43,7 @@ class LiveHeartbeat:
         return self.table is not None and [column["name"] for column in self.table.columns] != _COLUMNS
 
 
-def read(conn: psycopg.Connection[TupleRow], definition: Definition) -> LiveHeartbeat:
+def read(conn: Connection, definition: Definition) -> LiveHeartbeat:
     """Read the heartbeat table and the publications around it. Reads only catalogs."""
     name = definition.heartbeat_table
     roles = [definition.postgres.connector.user, *_tickers(definition)]
@@ -91,7 +89,7 @@ def plan(live: LiveHeartbeat, definition: Definition, rights: Rights) -> ObjectP
     return ObjectPlan(KIND, name, state, changes, text_of(found), warnings=warnings, sql=found)
 
 
-def drop(conn: psycopg.Connection[TupleRow], definition: Definition) -> None:
+def drop(conn: Connection, definition: Definition) -> None:
     """Drop the heartbeat table."""
     table = tables.identifier(definition.heartbeat_table)
     conn.execute(sql.SQL(statements.get("heartbeat_drop")).format(table=table))

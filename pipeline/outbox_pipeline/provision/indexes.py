@@ -12,12 +12,12 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from typing import Final, LiteralString
 
-import psycopg
 from psycopg import sql
-from psycopg.rows import TupleRow, class_row
+from psycopg.rows import class_row
 
 from outbox_connectors.definition import TableName
 from outbox_pipeline import sql as statements
+from outbox_pipeline.servers import Connection
 from outbox_pipeline.servers.plan import FieldChange, ObjectPlan, State, text_of
 
 KIND = "index"
@@ -40,7 +40,7 @@ class IndexPart:
     attached: bool
 
 
-def read(conn: psycopg.Connection[TupleRow], table: TableName, name: str) -> list[IndexPart]:
+def read(conn: Connection, table: TableName, name: str) -> list[IndexPart]:
     """Read the parts of index `name`, which is the table's name with a suffix. Parents come first.
 
     A table that does not exist is described as an empty one without the index.

@@ -11,13 +11,13 @@ from __future__ import annotations
 from collections.abc import Iterator
 from dataclasses import dataclass
 
-import psycopg
 from psycopg import sql
-from psycopg.rows import TupleRow, class_row
+from psycopg.rows import class_row
 
 from outbox_connectors.checks import Finding, Severity
 from outbox_connectors.findings import FindingKind, NextStep
 from outbox_pipeline import sql as statements
+from outbox_pipeline.servers import Connection
 from outbox_pipeline.servers.admin_rights import Rights
 from outbox_pipeline.servers.plan import FieldChange, ObjectPlan, State, on_one_line, text_of
 
@@ -42,7 +42,7 @@ class LiveMessageRights:
     ours: bool
 
 
-def read(conn: psycopg.Connection[TupleRow]) -> LiveMessageRights:
+def read(conn: Connection) -> LiveMessageRights:
     """Read the EXECUTE privileges on `pg_logical_emit_message`. One query, no lock."""
     with conn.cursor(row_factory=class_row(LiveMessageRights)) as cursor:
         found = cursor.execute(statements.get("read_message_rights")).fetchone()

@@ -5,20 +5,17 @@ Nothing is compared here: the checkpoint and the gaps hold what `watch`, `status
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from dataclasses import replace
 
 import psycopg
-from psycopg.rows import TupleRow
 
 from outbox_connectors.definition import Definition
 from outbox_connectors.findings import Finding, Severity
 from outbox_pipeline.reconciliation.reconciler import stored_missing
-from outbox_pipeline.servers import gap_table, gaps, slots
+from outbox_pipeline.servers import Connection, Say, gap_table, gaps, slots
 from outbox_pipeline.servers.plan import Plan
 from outbox_pipeline.servers.positions import RECOVER, RECOVERY
 
-Connection = psycopg.Connection[TupleRow]
 SOURCE = "tables OUTBOX_checkpoint and OUTBOX_gap"
 
 
@@ -51,7 +48,7 @@ def findings(conn: Connection, definition: Definition) -> tuple[Finding, ...]:
     return (Finding(gaps.EVENTS_MISSING, Severity.CRITICAL, cause, RECOVERY, SOURCE),) if cause else ()
 
 
-def prepare(conn: Connection, definition: Definition, say: Callable[[str], None]) -> None:
+def prepare(conn: Connection, definition: Definition, say: Say) -> None:
     """Create the gap table, and say the warning. Missing privileges are a warning too."""
     try:
         gap_table.create(conn, definition)

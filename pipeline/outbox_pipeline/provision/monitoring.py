@@ -11,18 +11,15 @@ from dataclasses import dataclass, replace
 from functools import partial
 from typing import Final, LiteralString
 
-import psycopg
 from psycopg import sql
-from psycopg.rows import TupleRow, class_row
+from psycopg.rows import class_row
 
 from outbox_connectors.definition import Definition
 from outbox_pipeline import sql as statements
 from outbox_pipeline.provision import roles, scram
-from outbox_pipeline.servers import admin_rights, auxiliary_tables, expired_records
+from outbox_pipeline.servers import Connection, admin_rights, auxiliary_tables, expired_records
 from outbox_pipeline.servers.admin_rights import Rights
 from outbox_pipeline.servers.plan import FieldChange, ObjectPlan, State, blocked, on_one_line, text_of
-
-Connection = psycopg.Connection[TupleRow]
 
 COMMENT: Final = "created by outboxctl apply to run outboxctl watch"  # `destroy` drops only such a role
 # The tables beside the outbox, by suffix.

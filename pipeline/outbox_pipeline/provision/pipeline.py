@@ -11,7 +11,6 @@ from functools import partial
 import psycopg
 from psycopg import sql
 from psycopg.pq import TransactionStatus
-from psycopg.rows import TupleRow
 
 from outbox_connectors.connector.ownership import has_heartbeat_table
 from outbox_connectors.definition import Definition
@@ -39,6 +38,8 @@ from outbox_pipeline.provision import (
     tables,
 )
 from outbox_pipeline.servers import (
+    Connection,
+    Say,
     admin_rights,
     publisher,
     shard_layout,
@@ -50,8 +51,6 @@ from outbox_pipeline.servers import (
 from outbox_pipeline.servers.plan import ObjectPlan, Plan, State, blocked
 from outbox_pipeline.servers.postgres import server_major
 from outbox_pipeline.servers.topics import TopicState
-
-Say = Callable[[str], None]
 
 # The kinds of objects that are not in PostgreSQL. They are the last steps, in this order.
 _OUTSIDE_POSTGRES = (event_topics.KIND, debezium_connector.KIND)
@@ -73,7 +72,7 @@ class ProvisioningStep:
 
 
 def steps(
-    conn: psycopg.Connection[TupleRow],
+    conn: Connection,
     client: ConnectClient,
     definition: Definition,
     *,
@@ -103,7 +102,7 @@ def _register(client: ConnectClient, definition: Definition, major: int, _: Obje
 
 
 def postgres_steps(
-    conn: psycopg.Connection[TupleRow], definition: Definition, *, say: Say = lambda _: None
+    conn: Connection, definition: Definition, *, say: Say = lambda _: None
 ) -> Iterator[ProvisioningStep]:
     """Yield a provisioning step for each PostgreSQL object, in creation order."""
     user = definition.postgres.connector.user
@@ -136,9 +135,7 @@ def postgres_steps(
         yield ProvisioningStep(slots.KIND, shard.postgres.slot, partial(_plan_slot, conn, shard), make_slot)
 
 
-def table_steps(
-    conn: psycopg.Connection[TupleRow], definition: Definition, say: Say
-) -> Iterator[ProvisioningStep]:
+def table_steps(conn: Connection, definition: Definition, say: Say) -> Iterator[ProvisioningStep]:
     """Yield the steps that connector and relay both need: the outbox, writers' grants, further tables."""
     execute, table = partial(execute_sql, conn, definition, say), str(definition.outbox.table)
     yield ProvisioningStep(tables.KIND, table, partial(_plan_table, conn, definition), execute)
@@ -160,7 +157,7 @@ def table_steps(
 
 
 def index_step(
-    conn: psycopg.Connection[TupleRow], definition: Definition, say: Say, index: checkpoint_table.WantedIndex
+    conn: Connection, definition: Definition, say: Say, index: checkpoint_table.WantedIndex
 ) -> ProvisioningStep:
     """Return the step for an index of the reconciliation."""
     return ProvisioningStep(
@@ -171,9 +168,7 @@ def index_step(
     )
 
 
-def monitoring_steps(
-    conn: psycopg.Connection[TupleRow], definition: Definition, say: Say
-) -> Iterator[ProvisioningStep]:
+def monitoring_steps(conn: Connection, definition: Definition, say: Say) -> Iterator[ProvisioningStep]:
     """Return the steps for the monitoring roles. They follow those of the tables that these use."""
     execute = partial(execute_sql, conn, definition, say)
     return (ProvisioningStep(*planner, execute) for planner in monitoring.planners(conn, definition))
@@ -203,7 +198,7 @@ def _topic_steps(definition: Definition, add_partitions: bool) -> Iterator[Provi
 
 
 def plan(
-    conn: psycopg.Connection[TupleRow],
+    conn: Connection,
     client: ConnectClient,
     definition: Definition,
     *,
@@ -222,7 +217,7 @@ def plan(
 
 
 def compare(
-    conn: psycopg.Connection[TupleRow],
+    conn: Connection,
     client: ConnectClient,
     definition: Definition,
     *,
@@ -278,7 +273,7 @@ def _with_heartbeat_warning(planned: ObjectPlan) -> ObjectPlan:
 
 
 def apply(
-    conn: psycopg.Connection[TupleRow],
+    conn: Connection,
     client: ConnectClient,
     definition: Definition,
     *,
@@ -320,16 +315,14 @@ def awaits_operator(definition: Definition, done: Plan) -> bool:
     return any(one.state is not State.PRESENT for one in left)
 
 
-def apply_while_stopped(
-    conn: psycopg.Connection[TupleRow], client: ConnectClient, definition: Definition, *, say: Say
-) -> None:
+def apply_while_stopped(conn: Connection, client: ConnectClient, definition: Definition, *, say: Say) -> None:
     """Create the topics and create or update a stopped connector without starting it."""
     for step in _topic_steps(definition, add_partitions=False):
         _apply_step(step, say)
     debezium_connector.register(client, definition, server_major(conn), start=False)
 
 
-def apply_slots_and_topics(conn: psycopg.Connection[TupleRow], definition: Definition, *, say: Say) -> None:
+def apply_slots_and_topics(conn: Connection, definition: Definition, *, say: Say) -> None:
     """Create the topics and each shard's slot, and add the heartbeat table to the publications.
 
     The publications must already exist, and the caller must hold the pipeline's lock.
@@ -340,9 +333,7 @@ def apply_slots_and_topics(conn: psycopg.Connection[TupleRow], definition: Defin
         _apply_step(step, say)
 
 
-def apply_postgres(
-    conn: psycopg.Connection[TupleRow], definition: Definition, *, say: Say = lambda _: None
-) -> Plan:
+def apply_postgres(conn: Connection, definition: Definition, *, say: Say = lambda _: None) -> Plan:
     """Create only the objects in PostgreSQL: role, tables, grants, publication, slot.
 
     Apart from that it works like `apply`. `conn` must be in autocommit mode and connected to the connector's
@@ -354,7 +345,7 @@ def apply_postgres(
 
 
 def apply_steps(
-    conn: psycopg.Connection[TupleRow], definition: Definition, todo: Sequence[ProvisioningStep], *, say: Say
+    conn: Connection, definition: Definition, todo: Sequence[ProvisioningStep], *, say: Say
 ) -> Plan:
     """Apply steps as `apply` does, and return their plans from before the changes.
 
@@ -366,7 +357,7 @@ def apply_steps(
 
 
 def check(
-    conn: psycopg.Connection[TupleRow],
+    conn: Connection,
     client: ConnectClient,
     definition: Definition,
     *,
@@ -457,9 +448,7 @@ def _failed(error: psycopg.Error, where: str) -> OutboxError:
     return Failed(problem, where=where, remedy=remedy)
 
 
-def execute_sql(
-    conn: psycopg.Connection[TupleRow], definition: Definition, say: Say, planned: ObjectPlan
-) -> None:
+def execute_sql(conn: Connection, definition: Definition, say: Say, planned: ObjectPlan) -> None:
     """Execute an object's planned SQL statements in one transaction, behind which writers wait only briefly.
 
     Raises TableBusy if the outbox table stays locked, and psycopg.Error.
@@ -467,9 +456,7 @@ def execute_sql(
     _transact(conn, definition, planned.sql, say)
 
 
-def _transact(
-    conn: psycopg.Connection[TupleRow], definition: Definition, todo: Sequence[sql.Composed], say: Say
-) -> None:
+def _transact(conn: Connection, definition: Definition, todo: Sequence[sql.Composed], say: Say) -> None:
     def execute() -> None:
         for statement in todo:
             conn.execute(statement)
@@ -477,9 +464,7 @@ def _transact(
     table_locks.run(conn, [tables.identifier(definition.outbox.table)], execute, say=say)
 
 
-def build_index(
-    conn: psycopg.Connection[TupleRow], definition: Definition, say: Say, planned: ObjectPlan
-) -> None:
+def build_index(conn: Connection, definition: Definition, say: Say, planned: ObjectPlan) -> None:
     """Execute the statements of `indexes.plan` for an index of the outbox table, one at a time.
 
     Raises Failed if a transaction stays open for OPEN_TRANSACTIONS_SECONDS. A second run continues.
@@ -495,7 +480,7 @@ def build_index(
 
 
 @contextmanager
-def _after_open_transactions(conn: psycopg.Connection[TupleRow], planned: ObjectPlan) -> Iterator[None]:
+def _after_open_transactions(conn: Connection, planned: ObjectPlan) -> Iterator[None]:
     """Limit how long the block's statements wait for open transactions, and name the oldest if they fail."""
     limit = statements.get("set_lock_timeout")
     conn.execute(limit, {"milliseconds": f"{OPEN_TRANSACTIONS_SECONDS * 1000:.0f}"})
@@ -513,9 +498,7 @@ def _after_open_transactions(conn: psycopg.Connection[TupleRow], planned: Object
             conn.execute(limit, {"milliseconds": None})  # NULL restores the session's default
 
 
-def _make_slot(
-    conn: psycopg.Connection[TupleRow], definition: Definition, say: Say, planned: ObjectPlan
-) -> None:
+def _make_slot(conn: Connection, definition: Definition, say: Say, planned: ObjectPlan) -> None:
     """Create the slot, or enable failover on an existing slot.
 
     PostgreSQL creates a slot only after all open write transactions have ended. If one of them keeps it
@@ -535,17 +518,17 @@ def _make_slot(
         conn.execute(planned.sql[0])
 
 
-def _plan_server(conn: psycopg.Connection[TupleRow], definition: Definition) -> ObjectPlan:
+def _plan_server(conn: Connection, definition: Definition) -> ObjectPlan:
     live = [slots.read(conn, shard.postgres.slot) for shard in definition.shards]
     unread = sum(slot is None or not slot.active for slot in live)
     return server.plan(server.read(conn), new_slots=live.count(None), new_senders=unread)
 
 
-def _rights(conn: psycopg.Connection[TupleRow], definition: Definition) -> admin_rights.Rights:
+def _rights(conn: Connection, definition: Definition) -> admin_rights.Rights:
     return admin_rights.read(conn, definition.outbox.table.schema)
 
 
-def _plan_table(conn: psycopg.Connection[TupleRow], definition: Definition) -> ObjectPlan:
+def _plan_table(conn: Connection, definition: Definition) -> ObjectPlan:
     if found := trust.find_untrusted_of_outbox(conn, definition.outbox.table, definition.outbox.owner):
         return tables.block_untrusted(definition.outbox, found[0])
     live, today = tables.read(conn, definition.outbox.table), datetime.now(UTC).date()
@@ -556,27 +539,25 @@ def _plan_table(conn: psycopg.Connection[TupleRow], definition: Definition) -> O
     return dotted_types.with_check(conn, definition, live, planned)
 
 
-def _plan_connector_grants(conn: psycopg.Connection[TupleRow], definition: Definition) -> ObjectPlan:
+def _plan_connector_grants(conn: Connection, definition: Definition) -> ObjectPlan:
     live = roles.read_grants(conn, definition.postgres.connector.user, definition)
     return roles.plan_connector_grants(live, definition, _rights(conn, definition))
 
 
-def _plan_writer_grants(
-    conn: psycopg.Connection[TupleRow], definition: Definition, writer: str
-) -> ObjectPlan:
+def _plan_writer_grants(conn: Connection, definition: Definition, writer: str) -> ObjectPlan:
     live = roles.read_grants(conn, writer, definition)
     return roles.plan_writer_grants(writer, live, definition, _rights(conn, definition))
 
 
-def _plan_message_rights(conn: psycopg.Connection[TupleRow], definition: Definition) -> ObjectPlan:
+def _plan_message_rights(conn: Connection, definition: Definition) -> ObjectPlan:
     return message_rights.plan(message_rights.read(conn), _rights(conn, definition))
 
 
-def _plan_heartbeat(conn: psycopg.Connection[TupleRow], definition: Definition) -> ObjectPlan:
+def _plan_heartbeat(conn: Connection, definition: Definition) -> ObjectPlan:
     return heartbeat_table.plan(heartbeat_table.read(conn, definition), definition, _rights(conn, definition))
 
 
-def _plan_publication(conn: psycopg.Connection[TupleRow], definition: Definition) -> ObjectPlan:
+def _plan_publication(conn: Connection, definition: Definition) -> ObjectPlan:
     table = tables.read(conn, definition.outbox.table)
     return publications.plan(
         publications.read(conn, definition.postgres.publication),
@@ -588,7 +569,7 @@ def _plan_publication(conn: psycopg.Connection[TupleRow], definition: Definition
     )
 
 
-def _plan_slot(conn: psycopg.Connection[TupleRow], definition: Definition) -> ObjectPlan:
+def _plan_slot(conn: Connection, definition: Definition) -> ObjectPlan:
     live = slots.read(conn, definition.postgres.slot)
     published = publications.read(conn, definition.postgres.publication) is not None
     obstacle = slots.undecodable(conn, live, definition) if published else ""

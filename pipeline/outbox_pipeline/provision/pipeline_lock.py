@@ -9,12 +9,11 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 
-import psycopg
 from psycopg.pq import TransactionStatus
-from psycopg.rows import TupleRow
 
 from outbox_pipeline import sql as statements
 from outbox_pipeline.errors import Failed, OutboxError
+from outbox_pipeline.servers import Connection, Say
 
 HOLDER_TIMEOUT_SECONDS = 120.0
 POLL_SECONDS = 0.5
@@ -22,10 +21,10 @@ POLL_SECONDS = 0.5
 
 @contextmanager
 def hold(
-    conn: psycopg.Connection[TupleRow],
+    conn: Connection,
     pipeline: str,
     *,
-    say: Callable[[str], None],
+    say: Say,
     timeout_seconds: float = HOLDER_TIMEOUT_SECONDS,
     error: type[OutboxError] = Failed,
     clock: Callable[[], float] = time.monotonic,
@@ -57,12 +56,12 @@ def hold(
             _scalar(conn, "release_pipeline_lock", key)
 
 
-def _scalar(conn: psycopg.Connection[TupleRow], name: str, values: dict[str, str]) -> bool:
+def _scalar(conn: Connection, name: str, values: dict[str, str]) -> bool:
     row = conn.execute(statements.get(name), values).fetchone()
     return bool(row and row[0])
 
 
-def _holder(conn: psycopg.Connection[TupleRow], key: dict[str, str]) -> str:
+def _holder(conn: Connection, key: dict[str, str]) -> str:
     row = conn.execute(statements.get("read_pipeline_lock_holder"), key).fetchone()
     if row is None:
         return "another session"

@@ -14,23 +14,19 @@ from pathlib import Path
 from typing import Any, Final
 from uuid import UUID
 
-import psycopg
 from confluent_kafka import OFFSET_BEGINNING, OFFSET_END, KafkaError, KafkaException, TopicCollection
 from confluent_kafka.admin import AclOperation, ConfigResource, ResourceType
 from psycopg import sql
-from psycopg.rows import TupleRow
 
 from outbox_connectors.definition import Definition
 from outbox_pipeline import sql as statements
 from outbox_pipeline.errors import AccessDenied, OutboxError, Refused, Unreachable
-from outbox_pipeline.servers import admin_rights, topic_reader
+from outbox_pipeline.servers import Connection, admin_rights, topic_reader
 from outbox_pipeline.servers.kafka import Administrator, administrator
 from outbox_pipeline.servers.offset_reader import OffsetReader
 from outbox_pipeline.servers.outbox_shape import OutboxShape
 from outbox_pipeline.servers.shell_commands import shell_word
 from outbox_pipeline.servers.topics import TopicNames
-
-Connection = psycopg.Connection[TupleRow]
 
 ANSWER_SECONDS: Final = 15.0
 ID_BYTES: Final = 16

@@ -11,14 +11,13 @@ from dataclasses import dataclass, replace
 from datetime import datetime
 from typing import Any
 
-import psycopg
 from psycopg import sql
-from psycopg.rows import TupleRow, class_row
+from psycopg.rows import class_row
 
 from outbox_connectors.definition import Definition, Partitioning
 from outbox_pipeline import sql as statements
 from outbox_pipeline.provision.tables import identifier
-from outbox_pipeline.servers import shard_filter
+from outbox_pipeline.servers import Connection, shard_filter
 from outbox_pipeline.servers.admin_rights import Rights
 from outbox_pipeline.servers.plan import FieldChange, ObjectPlan, State, blocked, quoted, text_of
 from outbox_pipeline.servers.positions import PLUGIN
@@ -54,7 +53,7 @@ class LivePublication:
         return tuple(name for name, on in flags.items() if on)
 
 
-def read(conn: psycopg.Connection[TupleRow], name: str) -> LivePublication | None:
+def read(conn: Connection, name: str) -> LivePublication | None:
     """Read a publication from the system catalogs in one query; return None if it does not exist."""
     with conn.cursor(row_factory=class_row(LivePublication)) as cursor:
         return cursor.execute(

@@ -10,13 +10,13 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 
-import psycopg
-from psycopg.rows import TupleRow, class_row
+from psycopg.rows import class_row
 
 from outbox_connectors.definition import Definition
 from outbox_connectors.findings import Finding, FindingKind, NextStep, Severity
 from outbox_pipeline import sql as statements
 from outbox_pipeline.provision.hba import HbaRule, admitting
+from outbox_pipeline.servers import Connection
 
 SOURCE = "docs/how-to/secure.md, The connector's role"
 SHOWN_NAMES = 5
@@ -39,7 +39,7 @@ class RoleReach:
     rules: Sequence[HbaRule] = ()
 
 
-def read(conn: psycopg.Connection[TupleRow], definition: Definition) -> RoleReach | None:
+def read(conn: Connection, definition: Definition) -> RoleReach | None:
     """Read what the connector's role can access.
 
     Returns None if the role does not exist or is a superuser; `plan` reports both cases.

@@ -9,15 +9,14 @@ from __future__ import annotations
 from collections.abc import Iterator
 from dataclasses import dataclass
 
-import psycopg
 from psycopg import sql
-from psycopg.rows import TupleRow, class_row
+from psycopg.rows import class_row
 
 from outbox_connectors.definition import Definition
 from outbox_pipeline import sql as statements
 from outbox_pipeline.provision import scram
 from outbox_pipeline.provision.tables import identifier
-from outbox_pipeline.servers import admin_rights
+from outbox_pipeline.servers import Connection, admin_rights
 from outbox_pipeline.servers.admin_rights import Rights
 from outbox_pipeline.servers.plan import FieldChange, ObjectPlan, State, blocked, on_one_line, quoted, text_of
 
@@ -57,13 +56,13 @@ class LiveGrants:
     owns_table: bool
 
 
-def read_role(conn: psycopg.Connection[TupleRow], name: str) -> LiveRole | None:
+def read_role(conn: Connection, name: str) -> LiveRole | None:
     """Read a role's attributes; None if it does not exist. One query."""
     with conn.cursor(row_factory=class_row(LiveRole)) as cursor:
         return cursor.execute(statements.get("read_role"), {"name": name}).fetchone()
 
 
-def read_verifier(conn: psycopg.Connection[TupleRow], name: str) -> str | None:
+def read_verifier(conn: Connection, name: str) -> str | None:
     """Return a role's stored password hash, "" if it has no password, or None if it does not exist.
 
     Requires a superuser connection.
@@ -72,7 +71,7 @@ def read_verifier(conn: psycopg.Connection[TupleRow], name: str) -> str | None:
     return None if row is None else row[0] or ""
 
 
-def read_grants(conn: psycopg.Connection[TupleRow], role: str, definition: Definition) -> LiveGrants | None:
+def read_grants(conn: Connection, role: str, definition: Definition) -> LiveGrants | None:
     """Read the privileges of a role on the outbox; None if the role does not exist. One query."""
     table = definition.outbox.table
     values = {"role": role, "schema": table.schema, "table": table.name}
@@ -80,7 +79,7 @@ def read_grants(conn: psycopg.Connection[TupleRow], role: str, definition: Defin
         return cursor.execute(statements.get("read_grants"), values).fetchone()
 
 
-def read_and_plan_role(conn: psycopg.Connection[TupleRow], definition: Definition) -> ObjectPlan:
+def read_and_plan_role(conn: Connection, definition: Definition) -> ObjectPlan:
     """Read the connector's role, and plan it."""
     rights, user = admin_rights.read(conn, definition.outbox.table.schema), definition.postgres.connector.user
     stored = read_verifier(conn, user) if rights.superuser else None

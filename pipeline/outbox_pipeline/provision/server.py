@@ -9,12 +9,12 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any
 
-import psycopg
-from psycopg.rows import TupleRow, class_row
+from psycopg.rows import class_row
 
 from outbox_connectors.connector.profile import OLDEST_POSTGRES
 from outbox_connectors.findings import Finding, NextStep, Severity
 from outbox_pipeline import sql as statements
+from outbox_pipeline.servers import Connection
 from outbox_pipeline.servers.plan import FieldChange, ObjectPlan, State, blocked
 from outbox_pipeline.servers.positions import PLUGIN
 from outbox_pipeline.servers.postgres import server_major
@@ -47,7 +47,7 @@ class LiveServer:
         return None if text is None else int(text)
 
 
-def read(conn: psycopg.Connection[TupleRow]) -> LiveServer:
+def read(conn: Connection) -> LiveServer:
     """Read the PostgreSQL settings that logical decoding depends on, in a single query."""
     with conn.cursor(row_factory=class_row(LiveServer)) as cursor:
         found = cursor.execute(statements.get("read_server")).fetchone()

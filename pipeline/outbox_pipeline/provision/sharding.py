@@ -2,17 +2,14 @@
 
 from __future__ import annotations
 
-import psycopg
-from psycopg.rows import TupleRow
-
 from outbox_connectors.definition import Definition
-from outbox_pipeline.servers import outbox_shape, shard_filter, shard_layout
+from outbox_pipeline.servers import Connection, outbox_shape, shard_filter, shard_layout
 from outbox_pipeline.servers.plan import ObjectPlan, State, blocked
 from outbox_pipeline.servers.postgres import server_major
 from outbox_pipeline.servers.shard_layout import KIND
 
 
-def other_layout(conn: psycopg.Connection[TupleRow], definition: Definition) -> ObjectPlan | None:
+def other_layout(conn: Connection, definition: Definition) -> ObjectPlan | None:
     """Check that the shards in PostgreSQL match the definition, and return None if they do.
 
     If they differ, return a plan that has the state BLOCKED and explains the difference.
@@ -24,7 +21,7 @@ def other_layout(conn: psycopg.Connection[TupleRow], definition: Definition) -> 
     return ObjectPlan(KIND, name, State.BLOCKED, why=found.cause, remedy=str(found.next_step), guarded=True)
 
 
-def plan(conn: psycopg.Connection[TupleRow], definition: Definition) -> ObjectPlan:
+def plan(conn: Connection, definition: Definition) -> ObjectPlan:
     """Check whether the outbox can be split into shards. The plan is blocked unless both of these hold:
 
     - The PostgreSQL server supports row filters in publications.

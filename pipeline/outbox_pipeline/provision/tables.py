@@ -19,14 +19,14 @@ from dataclasses import dataclass, replace
 from datetime import UTC, date, datetime, time, timedelta
 from typing import Any
 
-import psycopg
 from psycopg import sql
-from psycopg.rows import TupleRow, class_row
+from psycopg.rows import class_row
 
 from outbox_connectors import record
 from outbox_connectors.definition import Definition, Outbox, Partitioning, Payload, TableName
 from outbox_pipeline import sql as statements
 from outbox_pipeline.errors import Refused
+from outbox_pipeline.servers import Connection
 from outbox_pipeline.servers.admin_rights import Rights
 from outbox_pipeline.servers.plan import ChangeKind, FieldChange, ObjectPlan, State, blocked, quoted, text_of
 from outbox_pipeline.servers.relay_names import relay_names
@@ -66,7 +66,7 @@ class LiveTable:
     unique_columns: Sequence[str] = ()  # columns that are unique on their own
 
 
-def read(conn: psycopg.Connection[TupleRow], table: TableName) -> LiveTable | None:
+def read(conn: Connection, table: TableName) -> LiveTable | None:
     """Read the structure of a table; None if it does not exist. One query on catalogs."""
     with conn.cursor(row_factory=class_row(LiveTable)) as cursor:
         query = statements.get("read_outbox_table")
@@ -78,7 +78,7 @@ def identifier(table: TableName) -> sql.Identifier:
     return sql.Identifier(table.schema, table.name)
 
 
-def block_renamed(conn: psycopg.Connection[TupleRow], definition: Definition) -> ObjectPlan | None:
+def block_renamed(conn: Connection, definition: Definition) -> ObjectPlan | None:
     """Return a blocked plan if the missing outbox table lives on under another name, otherwise None.
 
     An empty table in its place would look healthy while the application writes to the other one.
@@ -97,7 +97,7 @@ def block_renamed(conn: psycopg.Connection[TupleRow], definition: Definition) ->
     )
 
 
-def refuse_referenced(conn: psycopg.Connection[TupleRow], table: TableName) -> None:
+def refuse_referenced(conn: Connection, table: TableName) -> None:
     """Raise Refused if a foreign key refers to the table. Call this before removing rows from it.
 
     Removing a row would fail, or would delete or change the rows that refer to it.
@@ -113,9 +113,7 @@ def refuse_referenced(conn: psycopg.Connection[TupleRow], table: TableName) -> N
         )
 
 
-def days_in_default(
-    conn: psycopg.Connection[TupleRow], live: LiveTable | None, outbox: Outbox, today: date
-) -> frozenset[str]:
+def days_in_default(conn: Connection, live: LiveTable | None, outbox: Outbox, today: date) -> frozenset[str]:
     """Return the days (YYYYMMDD), from `today` onwards, that have rows in the default partition.
 
     PostgreSQL cannot create a partition for such a day.

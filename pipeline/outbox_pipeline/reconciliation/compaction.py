@@ -17,9 +17,8 @@ from outbox_pipeline.reconciliation.records import KafkaClients, RecordForm, Rec
 from outbox_pipeline.reconciliation.rounds import POOLS, Routing, borrowed
 from outbox_pipeline.reconciliation.rows import Rows, read_state
 from outbox_pipeline.reconciliation.standing import OutboxRow
-from outbox_pipeline.servers import outbox_shape
+from outbox_pipeline.servers import Connection, outbox_shape
 from outbox_pipeline.servers.offset_reader import Partition
-from outbox_pipeline.servers.outbox_shape import Connection
 
 Positions = Callable[[Sequence[bytes]], dict[int, int]]  # ids -> {index: position}, for those with a row
 

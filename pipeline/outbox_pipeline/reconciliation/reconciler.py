@@ -26,8 +26,8 @@ from outbox_pipeline.reconciliation.position_set import PositionSet
 from outbox_pipeline.reconciliation.rounds import POOLS, Round, Routing, borrowed, pauses
 from outbox_pipeline.reconciliation.rows import Rows, ServerState, open_session, read_state, unreadable
 from outbox_pipeline.reconciliation.standing import PUBLISHER, UNRESOLVED, OutboxRow, Outcome, Standing
-from outbox_pipeline.servers import auxiliary_tables, postgres, trust
-from outbox_pipeline.servers.outbox_shape import Connection, IdKind, OutboxShape
+from outbox_pipeline.servers import Connection, auxiliary_tables, postgres, trust
+from outbox_pipeline.servers.outbox_shape import IdKind, OutboxShape
 
 APPLICATION: Final = "outboxctl reconciliation"
 STATEMENT_SECONDS: Final = 120.0

@@ -20,8 +20,8 @@ from outbox_pipeline import sql as statements
 from outbox_pipeline.reconciliation.checkpoint import EVERYTHING
 from outbox_pipeline.reconciliation.position_set import PositionSet
 from outbox_pipeline.reconciliation.standing import OutboxRow
-from outbox_pipeline.servers import auxiliary_tables, outbox_shape
-from outbox_pipeline.servers.outbox_shape import Connection, IdKind, OutboxShape
+from outbox_pipeline.servers import Connection, auxiliary_tables, outbox_shape
+from outbox_pipeline.servers.outbox_shape import IdKind, OutboxShape
 from outbox_pipeline.servers.relay_names import relay_names
 
 BATCH_ROWS: Final = 5000

@@ -15,7 +15,6 @@ killed or frozen at any point. With `transactions=False` or with RabbitMQ, deliv
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from dataclasses import replace
 from threading import Event
 
@@ -32,7 +31,7 @@ from outbox_pipeline.relay.settings import Mode, RelaySettings
 from outbox_pipeline.relay.wakeup import Waiter
 from outbox_pipeline.relay.worker import RelayWorker
 from outbox_pipeline.relay.worker_processes import supervise
-from outbox_pipeline.servers import postgres
+from outbox_pipeline.servers import Say, postgres
 
 __all__ = ["Mode", "OnPoison", "RelayCounters", "RelaySettings", "run"]
 
@@ -41,7 +40,7 @@ def run(
     definition: Definition,
     settings: RelaySettings,
     *,
-    say: Callable[[str], None],
+    say: Say,
     stop: Event,
     waiter: Waiter | None = None,
     listen: tuple[str, int] | None = None,

@@ -20,11 +20,9 @@ from datetime import UTC, datetime
 from threading import Event
 from typing import Final
 
-import psycopg
 from confluent_kafka import Consumer, KafkaError, KafkaException, TopicCollection, TopicPartition
 from confluent_kafka.admin import AclOperation
 from psycopg import sql
-from psycopg.rows import TupleRow
 
 from outbox_connectors.definition import Definition
 from outbox_connectors.shared.clients.watermarks import watermarks
@@ -37,11 +35,17 @@ from outbox_pipeline.relay.names import RelayNames, relay_names
 from outbox_pipeline.relay.settings import Mode, RelaySettings, progress_config
 from outbox_pipeline.relay.wakeup import Waiter
 from outbox_pipeline.relay.worker_session import RelaySession, read_settings
-from outbox_pipeline.servers import admin_rights, postgres, publisher, row_format, time_limits, topics
+from outbox_pipeline.servers import (
+    Connection,
+    admin_rights,
+    postgres,
+    publisher,
+    row_format,
+    time_limits,
+    topics,
+)
 from outbox_pipeline.servers.kafka import administrator, new_client, unreachable
 from outbox_pipeline.servers.plan import ChangeKind, State
-
-Connection = psycopg.Connection[TupleRow]
 
 SWITCH_POLL_SECONDS: Final = 0.2  # between two attempts to register while a switch locks out the workers
 START_TIMEOUT_SECONDS: Final = 30.0  # Kafka timeout at relay startup

@@ -8,17 +8,15 @@ from uuid import UUID
 
 import psycopg
 from psycopg import sql
-from psycopg.rows import TupleRow, dict_row
+from psycopg.rows import dict_row
 
 from outbox_connectors.definition import Definition
 from outbox_pipeline import sql as statements
 from outbox_pipeline.errors import Failed
 from outbox_pipeline.provision import tables
 from outbox_pipeline.relay.names import DEFAULT_STRIPES, identifiers, relay_names
-from outbox_pipeline.servers import outbox_shape
+from outbox_pipeline.servers import Connection, outbox_shape
 from outbox_pipeline.servers.row_format import RowFormat
-
-Connection = psycopg.Connection[TupleRow]
 
 
 def add(conn: Connection, definition: Definition, event_id: str, cause: str) -> None:

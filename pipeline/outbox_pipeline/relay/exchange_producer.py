@@ -13,7 +13,7 @@ each failure, and grows with each success.
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from threading import Event, Lock
 from typing import Final
 
@@ -23,6 +23,7 @@ from outbox_connectors.shared.clients.amqp_message import row_message, why_unsen
 from outbox_pipeline.errors import Unreachable
 from outbox_pipeline.relay.producer import BrokenRows
 from outbox_pipeline.relay.progress import Abandoned
+from outbox_pipeline.servers import Say
 
 MAX_WINDOW: Final = 10_000
 QUEUE_CHECK_SECONDS: Final = 1.0  # between two checks that the queues of `relay.queues` exist
@@ -69,7 +70,7 @@ class SharedExchange:
     A problem that affects several stripes is reported only once.
     """
 
-    def __init__(self, broker: RabbitMQ, pipeline: str, say: Callable[[str], None]) -> None:
+    def __init__(self, broker: RabbitMQ, pipeline: str, say: Say) -> None:
         from outbox_pipeline.servers.rabbitmq.confirms import ConfirmingConnection
         from outbox_pipeline.servers.rabbitmq.exchange import ExchangeClient
 

@@ -13,6 +13,7 @@ from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metri
 from outbox_connectors.shared.service.health_port import serving
 from outbox_connectors.shared.service.http_port import base_url
 from outbox_pipeline.relay.counters import RelayCounters
+from outbox_pipeline.servers import Say
 
 # An iteration of a worker's loop normally takes a few seconds at most, but longer for a batch of large rows.
 SILENT_SECONDS: Final = 30.0
@@ -115,9 +116,7 @@ class MonitoredRelay:
 
 
 @contextmanager
-def serving_relay(
-    shown: MonitoredRelay, listen: tuple[str, int] | None, say: Callable[[str], None]
-) -> Iterator[None]:
+def serving_relay(shown: MonitoredRelay, listen: tuple[str, int] | None, say: Say) -> Iterator[None]:
     """Serve /health and /metrics on `listen` until the context exits, and print the URL.
 
     Does nothing if `listen` is None.

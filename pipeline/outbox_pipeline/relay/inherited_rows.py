@@ -4,16 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
 
-import psycopg
-from psycopg.rows import TupleRow
-
 from outbox_connectors.definition import Definition
 from outbox_pipeline.errors import Refused
 from outbox_pipeline.reconciliation import OutboxRow, Outcome, compare
-from outbox_pipeline.servers import gap_table, outbox_shape, publisher
+from outbox_pipeline.servers import Connection, gap_table, outbox_shape, publisher
 from outbox_pipeline.servers.publisher import Publisher
 
-Connection = psycopg.Connection[TupleRow]
 TO_RELAY = "run outboxctl switch --to relay: it removes the already published rows from the outbox"
 _FROM_POLLER = (
     "stop whatever has published them, then run outboxctl switch --to relay --published CONDITION, with a "

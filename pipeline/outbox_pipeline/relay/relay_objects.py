@@ -6,14 +6,13 @@ each stripe's rows. Workers therefore read that number from the database, not fr
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 from typing import LiteralString
 
-import psycopg
 from psycopg import sql
-from psycopg.rows import TupleRow, dict_row
+from psycopg.rows import dict_row
 
 from outbox_connectors.definition import Definition, TopicSpec
 from outbox_pipeline import sql as statements
@@ -31,14 +30,21 @@ from outbox_pipeline.provision.pipeline import (
 )
 from outbox_pipeline.relay.names import DEFAULT_STRIPES, RelayNames, identifiers, index_key, relay_names
 from outbox_pipeline.relay.worker_session import read_settings
-from outbox_pipeline.servers import outbox_shape, publisher, row_format, topics, wide_publications
+from outbox_pipeline.servers import (
+    Connection,
+    Say,
+    outbox_shape,
+    publisher,
+    row_format,
+    topics,
+    wide_publications,
+)
 from outbox_pipeline.servers.outbox_shape import OutboxShape
 from outbox_pipeline.servers.plan import FieldChange, ObjectPlan, Plan, State, blocked, text_of
 from outbox_pipeline.servers.row_format import RowFormat
 from outbox_pipeline.servers.topics import TopicState
 
 KIND = "relay"
-Say = Callable[[str], None]
 
 
 @dataclass(frozen=True, slots=True)
@@ -65,7 +71,7 @@ class RelayObjects:
     history_columns: Sequence[str] = ()
 
 
-def read(conn: psycopg.Connection[TupleRow], names: RelayNames) -> RelayObjects:
+def read(conn: Connection, names: RelayNames) -> RelayObjects:
     """Check which of the relay's database objects exist, using one catalog query."""
     wanted = {
         field: names.qualified(getattr(names, field)).as_string(conn)
@@ -78,7 +84,7 @@ def read(conn: psycopg.Connection[TupleRow], names: RelayNames) -> RelayObjects:
     return RelayObjects(**(row or {}))
 
 
-def current_options(conn: psycopg.Connection[TupleRow], definition: Definition) -> SetUpOptions:
+def current_options(conn: Connection, definition: Definition) -> SetUpOptions:
     """Return the relay's current setup options, or the defaults if it has not been set up."""
     names = relay_names(definition)
     stored = read_settings(conn, names)
@@ -87,7 +93,7 @@ def current_options(conn: psycopg.Connection[TupleRow], definition: Definition) 
     )
 
 
-def plan(conn: psycopg.Connection[TupleRow], definition: Definition, options: SetUpOptions) -> Plan:
+def plan(conn: Connection, definition: Definition, options: SetUpOptions) -> Plan:
     """Compare the objects that the relay needs with the existing ones. Changes nothing.
 
     Raises Unreachable.
@@ -95,15 +101,13 @@ def plan(conn: psycopg.Connection[TupleRow], definition: Definition, options: Se
     return Plan(tuple(step.plan() for step in _steps(conn, definition, options, lambda _: None)))
 
 
-def init(
-    conn: psycopg.Connection[TupleRow], definition: Definition, options: SetUpOptions, *, say: Say
-) -> Plan:
+def init(conn: Connection, definition: Definition, options: SetUpOptions, *, say: Say) -> Plan:
     """Create the relay's missing objects with `apply_steps`, and return the executed plan. Idempotent."""
     return apply_steps(conn, definition, tuple(_steps(conn, definition, options, say)), say=say)
 
 
 def _steps(
-    conn: psycopg.Connection[TupleRow], definition: Definition, options: SetUpOptions, say: Say
+    conn: Connection, definition: Definition, options: SetUpOptions, say: Say
 ) -> Iterator[ProvisioningStep]:
     outbox, names = definition.outbox, relay_names(definition)
 
@@ -156,7 +160,7 @@ def _topic_steps(definition: Definition, stripes: int) -> Iterator[ProvisioningS
         yield ProvisioningStep(event_topics.KIND, spec.name, topic, change)
 
 
-def check_adopted(conn: psycopg.Connection[TupleRow], definition: Definition, shape: OutboxShape) -> None:
+def check_adopted(conn: Connection, definition: Definition, shape: OutboxShape) -> None:
     """Raise Refused if an adopted outbox table (one not created by `apply`) is unsuitable for the relay."""
     wire_guard.refuse_other_form(definition, None)
     row_format.read(conn, definition)

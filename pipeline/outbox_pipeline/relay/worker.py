@@ -37,7 +37,7 @@ from outbox_pipeline.relay.stripes import moves
 from outbox_pipeline.relay.unwritable_topics import UnwritableTopics
 from outbox_pipeline.relay.wakeup import PollingDelay, Waiter
 from outbox_pipeline.relay.worker_session import RelaySession
-from outbox_pipeline.servers import postgres, publisher
+from outbox_pipeline.servers import Say, postgres, publisher
 
 REBALANCE_SECONDS: Final = 2.5  # between two checks of the number of workers
 START_SECONDS: Final = 5.0  # startup period in which all configured workers are assumed to be running
@@ -47,8 +47,6 @@ LONGEST_BACKOFF_SECONDS: Final = 10.0
 BACKOFF_JITTER: Final = 0.3
 RAISE_SECONDS: Final = 1.0  # minimum time between two updates of the scan starts (see `scan_start`)
 RAISE_ROWS: Final = 500  # minimum number of rows published between two such updates
-
-Say = Callable[[str], None]
 
 
 class RelayWorker:

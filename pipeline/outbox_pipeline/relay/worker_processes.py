@@ -27,13 +27,13 @@ from outbox_pipeline.relay.names import relay_names
 from outbox_pipeline.relay.settings import RelaySettings
 from outbox_pipeline.relay.wakeup import Waiter
 from outbox_pipeline.relay.worker import RelayWorker
+from outbox_pipeline.servers import Say
 
 FIRST_PAUSE_SECONDS: Final = 1.0
 LONGEST_PAUSE_SECONDS: Final = 5.0
 # Killing a worker after this time loses nothing: batches are transactional in both Kafka and PostgreSQL.
 GRACE_SECONDS: Final = 60.0
 STARTED: Final = True  # a worker's first message
-Say = Callable[[str], None]
 
 
 def supervise(

@@ -15,7 +15,7 @@ from typing import LiteralString
 
 import psycopg
 from psycopg import sql
-from psycopg.rows import TupleRow, args_row
+from psycopg.rows import args_row
 
 from outbox_connectors.definition import Definition
 from outbox_connectors.record import Row
@@ -23,10 +23,9 @@ from outbox_pipeline import sql as statements
 from outbox_pipeline.relay.names import RelayNames, identifiers
 from outbox_pipeline.relay.scan_start import Horizon, ScanStarts
 from outbox_pipeline.relay.settings import IDLE_SESSION_MS, MAX_BATCH_BYTES, Mode
-from outbox_pipeline.servers import postgres, row_format
+from outbox_pipeline.servers import Connection, postgres, row_format
 from outbox_pipeline.servers.row_format import RowFormat
 
-Connection = psycopg.Connection[TupleRow]
 LAST_POSITION = 2**63 - 1
 
 

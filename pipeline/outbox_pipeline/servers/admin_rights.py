@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from dataclasses import dataclass, replace
 
-import psycopg
-from psycopg.rows import TupleRow, class_row
+from psycopg.rows import class_row
 
 from outbox_pipeline import sql as statements
+from outbox_pipeline.servers import Connection
 from outbox_pipeline.servers.postgres import server_major
 
 
@@ -49,7 +49,7 @@ class Rights:
         return self.superuser or (self.server_major >= 16 and self.createrole and self.replication)
 
 
-def read(conn: psycopg.Connection[TupleRow], schema: str) -> Rights:
+def read(conn: Connection, schema: str) -> Rights:
     """Read the rights of the current role. One query, no lock."""
     with conn.cursor(row_factory=class_row(Rights)) as cursor:
         found = cursor.execute(statements.get("read_rights"), {"schema": schema}).fetchone()

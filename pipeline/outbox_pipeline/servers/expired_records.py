@@ -15,16 +15,14 @@ from typing import Final, LiteralString
 
 import psycopg
 from psycopg import sql
-from psycopg.rows import TupleRow
 
 from outbox_connectors.definition import Definition, TableName
 from outbox_connectors.errors import OutboxError
 from outbox_pipeline import sql as statements
-from outbox_pipeline.servers import outbox_shape, postgres, trust
+from outbox_pipeline.servers import Connection, outbox_shape, postgres, trust
 from outbox_pipeline.servers.topic_reader import topic_pattern
 from outbox_pipeline.servers.unread_records import Unread
 
-Connection = psycopg.Connection[TupleRow]
 GroupPartition = tuple[str, str, int]  # group, topic, partition
 
 SUFFIX: Final = "expired"

@@ -16,10 +16,9 @@ from psycopg.rows import TupleRow
 
 from outbox_connectors.definition import Definition, TableName
 from outbox_pipeline import sql as statements
-from outbox_pipeline.servers import auxiliary_tables, trust
+from outbox_pipeline.servers import Connection, auxiliary_tables, trust
 from outbox_pipeline.servers.gaps import RECOVERY_UNFINISHED, Gap, read_gap
 
-Connection = psycopg.Connection[TupleRow]
 POLL_SECONDS = 0.1
 
 

@@ -20,15 +20,14 @@ from uuid import UUID
 
 import psycopg
 from psycopg import sql
-from psycopg.rows import TupleRow
 
 from outbox_connectors.connector.config_view import TableColumn
 from outbox_connectors.definition import Outbox, OutboxColumns, TableName
 from outbox_connectors.errors import Refused, UsageError
 from outbox_connectors.record import COLUMNS
 from outbox_pipeline import sql as statements
+from outbox_pipeline.servers import Connection
 
-Connection = psycopg.Connection[TupleRow]
 EventId = UUID | int | str  # a value of the id column
 ID_BYTES: Final = 16
 EVERY_ROW: Final[Mapping[str, str]] = {"from_row": "(0,0)", "to_row": "(4294967295,0)"}

@@ -8,7 +8,6 @@ from typing import Final, LiteralString
 
 import psycopg
 from psycopg import conninfo as libpq
-from psycopg.rows import TupleRow
 
 from outbox_connectors.definition import Definition, Secret
 from outbox_connectors.errors import AccessDenied, DefinitionError, Failed, OutboxError, Refused, Unreachable
@@ -16,7 +15,7 @@ from outbox_connectors.shared.clients.keepalive import kept_alive
 from outbox_connectors.shared.clients.pooler import shares_sessions
 from outbox_connectors.shared.clients.refused_connection import unreachable
 from outbox_pipeline import sql as statements
-from outbox_pipeline.servers import time_limits, trust
+from outbox_pipeline.servers import Connection, time_limits, trust
 
 # SQLSTATEs of a session terminated by a shutdown, administrator or time-out (PostgreSQL docs, appendix A).
 _SESSION_ENDED: Final = frozenset({"25P03", "25P04", "57P01", "57P02", "57P03", "57P05"})
@@ -29,7 +28,7 @@ def connect(
     dbname: str | None = None,
     replication: bool = False,
     pooler: bool = False,
-) -> psycopg.Connection[TupleRow]:
+) -> Connection:
     """Open a PostgreSQL session in autocommit mode.
 
     If `conninfo` is empty, libpq uses the PG* environment variables. `dbname` overrides the database in
@@ -63,9 +62,7 @@ def connect(
     return conn
 
 
-def as_admin(
-    definition: Definition, application_name: str, *, only_look: bool = False
-) -> psycopg.Connection[TupleRow]:
+def as_admin(definition: Definition, application_name: str, *, only_look: bool = False) -> Connection:
     """Open an autocommit session in the outbox's database, using the `postgres.admin` setting.
 
     The session has no idle time-out, because a caller may hold a lock for as long as it reads Kafka.
@@ -90,7 +87,7 @@ def as_admin(
     return conn
 
 
-def administer(conn: psycopg.Connection[TupleRow]) -> None:
+def administer(conn: Connection) -> None:
     """Prepare a database session for administrative work.
 
     Sets `search_path` so that only built-in functions and operators are found, and turns off
@@ -99,7 +96,7 @@ def administer(conn: psycopg.Connection[TupleRow]) -> None:
     _set(conn, "set_admin_session")
 
 
-def _refuse_untrusted(conn: psycopg.Connection[TupleRow], definition: Definition) -> None:
+def _refuse_untrusted(conn: Connection, definition: Definition) -> None:
     try:
         trust.refuse_first(
             trust.find_untrusted_of_outbox(conn, definition.outbox.table, definition.outbox.owner)
@@ -112,7 +109,7 @@ def _refuse_untrusted(conn: psycopg.Connection[TupleRow], definition: Definition
         raise
 
 
-def _open(settings: Mapping[str, str]) -> psycopg.Connection[TupleRow]:
+def _open(settings: Mapping[str, str]) -> Connection:
     try:
         return psycopg.connect(libpq.make_conninfo(**settings), autocommit=True)
     except psycopg.OperationalError as error:
@@ -124,7 +121,7 @@ def _open(settings: Mapping[str, str]) -> psycopg.Connection[TupleRow]:
         ) from error
 
 
-def _refuse_pooler(conn: psycopg.Connection[TupleRow], settings: Mapping[str, str]) -> None:
+def _refuse_pooler(conn: Connection, settings: Mapping[str, str]) -> None:
     try:
         shared = shares_sessions(conn, lambda: _open(settings))
     except psycopg.Error as error:
@@ -142,7 +139,7 @@ def _refuse_pooler(conn: psycopg.Connection[TupleRow], settings: Mapping[str, st
         )
 
 
-def _set(conn: psycopg.Connection[TupleRow], statement: LiteralString) -> None:
+def _set(conn: Connection, statement: LiteralString) -> None:
     try:
         conn.execute(statements.get(statement))
     except psycopg.Error as error:
@@ -150,7 +147,7 @@ def _set(conn: psycopg.Connection[TupleRow], statement: LiteralString) -> None:
         raise failure(error) from error
 
 
-def server_major(conn: psycopg.Connection[TupleRow]) -> int:
+def server_major(conn: Connection) -> int:
     """Return the server's major version, without a query."""
     return conn.info.server_version // 10000
 

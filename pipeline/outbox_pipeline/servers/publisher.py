@@ -16,15 +16,13 @@ from typing import LiteralString
 
 import psycopg
 from psycopg import sql
-from psycopg.rows import TupleRow
 
 from outbox_connectors.definition import Definition
 from outbox_pipeline import sql as statements
 from outbox_pipeline.errors import Refused
-from outbox_pipeline.servers import slots, trust
+from outbox_pipeline.servers import Connection, slots, trust
 from outbox_pipeline.servers.relay_names import relay_names
 
-Connection = psycopg.Connection[TupleRow]
 # The reason during and after a switch. It is stored and compared later, so it must not be reworded.
 SWITCH_TO_RELAY = "switch to relay"
 

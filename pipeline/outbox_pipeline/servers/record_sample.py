@@ -20,7 +20,7 @@ from outbox_connectors.definition import Kafka
 from outbox_connectors.record import Row
 from outbox_pipeline import sql as statements
 from outbox_pipeline.errors import UsageError
-from outbox_pipeline.servers.outbox_shape import Connection
+from outbox_pipeline.servers import Connection
 from outbox_pipeline.servers.row_format import RowFormat
 from outbox_pipeline.servers.topic_reader import Arrival, Reader
 

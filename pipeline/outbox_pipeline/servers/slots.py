@@ -15,13 +15,13 @@ from datetime import datetime
 import psycopg
 from psycopg import sql
 from psycopg.pq import DiagnosticField, ExecStatus
-from psycopg.rows import TupleRow, class_row
+from psycopg.rows import class_row
 
 from outbox_connectors.definition import Definition
 from outbox_connectors.findings import Finding
 from outbox_pipeline import sql as statements
 from outbox_pipeline.errors import Failed
-from outbox_pipeline.servers import lsn, postgres, shard_layout, time_limits
+from outbox_pipeline.servers import Connection, lsn, postgres, shard_layout, time_limits
 from outbox_pipeline.servers.admin_rights import Rights
 from outbox_pipeline.servers.plan import FieldChange, ObjectPlan, State, blocked, quoted, text_of
 from outbox_pipeline.servers.positions import (
@@ -87,13 +87,13 @@ class OpenWriter:
         return f"{who} ({self.user}{application}, open for {self.age_seconds:.0f} s)"
 
 
-def read(conn: psycopg.Connection[TupleRow], name: str) -> LiveSlot | None:
+def read(conn: Connection, name: str) -> LiveSlot | None:
     """Read a slot; None if it does not exist. One query."""
     with conn.cursor(row_factory=class_row(LiveSlot)) as cursor:
         return cursor.execute(statements.get("read_slot", server_major(conn)), {"name": name}).fetchone()
 
 
-def find_any(conn: psycopg.Connection[TupleRow], definition: Definition) -> tuple[str, LiveSlot] | None:
+def find_any(conn: Connection, definition: Definition) -> tuple[str, LiveSlot] | None:
     """Return the name and state of the pipeline's first existing slot, or None if it has no slot.
 
     Slots are found even if the number of shards on the server differs from the definition.
@@ -126,7 +126,7 @@ def state_of(live: LiveSlot, holder: HolderKind, *, task_runs: bool = True) -> S
     )
 
 
-def undecodable(conn: psycopg.Connection[TupleRow], live: LiveSlot | None, definition: Definition) -> str:
+def undecodable(conn: Connection, live: LiveSlot | None, definition: Definition) -> str:
     """Check whether a replication slot is unreadable because it is older than its publication.
 
     Peeks at the slot's first transaction without consuming it.
@@ -186,25 +186,25 @@ def plan(live: LiveSlot | None, definition: Definition, rights: Rights, *, obsta
     return ObjectPlan(KIND, name, State.PRESENT)
 
 
-def is_lost(conn: psycopg.Connection[TupleRow], name: str) -> bool:
+def is_lost(conn: Connection, name: str) -> bool:
     """Return whether the slot exists but has been invalidated, for example because its WAL was removed."""
     live = read(conn, name)
     return live is not None and live.lost
 
 
-def open_writers(conn: psycopg.Connection[TupleRow]) -> tuple[OpenWriter, ...]:
+def open_writers(conn: Connection) -> tuple[OpenWriter, ...]:
     """Return all open transactions on the server that have written data, oldest first. One query."""
     with conn.cursor(row_factory=class_row(OpenWriter)) as cursor:
         return tuple(cursor.execute(statements.get("read_open_writers")).fetchall())
 
 
-def has_ticker(conn: psycopg.Connection[TupleRow]) -> bool:
+def has_ticker(conn: Connection) -> bool:
     """Return whether `outboxctl watch` has a session in this database for sending ticks."""
     row = conn.execute(statements.get("read_sessions_named"), {"name": TICKER_APPLICATION}).fetchone()
     return row is not None and row[0] > 0
 
 
-def publication_newer_than_slot(conn: psycopg.Connection[TupleRow], publication: str, slot: str) -> bool:
+def publication_newer_than_slot(conn: Connection, publication: str, slot: str) -> bool:
     """Return whether the publication was created or changed after the position that the slot reads from.
 
     If so, the slot may miss rows: PostgreSQL 18 silently skips rows written before the publication existed.
@@ -220,7 +220,7 @@ def publication_newer_than_slot(conn: psycopg.Connection[TupleRow], publication:
     return row is not None and row[0] is True
 
 
-def record_publication_first(conn: psycopg.Connection[TupleRow], definition: Definition) -> None:
+def record_publication_first(conn: Connection, definition: Definition) -> None:
     """Note in the publication's comment that the publication existed before the slot.
 
     Call this just before creating the slot. A new slot inherits the catalog_xmin of existing slots, and so
@@ -244,7 +244,7 @@ def _order_values(publication: str, slot: str) -> dict[str, str]:
 
 
 def drop(
-    conn: psycopg.Connection[TupleRow],
+    conn: Connection,
     name: str,
     *,
     clock: Callable[[], float] = time.monotonic,

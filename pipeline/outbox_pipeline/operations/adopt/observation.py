@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import re
 import socket
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import partial
@@ -24,8 +24,7 @@ from outbox_pipeline.operations.adopt import survey
 from outbox_pipeline.operations.adopt.access import ServerAccess, access_from
 from outbox_pipeline.operations.adopt.description import ADMIN_VARIABLE, AdoptionChoices, describe
 from outbox_pipeline.operations.adopt.survey import ExistingConnector
-from outbox_pipeline.servers import postgres, slots, time_limits
-from outbox_pipeline.servers.outbox_shape import Connection
+from outbox_pipeline.servers import Connection, Say, postgres, slots, time_limits
 from outbox_pipeline.servers.shell_commands import POSSIBLE
 
 # A query of the outbox can run code of the table's owner, whom nobody has declared to be trusted here.
@@ -49,7 +48,7 @@ class Observer:
     url: str | None
     command: str
     environ: Mapping[str, str]
-    say: Callable[[str], None]
+    say: Say
 
     def one(self, name: str | None, slot: str | None) -> Definition:
         """Return the definition of a connector, of a slot alone, or of the cluster's only connector.

@@ -27,8 +27,7 @@ from outbox_pipeline.operations.adopt.report import AdoptionReport
 from outbox_pipeline.operations.adopt.survey import ANY_TOPIC, untrusted_owner
 from outbox_pipeline.provision import tables
 from outbox_pipeline.relay import relay_objects
-from outbox_pipeline.servers import outbox_shape
-from outbox_pipeline.servers.outbox_shape import Connection
+from outbox_pipeline.servers import Connection, outbox_shape
 from outbox_pipeline.servers.topic_reader import Reader, topic_pattern
 
 GUIDE: Final = "docs/how-to/replace-a-poller.md"

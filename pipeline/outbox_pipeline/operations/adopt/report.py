@@ -20,8 +20,8 @@ from outbox_pipeline.operations.adopt import corrections
 from outbox_pipeline.operations.adopt.description import Description
 from outbox_pipeline.operations.adopt.survey import Survey
 from outbox_pipeline.provision import event_topics, heartbeat_table, publications, tables
-from outbox_pipeline.servers import gap_table, lsn, record_sample, row_format, trust
-from outbox_pipeline.servers.outbox_shape import Connection, read_planned
+from outbox_pipeline.servers import Connection, gap_table, lsn, record_sample, row_format, trust
+from outbox_pipeline.servers.outbox_shape import read_planned
 from outbox_pipeline.servers.plan import ObjectPlan, State
 
 _HARMFUL = (FindingKind.LOSES_EVENTS, FindingKind.STOPS, FindingKind.EXPOSES)

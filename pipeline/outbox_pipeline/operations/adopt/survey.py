@@ -16,8 +16,7 @@ from outbox_pipeline.connect.client import ConnectClient
 from outbox_pipeline.errors import Refused, UsageError
 from outbox_pipeline.provision import captured_table, publications
 from outbox_pipeline.provision.publications import LivePublication
-from outbox_pipeline.servers import outbox_shape, record_sample, slots, topics, trust
-from outbox_pipeline.servers.outbox_shape import Connection
+from outbox_pipeline.servers import Connection, outbox_shape, record_sample, slots, topics, trust
 from outbox_pipeline.servers.postgres import server_major
 from outbox_pipeline.servers.topic_reader import Arrival, Reader, topic_pattern
 from outbox_pipeline.servers.topics import TopicState

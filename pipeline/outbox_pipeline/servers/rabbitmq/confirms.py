@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import re
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from itertools import takewhile
@@ -26,7 +26,7 @@ from pika.channel import Channel
 from outbox_connectors.definition import RabbitMQ
 from outbox_connectors.shared.clients.amqp_message import UNROUTABLE, AmqpMessage
 from outbox_pipeline.errors import DefinitionError, Failed, Unreachable
-from outbox_pipeline.servers import time_limits
+from outbox_pipeline.servers import Say, time_limits
 from outbox_pipeline.servers.rabbitmq.connecting import CLIENT_ERRORS, failure, parameters
 
 CHECK_SECONDS: Final = 1.0  # between two checks for overdue confirms
@@ -171,7 +171,7 @@ class ConfirmingConnection:
     after a failure.
     """
 
-    def __init__(self, broker: RabbitMQ, name: str, say: Callable[[str], None]) -> None:
+    def __init__(self, broker: RabbitMQ, name: str, say: Say) -> None:
         self._broker, self._name, self._say = broker, name, say
         self._connection: pika.SelectConnection | None = None
         self._channels: dict[int, _ConfirmChannel] = {}
