@@ -10,7 +10,9 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from datetime import timedelta
 from enum import StrEnum
-from typing import Final, Self
+from typing import ClassVar, Final, Self
+
+from outbox_connectors.errors import UsageError
 
 MAX_SHARDS: Final = 64
 HEARTBEAT_SUFFIX: Final = "_heartbeat"
@@ -73,12 +75,20 @@ class Postgres:
     """The database side of the pipeline."""
 
     admin: Secret  # libpq conninfo; empty: libpq's own PG* environment
-    connector: ConnectorLogin
+    database: str
+    login: ConnectorLogin | None  # None: there is no connector, because the destination is not Kafka
     slot: str
     publication: str
     failover: bool  # the configured value; has an effect on PostgreSQL 17 and later
     restrict_messages: bool  # revoke pg_logical_emit_message from PUBLIC
     shards: int = 1
+
+    @property
+    def connector(self) -> ConnectorLogin:
+        """The connector's login. Raises UsageError if the pipeline has no connector."""
+        if self.login is None:
+            raise UsageError("this pipeline has no connector", remedy="outboxctl relay publishes its events")
+        return self.login
 
 
 @dataclass(frozen=True, slots=True)
@@ -202,6 +212,9 @@ class TopicSpec:
 class Kafka:
     """A pipeline's Kafka settings. `client` is passed to librdkafka unchanged and may contain secrets."""
 
+    name: ClassVar[str] = "kafka"
+    title: ClassVar[str] = "Kafka"
+
     client: Mapping[str, str] = field(repr=False)
     topic: str  # template with {aggregate_type}
     defaults: TopicSpec  # name is the template
@@ -266,6 +279,9 @@ class Connect:
 class RabbitMQ:
     """The broker and the exchange to which the relay publishes instead of Kafka."""
 
+    name: ClassVar[str] = "rabbitmq"
+    title: ClassVar[str] = "RabbitMQ"
+
     host: str
     port: int
     virtual_host: str
@@ -284,6 +300,10 @@ class RabbitMQ:
 
     def __str__(self) -> str:
         return f"RabbitMQ at {self.host}:{self.port}"
+
+
+# `name` is the value of `relay.destination`, and the name of the module in `outbox_pipeline.destinations`.
+DestinationSettings = Kafka | RabbitMQ
 
 
 @dataclass(frozen=True, slots=True)
@@ -332,16 +352,37 @@ class Definition:
     source: str  # path of the file, for messages
     postgres: Postgres
     outbox: Outbox
-    kafka: Kafka
+    destination: DestinationSettings
     connect: Connect
     watch: WatchSection
     record: RecordFormat = RecordFormat()
-    rabbitmq: RabbitMQ | None = None  # if set, the Kafka settings and the connector's role are empty
     shard: CaptureShard | None = None  # set in the definitions that `shards` derives
     capture: Capture = Capture.OUTBOX  # a definition file always describes an outbox
     observed: bool = False  # derived from live servers: nothing may be written there on its behalf
     # The options that make outboxctl use this definition, for the commands that it suggests.
     selected_by: tuple[str, ...] = field(default=(), compare=False)
+
+    @property
+    def has_kafka(self) -> bool:
+        """Whether the destination is Kafka. Any other one has no connector, and cannot be read back."""
+        return isinstance(self.destination, Kafka)
+
+    @property
+    def kafka(self) -> Kafka:
+        """The Kafka settings. Raises UsageError if the destination is another one."""
+        if not isinstance(self.destination, Kafka):
+            raise self.needs_kafka("this command", "")
+        return self.destination
+
+    @property
+    def rabbitmq(self) -> RabbitMQ | None:
+        """The RabbitMQ settings."""
+        return self.destination if isinstance(self.destination, RabbitMQ) else None
+
+    def needs_kafka(self, what: str, remedy: str) -> UsageError:
+        """Build the error for a command or an option that the destination does not support."""
+        problem = f"{what} is for pipelines to Kafka, but relay.destination is {self.destination.name}"
+        return UsageError(problem, where=self.source, remedy=remedy)
 
     @property
     def shards(self) -> tuple[Definition, ...]:

@@ -79,8 +79,9 @@ def _unique_names(definition: Definition) -> Iterator[tuple[str, str]]:
     A slot name must be unique on its PostgreSQL server, and a connector name on its Connect cluster. The
     pipeline name must be unique everywhere, so its server is an empty string.
     """
-    login = definition.postgres.connector
     yield f"pipeline {definition.pipeline}", ""
+    if (login := definition.postgres.login) is None:
+        return
     for one in (definition, *definition.shards):
         yield f"slot {one.postgres.slot}", f"{login.host.lower()}:{login.port}"
         yield f"connector {one.connect.connector}", definition.connect.url.rstrip("/")

@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from urllib.parse import SplitResult, unquote, urlsplit
 
-from outbox_connectors.definition import RabbitMQ, Secret
+from outbox_connectors.definition import DestinationSettings, RabbitMQ, Secret
 from outbox_connectors.definition_file import value_types
 from outbox_connectors.definition_file.interpolation import refers_to_provider
 from outbox_connectors.definition_file.keys import SECTIONS
@@ -16,15 +16,18 @@ _PORTS = {"amqp": 5672, "amqps": 5671}
 _MAX_NAME_BYTES = 255
 
 
-def rabbitmq_of(section: Section) -> RabbitMQ | None:
-    """Return the RabbitMQ settings from the `relay` section, or None if the destination is Kafka.
+def other_destination(section: Section) -> DestinationSettings | None:
+    """Return the settings from the `relay` section, or None if the destination is Kafka.
 
     Raises DefinitionError for invalid settings.
     """
     if not section.has("destination") and any(map(section.has, SECTIONS[section.path])):
         raise section.fault("destination", "is missing", "add destination: rabbitmq")
-    if section.text("destination") == "kafka":
-        return None
+    read = {RabbitMQ.name: _rabbitmq}.get(section.text("destination"))
+    return read(section) if read else None
+
+
+def _rabbitmq(section: Section) -> RabbitMQ:
     url = _url(section)
     found = RabbitMQ(
         host=url.hostname or "",

@@ -21,7 +21,6 @@ from outbox_connectors.definition import (
     Placement,
     Postgres,
     RecordFormat,
-    Secret,
     TableName,
     TopicSpec,
     WatchedWebhooks,
@@ -32,12 +31,10 @@ from outbox_connectors.definition_file.interpolation import refers_to_provider
 from outbox_connectors.definition_file.kept_properties import ABSENT, SECRET
 from outbox_connectors.definition_file.keys import SECTIONS
 from outbox_connectors.definition_file.nodes import Members, Section
-from outbox_connectors.definition_file.relay_section import rabbitmq_of
+from outbox_connectors.definition_file.relay_section import other_destination
 from outbox_connectors.shared.clients import client_properties
 from outbox_connectors.shared.text import quantities
 from outbox_connectors.shared.text.masking import holds_reference
-
-_NO_KAFKA = Kafka({}, value_types.TOPIC_PLACEHOLDER, TopicSpec("", 1, 1, {}), {})
 
 
 def definition_of(tree: Members, source: str) -> Definition:
@@ -48,31 +45,28 @@ def definition_of(tree: Members, source: str) -> Definition:
     connect = root.section("connect")
     prefix = connect.text("topic_prefix", pipeline=pipeline)
     adopted = connect.flag("adopted")
-    rabbitmq = rabbitmq_of(root.section("relay"))
-    login = _database_only(postgres) if rabbitmq else _login(_connector_section(postgres), adopted)
+    other = other_destination(root.section("relay"))
+    login = None if other else _login(_connector_section(postgres), adopted)
     definition = Definition(
         pipeline=pipeline,
         topic_prefix=prefix,
         source=source,
         postgres=_postgres(postgres, pipeline, login),
         outbox=_outbox(root.section("outbox")),
-        kafka=_NO_KAFKA
-        if rabbitmq
-        else _kafka(root.section("kafka"), adopted or root.section("outbox").has("columns")),
+        destination=other or _kafka(root.section("kafka"), adopted or root.section("outbox").has("columns")),
         connect=_connect(connect, pipeline),
         watch=_watch(root.section("watch")),
         record=_record(root.section("record")),
-        rabbitmq=rabbitmq,
     )
-    if rabbitmq is not None:
-        return _for_rabbitmq(root, definition)
+    if other:
+        return _without_connector(root, definition)
     if found := shard_limits.obstacle(definition):
         raise postgres.fault("shards", f"is not usable: {found[0]}", found[1])
     return definition
 
 
-def _for_rabbitmq(root: Section, found: Definition) -> Definition:
-    """Validate a definition for RabbitMQ and return it with its Kafka-only settings cleared.
+def _without_connector(root: Section, found: Definition) -> Definition:
+    """Validate a definition without Kafka, and return it with its Kafka-only settings cleared.
 
     Raises DefinitionError if it uses connector shards, custom columns or a custom record format.
     """
@@ -80,7 +74,7 @@ def _for_rabbitmq(root: Section, found: Definition) -> Definition:
         remedy = "remove it; the relay's stripes are set by outboxctl relay --init --stripes"
         raise root.section("postgres").fault("shards", "applies only to connectors", remedy)
     if not found.follows_contract:
-        problem = "can publish to RabbitMQ only from the standard table that apply creates"
+        problem = f"can publish to {found.destination.title} only from the standard table that apply creates"
         raise root.fault("relay", problem, "remove outbox.columns and record")
     return replace(
         found,
@@ -89,12 +83,11 @@ def _for_rabbitmq(root: Section, found: Definition) -> Definition:
     )
 
 
-def _database_only(section: Section) -> ConnectorLogin:
+def _database(section: Section) -> str:
     database = section.text("database")
     if not database and not section.has("connector"):
         raise section.fault("database", "is missing", "add it")
-    database = database or section.section("connector").text("database")
-    return ConnectorLogin("", 0, database, "", "", Secret(""), "", {})
+    return database or section.section("connector").text("database")
 
 
 def _connector_section(section: Section) -> Section:
@@ -103,10 +96,11 @@ def _connector_section(section: Section) -> Section:
     return section.section("connector")
 
 
-def _postgres(section: Section, pipeline: str, login: ConnectorLogin) -> Postgres:
+def _postgres(section: Section, pipeline: str, login: ConnectorLogin | None) -> Postgres:
     return Postgres(
         admin=section.secret("admin"),
-        connector=login,
+        database=_database(section),
+        login=login,
         slot=section.text("slot", pipeline=pipeline),
         publication=section.text("publication", pipeline=pipeline),
         failover=section.flag("failover"),

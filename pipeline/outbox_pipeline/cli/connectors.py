@@ -298,7 +298,7 @@ def _refuse_to_replace(
     definition = None if from_file else target.definition
     blocked: list[str] = []
     if definition is not None and target.name == definition.connect.connector:
-        with target.database(definition.postgres.connector.database) as conn:
+        with target.database(definition.postgres.database) as conn:
             found = [
                 step.plan()
                 for step in provision.postgres_steps(conn, definition)
@@ -345,7 +345,7 @@ def _wanted(
             yield target, target.config(), None
             return
         version = registration.require_debezium(target.client)
-        with target.database(definition.postgres.connector.database) as conn:
+        with target.database(definition.postgres.database) as conn:
             major = postgres.server_major(conn)
             shard_layout.refuse_other(conn, definition)
         for finding in profile.protected_overrides(definition, debezium=version, postgres_major=major):

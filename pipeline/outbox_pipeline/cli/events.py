@@ -176,7 +176,7 @@ def _write(definition: Definition, event: OutboxEvent, table: OutboxTable | None
 
 
 def _refused(error: psycopg.Error, definition: Definition, event: OutboxEvent) -> AccessDenied | Failed:
-    place = f"table {definition.outbox.table} of database {definition.postgres.connector.database}"
+    place = f"table {definition.outbox.table} of database {definition.postgres.database}"
     if isinstance(error, psycopg.errors.UniqueViolation):
         return Failed(f"an event with id {event.id} exists already", where=place, remedy="leave out --id")
     problem = " ".join((error.diag.message_primary or str(error)).split())

@@ -51,7 +51,7 @@ def systems(
 
     A psycopg error inside the block is re-raised as Unreachable or Failed.
     """
-    database = definition.postgres.connector.database
+    database = definition.postgres.database
     try:
         with (
             postgres.as_admin(definition, APPLICATION_NAME, only_look=only_look) as conn,

@@ -211,7 +211,7 @@ def _tick_once(definition: Definition, ticks: heartbeat.Ticks, observe: bool | N
         except psycopg.Error as error:
             raise Failed(
                 f"no tick: {heartbeat.problem_of(error)}",
-                where=f"database {definition.postgres.connector.database}",
+                where=f"database {definition.postgres.database}",
             ) from error
     ticks.sent = 1
 

@@ -148,7 +148,7 @@ def config_of(definition: Definition) -> Mapping[str, str]:
     return {
         "slot.name": definition.postgres.slot,
         "plugin.name": PLUGIN,
-        "database.dbname": definition.postgres.connector.database,
+        "database.dbname": definition.postgres.database,
         "snapshot.mode": "no_data",
     }
 

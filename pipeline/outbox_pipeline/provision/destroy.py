@@ -281,7 +281,7 @@ def _plan_slot(conn: Connection, definition: Definition) -> Removal:
     keep = ""
     if live is not None and (live.plugin, live.database) != (
         PLUGIN,
-        definition.postgres.connector.database,
+        definition.postgres.database,
     ):
         keep = f"it is for {live.plugin or live.kind} in database {live.database}"
     return _removal(slots.KIND, name, live is not None, keep)
@@ -336,7 +336,7 @@ def _remove_role(conn: Connection, definition: Definition) -> None:
     """
     names = {
         "role": sql.Identifier(definition.postgres.connector.user),
-        "database": sql.Identifier(definition.postgres.connector.database),
+        "database": sql.Identifier(definition.postgres.database),
         "schema": sql.Identifier(definition.outbox.table.schema),
         "table": tables.identifier(definition.outbox.table),
     }

@@ -34,11 +34,11 @@ def with_check(
 
     The constraint lists the dotted types of `kafka.aggregates` and those that the table has or allows
     already, so that no type that works is taken from the application. Reads the whole table if the
-    constraint has to change. An adopted table and an outbox for RabbitMQ get no constraint.
+    constraint has to change. An adopted table and an outbox without Kafka get no constraint.
     """
-    outbox, kafka = definition.outbox, definition.kafka
     if planned.state is State.BLOCKED or not _needs_check(definition):
         return planned
+    outbox, kafka = definition.outbox, definition.kafka
     allowed = _allowed(live)
     declared = [name for name in kafka.aggregates if "." in name]
     if allowed is not None and set(declared) <= set(allowed):
@@ -75,15 +75,15 @@ def with_check(
 
 def first_check(definition: Definition) -> tuple[sql.Composed, ...]:
     """Return the statement that gives a new, empty outbox the constraint, if it needs one. Pure."""
+    if not _needs_check(definition):
+        return ()
     dotted = sorted(name for name in definition.kafka.aggregates if "." in name)
-    return (
-        (_statement(tables.identifier(definition.outbox.table), dotted),) if _needs_check(definition) else ()
-    )
+    return (_statement(tables.identifier(definition.outbox.table), dotted),)
 
 
 def _needs_check(definition: Definition) -> bool:
-    one_topic = definition.kafka.topic_of("") == definition.kafka.topic
-    return definition.outbox.columns is None and not definition.rabbitmq and not one_topic
+    several_topics = definition.has_kafka and definition.kafka.topic_of("") != definition.kafka.topic
+    return definition.outbox.columns is None and several_topics
 
 
 def _statement(table: sql.Identifier, dotted: list[str]) -> sql.Composed:

@@ -108,7 +108,7 @@ def _lacking(
     live: LiveWatcher, definition: Definition, rights: Rights
 ) -> Iterator[tuple[str, sql.Composable, bool]]:
     """Yield each missing privilege: in words, in SQL, and whether the current role may grant it."""
-    schema, database = definition.outbox.table.schema, definition.postgres.connector.database
+    schema, database = definition.outbox.table.schema, definition.postgres.database
     if not live.monitors:
         allowed = live.may_grant_monitor or (rights.createrole and rights.server_major < 16)
         yield "pg_monitor", sql.SQL("pg_monitor"), allowed
@@ -143,7 +143,7 @@ def drop_role(conn: Connection, definition: Definition, name: str) -> None:
     objects = [sql.Composed([sql.Identifier(schema, table)]) for table in live.privileges]
     if live.uses_schema:
         objects.append(sql.SQL("SCHEMA {}").format(sql.Identifier(schema)))
-    objects.append(sql.SQL("DATABASE {}").format(sql.Identifier(definition.postgres.connector.database)))
+    objects.append(sql.SQL("DATABASE {}").format(sql.Identifier(definition.postgres.database)))
     with conn.transaction():
         for one in objects:
             conn.execute(sql.SQL(statements.get("monitoring_revoke")).format(object=one, role=role))

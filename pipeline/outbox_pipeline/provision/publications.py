@@ -141,7 +141,7 @@ def needs_root(definition: Definition) -> bool:
 def _plan_missing(definition: Definition, rights: Rights, owns_table: bool) -> ObjectPlan:
     name = definition.postgres.publication
     if not rights.create_in_database:
-        database = quoted(definition.postgres.connector.database)
+        database = quoted(definition.postgres.database)
         return blocked(
             KIND,
             name,
@@ -171,7 +171,7 @@ def _missed_rows_warnings(
 
     An existing replication slot will not deliver those rows, even after the publication is repaired.
     """
-    database = definition.postgres.connector.database
+    database = definition.postgres.database
     if slot is None or slot.lost or (slot.plugin, slot.database) != (PLUGIN, database):
         return  # the slot does not decode this publication; its own plan says what is wrong with it
     rows = f"rows of {definition.outbox.table} that were written while the table was not published"

@@ -207,7 +207,7 @@ def plan_writer_grants(
 def _plan_grants(
     role: str, live: LiveGrants | None, privilege: str, definition: Definition, rights: Rights
 ) -> ObjectPlan:
-    table, database = definition.outbox.table, definition.postgres.connector.database
+    table, database = definition.outbox.table, definition.postgres.database
     names = {
         "role": sql.Identifier(role),
         "database": sql.Identifier(database),

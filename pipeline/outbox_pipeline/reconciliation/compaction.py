@@ -14,7 +14,7 @@ from psycopg import sql
 from outbox_connectors.definition import Definition
 from outbox_pipeline.errors import Failed
 from outbox_pipeline.reconciliation.records import KafkaClients, RecordForm, RecordIds
-from outbox_pipeline.reconciliation.rounds import POOLS, Routing, borrowed
+from outbox_pipeline.reconciliation.rounds import Routing, lender
 from outbox_pipeline.reconciliation.rows import Rows, read_state
 from outbox_pipeline.reconciliation.standing import OutboxRow
 from outbox_pipeline.servers import Connection, outbox_shape
@@ -25,7 +25,7 @@ Positions = Callable[[Sequence[bytes]], dict[int, int]]  # ids -> {index: positi
 
 def compacted_topics(definition: Definition, rows: Iterable[OutboxRow]) -> list[str]:
     """Return those topics of the rows that exist and are compacted. Raises Unreachable."""
-    with borrowed(POOLS.of(definition.kafka), definition) as kafka:
+    with lender(definition)() as kafka:
         if kafka is None:
             return []
         described = kafka.describe({row.topic for row in rows})
@@ -54,7 +54,7 @@ def possibly_superseded(
     held: list[OutboxRow] = []
     for name in compacted_topics(definition, rows):
         keyed = [((row.key or "").encode(), row) for row in rows if row.topic == name]
-        with borrowed(POOLS.of(definition.kafka), definition) as kafka:
+        with lender(definition)() as kafka:
             assert kafka is not None  # there is a topic
             form = Routing.of(definition, shape).form
             newest = _newest(kafka, form, name, {key for key, _ in keyed}, positions)

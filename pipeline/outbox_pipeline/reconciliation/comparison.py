@@ -20,7 +20,7 @@ from outbox_pipeline.reconciliation.checkpoint import EVERYTHING, Checkpoint, Ma
 from outbox_pipeline.reconciliation.position_set import PositionSet
 from outbox_pipeline.reconciliation.reconciler import APPLICATION, UNKEPT, Reconciler
 from outbox_pipeline.reconciliation.records import RecordIds
-from outbox_pipeline.reconciliation.rounds import POOLS, Round, Routing, borrowed, pauses
+from outbox_pipeline.reconciliation.rounds import Round, Routing, lender, pauses
 from outbox_pipeline.reconciliation.rows import Rows, open_session, read_state
 from outbox_pipeline.reconciliation.standing import OutboxRow, Outcome, Standing
 from outbox_pipeline.servers import postgres, shard_filter
@@ -146,7 +146,7 @@ class _Run:
         definition, rows, checkpoint = self._definition, self._rows, self._checkpoint
         checkpoint.relayed = not final and rows.is_relayed()
         deadline = inf
-        with borrowed(POOLS.of(definition.kafka), definition) as kafka:
+        with lender(definition)() as kafka:
             for _ in pauses(inf, tick, lambda: not checkpoint.relayed):
                 rows.state = replace(
                     read_state(rows.conn, definition, rows.shape), sequence=rows.state.sequence

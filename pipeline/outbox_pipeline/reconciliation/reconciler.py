@@ -23,7 +23,7 @@ from outbox_pipeline import sql as statements
 from outbox_pipeline.errors import Failed, Refused
 from outbox_pipeline.reconciliation.checkpoint import Checkpoint, Mark
 from outbox_pipeline.reconciliation.position_set import PositionSet
-from outbox_pipeline.reconciliation.rounds import POOLS, Round, Routing, borrowed, pauses
+from outbox_pipeline.reconciliation.rounds import Round, Routing, lender, pauses
 from outbox_pipeline.reconciliation.rows import Rows, ServerState, open_session, read_state, unreadable
 from outbox_pipeline.reconciliation.standing import PUBLISHER, UNRESOLVED, OutboxRow, Outcome, Standing
 from outbox_pipeline.servers import Connection, auxiliary_tables, postgres, trust
@@ -89,7 +89,7 @@ class Reconciler:
 
     def __init__(self, definition: Definition, *, store: bool = True, lock_holder: int | None = None) -> None:
         self._definition, self._store, self._lock_holder = definition.whole, store, lock_holder
-        self._pool = POOLS.of(definition.kafka)
+        self._borrow_kafka = lender(definition)
         self._session: tuple[Connection, OutboxShape, Routing] | None = None
         self._checkpoint = Checkpoint()
         self._version: UUID | None = None  # of the stored checkpoint from which this one descends
@@ -141,8 +141,8 @@ class Reconciler:
     def _round(self, rows: Rows, deadline: float) -> None:
         assert self._session is not None
         checkpoint, state = self._checkpoint, rows.state
-        checkpoint.follow_publisher(relayed=bool(self._definition.rabbitmq) or rows.is_relayed())
-        with borrowed(self._pool, self._definition) as kafka:
+        checkpoint.follow_publisher(relayed=not self._definition.has_kafka or rows.is_relayed())
+        with self._borrow_kafka() as kafka:
             this = Round(self._definition, self._session[2], checkpoint, rows, kafka, deadline)
             mark = Mark(
                 state.at, this.vouched(self._lock_holder), this.ends(), rows.last_position(), rows.writers()
@@ -358,7 +358,7 @@ class Reconciler:
             unavailable=unavailable,
             remedy=remedy,
             missing_ids=self._missing[1] if missing else (),
-            by_batch_numbers=bool(self._definition.rabbitmq) or unarchived,
+            by_batch_numbers=not self._definition.has_kafka or unarchived,
             stored=self._stores(state),
         )
 

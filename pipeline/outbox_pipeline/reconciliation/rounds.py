@@ -5,7 +5,7 @@ from __future__ import annotations
 import time
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import closing, contextmanager
+from contextlib import AbstractContextManager, closing, contextmanager, nullcontext
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Final
@@ -14,7 +14,7 @@ from confluent_kafka import KafkaException
 
 from outbox_connectors.connector.profile import render_for_oldest
 from outbox_connectors.connector.wire_form import why_topics_unknown
-from outbox_connectors.definition import Definition, Encoding
+from outbox_connectors.definition import Definition, Encoding, Kafka
 from outbox_pipeline.errors import AccessDenied, Unreachable
 from outbox_pipeline.reconciliation.checkpoint import EVERYTHING, Checkpoint, Mark, TopicProgress, Witness
 from outbox_pipeline.reconciliation.position_set import PositionSet
@@ -46,8 +46,10 @@ class Routing:
     @classmethod
     def of(cls, definition: Definition, shape: OutboxShape) -> Routing:
         """Derive it from the connector's configuration. Pure."""
-        config = {} if definition.rabbitmq else render_for_oldest(definition)
-        key = why_topics_unknown(config, definition) if config else ""
+        if not definition.has_kafka:
+            return cls(RecordForm(HeaderNames.of({}, shape), Encoding.PLAIN, False), "")
+        config = render_for_oldest(definition)
+        key = why_topics_unknown(config, definition)
         doubt = key and f"the connector's property {key} may send records to other topics"
         if "{aggregate_type}" in definition.kafka.topic and "aggregate_type" not in shape.columns:
             doubt = "outbox.columns.aggregate_type is not set, so the topic of a row is not known"
@@ -60,13 +62,19 @@ class Routing:
         return cls(RecordForm(HeaderNames.of(config, shape), keys, payloads), doubt)
 
 
+def lender(definition: Definition) -> Callable[[], AbstractContextManager[KafkaClients | None]]:
+    """Return a function that lends Kafka clients, or None for a pipeline without Kafka.
+
+    Idle clients are kept as long as the function. A failed request raises Unreachable.
+    """
+    if not definition.has_kafka:
+        return nullcontext
+    return partial(_borrowed, POOLS.of(definition.kafka), definition.kafka)
+
+
 @contextmanager
-def borrowed(pool: ClientPool[KafkaClients], definition: Definition) -> Iterator[KafkaClients | None]:
-    """Lend Kafka clients, or None for a pipeline without Kafka. A failed request raises Unreachable."""
-    if definition.rabbitmq:
-        yield None
-        return
-    with pool.borrowed(partial(KafkaClients, definition.kafka)) as kafka:
+def _borrowed(pool: ClientPool[KafkaClients], settings: Kafka) -> Iterator[KafkaClients]:
+    with pool.borrowed(partial(KafkaClients, settings)) as kafka:
         try:
             yield kafka
         except KafkaException as error:

@@ -141,6 +141,11 @@ class Rows:
         plain = self.shape.is_ours or (column is not None and column.base_type in _KEY_TYPES)
         return plain and self.conn.info.parameter_status("server_encoding") != "SQL_ASCII"
 
+    @property
+    def _template(self) -> str:
+        """What rows are grouped by: their topic, or without Kafka their aggregate type."""
+        return self._definition.kafka.topic if self._definition.has_kafka else "{aggregate_type}"
+
     def is_relayed(self) -> bool:
         """Return whether the relay publishes the outbox."""
         if own_slots(self.state, self._definition):
@@ -240,7 +245,7 @@ class Rows:
             "ids": self.id_array(ids),
             "keys": ",".join(map(bytes.hex, keys)) + "," if keys else None,
             "digests": ",".join(map(bytes.hex, digests)) if digests else None,
-            "template": self._definition.kafka.topic,
+            "template": self._template,
             "topic": topic,
             "first": span[0],
             "last": span[1],
@@ -275,7 +280,7 @@ class Rows:
         second is followed by a tombstone older than `tombstones_ms`, which Kafka may have removed as well.
         """
         values = {
-            "template": self._definition.kafka.topic,
+            "template": self._template,
             "topic": topic,
             "only": rows.multirange(),
             "first": rows.first,
@@ -315,7 +320,7 @@ class Rows:
         return [OutboxRow(one, position, self._topic(kind), key) for one, position, kind, key in found]
 
     def _topic(self, aggregate_type: str | None) -> str:
-        return self._definition.kafka.topic_of(aggregate_type or "")
+        return self._template.replace("{aggregate_type}", aggregate_type or "")
 
     def _statement(self, name: LiteralString, **places: sql.Composable) -> sql.Composed:
         id_type = sql.SQL(self.shape.id_kind.value)

@@ -62,7 +62,7 @@ def run(
             stripes = admission.check_start(conn, definition, settings)
     except psycopg.OperationalError as error:
         problem = " ".join((error.diag.message_primary or str(error)).split())
-        where = f"PostgreSQL, database {definition.postgres.connector.database}"
+        where = f"PostgreSQL, database {definition.postgres.database}"
         raise Unreachable(problem, where=where, remedy="run the command again") from error
     waiter = waiter or Waiter()
     if settings.workers > 1:

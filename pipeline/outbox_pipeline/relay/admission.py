@@ -66,7 +66,8 @@ def check_start(conn: Connection, definition: Definition, settings: RelaySetting
     - A foreign key refers to the outbox.
     - The outbox may contain rows that are already in Kafka and would be published again.
     """
-    wire_guard.refuse_other_form(definition, None)
+    if definition.has_kafka:
+        wire_guard.refuse_other_form(definition, None)
     names = relay_names(definition)
     found = read_settings(conn, names)
     if found is None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from outbox_connectors.definition import Kafka
+from outbox_connectors.definition import Definition
 from outbox_connectors.record import Row
 from outbox_connectors.shared.clients.amqp_message import UNROUTABLE
 from outbox_pipeline.errors import Failed
@@ -44,7 +44,7 @@ def broken(rows: Sequence[Row], *, contract: bool) -> BrokenRows | None:
 def decide(
     owned: StripePublisher,
     error: RefusedBatch | TopicUnavailable,
-    kafka: Kafka,
+    definition: Definition,
     on_poison: OnPoison,
     now: float,
 ) -> RefusalDecision:
@@ -54,7 +54,7 @@ def decide(
     """
     rows = owned.rows
     if isinstance(error, TopicUnavailable):
-        at_fault = next(row for row in rows if kafka.topic_of(row.aggregate_type) == error.topic)
+        at_fault = next(row for row in rows if definition.kafka.topic_of(row.aggregate_type) == error.topic)
         return _hold_back_type(owned, at_fault.aggregate_type)
     if isinstance(error, BrokenRows):
         return _with_dead_letters(owned, error.found, on_poison)

@@ -343,9 +343,7 @@ class RelayWorker:
         self, session: RelaySession, owned: StripePublisher, error: RefusedBatch | TopicUnavailable
     ) -> None:
         self.counters.refused += 1
-        decision = refusals.decide(
-            owned, error, self._definition.kafka, self._settings.on_poison, self._clock()
-        )
+        decision = refusals.decide(owned, error, self._definition, self._settings.on_poison, self._clock())
         n = owned.progress.last
         with session.conn.transaction():
             for row, cause in decision.dead_letters:

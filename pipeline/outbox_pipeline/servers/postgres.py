@@ -79,7 +79,7 @@ def as_admin(definition: Definition, application_name: str, *, only_look: bool =
     conn = connect(
         definition.postgres.admin,
         application_name=application_name,
-        dbname=definition.postgres.connector.database,
+        dbname=definition.postgres.database,
     )
     administer(conn)
     if not only_look:

@@ -87,7 +87,7 @@ class CommandTarget:
         address = {key: admin[key] for key in _ADDRESS if key in admin}
         return cls(
             definition.selected_by,
-            make_conninfo("", **address, dbname=definition.postgres.connector.database or None),
+            make_conninfo("", **address, dbname=definition.postgres.database or None),
             definition.capture,
         )
 

@@ -281,7 +281,7 @@ def set_failover(definition: Definition) -> None:
     with postgres.connect(
         definition.postgres.admin,
         application_name="outboxctl",
-        dbname=definition.postgres.connector.database,
+        dbname=definition.postgres.database,
         replication=True,
     ) as conn:
         result = conn.pgconn.exec_(f"ALTER_REPLICATION_SLOT {quoted(name)} (FAILOVER true)".encode())
@@ -327,7 +327,7 @@ def _state_under(live: LiveSlot, definition: Definition) -> SlotAndOffset:
     ours = live.active_user == definition.postgres.connector.user
     return SlotAndOffset(
         definition.postgres.slot,
-        definition.postgres.connector.database,
+        definition.postgres.database,
         state_of(live, HolderKind.CONNECTOR if ours else HolderKind.UNKNOWN, task_runs=False),
         offset=None,
         log_end=None,

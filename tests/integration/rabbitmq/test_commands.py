@@ -18,6 +18,7 @@ import requests
 from fixtures.provision import PROGRAM, Pipeline
 from fixtures.rabbitmq import EXCHANGE, NEEDS_RABBITMQ, QUEUE, ToRabbitMQ, processes_of
 from fixtures.stack import Stack
+from outbox_connectors.definition import Kafka, TopicSpec
 from outbox_connectors.errors import ExitCode
 from outbox_pipeline import outbox
 from outbox_pipeline.relay import Mode
@@ -187,7 +188,13 @@ def test_rows_that_belong_to_kafka_are_left_alone(to_rabbitmq: ToRabbitMQ) -> No
         publisher.create_table(conn, definition)
         assert "a connector was set up" in to_rabbitmq.run(*relay_once).err
         conn.execute("DROP TABLE IF EXISTS public.outbox_gap")
-    with closing(RelaySession.open(replace(definition, rabbitmq=None), relay_names(definition), 8)) as other:
+    with closing(
+        RelaySession.open(
+            replace(definition, destination=Kafka({}, "", TopicSpec("", 1, 1, {}), {})),
+            relay_names(definition),
+            8,
+        )
+    ) as other:
         other.conn.execute("SET idle_session_timeout = 0")
         assert other.try_enter()
         refused = to_rabbitmq.run(*relay_once)

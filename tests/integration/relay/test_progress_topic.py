@@ -22,7 +22,7 @@ def test_the_last_number_is_found_behind_aborted_batches_and_foreign_records(
     stack: Stack, pipeline_name: str
 ) -> None:
     client = {"bootstrap.servers": stack.kafka}
-    definition = replace(EXAMPLE, pipeline=pipeline_name, kafka=replace(EXAMPLE.kafka, client=client))
+    definition = replace(EXAMPLE, pipeline=pipeline_name, destination=replace(EXAMPLE.kafka, client=client))
     names = relay_names(definition)
     topics.create(definition.kafka, [TopicSpec(names.progress_topic, 5, 1, {})])
     producer = Producer({**client, "transactional.id": pipeline_name})

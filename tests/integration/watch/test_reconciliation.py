@@ -42,7 +42,7 @@ def test_missing_events_are_remembered_without_a_comparison(relayed: Relayed) ->
     assert (off.missing_ids, off.unavailable) == (tuple(lost), "watch.reconcile is false")
 
     nowhere = replace(by_hand.definition.kafka, client={"bootstrap.servers": f"127.0.0.1:{free_port()}"})
-    with closing(ReconciliationSource(replace(by_hand.definition, kafka=nowhere))) as source:
+    with closing(ReconciliationSource(replace(by_hand.definition, destination=nowhere))) as source:
         source.begin()
         assert until(lambda: source.result(0.1).missing_ids, "the stored result") == tuple(lost)
         blind = source.result(PATIENCE_SECONDS)

@@ -11,7 +11,7 @@ import pytest
 
 from outbox_connectors.definition import Definition, Secret
 from outbox_connectors.definition_file.loading import loads
-from outbox_connectors.errors import DefinitionError
+from outbox_connectors.errors import DefinitionError, UsageError
 from outbox_connectors.record import Row
 from outbox_connectors.shared.clients.secret_reference import resolve
 from outbox_pipeline import cli
@@ -83,7 +83,9 @@ def test_a_password_in_the_address_is_kept_secret() -> None:
 def test_the_sections_for_kafka_are_not_used() -> None:
     kafka = {"client": {"bootstrap.servers": "kafka"}}
     found = load({}, postgres={"connector": {"database": "other"}}, kafka=kafka, watch={"groups": ["a"]})
-    assert (found.postgres.connector.database, found.kafka.client, found.watch.groups) == ("other", {}, ())
+    assert (found.postgres.database, found.postgres.login, found.watch.groups) == ("other", None, ())
+    with pytest.raises(UsageError, match="is for pipelines to Kafka"):
+        _ = found.kafka
     with pytest.raises(DefinitionError, match="only from the standard table that apply creates"):
         load({}, outbox={"columns": {"id": "Id"}})
 

@@ -159,9 +159,9 @@ class Observer:
             base,
             capture=Capture.TABLES,
             source=f"/{access.connect.url}/{connector.name}",
-            postgres=replace(base.postgres, connector=login, publication=view.get("publication.name")),
+            postgres=replace(base.postgres, login=login, publication=view.get("publication.name")),
             connect=replace(access.connect, connector=connector.name, config=config, adopted=True),
-            kafka=replace(access.kafka, topic=topic, client=self._kafka(access, connector.name)),
+            destination=replace(access.kafka, topic=topic, client=self._kafka(access, connector.name)),
         )
 
     def _of_slot(self, slot: str) -> Definition:
@@ -254,7 +254,9 @@ def _bare(name: str, admin: str, slot: str, database: str) -> Definition:
         pipeline=re.sub(r"[^a-z0-9]+", "_", name.lower())[:56],
         capture=Capture.UNKNOWN,
         observed=True,
-        postgres=replace(base.postgres, admin=Secret(admin), connector=login, slot=slot, failover=False),
+        postgres=replace(
+            base.postgres, admin=Secret(admin), database=database, login=login, slot=slot, failover=False
+        ),
         connect=replace(base.connect, url="", connector="", adopted=True),
-        kafka=replace(base.kafka, client={}),
+        destination=replace(base.kafka, client={}),
     )

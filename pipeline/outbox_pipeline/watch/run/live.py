@@ -277,9 +277,7 @@ class RunningWatch:
         """
         target = self._definition.postgres
         with suppress(Unreachable):  # the samples report that
-            postgres.connect(
-                target.admin, application_name=APPLICATION_NAME, dbname=target.connector.database
-            ).close()
+            postgres.connect(target.admin, application_name=APPLICATION_NAME, dbname=target.database).close()
 
     def _sample(self, show: Callable[[Assessment], None], turn: Turn) -> None:
         due = saved = time.monotonic()

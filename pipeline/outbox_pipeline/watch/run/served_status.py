@@ -25,12 +25,12 @@ def fingerprint(definition: Definition) -> str:
     It lets a command match its own definitions with the pipelines of a running watch. The digest leaves out
     secrets. It also leaves out the addresses that outboxctl connects to, which may differ between machines.
     """
-    postgres, login = definition.postgres, definition.postgres.connector
-    parts = (
-        (definition.pipeline, login.host, login.port, login.database, str(definition.outbox.table)),
-        (postgres.slot, postgres.publication, postgres.shards, definition.connect.connector),
-        (definition.kafka.topic, sorted(definition.kafka.aggregates), definition.watch.groups),
-    )
+    postgres = definition.postgres
+    parts: list[object] = [definition.pipeline, postgres.database, str(definition.outbox.table)]
+    if definition.has_kafka:
+        parts += [postgres.connector.host, postgres.connector.port, definition.connect.connector]
+        parts += [postgres.slot, postgres.publication, postgres.shards]
+        parts += [definition.kafka.topic, sorted(definition.kafka.aggregates), definition.watch.groups]
     return hashlib.sha256(json.dumps(parts).encode()).hexdigest()[:16]
 
 

@@ -79,24 +79,30 @@ class SampleSource(Protocol[Seen]):
 
 def names_of(definition: Definition) -> WatchedNames:
     """Extract the names of the pipeline's slot, connector, topics and other objects from its definition."""
-    return WatchedNames(
+    names = WatchedNames(
         pipeline=definition.pipeline,
-        database=definition.postgres.connector.database,
+        database=definition.postgres.database,
         slot=definition.postgres.slot,
         publication=definition.postgres.publication,
         table=str(definition.outbox.table),
         connector=definition.connect.connector,
-        connector_user=definition.postgres.connector.user,
+        connector_user="",
         groups=definition.watch.groups,
-        topics=tuple(spec.name for spec in definition.kafka.aggregates.values()),
         ticker=TICKER_NAME if definition.watch.ticker is not None else "",
         failover=definition.postgres.failover,
-        sets_password=bool(definition.postgres.connector.role_password),
         exchange=definition.rabbitmq.exchange if definition.rabbitmq else "",
-        kafka_servers=definition.kafka.client.get("bootstrap.servers", ""),
         shard=definition.shard,
         key_column=shard_filter.key_of(definition),
         target=CommandTarget.of(definition),
+    )
+    if not definition.has_kafka:
+        return names
+    return replace(
+        names,
+        connector_user=definition.postgres.connector.user,
+        sets_password=bool(definition.postgres.connector.role_password),
+        topics=tuple(spec.name for spec in definition.kafka.aggregates.values()),
+        kafka_servers=definition.kafka.client.get("bootstrap.servers", ""),
     )
 
 
@@ -266,7 +272,7 @@ class Sampler:
     def _own_topics(self, kafka: KafkaSample | Unseen | None) -> KafkaSample | Unseen | None:
         """With kafka.only_aggregates, drop the end offsets of topics that the definition does not list."""
         if not (
-            self._definition and self._definition.kafka.only_aggregates and isinstance(kafka, KafkaSample)
+            isinstance(kafka, KafkaSample) and self._definition and self._definition.kafka.only_aggregates
         ):
             return kafka
         return replace(kafka, ends={at: end for at, end in kafka.ends.items() if at[0] in self._names.topics})
@@ -280,7 +286,7 @@ class Sampler:
         value is 0.
         """
         definition = self._definition
-        if definition is None or "oauth_cb" not in definition.kafka.client:
+        if definition is None or self._kafka is None or "oauth_cb" not in definition.kafka.client:
             return 0.0
         return len(definition.watch.groups) + 3.0
 

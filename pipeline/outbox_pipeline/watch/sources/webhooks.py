@@ -26,7 +26,7 @@ class WebhooksSource:
     def __init__(self, definition: Definition) -> None:
         self._watched = watched = definition.watch.webhooks
         self._dsn = watched.dsn or definition.postgres.admin
-        self._database = None if watched.dsn else definition.postgres.connector.database
+        self._database = None if watched.dsn else definition.postgres.database
         self._view = Identifier(*f"{watched.inbox}_webhook_status".split(".", 1))
         self._conn: psycopg.Connection[TupleRow] | None = None
 
