@@ -344,6 +344,33 @@ class Capture(StrEnum):
 
 
 @dataclass(frozen=True, slots=True)
+class Ownership:
+    """Which parts of a pipeline are ours, according to its definition.
+
+    What is not ours keeps its settings and is never removed. Whether the live connector is the one that the
+    definition describes is decided in `connector.ownership`.
+    """
+
+    capture: Capture
+    our_connector: bool  # `apply` makes it from the profile, with its publication and topics
+    our_table: bool  # `apply` makes it, with the standard columns
+    our_format: bool  # rows and records are those of the contract
+
+    @property
+    def has_outbox(self) -> bool:
+        """Whether there is an outbox at all."""
+        return self.capture is Capture.OUTBOX
+
+    @property
+    def all_ours(self) -> bool:
+        """Whether connector, table and format are all ours."""
+        return self.our_connector and self.our_format
+
+
+_STANDARD_FORMAT: Final = RecordFormat()
+
+
+@dataclass(frozen=True, slots=True)
 class Definition:
     """One pipeline as its definition file describes it."""
 
@@ -355,7 +382,7 @@ class Definition:
     destination: DestinationSettings
     connect: Connect
     watch: WatchSection
-    record: RecordFormat = RecordFormat()
+    record: RecordFormat = _STANDARD_FORMAT
     shard: CaptureShard | None = None  # set in the definitions that `shards` derives
     capture: Capture = Capture.OUTBOX  # a definition file always describes an outbox
     observed: bool = False  # derived from live servers: nothing may be written there on its behalf
@@ -428,9 +455,11 @@ class Definition:
         return f"{self.pipeline}-{self.shard.suffix}" if self.shard else self.pipeline
 
     @property
-    def follows_contract(self) -> bool:
-        """Whether the pipeline uses the standard outbox columns and the standard record format."""
-        return self.outbox.columns is None and self.record == RecordFormat()
+    def ownership(self) -> Ownership:
+        """Which parts of the pipeline are ours."""
+        our_table = self.capture is Capture.OUTBOX and self.outbox.columns is None
+        our_format = our_table and self.record == _STANDARD_FORMAT
+        return Ownership(self.capture, not self.connect.adopted, our_table, our_format)
 
     @property
     def heartbeat_table(self) -> TableName:

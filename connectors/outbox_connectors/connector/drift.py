@@ -92,7 +92,7 @@ def _protecting(definition: Definition, wanted: Mapping[str, str]) -> dict[str, 
     """
     router = f"transforms.{router_alias(wanted)}."
     known = {p.key.replace("transforms.outbox.", router): p for p in profile.properties() if p.protects}
-    defaults = definition.connect.adopted or not definition.follows_contract
+    defaults = not definition.ownership.all_ours
     return {key: found for key, found in known.items() if defaults or key in wanted}
 
 
@@ -103,6 +103,7 @@ def _changed(
     differing: list[str],
     protecting: Mapping[str, Property],
 ) -> Iterator[Drift]:
+    harmless = () if definition.ownership.our_connector else _corrected_by_adoption(differing, live)
     for key in differing:
         have = live.get(key)
         if have is not None and holds_reference(have):
@@ -110,11 +111,18 @@ def _changed(
         routes = protecting[key].routes
         if key == _INCLUDED and have and _includes(have, str(definition.outbox.table)):
             routes = False  # the list still includes the outbox, along with other tables
-        if definition.connect.adopted and key in _ERROR_HANDLING:
-            routes = False  # it may have run like this for years; `apply` corrects it
-        if definition.connect.adopted and "predicate" in key and not any("predicate" in one for one in live):
-            routes = False  # every event is routed; `apply` adds the predicate along with the heartbeats
+        if key in harmless:
+            routes = False
         yield Drift(key, _shown(key, have), _shown(key, wanted.get(key)), routes, protecting[key].why)
+
+
+def _corrected_by_adoption(keys: list[str], live: Mapping[str, str]) -> tuple[str, ...]:
+    """Return the properties with which an adopted connector may have run for years; `apply` corrects them.
+
+    Without any predicate every event is routed; `apply` adds the predicate along with the heartbeats.
+    """
+    routes_all = not any("predicate" in key for key in live)
+    return (*_ERROR_HANDLING, *(key for key in keys if routes_all and "predicate" in key))
 
 
 def _filters(live: Mapping[str, str], wanted: Mapping[str, str]) -> Iterator[Drift]:

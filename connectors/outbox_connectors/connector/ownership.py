@@ -92,7 +92,7 @@ def has_heartbeat_table(definition: Definition) -> bool:
     Always True for a connector that `apply` created. An adopted connector keeps its own settings, which may
     leave the table out or fail on its rows.
     """
-    if not definition.connect.adopted:
+    if definition.ownership.our_connector:
         return True
     config = _rendered(definition)
     theirs = definition.heartbeat_table.name in config.get("heartbeat.action.query", "")

@@ -8,7 +8,7 @@ their values.
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator, Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import cache
 from importlib import resources
@@ -17,8 +17,8 @@ from typing import Final, Self
 import yaml
 
 from outbox_connectors import record
-from outbox_connectors.connector.record_format import ROUTER, format_properties, router_alias
-from outbox_connectors.definition import Definition, TopicSpec
+from outbox_connectors.connector.record_format import DEFAULT_ROUTE, ROUTER, format_properties, router_alias
+from outbox_connectors.definition import Definition, TableName, TopicSpec
 from outbox_connectors.findings import Finding, NextStep, Severity
 from outbox_connectors.shared.text.masking import shown
 
@@ -136,14 +136,10 @@ def render(definition: Definition, *, debezium: Version, postgres_major: int) ->
 
     Properties that the definition sets under `connect.config` take precedence over generated ones.
     """
-    chosen = {p.key: value for p, value in _chosen(definition, debezium, postgres_major)}
-    if definition.connect.adopted:
-        alias = router_alias(definition.connect.config)
-        chosen |= {"transforms": alias, f"transforms.{alias}.type": ROUTER} | format_properties(definition)
-    elif not definition.follows_contract:
-        chosen |= format_properties(definition)
+    parts = _parts(definition, debezium, postgres_major)
+    chosen = {prop.key: value for prop, value in parts.chosen} | dict(parts.of_format)
     chosen = {key: value for key, value in chosen.items() if value}
-    return chosen | _topic_creation(definition) | dict(definition.connect.config)
+    return chosen | dict(parts.topic_creation) | dict(definition.connect.config)
 
 
 def render_for_oldest(definition: Definition) -> dict[str, str]:
@@ -154,27 +150,49 @@ def render_for_oldest(definition: Definition) -> dict[str, str]:
     return render(definition, debezium=OLDEST, postgres_major=OLDEST_POSTGRES)
 
 
-def _chosen(definition: Definition, debezium: Version, postgres_major: int) -> Iterator[tuple[Property, str]]:
-    values = _values(definition, postgres_major)
+@dataclass(frozen=True, slots=True)
+class _Parts:
+    """What a connector's configuration consists of, before `connect.config`. Later parts win."""
+
+    chosen: Sequence[tuple[Property, str]]
+    of_format: Mapping[str, str]
+    topic_creation: Mapping[str, str]
+    guarded: Sequence[tuple[Property, str]]  # those of `chosen` whose override is reported
+
+
+def _parts(definition: Definition, debezium: Version, postgres_major: int) -> _Parts:
+    ownership, table = definition.ownership, definition.outbox.table
+    if ownership.our_connector:
+        chosen = _chosen(definition, debezium, postgres_major, (table, definition.heartbeat_table))
+        of_format = {} if ownership.our_format else format_properties(definition)
+        return _Parts(chosen, of_format, _topic_creation(definition), guarded=chosen)
+    # connect.config holds the rest of an adopted connector's configuration, which `checks` examines. It also
+    # adds the heartbeat table, together with the router's predicate.
+    chosen = _chosen(definition, debezium, postgres_major, (table,))
+    alias = router_alias(definition.connect.config)
+    of_format = {"transforms": alias, f"transforms.{alias}.type": ROUTER} | format_properties(definition)
+    if of_format[route := f"transforms.{alias}.route.topic.replacement"] == DEFAULT_ROUTE:
+        del of_format[route]
+    return _Parts([one for one in chosen if one[0].key.startswith(_SOURCE)], of_format, {}, guarded=())
+
+
+def _chosen(
+    definition: Definition, debezium: Version, postgres_major: int, captured: Sequence[TableName]
+) -> list[tuple[Property, str]]:
+    values = _values(definition, postgres_major, captured)
     form = "heartbeat" if definition.watch.ticker is None else "ticker"
-    for prop in properties():
-        if definition.connect.adopted and not prop.key.startswith(_SOURCE):
-            continue
-        if prop.applies(form, definition.outbox.payload, debezium):
-            value = _filled(prop.value, values)
-            if value:  # an empty value means that the definition does not have this optional setting
-                yield prop, value
+    applying = (prop for prop in properties() if prop.applies(form, definition.outbox.payload, debezium))
+    # An empty value means that the definition does not have this optional setting.
+    return [(prop, value) for prop in applying if (value := _filled(prop.value, values))]
 
 
 def _filled(value: str, values: Mapping[str, str]) -> str:
     return re.sub(r"\{(\w+)\}", lambda match: values[match[1]], value)
 
 
-def _values(definition: Definition, postgres_major: int) -> dict[str, str]:
+def _values(definition: Definition, postgres_major: int, captured: Sequence[TableName]) -> dict[str, str]:
     login, table = definition.postgres.connector, definition.outbox.table
     heartbeat = definition.heartbeat_table
-    # For an adopted connector, connect.config adds the heartbeat table, together with the router's predicate.
-    captured = (table,) if definition.connect.adopted else (table, heartbeat)
     ssl = {key: login.ssl.get(key, "") for key in ("sslrootcert", "sslcert", "sslkey", "sslpassword")}
     return ssl | {
         "host": login.host,
@@ -226,11 +244,7 @@ def _topic_creation(definition: Definition) -> dict[str, str]:
     The properties define default topic settings, and groups of topics that override the defaults. One
     group is for the topics of heartbeats. There is also a group for each
     aggregate type that has its own topic settings.
-
-    Returns an empty dict for an adopted connector.
     """
-    if definition.connect.adopted:
-        return {}
     defaults = definition.kafka.defaults
     config = {f"topic.creation.default.{key}": value for key, value in defaults.config.items()}
     heartbeats = [pattern(definition.heartbeat_topic)]
@@ -264,10 +278,9 @@ def _group(alias: str, include: str, spec: TopicSpec) -> dict[str, str]:
 
 def reasons(definition: Definition, *, debezium: Version, postgres_major: int) -> tuple[Reason, ...]:
     """Explain every property that `render` returns, in the same order."""
-    chosen = {p.key: p for p, _ in _chosen(definition, debezium, postgres_major)}
-    creation = _topic_creation(definition)
+    parts = _parts(definition, debezium, postgres_major)
+    chosen, creation = {prop.key: prop for prop, _ in parts.chosen}, parts.topic_creation
     own = definition.connect.config
-    of_format = {} if definition.follows_contract else format_properties(definition)
     found = []
     for key, value in render(definition, debezium=debezium, postgres_major=postgres_major).items():
         prop = chosen.get(key)
@@ -279,7 +292,7 @@ def reasons(definition: Definition, *, debezium: Version, postgres_major: int) -
                 "Settings for topics that Connect creates on demand, taken from kafka.defaults and "
                 "kafka.aggregates."
             )
-        elif prop is None or key in of_format:
+        elif prop is None or key in parts.of_format:
             why = "Derived from the definition's outbox.columns, record and kafka.topic."
         else:
             why = prop.why
@@ -293,11 +306,9 @@ def protected_overrides(
     definition: Definition, *, debezium: Version, postgres_major: int
 ) -> tuple[Finding, ...]:
     """Return a warning for each `connect.config` override that is unsafe or contradicts the definition."""
-    if definition.connect.adopted:
-        return ()  # connect.config holds its whole configuration, which `checks` examines
     found = []
     own = definition.connect.config
-    for prop, value in _chosen(definition, debezium, postgres_major):
+    for prop, value in _parts(definition, debezium, postgres_major).guarded:
         if prop.key not in own or own[prop.key] == value:
             continue
         if prop.set_by:

@@ -112,7 +112,7 @@ def _router_options(definition: Definition) -> dict[str, str]:
         for name, (option, default) in COLUMN_OPTIONS.items()
     }
     return columns | {
-        "route.topic.replacement": "" if route == DEFAULT_ROUTE and definition.connect.adopted else route,
+        "route.topic.replacement": route,
         "table.fields.additional.placement": ",".join(placed),
         "table.expand.json.payload": "true" if record.expand_json else "",
         "table.field.event.timestamp": record.timestamp,

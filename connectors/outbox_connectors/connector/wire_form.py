@@ -155,7 +155,7 @@ def _converters(view: View, definition: Definition) -> _Found:
         elif encoding_of(view.config, part, binary=binary and part == "value") is not wanted:
             yield f"{part}.converter", f"the {part} is not encoded as record.{part} says ({wanted}){effect}"
     # Without the property the worker's setting applies; `adopt` and `switch` compare records to check it.
-    default = _SIMPLE_HEADERS if definition.connect.adopted else ""
+    default = "" if definition.ownership.our_connector else _SIMPLE_HEADERS
     if view.get("header.converter", default) not in (_SIMPLE_HEADERS, STRING_CONVERTER):
         yield "header.converter", "header values are written in another format"
     for part in ("key", "value", "header"):
@@ -226,7 +226,7 @@ def _expected_options(definition: Definition) -> Iterator[tuple[str, str, str, s
     yield "tracing.with.context.field.only", "true", "true", "tracing adds headers"
     expand, tombstone = str(record.expand_json).lower(), str(record.tombstone_on_empty).lower()
     yield "table.expand.json.payload", "false", expand, "JSON expansion does not match record.expand_json"
-    if not definition.follows_contract:  # in the contract, NULL is a tombstone and no payload is blank
+    if not definition.ownership.our_format:  # in the contract, NULL is a tombstone and no payload is blank
         yield (
             "route.tombstone.on.empty.payload",
             "false",

@@ -11,13 +11,25 @@ with the definition, and `to_store` before writing one to Kafka Connect.
 from __future__ import annotations
 
 from collections.abc import Mapping
+from dataclasses import replace
 from typing import Final
 
-from outbox_connectors.definition import KeptProperty
+from outbox_connectors.connector import profile
+from outbox_connectors.definition import Definition, KeptProperty
 from outbox_connectors.errors import Failed
 
 ABSENT: Final = "absent"
 SECRET: Final = "secret"
+
+
+def with_values(definition: Definition) -> Definition:
+    """Fill in, for each kept property, the value that `apply` would write if it were not kept."""
+    connect = definition.connect
+    if not connect.keep:
+        return definition
+    rendered = profile.render_for_oldest(definition)
+    keep = {key: replace(kept, value=rendered.get(key)) for key, kept in connect.keep.items()}
+    return replace(definition, connect=replace(connect, keep=keep))
 
 
 def effective(stored: Mapping[str, str], keep: Mapping[str, KeptProperty]) -> dict[str, str]:

@@ -9,9 +9,8 @@ from typing import Final
 
 import yaml
 
-from outbox_connectors.connector import profile
 from outbox_connectors.definition import Definition
-from outbox_connectors.definition_file import sections
+from outbox_connectors.definition_file import kept_properties, sections
 from outbox_connectors.definition_file.interpolation import BrokenReference, MissingVariable, interpolate
 from outbox_connectors.definition_file.nodes import Items, Kind, Members, Node, Scalar
 from outbox_connectors.errors import DefinitionError
@@ -89,23 +88,7 @@ def loads(text: str, *, source: str, environ: Mapping[str, str]) -> Definition:
         raise DefinitionError("is nested too deeply", where=source) from None
     if not isinstance(tree, Members):
         raise DefinitionError("must be a mapping", where=tree.where, remedy="begin with `pipeline: name`")
-    return _with_kept_values(sections.definition_of(tree, source))
-
-
-def _with_kept_values(definition: Definition) -> Definition:
-    """Return a copy of the definition with `value` filled in for each entry of `connect.keep`.
-
-    `connect.keep` lists the connector properties that `outboxctl apply` must not overwrite. For each
-    property, the definition file gives only the text stored in Kafka Connect, such as
-    `${env:DB_HOST}`. `value` is what `apply` would write if the property were not listed, such as
-    `db.internal`.
-    """
-    connect = definition.connect
-    if not connect.keep:
-        return definition
-    rendered = profile.render_for_oldest(definition)
-    keep = {key: replace(kept, value=rendered.get(key)) for key, kept in connect.keep.items()}
-    return replace(definition, connect=replace(connect, keep=keep))
+    return kept_properties.with_values(sections.definition_of(tree, source))
 
 
 def _syntax_error(error: yaml.MarkedYAMLError, source: str) -> DefinitionError:

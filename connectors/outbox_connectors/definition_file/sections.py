@@ -73,7 +73,7 @@ def _without_connector(root: Section, found: Definition) -> Definition:
     if found.postgres.shards > 1:
         remedy = "remove it; the relay's stripes are set by outboxctl relay --init --stripes"
         raise root.section("postgres").fault("shards", "applies only to connectors", remedy)
-    if not found.follows_contract:
+    if not found.ownership.our_format:
         problem = f"can publish to {found.destination.title} only from the standard table that apply creates"
         raise root.fault("relay", problem, "remove outbox.columns and record")
     return replace(

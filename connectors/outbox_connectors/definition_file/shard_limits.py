@@ -23,7 +23,7 @@ def obstacle(definition: Definition) -> tuple[str, str] | None:
     if definition.postgres.shards == 1:
         return None
     config, last = definition.connect.config, definition.shards[-1].postgres
-    if definition.connect.adopted:
+    if not definition.ownership.our_connector:
         return "an adopted connector has only one slot", "keep one shard"
     if definition.record.context_headers:
         return "record.context_headers would differ between shards", "set it to false, or keep one shard"

@@ -9,7 +9,7 @@ import click
 from psycopg.conninfo import conninfo_to_dict, make_conninfo
 
 from outbox_connectors.checks.finding_kinds import mentioned
-from outbox_connectors.definition import Capture, Secret
+from outbox_connectors.definition import Secret
 from outbox_connectors.errors import Unreachable
 from outbox_connectors.findings import Finding, Severity
 from outbox_pipeline.cli import Invocation, output, pass_invocation
@@ -41,7 +41,7 @@ def doctor(invocation: Invocation, everything: bool) -> int:
     critical finding, 6 when an object could not be read.
     """
     definition = invocation.definition()
-    if definition.capture is Capture.OUTBOX:
+    if definition.ownership.has_outbox:
         with systems(definition) as (conn, client):
             report = examination.examine(conn, client, definition)
     else:

@@ -99,7 +99,7 @@ def send(
         occurred_at=None if occurred_at is None else _moment(occurred_at),
     )
     contract.validate(event, definition.outbox.payload)
-    if definition.outbox.columns is not None:
+    if not definition.ownership.our_table:
         return _send_elsewhere(invocation, definition, event, dry_run=dry_run, own_id=event_id is not None)
     if not dry_run:
         _write(definition, event)

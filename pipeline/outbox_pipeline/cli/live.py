@@ -65,7 +65,7 @@ def run(
     )
 
     def options_for(definition: Definition) -> WatchOptions:
-        maintains = tidy_every and (not definition.connect.adopted if tidy is None else tidy)
+        maintains = tidy_every and (definition.ownership.our_connector if tidy is None else tidy)
         file = history.file_of(os.environ, definition.pipeline, definition.source)
         return replace(
             options,

@@ -143,7 +143,9 @@ def foreign(
     """
     form = [one.key for one in deviations(live, definition)] if definition is not None else []
     source = list(_SOURCE)
-    adopted_table = str(definition.outbox.table) if definition and definition.connect.adopted else ""
+    adopted_table = (
+        str(definition.outbox.table) if definition and not definition.ownership.our_connector else ""
+    )
     same_tables = View(live, None, None, None).tables == View(wanted, None, None, None).tables
     # `adopt` narrows a list that would match our own tables; adding the heartbeat table changes no event.
     if (adopted_table and passes_filters(live, adopted_table)) or (

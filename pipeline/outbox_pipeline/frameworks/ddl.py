@@ -29,7 +29,7 @@ def outbox_script(definition: Definition) -> str:
     table, namespace = tables.identifier(outbox.table), sql.Identifier(outbox.table.schema)
     create_schema = sql.SQL(statements.get("create_schema")).format(schema=namespace)
     parts = [_when(f"to_regnamespace({_literal(namespace)}) IS NULL", text_of([create_schema]))]
-    if outbox.columns is None:
+    if definition.ownership.our_table:
         indexes = (one for index in checkpoint_table.outbox_indexes(outbox) for one in index.on_new_table())
         created = (*tables.ddl(outbox, None), *dotted_types.first_check(definition), *indexes)
         parts.append(_when(_missing(table), text_of(created)))

@@ -109,7 +109,7 @@ def publish(
         rows = [row for row in rows if row.id not in held]
     if not rows:
         return 0
-    if not definition.connect.adopted:
+    if definition.ownership.our_connector:
         _create_topics(definition, rows, say)
 
     def set_aside(event_id: str, why: str) -> None:

@@ -246,7 +246,7 @@ def _is_corrected(definition: Definition, config: Mapping[str, str] | None) -> b
     if config is None:
         return False
     no_canary = bool(why_no_heartbeat(definition, config, topic_exists=True))
-    return definition.connect.adopted or restart_guard.drops_slot(config) or no_canary
+    return not definition.ownership.our_connector or restart_guard.drops_slot(config) or no_canary
 
 
 def _preflight(conn: Connection, client: ConnectClient, definition: Definition, *, broken: bool) -> None:
@@ -264,7 +264,7 @@ def _preflight(conn: Connection, client: ConnectClient, definition: Definition, 
     def topics() -> None:
         shape = outbox_shape.read(conn, definition.outbox)
         types = preflight.aggregate_types(conn, shape, table)
-        preflight.event_topics(definition, types, creates=not definition.connect.adopted)
+        preflight.event_topics(definition, types, creates=definition.ownership.our_connector)
 
     # Without the table nothing else can be checked.
     provision.check(conn, client, definition, repaired_before=repaired, error=Refused)

@@ -259,7 +259,7 @@ class _RowProducer:
         return published
 
     def _record(self, row: Row) -> Record | None:
-        cause = (why_undeliverable if self._rows.definition.follows_contract else why_no_topic)(row)
+        cause = (why_undeliverable if self._rows.definition.ownership.our_format else why_no_topic)(row)
         try:
             if not cause:
                 made = self._rows.record(row)

@@ -27,7 +27,7 @@ def why_table_is_not_enough(conn: Connection, client: ConnectClient, definition:
     For a connector that `apply` created, the result is always "". Changes nothing. Raises Refused or
     Unreachable.
     """
-    if not definition.connect.adopted:
+    if definition.ownership.our_connector:
         return ""
     captured = captured_table.captured_by(conn, render_for_oldest(definition))
     if others := [table for table in captured if table != definition.outbox.table]:
@@ -65,7 +65,7 @@ def why_rows_are_missing(conn: Connection, client: ConnectClient, definition: De
 
 def _has_id_first(conn: Connection, definition: Definition) -> bool:
     live = outbox_tables.read(conn, definition.outbox.table)
-    return live is not None and definition.outbox.columns is None and live.columns[0]["name"] == "id"
+    return live is not None and definition.ownership.our_table and live.columns[0]["name"] == "id"
 
 
 def why_slot_has_more(conn: Connection, definition: Definition) -> str:

@@ -148,7 +148,7 @@ def check_to_relay(conn: Connection, client: ConnectClient, definition: Definiti
     _check_history(relayed)
     wire_guard.refuse_other_form(definition, client)
     preflight.require(_preflight_checks(relayed))
-    replaces = definition.connect.adopted and publisher.read_current(conn, definition) is not Publisher.RELAY
+    replaces = publisher.read_current(conn, definition) is not Publisher.RELAY
     if replaces and (reason := slot_contents.why_table_is_not_enough(conn, client, definition)):
         raise Refused(
             f"a relay cannot replace this connector: {reason}",

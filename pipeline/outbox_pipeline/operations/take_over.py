@@ -54,7 +54,7 @@ def plan(conn: Connection, definition: Definition, condition: str) -> RowCounts 
     if current is Publisher.RELAY:
         _refuse_other_condition(conn, definition, shape, condition)
         return None
-    if current is Publisher.CDC or shape.is_ours:
+    if current is Publisher.CDC or definition.ownership.our_table:
         raise Refused(
             "--published is for a table that your own poller publishes (outbox.columns), without a connector",
             where=where,

@@ -117,7 +117,7 @@ def _refuse_unsupported(
     connector_start.refuse_operator(definition)
     shard_layout.refuse_other(conn, definition)
     name = definition.connect.connector
-    config = client.config(name) if definition.connect.adopted else None
+    config = None if definition.ownership.our_connector else client.config(name)
     captured = captured_table.captured_by(conn, config) if config else []
     if others := [table for table in captured if table != definition.outbox.table]:
         raise Refused(

@@ -72,7 +72,7 @@ def plan(conn: Connection, definition: Definition) -> ObjectPlan:
 
 def add(conn: Connection, definition: Definition, say: Say) -> None:
     """Create the table for an adopted connector, whose plan does not list it, or warn if it cannot be."""
-    if not definition.connect.adopted:
+    if definition.ownership.our_connector:
         return
     planned = plan(conn, definition)
     if planned.state is State.BLOCKED:

@@ -44,8 +44,8 @@ class LiveDedup:
 
 def is_wanted(definition: Definition) -> bool:
     """Return whether the pipeline has the table. An adopted one gets it once it names its writers."""
-    outbox = definition.outbox
-    return bool(outbox.writers) or (outbox.columns is None and not definition.connect.adopted)
+    ownership = definition.ownership
+    return bool(definition.outbox.writers) or (ownership.our_table and ownership.our_connector)
 
 
 def read(conn: Connection, outbox: Outbox) -> LiveDedup:

@@ -91,7 +91,7 @@ def plan(
     Systems listed in `skip` (CONNECT, KAFKA) are not contacted, and their objects are kept. Raises Refused if
     the pipeline was adopted rather than created by `apply`.
     """
-    if definition.connect.adopted:
+    if not definition.ownership.our_connector:
         raise Refused(
             "destroy removes only what apply has created, and this pipeline was adopted",
             where=f"connector {definition.connect.connector}",
@@ -358,7 +358,7 @@ def _table_steps(conn: Connection, definition: Definition, data: bool) -> Iterat
     """Yield a step for the outbox, and one for each table that a command has created beside it."""
     outbox = definition.outbox.table
     keep = "" if data else HOLDS_EVENTS
-    if definition.outbox.columns is not None and tables.read(conn, outbox) is not None:
+    if not definition.ownership.our_table and tables.read(conn, outbox) is not None:
         keep = "apply did not create the outbox"
     found = [outbox]
     for suffix, column in _AUXILIARY.items():

@@ -128,7 +128,7 @@ def examine_without_outbox(definition: Definition) -> Report:
     found: list[Finding] = []
     try:
         for finding in (
-            _of_tables(definition) if definition.capture is Capture.TABLES else _of_slot(definition)
+            _of_tables(definition) if definition.ownership.capture is Capture.TABLES else _of_slot(definition)
         ):
             found.append(finding)
     except OutboxError as error:
@@ -221,7 +221,7 @@ def _slot_findings(conn: Connection, definition: Definition) -> Iterator[Finding
         yield Finding(
             "slot-idle", Severity.WARNING, cause, NextStep(commands=("outboxctl connectors status",)), source
         )
-    skips = server_major(conn) >= 18 and definition.capture is Capture.OUTBOX
+    skips = server_major(conn) >= 18 and definition.ownership.has_outbox
     if skips and slots.publication_newer_than_slot(conn, definition.postgres.publication, name):
         yield Finding(
             "publication-late",
@@ -305,7 +305,7 @@ def _connector_findings(conn: Connection, client: ConnectClient, definition: Def
         debezium=version,
         postgres_major=major,
         table=captured_table.read(conn, config),
-        own_format=definition.connect.adopted or not definition.follows_contract,
+        own_format=not definition.ownership.all_ours,
     )
     for verdict in offsets.verdicts(_positions(conn, client, definition, config)):
         if verdict.severity is not Severity.OK:

@@ -83,7 +83,7 @@ def first_check(definition: Definition) -> tuple[sql.Composed, ...]:
 
 def _needs_check(definition: Definition) -> bool:
     several_topics = definition.has_kafka and definition.kafka.topic_of("") != definition.kafka.topic
-    return definition.outbox.columns is None and several_topics
+    return definition.ownership.our_table and several_topics
 
 
 def _statement(table: sql.Identifier, dotted: list[str]) -> sql.Composed:

@@ -32,7 +32,7 @@ def specs(definition: Definition) -> tuple[TopicSpec, ...]:
     replicas = definition.kafka.defaults.replication_factor
     own = {"retention.ms": str(HEARTBEAT_TOPIC_RETENTION_MS)}
     found = list(definition.kafka.aggregates.values())
-    if definition.connect.adopted:
+    if not definition.ownership.our_connector:
         heartbeats = TopicSpec(definition.heartbeat_topic, 1, replicas, own)
         return (*found, heartbeats) if has_heartbeat_table(definition) else tuple(found)
     return (*found, *(TopicSpec(name, 1, replicas, own) for name in heartbeat_topics(definition)))

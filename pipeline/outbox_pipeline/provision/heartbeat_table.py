@@ -99,7 +99,7 @@ def _tickers(definition: Definition) -> tuple[str, ...]:
     """List the roles that write to the table, besides its owner."""
     if definition.watch.ticker is not None:
         return definition.watch.roles or definition.outbox.writers
-    return () if definition.connect.adopted else (definition.postgres.connector.user,)
+    return (definition.postgres.connector.user,) if definition.ownership.our_connector else ()
 
 
 def _grants(live: LiveHeartbeat, definition: Definition) -> Iterator[tuple[FieldChange, sql.Composed]]:

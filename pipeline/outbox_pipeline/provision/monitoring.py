@@ -130,7 +130,7 @@ def _planned(live: LiveWatcher, definition: Definition) -> list[str]:
     """List what earlier steps create, so that the script of `plan --sql` grants on it too."""
     outbox = definition.outbox.table.name
     new = [] if outbox in live.privileges else [outbox, f"{outbox}_position_seq"]
-    return new if definition.connect.adopted else [*new, *_tables(definition, _PLANNED)]
+    return [*new, *_tables(definition, _PLANNED)] if definition.ownership.our_connector else new
 
 
 def _tables(definition: Definition, suffixes: Sequence[str]) -> list[str]:

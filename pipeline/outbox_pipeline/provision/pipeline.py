@@ -146,7 +146,7 @@ def table_steps(conn: Connection, definition: Definition, say: Say) -> Iterator[
     if dedup_table.is_wanted(definition):
         planned = partial(dedup_table.plan, conn, definition)
         yield ProvisioningStep(dedup_table.KIND, f"{table}_dedup", planned, execute)
-    if not definition.connect.adopted:  # its plan lists only what loses events
+    if definition.ownership.our_connector:  # its plan lists only what loses events
         for index in checkpoint_table.outbox_indexes(definition.outbox):
             yield index_step(conn, definition, say, index)
         name, planned = (

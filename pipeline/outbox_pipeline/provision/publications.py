@@ -97,7 +97,7 @@ def plan(
             changes=[filtered],
         )
     safe = list(_safe_changes(live, definition))
-    warnings = () if definition.connect.adopted else tuple(surplus(live, definition))
+    warnings = tuple(surplus(live, definition)) if definition.ownership.our_connector else ()
     if not safe:
         return ObjectPlan(KIND, name, State.PRESENT, warnings=warnings)
     changes, found = zip(*safe, strict=True)
@@ -134,7 +134,7 @@ def needs_root(definition: Definition) -> bool:
 
     A table that `apply` did not create may be partitioned. An adopted connector may capture its partitions.
     """
-    existing = definition.outbox.columns is not None and not definition.connect.adopted
+    existing = not definition.ownership.our_table and definition.ownership.our_connector
     return existing or definition.outbox.partition is Partitioning.DAILY
 
 

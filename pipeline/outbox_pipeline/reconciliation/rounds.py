@@ -57,7 +57,7 @@ class Routing:
         record = definition.record
         verbatim = record.value is Encoding.PLAIN and not (record.expand_json or record.envelope or doubt)
         payloads = shape.id_kind is IdKind.NUMBER and verbatim and "payload" in shape.columns
-        converted = "key.converter" in definition.connect.config and not definition.connect.adopted
+        converted = "key.converter" in definition.connect.config and definition.ownership.our_connector
         keys = Encoding.OTHER if converted else record.key
         return cls(RecordForm(HeaderNames.of(config, shape), keys, payloads), doubt)
 

@@ -26,13 +26,13 @@ def add(conn: Connection, definition: Definition, event_id: str, cause: str) -> 
     outbox.
     """
     tables.refuse_referenced(conn, definition.outbox.table)
-    adopted = "" if definition.outbox.columns is None else "_adopted"
+    variant = outbox_shape.read(conn, definition.outbox).variant
     with conn.transaction():
         if not _exists(conn, definition):
-            for name in (f"relay_create_dead_letter{adopted}", "relay_create_blocking_index"):
+            for name in (variant("relay_create_dead_letter"), "relay_create_blocking_index"):
                 conn.execute(_statement(conn, definition, name))
         values = {"id": event_id, "cause": cause, "attempts": 1, "blocks": False}
-        conn.execute(_statement(conn, definition, f"relay_add_dead_letter{adopted}"), values)
+        conn.execute(_statement(conn, definition, variant("relay_add_dead_letter")), values)
 
 
 def find(
@@ -80,8 +80,7 @@ def requeue(conn: Connection, definition: Definition, ids: Sequence[str]) -> int
     Publishing of the affected aggregates resumes with these rows. Runs as one statement. Raises Failed if a
     row violates an outbox constraint. Such a row must first be corrected in the dead-letter table.
     """
-    ours = definition.outbox.columns is None
-    name = "relay_requeue_dead_letters" if ours else "relay_requeue_dead_letters_adopted"
+    name = outbox_shape.read(conn, definition.outbox).variant("relay_requeue_dead_letters")
     try:
         return _change(conn, definition, name, ids)
     except psycopg.errors.IntegrityError as error:

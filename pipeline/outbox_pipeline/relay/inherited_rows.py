@@ -64,8 +64,8 @@ def _prove_unpublished(
             where=table,
             remedy=publisher.with_kafka(definition, TO_RELAY),
         )
-    if found is None and definition.outbox.columns is not None:
-        had_connector = definition.connect.adopted or gap_table.exists(conn, definition)
+    if found is None and not definition.ownership.our_table:
+        had_connector = not definition.ownership.our_connector or gap_table.exists(conn, definition)
         raise Refused(
             "has rows from before the relay, and it is not known which of them are published",
             where=table,

@@ -117,7 +117,7 @@ def _steps(
             conn, outbox.table, "relay", "history" if options.archive else "publisher"
         )
         shape = outbox_shape.read_planned(conn, outbox)
-        if not shape.is_ours:
+        if not definition.ownership.our_table:
             check_adopted(conn, definition, shape)
         rows = RowFormat(definition, shape)
         return plan_objects(read(conn, names), read_settings(conn, names), names, rows, options)
@@ -230,7 +230,7 @@ def plan_objects(
 def _missing(
     live: RelayObjects, settings: tuple[str, int] | None, shape: OutboxShape, options: SetUpOptions
 ) -> Iterator[tuple[str, LiteralString]]:
-    dead_letter = "relay_create_dead_letter" if shape.is_ours else "relay_create_dead_letter_adopted"
+    dead_letter = shape.variant("relay_create_dead_letter")
     wanted: tuple[tuple[bool, str, tuple[LiteralString, ...]], ...] = (
         (live.settings, "table of settings", ("relay_create_settings",)),
         (settings is not None, "settings", ("relay_write_settings",)),

@@ -231,7 +231,7 @@ class RelaySession:
         With `blocks`, later events of the same aggregate wait until the row is requeued or discarded.
         """
         values = {"id": row.id, "cause": cause, "attempts": attempts, "blocks": blocks}
-        name = "relay_add_dead_letter" if self.row_format.shape.is_ours else "relay_add_dead_letter_adopted"
+        name = self.row_format.shape.variant("relay_add_dead_letter")
         self.conn.execute(self._statement(name), values)
 
 

@@ -112,6 +112,10 @@ class OutboxShape:
         found["packed_id"] = sql.SQL(_PACKED[self.id_kind]).format(id=found["id"])
         return found
 
+    def variant(self, name: LiteralString) -> LiteralString:
+        """Return which of the statements NAME and NAME_adopted fits this table."""
+        return name if self.is_ours else f"{name}_adopted"
+
     def statement(self, name: LiteralString, **others: sql.Composable) -> sql.Composed:
         """Load a SQL template and fill in this outbox's table and columns."""
         return sql.SQL(statements.get(name)).format(**{**self.places(), **others})

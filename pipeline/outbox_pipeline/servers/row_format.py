@@ -63,7 +63,7 @@ def read(conn: Connection, definition: Definition) -> RowFormat:
     catalogs. Raises Refused if the connector's records cannot be reproduced byte for byte.
     """
     shape = outbox_shape.read(conn, definition.outbox)
-    if definition.follows_contract:
+    if definition.ownership.our_format:
         return RowFormat(definition, shape)
     columns = shape.live or outbox_shape.read_columns(conn, shape.table)
     for obstacle in router_records.obstacles(definition, columns):

@@ -88,7 +88,7 @@ class CommandTarget:
         return cls(
             definition.selected_by,
             make_conninfo("", **address, dbname=definition.postgres.database or None),
-            definition.capture,
+            definition.ownership.capture,
         )
 
     def address(self, step: NextStep) -> NextStep:

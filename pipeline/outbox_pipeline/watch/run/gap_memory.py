@@ -11,7 +11,7 @@ from dataclasses import replace
 
 import psycopg
 
-from outbox_connectors.definition import Capture, Definition
+from outbox_connectors.definition import Definition
 from outbox_connectors.findings import Severity
 from outbox_pipeline.errors import OutboxError
 from outbox_pipeline.servers import gap_table, lsn, postgres
@@ -64,7 +64,7 @@ class GapMemory:
 
     def noted(self, facts: Facts) -> Facts:
         """Store the gaps that `facts` shows, and return `facts` with all open gaps in its sample."""
-        if self._definition.capture is not Capture.OUTBOX:
+        if not self._definition.ownership.has_outbox:
             return facts
         seen, standing = facts.postgres, facts.sample.standing
         if seen is not None and seen.outbox is not None:  # the rows of a renamed table are compared later

@@ -18,7 +18,7 @@ from confluent_kafka import KafkaException
 from psycopg.rows import TupleRow
 
 from outbox_connectors.connector import drift, ownership, profile
-from outbox_connectors.definition import Capture, Definition
+from outbox_connectors.definition import Definition
 from outbox_connectors.errors import AccessDenied, LoginFailed, OutboxError, Refused
 from outbox_connectors.shared.service import background_thread
 from outbox_pipeline.connect import registration
@@ -189,7 +189,7 @@ class Sampler:
                 definition.postgres.admin, application_name=APPLICATION_NAME, dbname=names.database
             )
 
-        if definition.capture is not Capture.OUTBOX:
+        if not definition.ownership.has_outbox:
             of_connect = ConnectSource(definition.connect) if names.connector and not only_postgres else None
             of_kafka = KafkaSource(definition.kafka, ()) if of_connect and definition.kafka.client else None
             return cls(names, TablesSource(connect, definition.connect.config), of_connect, of_kafka)
