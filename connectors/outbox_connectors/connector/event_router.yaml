@@ -167,13 +167,13 @@
   why: The default turns a value that cannot be converted into NULL, so a payload becomes a tombstone.
 
 # -- speed and memory --
-# The producer's linger.ms keeps Kafka's default of 5. We measured linger.ms=0 in seven rounds on a busy machine. It
-# reduced the p50 latency from 23 to 16 ms and the p99 from 87 to 80 ms, but cut the throughput on a backlog by up to
-# a third. If only latency matters, set connect.config {producer.override.linger.ms: 0}.
-# A poll.interval.ms of 5 did not help further and cost more CPU.
+# docs/how-to/lower-latency.md has the faster settings that cost too much to be the default, and what they cost.
 - key: poll.interval.ms
   value: "10"
-  why: This interval delays every event. The median time from commit to consumer is 25 ms with this value, and 626 ms with the default.
+  why: This interval delays every event, by half a second with the default. A shorter one costs CPU while the connector is idle.
+- key: producer.override.linger.ms
+  value: "0"
+  why: The default delays every event by 5 ms. In a backlog the producer's batches fill without waiting.
 - key: max.queue.size.in.bytes
   value: "67108864"
   why: By default, the queue is limited only by its number of rows, and 8,192 large payloads can take 8 GB.

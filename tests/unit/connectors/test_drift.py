@@ -62,7 +62,7 @@ def test_what_loses_events_comes_first() -> None:
 
 
 @pytest.mark.parametrize(
-    ("key", "value"), [("tasks.max", "2"), ("poll.interval.ms", "500"), ("producer.override.linger.ms", "0")]
+    ("key", "value"), [("tasks.max", "2"), ("poll.interval.ms", "500"), ("producer.override.linger.ms", "5")]
 )
 def test_what_protects_nothing_is_left_to_plan(key: str, value: str) -> None:
     assert drift(DEFINITION, {**OURS, key: value}, 18) == ()
