@@ -1,6 +1,7 @@
 """`outboxctl`, the command line. Only this package uses click.
 
-Commands are imported only when they are called, so that `outboxctl --help` is fast.
+A command parses, calls and returns a Result. Commands are imported only when they are called, so that
+`outboxctl --help` is fast.
 """
 
 from __future__ import annotations
@@ -17,8 +18,10 @@ import click
 from click.shell_completion import CompletionItem
 
 from outbox_connectors.errors import ExitCode, Failed, OutboxError, UsageError
+from outbox_connectors.shared.text.escaping import escaped
 from outbox_connectors.shared.text.masking import without_passwords
 from outbox_pipeline.cli import output
+from outbox_pipeline.cli.output import Result
 from outbox_pipeline.interruption import PROBLEM, REMEDY, Interruption
 
 if TYPE_CHECKING:
@@ -158,6 +161,26 @@ class Invocation:
 
         return open_pipeline(self.definition(), f"outboxctl {self.command}", output.progress)
 
+    def show(self, result: Result) -> None:
+        """Print a result. A command calls this itself only for what must appear before it returns."""
+        output.show(result, as_json=self.json)
+
+    def tell(self, text: str) -> None:
+        """Print a line of the result now. With --json it counts as progress."""
+        self.show(Result(None, (), notes=[output.Line(text, stderr=self.json)]))
+
+    def agrees(self, question: str, what: str) -> bool:
+        """Ask on the terminal. Raises UsageError in a script, which must not hang or confirm by accident."""
+        if self.json or not sys.stdin.isatty():
+            problem = f"{what} cannot ask for confirmation without a terminal or with --json"
+            raise UsageError(problem, remedy="add --yes")
+        return click.confirm(escaped(question), err=True)
+
+    def confirm(self, question: str, what: str, *, yes: bool) -> None:
+        """Abort the command unless --yes was given or the user agrees."""
+        if not (yes or self.agrees(question, what)):
+            raise click.Abort
+
     @property
     def observes(self) -> bool:
         """Whether the command looks at somebody else's connector or slot, and must not write there."""
@@ -207,11 +230,20 @@ class LazyGroup(click.Group):
 
     def invoke(self, ctx: click.Context) -> object:
         try:
-            return super().invoke(ctx)
+            result: object = self.result_of(ctx)
+            if not isinstance(result, Result):
+                return result
+            ctx.obj.show(result)
         except BrokenPipeError as error:
             # `standard_output` handles a closed stdout, so this error comes from a network connection. Click
             # would assume that stdout was closed and exit without a message.
             raise Failed("a connection was closed by its peer", remedy=_DEBUG) from error
+        return result.exit_code
+
+    def result_of(self, ctx: click.Context) -> Result:
+        """Run the command without printing its result."""
+        result: Result = super().invoke(ctx)
+        return result
 
     def shell_complete(self, ctx: click.Context, incomplete: str) -> list[CompletionItem]:
         names = [name for name in COMMANDS if name.startswith(incomplete)]
@@ -310,14 +342,6 @@ def _hoisted(arguments: list[str]) -> list[str]:
     return [*front, *rest, *arguments[end:]]
 
 
-def report(error: OutboxError, as_json: bool, code: ExitCode) -> None:
-    """Print a one-line error on stderr and, if `as_json` is set, a JSON error document on stdout."""
-    if as_json:
-        document = {"problem": error.problem, "where": error.where, "remedy": error.remedy}
-        output.json_document({"error": document, "exit_code": int(code)})
-    output.error(str(error))
-
-
 def _usage(error: click.ClickException) -> UsageError:
     """Convert a click exception to a one-line UsageError that points to --help."""
     path = error.ctx.command_path if isinstance(error, click.UsageError) and error.ctx else "outboxctl"
@@ -360,7 +384,7 @@ def run(argv: list[str], interruption: Interruption) -> int:
 
 def interrupted(*, as_json: bool) -> int:
     """Report that the command was interrupted; return the exit code."""
-    report(Failed(PROBLEM, remedy=REMEDY), as_json, ExitCode.FAILED)
+    output.show(output.failure(Failed(PROBLEM, remedy=REMEDY)), as_json=as_json)
     return ExitCode.FAILED
 
 
@@ -401,7 +425,7 @@ def _explain(error: Exception, as_json: bool) -> int:
         error = UsageError("an argument, a variable or a name is not UTF-8 text", remedy="write it in UTF-8")
     error = as_own_error(error)
     if isinstance(error, OutboxError):
-        report(error, as_json, error.exit_code)
+        output.show(output.failure(error), as_json=as_json)
         return error.exit_code
     if isinstance(error, OSError) and error.errno in (errno.ENOSPC, errno.EIO, errno.EBADF):
         output.error(f"the result could not be written: {error.strerror}")

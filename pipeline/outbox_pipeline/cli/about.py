@@ -18,14 +18,14 @@ from click.shell_completion import BashComplete, FishComplete, ZshComplete
 from outbox_connectors.definition import Secret
 from outbox_connectors.shared.text.masking import HIDDEN, is_secret, shown
 from outbox_pipeline.cli import Invocation, cli, output, pass_invocation
+from outbox_pipeline.cli.output import Result
 
 _SHELLS = {"bash": BashComplete, "zsh": ZshComplete, "fish": FishComplete}
 
 
 @click.command()
 @click.argument("shell", type=click.Choice(list(_SHELLS)))
-@pass_invocation
-def completion(invocation: Invocation, shell: str) -> None:
+def completion(shell: str) -> Result:
     """Print the completion script for a shell.
 
     \b
@@ -35,10 +35,7 @@ def completion(invocation: Invocation, shell: str) -> None:
       outboxctl completion fish >> ~/.config/fish/config.fish
     """
     script = _SHELLS[shell](cli, {}, "outboxctl", "_OUTBOXCTL_COMPLETE").source()
-    if invocation.json:
-        output.json_document({"shell": shell, "script": script})
-    else:
-        output.lines(script)
+    return Result({"shell": shell, "script": script}, script.split("\n"))
 
 
 _PACKAGES = ("outbox-pipeline", "psycopg", "psycopg-binary", "psycopg-c", "confluent-kafka", "click")
@@ -58,7 +55,7 @@ _REPORTS = {
     help="Collect only the versions and the definition, without contacting any server.",
 )
 @pass_invocation
-def support_bundle(invocation: Invocation, offline: bool) -> None:
+def support_bundle(invocation: Invocation, offline: bool) -> Result:
     """Print diagnostics for a bug report as JSON.
 
     The output contains version numbers, the definition, and the results of the status, doctor, plan and
@@ -77,10 +74,8 @@ def support_bundle(invocation: Invocation, offline: bool) -> None:
         for name, command in _REPORTS.items():
             output.progress(f"running outboxctl {' '.join(command)}")
             bundle[name] = _result_or_error(partial(_run, "--file", str(invocation.file), *command))
-    output.json_document({name: _masked(name, part) for name, part in bundle.items()})
-    output.progress(
-        "secrets are masked, but host, role and topic names are not: read the output before sharing it"
-    )
+    note = "secrets are masked, but host, role and topic names are not: read the output before sharing it"
+    return Result({name: _masked(name, part) for name, part in bundle.items()}, notes=[output.hint(note)])
 
 
 def _versions() -> dict[str, str]:

@@ -11,8 +11,9 @@ import click
 
 from outbox_connectors.definition import ManagedBy, Secret, TableName
 from outbox_connectors.definition_file import starting_file
-from outbox_connectors.errors import ExitCode, Refused, UsageError
+from outbox_connectors.errors import Refused, UsageError
 from outbox_pipeline.cli import Invocation, checked_url, output, pass_invocation
+from outbox_pipeline.cli.output import Lines, Result
 from outbox_pipeline.connect import configuration
 from outbox_pipeline.connect.client import ConnectClient
 from outbox_pipeline.operations.adopt import polled_table, report, survey
@@ -99,7 +100,7 @@ def adopt(
     resolve: tuple[str, ...],
     dry_run: bool,
     **chosen: Any,
-) -> int:
+) -> Result:
     """Write a definition file for an existing outbox, with its Debezium connector or without one.
 
     The global option -f names the file to write, as in `outboxctl -f shop.yaml adopt`. The option --file
@@ -139,11 +140,17 @@ def adopt(
         )
     for variable in access.secrets:
         output.warning(f"a secret was left out of the file: set {variable} before running plan")
-    _print(invocation, result, described.text, written=not dry_run)
-    if not dry_run and not invocation.json:
-        then = "outboxctl relay --init --archive" if polled else "outboxctl plan and outboxctl apply"
-        output.progress(f"next: review the file, then run {then}")
-    return ExitCode.OK
+    document = {
+        **result.document(),
+        "file": str(invocation.file),
+        "written": not dry_run,
+        "content": described.text,
+    }
+    if dry_run:
+        return Result(document, [*_lines(result), *described.text.rstrip().split("\n")])
+    then = "outboxctl relay --init --archive" if polled else "outboxctl plan and outboxctl apply"
+    next_step = output.hint(f"next: review the file, then run {then}")
+    return Result(document, [*_lines(result), f"written: {invocation.file}", next_step])
 
 
 def _of_connector(
@@ -207,26 +214,17 @@ def _session(database: str | None, admin: str) -> Connection:
     return conn
 
 
-def _print(invocation: Invocation, result: AdoptionReport, text: str, *, written: bool) -> None:
-    if invocation.json:
-        output.json_document(
-            {**result.document(), "file": str(invocation.file), "written": written, "content": text}
-        )
-        return
+def _lines(result: AdoptionReport) -> Lines:
     unsafe = []
     for risk in result.unsafe:
         unsafe += [risk.cause, *(f"  apply: {change}" for change in report.changes_of(risk))]
         unsafe += [f"  do: {risk.next_step}"] if risk.next_step else []
-    _print_part("same: nothing changes for consumers", result.same)
-    _print_part("unsafe: can lose events, stop delivery or expose data today", unsafe)
-    _print_part("different but harmless: kept unchanged, and not reported by plan", result.different)
+    yield from _part("same: nothing changes for consumers", result.same)
+    yield from _part("unsafe: can lose events, stop delivery or expose data today", unsafe)
+    yield from _part("different but harmless: kept unchanged, and not reported by plan", result.different)
     if result.limits:
-        _print_part("not available for this outbox", result.limits)
-    output.lines(f"written: {invocation.file}" if written else text.rstrip())
+        yield from _part("not available for this outbox", result.limits)
 
 
-def _print_part(title: str, lines: Sequence[str]) -> None:
-    output.line(title)
-    for line in lines or ["nothing"]:
-        output.line(f"  {line}")
-    output.line()
+def _part(title: str, lines: Sequence[str]) -> Lines:
+    return [title, *(f"  {line}" for line in lines or ["nothing"]), ""]

@@ -6,8 +6,8 @@ import re
 
 import click
 
-from outbox_connectors.errors import ExitCode
-from outbox_pipeline.cli import Invocation, output, pass_invocation
+from outbox_pipeline.cli import Invocation, pass_invocation
+from outbox_pipeline.cli.output import Result
 from outbox_pipeline.watch.output import alerting, runbook
 
 
@@ -18,7 +18,7 @@ from outbox_pipeline.watch.output import alerting, runbook
     help="Print rules for the metrics of postgres_exporter instead of those of outboxctl watch.",
 )
 @pass_invocation
-def alerts(invocation: Invocation, postgres_exporter: bool) -> int:
+def alerts(invocation: Invocation, postgres_exporter: bool) -> Result:
     """Print Prometheus alert rules with the definition's names and limits.
 
     Example: outboxctl alerts > outbox-alerts.yml && promtool check rules outbox-alerts.yml
@@ -27,17 +27,12 @@ def alerts(invocation: Invocation, postgres_exporter: bool) -> int:
         raise invocation.needs_kafka("--postgres-exporter")
     file = alerting.POSTGRES_EXPORTER if postgres_exporter else alerting.OWN
     text = alerting.rules(invocation.definition(), file)
-    if invocation.json:
-        output.json_document({"file": file, "rules": text})
-    else:
-        output.lines(text.rstrip("\n"))
-    return ExitCode.OK
+    return Result({"file": file, "rules": text}, text.rstrip("\n").split("\n"))
 
 
 @click.command("runbook")
 @click.argument("name", required=False)
-@pass_invocation
-def runbook_(invocation: Invocation, name: str | None) -> int:
+def runbook_(name: str | None) -> Result:
     """Print what to do about a verdict or an alert.
 
     Without NAME, list the runbooks. Needs neither a definition file nor a server.
@@ -45,19 +40,9 @@ def runbook_(invocation: Invocation, name: str | None) -> int:
     Example: outboxctl runbook slot_lost
     """
     if name is None:
-        _list(invocation.json)
-    elif invocation.json:
-        output.json_document({"name": name, "summary": runbook.summary(name), "markdown": runbook.read(name)})
-    else:
-        output.lines(re.sub(r"^(```|<!--).*\n", "", runbook.read(name), flags=re.M).rstrip())
-    return ExitCode.OK
-
-
-def _list(as_json: bool) -> None:
-    entries = [{"name": name, "summary": runbook.summary(name)} for name in runbook.names()]
-    if as_json:
-        output.json_document({"runbooks": entries})
-        return
-    width = max(len(entry["name"]) for entry in entries)
-    for entry in entries:
-        output.line(f"{entry['name']:{width}}  {entry['summary']}")
+        entries = [{"name": one, "summary": runbook.summary(one)} for one in runbook.names()]
+        width = max(len(entry["name"]) for entry in entries)
+        return Result({"runbooks": entries}, [f"{one['name']:{width}}  {one['summary']}" for one in entries])
+    text = runbook.read(name)
+    plain = re.sub(r"^(```|<!--).*\n", "", text, flags=re.M).rstrip()
+    return Result({"name": name, "summary": runbook.summary(name), "markdown": text}, plain.split("\n"))

@@ -2,68 +2,21 @@
 
 from __future__ import annotations
 
-import json
-from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager, nullcontext, redirect_stdout
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from functools import partial, wraps
-from io import StringIO
 from typing import Any
 
 import click
-import psycopg
 
 from outbox_connectors.definition import Connect, ConnectAuth, Definition, Secret
-from outbox_pipeline.cli import Invocation, output, report
-from outbox_pipeline.cli.exit_codes import most_important
+from outbox_pipeline.cli import Invocation, options, output
 from outbox_pipeline.cli.options import FiniteRange
-from outbox_pipeline.connect import offsets
-from outbox_pipeline.connect.client import ConnectClient, ConnectorStatus
-from outbox_pipeline.connect.offsets import Positions
+from outbox_pipeline.cli.output import Result
+from outbox_pipeline.connect.client import ConnectClient
+from outbox_pipeline.connect.control import Target
 from outbox_pipeline.errors import OutboxError, UsageError
-from outbox_pipeline.servers import gap_table, postgres
-
-
-@dataclass(frozen=True, slots=True)
-class Target:
-    """A connector on a Kafka Connect cluster, and how to reach its database."""
-
-    client: ConnectClient
-    name: str
-    admin: Callable[[], Secret]  # finds the libpq conninfo; empty: libpq's own PG* environment
-    definition: Definition | None = None
-
-    def database(self, name: str) -> psycopg.Connection[Any]:
-        """Connect to the connector's database."""
-        conn = postgres.connect(self.admin(), application_name="outboxctl connectors", dbname=name or None)
-        postgres.administer(conn)
-        return conn
-
-    def status(self) -> ConnectorStatus:
-        """Fetch the connector's status from Kafka Connect. Raises Failed if there is no such connector."""
-        status = self.client.status(self.name)
-        if status is None:
-            raise self.client.absent(self.name)
-        return status
-
-    def positions(self, config: Mapping[str, str]) -> Positions:
-        """Read the connector's slot, its stored offset and the current end of the WAL.
-
-        A restore or failover can discard WAL. If the offset is known to point into discarded WAL, the
-        result has its `diverged` flag set.
-        """
-        with self.database(config.get("database.dbname", "")) as conn:
-            known: frozenset[int] = frozenset()
-            if self.definition is not None and config.get("slot.name") == self.definition.postgres.slot:
-                known = gap_table.diverged_offsets(conn, self.definition)
-            return offsets.read(conn, config, lambda: self.client.offsets(self.name), diverged=known)
-
-    def config(self) -> dict[str, str]:
-        """Read the connector's configuration; raises Failed if it does not exist."""
-        config = self.client.config(self.name)
-        if config is None:
-            raise self.client.absent(self.name)
-        return config
 
 
 @dataclass(frozen=True, slots=True)
@@ -87,11 +40,7 @@ class ConnectTarget:
         return self.invocation.definition()
 
     def connect(self) -> Connect:
-        """Return the connection settings for Kafka Connect.
-
-        The settings come from the pipeline definition, but `self.url` overrides the address if it is set.
-        Without a definition, the settings contain no credentials.
-        """
+        """Return the definition's settings for Kafka Connect, with `url` as the address if it is set."""
         definition = self.definition()
         if self.url is None:
             assert definition is not None  # without an address, loading has succeeded or raised
@@ -134,38 +83,33 @@ class ConnectTarget:
         return replace(self.invocation, url=self.url).observer().login(name)
 
 
-def each_shard(command: Callable[..., int | None]) -> Callable[..., int | None]:
-    """Decorate a command to run once for each shard's connector, unless the user names a connector.
+def each_shard(command: Callable[..., Result]) -> Callable[..., Result]:
+    """Run a command once for each shard's connector, unless the user names a connector.
 
-    If one run fails, the remaining runs still take place. `most_important` chooses the final exit
-    code. With --json, the outputs of all runs are printed as one JSON array.
+    If one run fails, the remaining runs still take place. Their documents form one array.
     """
 
     @wraps(command)
-    def run(invocation: Invocation, connect: ConnectTarget, name: str | None, **options: Any) -> int | None:
-        names = [] if name or options.get("json_file") else connect.shard_connectors()
+    def run(connect: ConnectTarget, name: str | None, **given: Any) -> Result:
+        names = [] if name or given.get("json_file") else connect.shard_connectors()
         if not names:
-            return command(invocation, connect, name=name, **options)
-        codes, printed = [], {one: StringIO() for one in names}
+            return command(connect, name=name, **given)
+        results = []
         for one in names:
-            with redirect_stdout(printed[one]) if invocation.json else nullcontext():
-                try:
-                    codes.append(command(invocation, connect, name=one, **options) or 0)
-                except OutboxError as error:
-                    report(error, invocation.json, error.exit_code)
-                    codes.append(error.exit_code)
-        if invocation.json:
-            output.json_document([json.loads(text.getvalue()) for text in printed.values()])
-        return most_important(codes)
+            try:
+                results.append(command(connect, name=one, **given))
+            except OutboxError as error:
+                results.append(output.failure(error))
+            connect.invocation.show(replace(results[-1], document=None))
+        code = output.most_important(result.exit_code for result in results)
+        return Result([result.document for result in results], (), code)
 
     return run
 
 
 pass_connect_target = click.make_pass_decorator(ConnectTarget)
 name_argument = click.argument("name", required=False)
-dry_run_option = click.option(
-    "--dry-run", is_flag=True, help="Show what would be done without changing anything."
-)
+dry_run_option = options.dry_run_option("Show what would be done without changing anything.")
 force_option = click.option("--force", is_flag=True, help="Continue even if rows may be lost.")
 wait_option = click.option(
     "--wait",

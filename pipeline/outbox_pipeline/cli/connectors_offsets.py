@@ -5,32 +5,30 @@ from __future__ import annotations
 from typing import Any
 
 import click
-import psycopg
 
 from outbox_connectors.findings import Finding
-from outbox_pipeline.cli import Invocation, output, pass_invocation
-from outbox_pipeline.cli.confirmation import confirm
+from outbox_pipeline.cli import output
 from outbox_pipeline.cli.connect_target import (
     ConnectTarget,
-    Target,
     dry_run_option,
     each_shard,
     name_argument,
     pass_connect_target,
 )
+from outbox_pipeline.cli.options import yes_option
+from outbox_pipeline.cli.output import Lines, Result
+from outbox_pipeline.connect import control
 from outbox_pipeline.connect import offsets as reading
 from outbox_pipeline.connect.client import SourceOffset
+from outbox_pipeline.connect.control import Target
 from outbox_pipeline.connect.offset_changes import OffsetChange, plan_reset, plan_set
 from outbox_pipeline.connect.offsets import Positions
-from outbox_pipeline.errors import OutboxError
-from outbox_pipeline.servers import gap_table, lsn, postgres
-from outbox_pipeline.servers.gaps import OFFSET_MOVED, Gap
+from outbox_pipeline.servers import lsn
 from outbox_pipeline.servers.slots import LiveSlot
 
 accept_loss_option = click.option(
     "--accept-loss", is_flag=True, help="Continue even if events would or might be skipped."
 )
-yes_option = click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
 
 
 @click.group()
@@ -41,9 +39,8 @@ def offsets() -> None:
 @offsets.command()
 @name_argument
 @pass_connect_target
-@pass_invocation
 @each_shard
-def show(invocation: Invocation, connect: ConnectTarget, name: str | None) -> int:
+def show(connect: ConnectTarget, name: str | None) -> Result:
     """Show the stored offset and the slot.
 
     Positions are printed as X/Y, as in PostgreSQL. The verdict shows whether the connector can resume from
@@ -52,13 +49,10 @@ def show(invocation: Invocation, connect: ConnectTarget, name: str | None) -> in
     Exit code 5 if the connector would fail or skip events when it starts, 4 for a warning.
     """
     with connect.target(name) as target:
-        positions = _positions(target)
+        positions = target.positions(target.config())
     verdicts = reading.verdicts(positions)
-    if invocation.json:
-        output.json_document(_document(target.name, positions, verdicts))
-    else:
-        _show(target.name, positions, verdicts)
-    return verdicts[0].severity.exit_code
+    lines = _lines(target.name, positions, verdicts)
+    return Result(_document(target.name, positions, verdicts), lines, verdicts[0].severity.exit_code)
 
 
 @offsets.command("set")
@@ -68,16 +62,9 @@ def show(invocation: Invocation, connect: ConnectTarget, name: str | None) -> in
 @dry_run_option
 @yes_option
 @pass_connect_target
-@pass_invocation
 def set_(
-    invocation: Invocation,
-    connect: ConnectTarget,
-    position: str,
-    name: str | None,
-    accept_loss: bool,
-    dry_run: bool,
-    yes: bool,
-) -> None:
+    connect: ConnectTarget, position: str, name: str | None, accept_loss: bool, dry_run: bool, yes: bool
+) -> Result:
     """Set the stored offset of a STOPPED connector.
 
     X/Y is the new offset, as a WAL position. The command first counts the rows that the new offset would
@@ -88,13 +75,12 @@ def set_(
     """
     wanted = lsn.parse(position)
     with connect.target(name) as target:
-        positions = _positions(target)
+        positions = target.positions(target.config())
         with target.database(positions.database) as conn:
             change = plan_set(conn, target.client.status(target.name), positions, wanted, accept_loss)
-        if _confirmed(invocation, target, change, dry_run, yes):
-            target.client.set_offset(target.name, wanted)
-            _remember(target, positions, f"was set to {change.want}", change.skipped)
-    _report(invocation, target, change, dry_run)
+        if _confirmed(connect, target, change, dry_run, yes):
+            control.set_offset(target, positions, wanted, change, output.warning)
+    return _changed(target, change, dry_run)
 
 
 @offsets.command()
@@ -103,15 +89,7 @@ def set_(
 @dry_run_option
 @yes_option
 @pass_connect_target
-@pass_invocation
-def reset(
-    invocation: Invocation,
-    connect: ConnectTarget,
-    name: str | None,
-    accept_loss: bool,
-    dry_run: bool,
-    yes: bool,
-) -> None:
+def reset(connect: ConnectTarget, name: str | None, accept_loss: bool, dry_run: bool, yes: bool) -> Result:
     """Delete the stored offset of a STOPPED connector.
 
     The connector then starts at the position of its slot.
@@ -120,70 +98,34 @@ def reset(
     the reset is refused (exit code 7) unless --accept-loss is given.
     """
     with connect.target(name) as target:
-        positions = _positions(target)
+        positions = target.positions(target.config())
         change = plan_reset(target.client.status(target.name), positions, accept_loss)
-        if _confirmed(invocation, target, change, dry_run, yes):
-            target.client.reset_offsets(target.name)
-            if positions.slot is None or positions.slot.lost:
-                _remember(target, positions, "was removed while there was no slot to resume from", None)
-    _report(invocation, target, change, dry_run)
-
-
-def _positions(target: Target) -> Positions:
-    return target.positions(target.config())
+        if _confirmed(connect, target, change, dry_run, yes):
+            control.reset_offset(target, positions, output.warning)
+    return _changed(target, change, dry_run)
 
 
 def _confirmed(
-    invocation: Invocation, target: Target, change: OffsetChange, dry_run: bool, yes: bool
+    connect: ConnectTarget, target: Target, change: OffsetChange, dry_run: bool, yes: bool
 ) -> bool:
-    """Print the planned offset change and return whether to apply it.
-
-    Returns False for a dry run. Otherwise asks for confirmation unless `yes` is set, and raises click.Abort
-    if the user declines.
-    """
     output.progress(f"{target.name}: {change.text}")
-    if dry_run:
-        return False
-    if not yes and not confirm(invocation, "Change the stored offset?", f"offsets {change.action}"):
-        raise click.Abort
-    return True
+    connect.invocation.confirm("Change the stored offset?", f"offsets {change.action}", yes=yes or dry_run)
+    return not dry_run
 
 
-def _remember(target: Target, positions: Positions, change: str, skipped: int | None) -> None:
-    """Record that the connector's offset was changed, so that later commands warn about skipped rows.
-
-    `skipped` is the number of skipped rows, or None if unknown.
-
-    Does nothing if the connector does not use the pipeline's replication slot.
-    """
-    definition = target.definition
-    if definition is None or positions.slot_name != definition.postgres.slot or skipped == 0:
-        return
-    try:
-        with postgres.as_admin(definition, "outboxctl connectors") as conn:
-            gap_table.record(conn, definition, Gap(OFFSET_MOVED, f"the stored offset {change}"))
-    except (OutboxError, psycopg.Error) as error:
-        output.warning(f"could not record that rows were skipped: {error}")
+def _changed(target: Target, change: OffsetChange, dry_run: bool) -> Result:
+    document = {"connector": target.name, "action": change.action, "dry_run": dry_run}
+    document |= {
+        "have": change.have,
+        "want": change.want,
+        "skipped": change.skipped,
+        "repeated": change.repeated,
+    }
+    line = f"{target.name}: stored offset is {change.want or 'deleted'}; next: connectors resume"
+    return Result(document, [] if dry_run else [line])
 
 
-def _report(invocation: Invocation, target: Target, change: OffsetChange, dry_run: bool) -> None:
-    if invocation.json:
-        output.json_document(
-            {
-                "connector": target.name,
-                "action": change.action,
-                "dry_run": dry_run,
-                "have": change.have,
-                "want": change.want,
-                "skipped": change.skipped,
-                "repeated": change.repeated,
-            }
-        )
-    elif not dry_run:
-        output.line(f"{target.name}: stored offset is {change.want or 'deleted'}; next: connectors resume")
-
-
-def _show(name: str, positions: Positions, verdicts: tuple[Finding, ...]) -> None:
+def _lines(name: str, positions: Positions, verdicts: tuple[Finding, ...]) -> Lines:
     offset, slot = positions.offset, positions.slot
     rows = [["end of the log", lsn.text(positions.log_end), ""]]
     if offset is None:
@@ -199,12 +141,12 @@ def _show(name: str, positions: Positions, verdicts: tuple[Finding, ...]) -> Non
             ["confirmed_flush", slot.confirmed_flush_lsn or "-", _slot_text(positions.slot_name, slot)]
         )
         rows.append(["restart_lsn", slot.restart_lsn or "-", f"wal_status {slot.wal_status or 'unknown'}"])
-    output.line(name)
-    output.table(rows, ["POSITION", "LSN", ""])
+    yield name
+    yield from output.table(rows, ["POSITION", "LSN", ""])
     for verdict in verdicts:
-        output.line(f"{verdict.severity}: {verdict.cause}.")
+        yield f"{verdict.severity}: {verdict.cause}."
         for label, part in verdict.next_step.labelled():
-            output.line(f"  {label}: {part}")
+            yield f"  {label}: {part}"
 
 
 def _slot_text(name: str, slot: LiveSlot) -> str:

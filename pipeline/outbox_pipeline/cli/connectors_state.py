@@ -2,17 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from typing import Any
 
 import click
 
 from outbox_connectors.errors import ExitCode
-from outbox_pipeline.cli import Invocation, output, pass_invocation
-from outbox_pipeline.cli.confirmation import confirm
+from outbox_pipeline.cli import output
 from outbox_pipeline.cli.connect_target import (
     ConnectTarget,
-    Target,
     dry_run_option,
     each_shard,
     force_option,
@@ -20,18 +17,19 @@ from outbox_pipeline.cli.connect_target import (
     pass_connect_target,
     wait_option,
 )
-from outbox_pipeline.connect import offsets, registration, restart_guard
+from outbox_pipeline.cli.options import yes_option
+from outbox_pipeline.cli.output import Lines, Result
+from outbox_pipeline.connect import control, registration
 from outbox_pipeline.connect.client import ConnectorStatus
-from outbox_pipeline.errors import Failed, Refused, Unreachable
+from outbox_pipeline.connect.control import Target
 
 
 @click.command()
 @name_argument
 @dry_run_option
 @pass_connect_target
-@pass_invocation
 @each_shard
-def pause(invocation: Invocation, connect: ConnectTarget, name: str | None, dry_run: bool) -> None:
+def pause(connect: ConnectTarget, name: str | None, dry_run: bool) -> Result:
     """Pause a connector.
 
     Its replication connection stays open, and the slot keeps WAL.
@@ -40,7 +38,9 @@ def pause(invocation: Invocation, connect: ConnectTarget, name: str | None, dry_
     """
     with connect.target(name) as target:
         before = target.status()
-        _act(invocation, target, "pause", before, dry_run, lambda: target.client.pause(target.name))
+        if not dry_run:
+            target.client.pause(target.name)
+        return _changed(target, "pause", before, dry_run)
 
 
 @click.command()
@@ -49,16 +49,10 @@ def pause(invocation: Invocation, connect: ConnectTarget, name: str | None, dry_
 @force_option
 @wait_option
 @pass_connect_target
-@pass_invocation
 @each_shard
 def resume(
-    invocation: Invocation,
-    connect: ConnectTarget,
-    name: str | None,
-    dry_run: bool,
-    force: bool,
-    wait_seconds: float,
-) -> int:
+    connect: ConnectTarget, name: str | None, dry_run: bool, force: bool, wait_seconds: float
+) -> Result:
     """Resume a paused or stopped connector.
 
     For a stopped connector, first compares the stored offset with the slot. The command is refused (exit code
@@ -67,10 +61,8 @@ def resume(
     """
     with connect.target(name) as target:
         before = target.status()
-        if before.state == "STOPPED" and not force:
-            _preflight(target, "resume")
-        act = _watched(target, lambda: target.client.resume(target.name), wait_seconds)
-        return _act(invocation, target, "resume", before, dry_run, act)
+        control.resume(target, before, dry_run=dry_run, force=force)
+        return _changed(target, "resume", before, dry_run, wait_seconds)
 
 
 @click.command()
@@ -78,11 +70,8 @@ def resume(
 @dry_run_option
 @force_option
 @pass_connect_target
-@pass_invocation
 @each_shard
-def stop(
-    invocation: Invocation, connect: ConnectTarget, name: str | None, dry_run: bool, force: bool
-) -> None:
+def stop(connect: ConnectTarget, name: str | None, dry_run: bool, force: bool) -> Result:
     """Stop a connector and disconnect it from its slot.
 
     The slot continues to keep WAL. Offsets can be changed while the connector is stopped.
@@ -92,9 +81,10 @@ def stop(
     """
     with connect.target(name) as target:
         before = target.status()
-        if before.state != "STOPPED" and not force:
-            restart_guard.protect(target.client, target.name, "stop", target.database)
-        _act(invocation, target, "stop", before, dry_run, lambda: target.client.stop(target.name))
+        control.check_end(target, before, "stop", force=force)
+        if not dry_run:
+            target.client.stop(target.name)
+        return _changed(target, "stop", before, dry_run)
 
 
 @click.command()
@@ -104,17 +94,10 @@ def stop(
 @force_option
 @wait_option
 @pass_connect_target
-@pass_invocation
 @each_shard
 def restart(
-    invocation: Invocation,
-    connect: ConnectTarget,
-    name: str | None,
-    failed: bool,
-    dry_run: bool,
-    force: bool,
-    wait_seconds: float,
-) -> int:
+    connect: ConnectTarget, name: str | None, failed: bool, dry_run: bool, force: bool, wait_seconds: float
+) -> Result:
     """Restart a connector and its task.
 
     The command is refused (exit code 7) if a restart could lose events, for example because the stored offset
@@ -123,28 +106,20 @@ def restart(
     """
     with connect.target(name) as target:
         before = target.status()
-        if before.state == "STOPPED":
-            problem = f"connector {target.name} is STOPPED: a restart does nothing"
-            raise Failed(problem, remedy="outboxctl connectors resume")
-        if failed and not before.failed:
-            return _nothing_failed(invocation, before)
-        if not force:
-            _preflight(target, "restart")
-        act = _watched(target, lambda: _restarted(target, only_failed=failed), wait_seconds)
-        return _act(invocation, target, "restart", before, dry_run, act)
+        if control.restart(target, before, only_failed=failed, dry_run=dry_run, force=force):
+            return _changed(target, "restart", before, dry_run, wait_seconds)
+    line = f"{before.name}: nothing has FAILED, nothing was restarted"
+    return Result(_document("none", False, before, before), [line])
 
 
 @click.command()
 @name_argument
 @dry_run_option
 @force_option
-@click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
+@yes_option
 @pass_connect_target
-@pass_invocation
 @each_shard
-def delete(
-    invocation: Invocation, connect: ConnectTarget, name: str | None, dry_run: bool, force: bool, yes: bool
-) -> None:
+def delete(connect: ConnectTarget, name: str | None, dry_run: bool, force: bool, yes: bool) -> Result:
     """Delete a connector. Its slot, offsets and topics remain.
 
     If you keep the slot, a new connector with the same name resumes where the deleted connector left off. If
@@ -160,99 +135,44 @@ def delete(
             f"{target.name}: slot {slot} remains and keeps WAL until you drop it; offsets and topics remain "
             "too. If you keep the slot, a new connector with the same name resumes where this one stops"
         )
-        if before.state != "STOPPED" and not force:
-            restart_guard.protect(target.client, target.name, "delete", target.database)
-        question = f"Delete connector {target.name}?"
-        if not dry_run and not yes and not confirm(invocation, question, "connectors delete"):
-            raise click.Abort
-        _act(invocation, target, "delete", before, dry_run, lambda: target.client.delete(target.name))
+        control.check_end(target, before, "delete", force=force)
+        if not dry_run:
+            connect.invocation.confirm(f"Delete connector {target.name}?", "connectors delete", yes=yes)
+            target.client.delete(target.name)
+        return _changed(target, "delete", before, dry_run)
 
 
-def _nothing_failed(invocation: Invocation, status: ConnectorStatus) -> int:
-    if invocation.json:
-        document = {"connector": status.name, "action": "none", "dry_run": False, "before": status.state}
-        output.json_document({**document, "status": status_document(status)})
-    else:
-        output.line(f"{status.name}: nothing has FAILED, nothing was restarted")
-    return ExitCode.OK
+def _changed(
+    target: Target, action: str, before: ConnectorStatus, dry_run: bool, watch_seconds: float | None = None
+) -> Result:
+    """Return the state after an action. One that starts the task watches it first, and fails with it."""
+    if dry_run:
+        line = f"{target.name}: would {action} (now {before.state})"
+        return Result(_document(action, dry_run, before, before), [line])
+    if watch_seconds is not None:
+        output.progress(f"{target.name}: watching its task for {watch_seconds:g} s")
+        registration.watch_start(target.client, target.name, watch_seconds)
+    after = target.client.status(target.name)
+    lines = status_lines(after) if after else [f"{target.name}: deleted"]
+    failed = watch_seconds is not None and after is not None and after.failed
+    return Result(
+        _document(action, dry_run, before, after), lines, ExitCode.FAILED if failed else ExitCode.OK
+    )
 
 
-def _preflight(target: Target, action: str) -> None:
-    """Raise Refused if starting the connector would fail or lose rows.
-
-    Also raises Refused if the check cannot run because PostgreSQL is unreachable.
-    """
-    config = target.config()
-    try:
-        restart_guard.protect(target.client, target.name, action, target.database)
-        positions = target.positions(config)
-    except Unreachable as error:
-        raise Refused(
-            f"{action} of connector {target.name} refused: slot and offset cannot be compared: {error}",
-            remedy=f"make PostgreSQL reachable, or {action} --force",
-        ) from error
-    offsets.refuse_unsafe_start(action, positions)
+def _document(action: str, dry_run: bool, before: ConnectorStatus, after: ConnectorStatus | None) -> object:
+    document = {"connector": before.name, "action": action, "dry_run": dry_run, "before": before.state}
+    return {**document, "status": status_document(after) if after else None}
 
 
-def _restarted(target: Target, *, only_failed: bool) -> None:
-    """Restart the connector and wait until Connect stops reporting the previous failure."""
-    target.client.restart(target.name, only_failed=only_failed)
-    registration.await_restart(target.client, target.name)
-
-
-def _watched(target: Target, act: Callable[[], None], seconds: float) -> Callable[[], None]:
-    def acted() -> None:
-        act()
-        output.progress(f"{target.name}: watching its task for {seconds:g} s")
-        registration.watch_start(target.client, target.name, seconds)
-
-    return acted
-
-
-def _act(
-    invocation: Invocation,
-    target: Target,
-    action: str,
-    before: ConnectorStatus,
-    dry_run: bool,
-    act: Callable[[], None],
-) -> int:
-    """Call `act` unless this is a dry run, print the connector's state, and return the exit code."""
-    if not dry_run:
-        act()
-    after = before if dry_run else target.client.status(target.name)
-    if invocation.json:
-        shown = status_document(after) if after else None
-        output.json_document(
-            {
-                "connector": target.name,
-                "action": action,
-                "dry_run": dry_run,
-                "before": before.state,
-                "status": shown,
-            }
-        )
-    elif dry_run:
-        output.line(f"{target.name}: would {action} (now {before.state})")
-    elif after is None:
-        output.line(f"{target.name}: deleted")
-    else:
-        show_status(invocation, after)
-    return ExitCode.FAILED if after is not None and after.failed and not dry_run else ExitCode.OK
-
-
-def show_status(invocation: Invocation, status: ConnectorStatus) -> None:
-    """Print a connector, its tasks, and an explanation of their states."""
-    if invocation.json:
-        output.json_document(status_document(status))
-        return
+def status_lines(status: ConnectorStatus) -> Lines:
+    """Describe a connector, its tasks, and why they do not deliver."""
     version = f" ({status.version})" if status.version else ""
-    output.line(f"{status.name}{version}: {status.state} on {status.worker_id or 'no worker'}")
+    yield f"{status.name}{version}: {status.state} on {status.worker_id or 'no worker'}"
     for task in status.tasks:
-        output.line(f"  task {task.id}: {task.state} on {task.worker_id or 'no worker'}")
-    explanation = registration.explain(status)
-    if explanation:
-        output.line(f"  {explanation}")
+        yield f"  task {task.id}: {task.state} on {task.worker_id or 'no worker'}"
+    if explanation := registration.explain(status):
+        yield f"  {explanation}"
 
 
 def status_document(status: ConnectorStatus) -> dict[str, Any]:
@@ -267,14 +187,3 @@ def status_document(status: ConnectorStatus) -> dict[str, Any]:
         ],
         "why": registration.explain(status),
     }
-
-
-def status_code(status: ConnectorStatus) -> ExitCode:
-    """Return the exit code for a connector's status.
-
-    The code is 5 if the connector or a task has FAILED, 4 if the connector is not delivering for another
-    reason, and 0 otherwise.
-    """
-    if status.failed:
-        return ExitCode.CRITICAL
-    return ExitCode.WARNING if registration.explain(status) else ExitCode.OK

@@ -12,7 +12,7 @@ from outbox_connectors.shared.service.http_port import listen_address
 from outbox_connectors.shared.text.log_filter import escape_log_record
 from outbox_consumers import Consumer, application
 from outbox_consumers.processes.json_log import JsonLines
-from outbox_pipeline.cli import Invocation, output, pass_invocation
+from outbox_pipeline.cli.output import Result
 
 
 @click.command()
@@ -39,15 +39,7 @@ from outbox_pipeline.cli import Invocation, output, pass_invocation
     show_default=True,
     help="Log as text, or as one JSON object per line with the event's id, aggregate and attempt.",
 )
-@pass_invocation
-def consume(
-    invocation: Invocation,
-    reference: str,
-    workers: int,
-    listen: str | None,
-    log_level: str,
-    log_format: str,
-) -> None:
+def consume(reference: str, workers: int, listen: str | None, log_level: str, log_format: str) -> Result:
     """Run the consumer application MODULE:APP until SIGTERM or Ctrl-C.
 
     APP must be a Consumer, DurableInbox or Webhooks object. MODULE is looked up in the current folder first.
@@ -61,10 +53,9 @@ def consume(
     sys.path.insert(0, str(Path.cwd()))
     app = application.load(reference)
     app.run(workers, address)
-    if invocation.json:
-        alone = workers == 1 and isinstance(app, Consumer)
-        counters = app.counters.document() if alone else None  # counters are per process
-        output.json_document({"consumer": app.name, "workers": workers, "counters": counters})
+    alone = workers == 1 and isinstance(app, Consumer)
+    counters = app.counters.document() if alone else None  # counters are per process
+    return Result({"consumer": app.name, "workers": workers, "counters": counters}, ())
 
 
 def _log(level: str, form: str) -> None:

@@ -9,6 +9,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Final
 
+import click
 import psycopg
 from confluent_kafka import Message
 from psycopg.rows import TupleRow
@@ -23,6 +24,16 @@ from outbox_consumers.records.subscription import Subscription
 from outbox_consumers.webhooks import webhook_tables
 from outbox_pipeline.cli.secret_options import connection_string
 from outbox_pipeline.servers import postgres, trust
+
+table_option = click.option(
+    "--table", default=DEFAULT_TABLE, show_default=True, help="Name of the inbox table."
+)
+
+
+def load_application(reference: str) -> application.Application:
+    """Load MODULE:APP, looking in the current folder first."""
+    sys.path.insert(0, str(Path.cwd()))
+    return application.load(reference)
 
 
 def location(conn: psycopg.Connection[TupleRow]) -> str:
@@ -93,10 +104,10 @@ def audited_consumer(
     inbox: str,
     *,
     inbox_table: str | None,
-    consumer: str | None,
-    topics: tuple[str, ...],
-    types: tuple[str, ...],
-    id_scope: str | None,
+    consumer: str | None = None,
+    topics: tuple[str, ...] = (),
+    types: tuple[str, ...] = (),
+    id_scope: str | None = None,
 ) -> AuditedConsumer:
     """Describe the consumer to audit, from `--inbox` and the related command-line options.
 
@@ -121,8 +132,7 @@ def _named(inbox: str) -> AuditedConsumer:
     if not _REFERENCE.fullmatch(inbox):
         dsn = Secret(connection_string(inbox, "--inbox"))
         return AuditedConsumer(dsn, DEFAULT_TABLE, None, Subscription(layout=_COMMON_HEADERS))
-    sys.path.insert(0, str(Path.cwd()))
-    app = application.load(inbox)
+    app = load_application(inbox)
     return AuditedConsumer(app.dsn, app.table, app.name, app.subscription())
 
 

@@ -5,35 +5,27 @@ from __future__ import annotations
 import functools
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any
 
 import click
 import psycopg
-from psycopg.rows import TupleRow
 
 from outbox_connectors.errors import AccessDenied, Failed, UsageError
 from outbox_consumers.failures import administration, dead_letter, parked
 from outbox_consumers.inbox import schema
-from outbox_consumers.inbox.claims import DEFAULT_TABLE, inbox_missing
-from outbox_pipeline.cli import (
-    Invocation,
-    consumer_database,
-    options,
-    output,
-    pass_invocation,
-)
-from outbox_pipeline.cli.confirmation import confirm
-from outbox_pipeline.cli.options import FiniteRange, moment
+from outbox_consumers.inbox.claims import inbox_missing
+from outbox_pipeline.cli import Invocation, consumer_database, options, output, pass_invocation
+from outbox_pipeline.cli.options import Entries, FiniteRange, dry_run_option, moment, yes_option
+from outbox_pipeline.cli.output import Lines, Result
 from outbox_pipeline.cli.secret_options import dsn_option
 from outbox_pipeline.relay import dead_letters as unpublishable
-from outbox_pipeline.servers import postgres
+from outbox_pipeline.servers import Connection
 
-_PARKED = (dead_letter.PARKED,)
 _OPTIONS = (
     dsn_option,
-    click.option("--table", default=DEFAULT_TABLE, show_default=True, help="Name of the inbox table."),
+    consumer_database.table_option,
     click.option("--consumer", metavar="NAME", help="Only events of this consumer."),
     click.option("--type", "event_type", metavar="TYPE", help="Only events of this type."),
     click.option("--key", metavar="TEXT", help="Only events with this key."),
@@ -51,36 +43,70 @@ _OPTIONS = (
 )
 
 
-def _filters(command: Callable[..., None]) -> Callable[..., None]:
-    """Decorate a command with the options that filter dead letters or parked events.
+_dry_run_letters = dry_run_option("Show how many dead letters are selected, and change nothing.")
+_dry_run_events = dry_run_option("Show how many events are selected, and change nothing.")
 
-    The command receives the filter values as a DeadLetterFilter in its `wanted` argument.
-    """
+
+@dataclass(frozen=True, slots=True)
+class _Selection:
+    """The dead letters or the parked events that the options select, in an open session."""
+
+    conn: Connection
+    table: str
+    wanted: dead_letter.DeadLetterFilter
+    parked: bool
+
+    @property
+    def noun(self) -> str:
+        return "parked events" if self.parked else "dead letters"
+
+    def find(self, limit: int | None = None) -> Entries:
+        wanted = replace(self.wanted, limit=limit or self.wanted.limit)
+        if self.parked:
+            return administration.find(self.conn, wanted, self.table, (dead_letter.PARKED,))
+        return administration.find(self.conn, wanted, self.table)
+
+    def listed(self) -> Result:
+        found, more = options.page(self.find, self.wanted.limit)
+        rows = [
+            [f"{x['last_failed_at']:%Y-%m-%d %H:%M:%S}", x["kind"], x["consumer"], _short(x["event_type"]),
+             _short(_text(x["key"]) or "-"), str(x["event_id"]), str(x["attempts"]), _short(x["error"])]
+            for x in found
+        ]  # fmt: skip
+        title = output.hint(f"{self.noun} of {self.table} in {consumer_database.location(self.conn)}")
+        table = output.table(rows, ["FAILED", "KIND", "CONSUMER", "TYPE", "KEY", "ID", "TRIES", "ERROR"])
+        return Result([_summary(letter) for letter in found], [title, *table], notes=more)
+
+    def shown(self, invocation: Invocation) -> Result:
+        found, more = options.page(self.find, self.wanted.limit)
+        letters = map(_whole, administration.read_whole(self.conn, found, self.table))
+        invocation.show(Result(letters, _whole_lines(letters)))  # reads the payloads, so it needs the session
+        return Result(None, (), notes=more)
+
+    def changed(self, found: Entries, done: str, dry_run: bool) -> Result:
+        line = f"{len(found)} {self.noun} {'would be ' if dry_run else ''}{done}"
+        return Result({done: [str(x["event_id"]) for x in found], "applied": not dry_run}, [line])
+
+
+def _selecting(command: Callable[..., Result]) -> Callable[..., Result]:
+    """Add the options that select events, and pass the command a _Selection instead of their values."""
 
     @functools.wraps(command)
-    def wrapper(
-        *args: Any,
-        consumer: str | None,
-        event_type: str | None,
-        key: str | None,
-        event_id: object,
-        error: str | None,
-        since: str | None,
-        limit: int | None,
-        after: str | None,
-        **kwargs: Any,
-    ) -> None:
+    def wrapper(*args: Any, dsn: str, table: str, **given: Any) -> Result:
+        event_id = given.pop("event_id")
         wanted = dead_letter.DeadLetterFilter(
-            consumer,
-            event_type,
-            key,
+            given.pop("consumer"),
+            given.pop("event_type"),
+            given.pop("key"),
             str(event_id) if event_id else None,
-            None if since is None else moment(since),
-            error,
-            limit,
-            dead_letter.ListCursor(*options.cursor_numbers(after or "0-0-0", 3)),
+            moment(given.pop("since")),
+            given.pop("error"),
+            given.pop("limit"),
+            dead_letter.ListCursor(*options.cursor_numbers(given.pop("after") or "0-0-0", 3)),
         )
-        command(*args, wanted=wanted, **kwargs)
+        *_, group, verb = click.get_current_context().command_path.split()
+        with _session(dsn, f"{group} {verb}", table) as conn:
+            return command(*args, _Selection(conn, table, wanted, group == parked_events.name), **given)
 
     for option in reversed(_OPTIONS):
         wrapper = option(wrapper)
@@ -96,108 +122,53 @@ def dead_letters() -> None:
 
 
 @dead_letters.command("list")
-@_filters
-@pass_invocation
-def list_(invocation: Invocation, dsn: str, table: str, wanted: dead_letter.DeadLetterFilter) -> None:
+@_selecting
+def list_(selection: _Selection) -> Result:
     """List dead letters and dead jobs, oldest first. Reads no payloads."""
-    with _session(dsn, "dead-letters list", table) as conn:
-        options.print_page(
-            lambda limit: administration.find(conn, replace(wanted, limit=limit), table),
-            lambda found: _print_list(invocation, found, f"dead letters of {_inbox(conn, table)}"),
-            wanted.limit,
-        )
-
-
-def _print_list(invocation: Invocation, found: list[dict[str, Any]], title: str) -> None:
-    if invocation.json:
-        output.json_document([_summary(letter) for letter in found])
-        return
-    rows = [
-        [f"{x['last_failed_at']:%Y-%m-%d %H:%M:%S}", x["kind"], x["consumer"], _short(x["event_type"]),
-         _short(_text(x["key"]) or "-"), str(x["event_id"]), str(x["attempts"]), _short(x["error"])]
-        for x in found
-    ]  # fmt: skip
-    output.progress(title)
-    output.table(rows, ["FAILED", "KIND", "CONSUMER", "TYPE", "KEY", "ID", "TRIES", "ERROR"])
+    return selection.listed()
 
 
 @dead_letters.command()
-@_filters
+@_selecting
 @pass_invocation
-def show(invocation: Invocation, dsn: str, table: str, wanted: dead_letter.DeadLetterFilter) -> None:
+def show(invocation: Invocation, selection: _Selection) -> Result:
     """Show dead letters in full: record, error, headers and payload."""
-    with _session(dsn, "dead-letters show", table) as conn:
-        options.print_page(
-            lambda limit: administration.find(conn, replace(wanted, limit=limit), table),
-            lambda found: _print_whole(invocation, administration.read_whole(conn, found, table)),
-            wanted.limit,
-        )
-
-
-def _print_whole(invocation: Invocation, found: Iterable[dict[str, Any]]) -> None:
-    if invocation.json:
-        output.json_array(map(_whole, found))
-        return
-    for letter in found:
-        for name, value in _whole(letter).items():
-            if name != "headers":
-                output.line(f"{name:>16}  {value if value is not None else '-'}")
-        for name, value in letter["headers"]:
-            output.line(f"{'header':>16}  {name}: {value if value is not None else '-'}")
-        output.line()
+    return selection.shown(invocation)
 
 
 @dead_letters.command()
-@_filters
+@_selecting
 @click.option("--rate", type=FiniteRange(min=0), default=0.0, help="Events per second; 0 means all at once.")
-@click.option("--dry-run", is_flag=True, help="Show how many dead letters are selected, and change nothing.")
-@pass_invocation
-def redrive(
-    invocation: Invocation,
-    dsn: str,
-    table: str,
-    wanted: dead_letter.DeadLetterFilter,
-    rate: float,
-    dry_run: bool,
-) -> None:
+@_dry_run_letters
+def redrive(selection: _Selection, rate: float, dry_run: bool) -> Result:
     """Retry dead letters. They keep their event ids and their order per key.
 
     A running consumer or worker handles them within about a second. An event that fails again becomes a dead
     letter again.
     """
-    with _session(dsn, "dead-letters redrive", table) as conn, conn.transaction():
-        found = administration.find(conn, wanted, table)
+    with selection.conn.transaction():
+        found = selection.find()
         if not dry_run and found:
-            administration.redrive(conn, found, table, rate)
-    _say(invocation, found, "dead letters", "redriven", dry_run)
+            administration.redrive(selection.conn, found, selection.table, rate)
+    return selection.changed(found, "redriven", dry_run)
 
 
 @dead_letters.command()
-@_filters
-@click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
-@click.option("--dry-run", is_flag=True, help="Show how many dead letters are selected, and change nothing.")
+@_selecting
+@yes_option
+@_dry_run_letters
 @pass_invocation
-def discard(
-    invocation: Invocation,
-    dsn: str,
-    table: str,
-    wanted: dead_letter.DeadLetterFilter,
-    yes: bool,
-    dry_run: bool,
-) -> None:
+def discard(invocation: Invocation, selection: _Selection, yes: bool, dry_run: bool) -> Result:
     """Delete dead letters.
 
     The ids of their events stay in the inbox, so these events are skipped if they arrive again.
     """
-    with _session(dsn, "dead-letters discard", table) as conn:
-        found = administration.find(conn, wanted, table)
-        if found and not dry_run:
-            question = f"Delete {len(found)} dead letters permanently?"
-            if not yes and not confirm(invocation, question, "dead-letters discard"):
-                raise click.Abort
-            with conn.transaction():
-                administration.discard(conn, found, table)
-    _say(invocation, found, "dead letters", "discarded", dry_run)
+    found = selection.find()
+    if found and not dry_run:
+        invocation.confirm(f"Delete {len(found)} dead letters permanently?", "dead-letters discard", yes=yes)
+        with selection.conn.transaction():
+            administration.discard(selection.conn, found, selection.table)
+    return selection.changed(found, "discarded", dry_run)
 
 
 @click.group("parked")
@@ -210,79 +181,56 @@ def parked_events() -> None:
 
 
 @parked_events.command("list")
-@_filters
-@pass_invocation
-def list_parked(invocation: Invocation, dsn: str, table: str, wanted: dead_letter.DeadLetterFilter) -> None:
+@_selecting
+def list_parked(selection: _Selection) -> Result:
     """List parked events, in order per key. Reads no payloads."""
-    with _session(dsn, "parked list", table) as conn:
-        options.print_page(
-            lambda limit: administration.find(conn, replace(wanted, limit=limit), table, _PARKED),
-            lambda found: _print_list(invocation, found, f"parked events of {_inbox(conn, table)}"),
-            wanted.limit,
-        )
+    return selection.listed()
 
 
 @parked_events.command("show")
-@_filters
+@_selecting
 @pass_invocation
-def show_parked(invocation: Invocation, dsn: str, table: str, wanted: dead_letter.DeadLetterFilter) -> None:
+def show_parked(invocation: Invocation, selection: _Selection) -> Result:
     """Show parked events in full, with headers and payload."""
-    with _session(dsn, "parked show", table) as conn:
-        options.print_page(
-            lambda limit: administration.find(conn, replace(wanted, limit=limit), table, _PARKED),
-            lambda found: _print_whole(invocation, administration.read_whole(conn, found, table)),
-            wanted.limit,
-        )
+    return selection.shown(invocation)
 
 
 @parked_events.command("retry")
-@_filters
-@click.option("--dry-run", is_flag=True, help="Show how many events are selected, and change nothing.")
-@pass_invocation
-def retry_parked(
-    invocation: Invocation, dsn: str, table: str, wanted: dead_letter.DeadLetterFilter, dry_run: bool
-) -> None:
+@_selecting
+@_dry_run_events
+def retry_parked(selection: _Selection, dry_run: bool) -> Result:
     """Retry parked events now. They keep their order per key.
 
     A running consumer handles them within about a second.
     """
-    with _session(dsn, "parked retry", table) as conn, conn.transaction():
-        found = administration.find(conn, wanted, table, _PARKED)
+    with selection.conn.transaction():
+        found = selection.find()
         if not dry_run:
-            parked.retry(conn, found, table)
-    _say(invocation, found, "parked events", "retried", dry_run)
+            parked.retry(selection.conn, found, selection.table)
+    return selection.changed(found, "retried", dry_run)
 
 
 @parked_events.command("discard")
-@_filters
-@click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
-@click.option("--dry-run", is_flag=True, help="Show how many events are selected, and change nothing.")
+@_selecting
+@yes_option
+@_dry_run_events
 @pass_invocation
-def discard_parked(
-    invocation: Invocation,
-    dsn: str,
-    table: str,
-    wanted: dead_letter.DeadLetterFilter,
-    yes: bool,
-    dry_run: bool,
-) -> None:
+def discard_parked(invocation: Invocation, selection: _Selection, yes: bool, dry_run: bool) -> Result:
     """Delete parked events without handling them. Later events of their keys follow.
 
     Their ids stay in the inbox, so these events are skipped if they arrive again.
     """
-    with _session(dsn, "parked discard", table) as conn:
-        found = administration.find(conn, wanted, table, _PARKED)
-        if found and not dry_run:
-            question = f"Delete {len(found)} parked events permanently? They have not been handled."
-            if not yes and not confirm(invocation, question, "parked discard"):
-                raise click.Abort
-            with conn.transaction():
-                found = parked.discard(conn, found, table)
-    _say(invocation, found, "parked events", "discarded", dry_run)
+    found = selection.find()
+    if found and not dry_run:
+        question = f"Delete {len(found)} parked events permanently? They have not been handled."
+        invocation.confirm(question, "parked discard", yes=yes)
+        with selection.conn.transaction():
+            found = parked.discard(selection.conn, found, selection.table)
+    return selection.changed(found, "discarded", dry_run)
 
 
 @contextmanager
-def _session(dsn: str, command: str, table: str) -> Iterator[psycopg.Connection]:
+def _session(dsn: str, command: str, table: str) -> Iterator[Connection]:
     with consumer_database.connect(dsn, command, table) as conn:
         try:
             yield conn
@@ -299,15 +247,14 @@ def _session(dsn: str, command: str, table: str) -> Iterator[psycopg.Connection]
             ) from None
 
 
-def _inbox(conn: psycopg.Connection, table: str) -> str:
-    return f"{table} in {consumer_database.location(conn)}"
-
-
-def _say(invocation: Invocation, found: list[dict[str, Any]], what: str, done: str, dry_run: bool) -> None:
-    if invocation.json:
-        output.json_document({done: [str(x["event_id"]) for x in found], "applied": not dry_run})
-        return
-    output.line(f"{len(found)} {what} " + (f"would be {done}" if dry_run else done))
+def _whole_lines(letters: Iterable[dict[str, Any]]) -> Lines:
+    for letter in letters:
+        for name, value in letter.items():
+            if name != "headers":
+                yield f"{name:>16}  {value if value is not None else '-'}"
+        for name, value in letter["headers"]:
+            yield f"{'header':>16}  {name}: {value if value is not None else '-'}"
+        yield ""
 
 
 def _summary(letter: dict[str, Any]) -> dict[str, Any]:
@@ -344,7 +291,7 @@ def _short(text: str) -> str:
 _id = click.option("--id", "event_id", metavar="ID", help="Only this event.")
 _key = click.option("--key", metavar="TEXT", help="Only events of this aggregate id.")
 _all = click.option("--all", "every", is_flag=True, help="All dead letters.")
-_dry_run = click.option("--dry-run", is_flag=True, help="Show the dead letters and change nothing.")
+_dry_run = dry_run_option("Show the dead letters and change nothing.")
 
 
 @dead_letters.group("outbox")
@@ -368,25 +315,16 @@ def outbox() -> None:
 @pass_invocation
 def list_rows(
     invocation: Invocation, event_id: str | None, key: str | None, size: int, after: str | None
-) -> None:
+) -> Result:
     """List dead letters with their causes, oldest failure first."""
     cursor = options.cursor_numbers(after or "0-0", 2)
-    with _outbox_session(invocation) as conn:
-        find = partial(unpublishable.find, conn, invocation.definition(), event_id=event_id, aggregate_id=key)
-        options.print_page(
-            lambda limit: find(limit=limit, after=cursor, sizes=invocation.json),
-            lambda found: _print_rows(invocation, found),
-            size,
+    with invocation.pipeline() as pipeline:
+        find = partial(
+            unpublishable.find, pipeline.conn, pipeline.definition, event_id=event_id, aggregate_id=key
         )
-
-
-def _print_rows(invocation: Invocation, found: list[dict[str, Any]]) -> None:
-    if invocation.json:
-        output.json_document(found)
-        return
-    output.table(
-        [_row(letter) for letter in found], ["FAILED", "TYPE", "KEY", "ID", "TRIES", "BLOCKS", "CAUSE"]
-    )
+        found, more = options.page(lambda limit: find(limit=limit, after=cursor, sizes=invocation.json), size)
+    header = ["FAILED", "TYPE", "KEY", "ID", "TRIES", "BLOCKS", "CAUSE"]
+    return Result(found, output.table(map(_row, found), header), notes=more)
 
 
 def _row(letter: dict[str, Any]) -> list[str]:
@@ -407,14 +345,12 @@ def _row(letter: dict[str, Any]) -> list[str]:
 @_all
 @_dry_run
 @pass_invocation
-def requeue(
-    invocation: Invocation, event_id: str | None, key: str | None, every: bool, dry_run: bool
-) -> None:
+def requeue(invocation: Invocation, /, **given: Any) -> Result:
     """Move dead letters back to their original positions in the outbox.
 
     Fix the cause of the failure first.
     """
-    _change(invocation, event_id, key, every, dry_run, verb="requeued")
+    return _change(invocation, "requeued", yes=True, **given)
 
 
 @outbox.command("discard")
@@ -422,47 +358,32 @@ def requeue(
 @_key
 @_all
 @_dry_run
-@click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
+@yes_option
 @pass_invocation
-def discard_rows(
-    invocation: Invocation, event_id: str | None, key: str | None, every: bool, dry_run: bool, yes: bool
-) -> None:
+def discard_rows(invocation: Invocation, /, **given: Any) -> Result:
     """Delete dead letters permanently. This unblocks later events of the same aggregates."""
-    _change(invocation, event_id, key, every, dry_run, verb="discarded", ask=not yes)
+    return _change(invocation, "discarded", **given)
 
 
 def _change(
     invocation: Invocation,
+    verb: str,
+    *,
     event_id: str | None,
     key: str | None,
     every: bool,
     dry_run: bool,
-    *,
-    verb: str,
-    ask: bool = False,
-) -> None:
+    yes: bool,
+) -> Result:
     if not (event_id or key or every):
         raise UsageError("no dead letters are selected", remedy="give --id, --key or --all")
-    definition = invocation.definition()
-    with _outbox_session(invocation) as conn:
-        found = unpublishable.find(conn, definition, event_id=event_id, aggregate_id=key)
+    with invocation.pipeline() as pipeline:
+        found = unpublishable.find(pipeline.conn, pipeline.definition, event_id=event_id, aggregate_id=key)
         ids = [letter["id"] for letter in found]
         if not dry_run:
             question = f"Delete {len(ids):,} dead letter{'' if len(ids) == 1 else 's'} permanently?"
-            if ask and ids and not confirm(invocation, question, "discard"):
-                raise click.Abort
+            invocation.confirm(question, "discard", yes=yes or not ids)
             change = unpublishable.requeue if verb == "requeued" else unpublishable.discard
-            change(conn, definition, ids)
-    if invocation.json:
-        output.json_document({"ids": ids, verb: not dry_run})
-        return
-    for one in ids:
-        output.line(one)
-    output.progress(f"{len(ids)} {'would be ' if dry_run else ''}{verb}")
-
-
-@contextmanager
-def _outbox_session(invocation: Invocation) -> Iterator[psycopg.Connection[TupleRow]]:
-    definition = invocation.definition()
-    with postgres.as_admin(definition, "outboxctl dead-letters") as conn:
-        yield conn
+            change(pipeline.conn, pipeline.definition, ids)
+    counted = output.hint(f"{len(ids)} {'would be ' if dry_run else ''}{verb}")
+    return Result({"ids": ids, verb: not dry_run}, [*ids, counted])

@@ -6,8 +6,8 @@ import click
 
 from outbox_connectors.definition_file import starting_file
 from outbox_connectors.definition_file.key_reference import json_schema
-from outbox_connectors.errors import ExitCode
 from outbox_pipeline.cli import Invocation, output, pass_invocation
+from outbox_pipeline.cli.output import Lines, Result
 
 
 @click.command()
@@ -22,37 +22,40 @@ from outbox_pipeline.cli import Invocation, output, pass_invocation
 )
 @click.option("--dry-run", is_flag=True, help="Print the file and write nothing.")
 @pass_invocation
-def init(invocation: Invocation, pipeline: str, database: str | None, destination: str, dry_run: bool) -> int:
+def init(
+    invocation: Invocation, pipeline: str, database: str | None, destination: str, dry_run: bool
+) -> Result:
     """Write a commented definition file for PIPELINE to -f FILE. Never overwrites a file.
 
     The names of slot, publication, connector, topics and the connector's role are derived from PIPELINE. Also
     writes outbox.schema.json to the same folder, for autocompletion in editors.
     """
-    schema = None
     content = starting_file.text(pipeline, database=database or pipeline, destination=destination)
-    if not dry_run:
-        starting_file.write(invocation.file, content)
-        schema = starting_file.write_schema(invocation.file.parent)
-    if invocation.json:
-        document = {"file": str(invocation.file), "pipeline": pipeline, "written": not dry_run}
-        output.json_document({**document, "content": content, "schema_file": str(schema) if schema else None})
-    elif dry_run:
-        output.lines(content.rstrip("\n"))
-    else:
-        output.line(f"written: {invocation.file}")
-        if schema:
-            output.line(f"written: {schema}, for your editor")
-        output.progress("next: review the definition, then run outboxctl plan and outboxctl apply")
-        output.progress("without Kafka Connect, run outboxctl relay --init and outboxctl relay instead")
-    return ExitCode.OK
+    document = {
+        "file": str(invocation.file),
+        "pipeline": pipeline,
+        "written": not dry_run,
+        "content": content,
+    }
+    if dry_run:
+        return Result({**document, "schema_file": None}, content.rstrip("\n").split("\n"))
+    starting_file.write(invocation.file, content)
+    schema = starting_file.write_schema(invocation.file.parent)
+    lines: Lines = [
+        f"written: {invocation.file}",
+        *([f"written: {schema}, for your editor"] if schema else []),
+        output.hint("next: review the definition, then run outboxctl plan and outboxctl apply"),
+        output.hint("without Kafka Connect, run outboxctl relay --init and outboxctl relay instead"),
+    ]
+    return Result({**document, "schema_file": str(schema) if schema else None}, lines)
 
 
 @click.command()
-def schema() -> None:
+def schema() -> Result:
     """Print the JSON Schema of the definition file.
 
     \b
     Save it as outbox.schema.json. Editors use it for a definition that begins with
       # yaml-language-server: $schema=outbox.schema.json
     """
-    output.json_document(json_schema())
+    return Result(json_schema())

@@ -2,11 +2,9 @@
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
 from datetime import UTC, datetime, timedelta
-from pathlib import Path
 from typing import Any
 from uuid import UUID
 
@@ -16,14 +14,21 @@ import psycopg
 from outbox_connectors.errors import AccessDenied, Failed, UsageError
 from outbox_connectors.shared.clients import table_locks
 from outbox_connectors.shared.text import quantities
-from outbox_consumers import application, durable, sql
+from outbox_consumers import durable, sql
 from outbox_consumers.inbox import retention, row_security, schema
 from outbox_consumers.inbox.claims import DEFAULT_TABLE, inbox_missing
 from outbox_consumers.webhooks import webhook_tables
 from outbox_pipeline.cli import Invocation, consumer_database, output, pass_invocation
-from outbox_pipeline.cli.confirmation import confirm
-from outbox_pipeline.cli.options import moment
+from outbox_pipeline.cli.options import Entries, dry_run_option, moment, yes_option
+from outbox_pipeline.cli.output import Line, Lines, Result
 from outbox_pipeline.cli.secret_options import dsn_option
+
+_table = click.option(
+    "--table",
+    default=DEFAULT_TABLE,
+    show_default=True,
+    help="Name of the inbox table, with or without a schema.",
+)
 
 
 @click.group()
@@ -33,12 +38,7 @@ def inbox() -> None:
 
 @inbox.command()
 @dsn_option
-@click.option(
-    "--table",
-    default=DEFAULT_TABLE,
-    show_default=True,
-    help="Name of the inbox table, with or without a schema.",
-)
+@_table
 @click.option(
     "--grant",
     "roles",
@@ -55,11 +55,9 @@ def inbox() -> None:
 )
 @click.option("--durable", "with_jobs", is_flag=True, help="Also create the table of DurableInbox workers.")
 @click.option("--webhooks", is_flag=True, help="Also create the tables of webhooks. Implies --durable.")
-@click.option("--dry-run", is_flag=True, help="Show what would be done and change nothing.")
+@dry_run_option()
 @click.option("--sql", "as_sql", is_flag=True, help="Print the SQL instead, without the daily partitions.")
-@pass_invocation
 def init(
-    invocation: Invocation,
     dsn: str,
     table: str,
     roles: tuple[str, ...],
@@ -68,7 +66,7 @@ def init(
     webhooks: bool,
     dry_run: bool,
     as_sql: bool,
-) -> None:
+) -> Result:
     """Create the inbox table in the consumer's database. Running the command again changes nothing."""
     if consumers and not roles:
         raise UsageError("--consumer restricts a role, but no role is given", remedy="add --grant ROLE")
@@ -79,8 +77,9 @@ def init(
         consumers += (webhook_tables.CONSUMER,) if consumers else ()
     if as_sql:
         todo += row_security.steps(table, roles, consumers, jobs=with_jobs)
-        _show_sql(invocation, schema.without_days(todo))
-        return
+        statements = [step.statement for step in schema.without_days(todo)]
+        lines = [line for one in statements for line in f"{one.rstrip()};".split("\n")]
+        return Result({"statements": statements}, lines)
     with _session(dsn, "init", table) as conn:
         if schema.missing_tables(conn, [f"{table}_parked"]):
             todo = tuple(step for step in todo if step.kind != "rows")
@@ -99,19 +98,13 @@ def init(
             if not dry_run:
                 schema.build_indexes(conn, table, todo, output.progress)
             table_locks.run(conn, list(sql.tables(table).values()), set_up, say=output.progress)
-    _show(invocation, todo, existing, dry_run)
+    return _initialized(todo, existing, dry_run)
 
 
 @inbox.command()
 @dsn_option
-@click.option(
-    "--table",
-    default=DEFAULT_TABLE,
-    show_default=True,
-    help="Name of the inbox table, with or without a schema.",
-)
-@pass_invocation
-def status(invocation: Invocation, dsn: str, table: str) -> None:
+@_table
+def status(dsn: str, table: str) -> Result:
     """Show an inbox's consumers, partitions, parked events and jobs.
 
     Also shows how far back the inbox keeps event ids. Reads the whole table.
@@ -123,57 +116,48 @@ def status(invocation: Invocation, dsn: str, table: str) -> None:
         forgotten = retention.last_forgotten(conn, table)
         states = durable.states(conn, table)
         workers = {} if durable.missing(conn, table) else durable.workers(conn, table)
-    parked, queues = _parked(states), _queues(states, workers)
-    since = retention.day_of(UUID(bytes=window)).isoformat() if window else None
-    if invocation.json:
-        output.json_document(
-            {
-                "table": table,
-                "forgotten_before": since,
-                "last_forgotten": forgotten,
-                "consumers": who,
-                "partitions": [
-                    {"name": p.name, "day": p.day, "bytes": p.bytes, "rows": p.rows} for p in parts
-                ],
-                "parked": parked,
-                "queues": queues,
-            }
-        )
-        return
-    output.table(
+    document = {
+        "table": table,
+        "forgotten_before": retention.day_of(UUID(bytes=window)).isoformat() if window else None,
+        "last_forgotten": forgotten,
+        "consumers": who,
+        "partitions": [{"name": p.name, "day": p.day, "bytes": p.bytes, "rows": p.rows} for p in parts],
+        "parked": _parked(states),
+        "queues": _queues(states, workers),
+    }
+    return Result(document, _status_lines(document))
+
+
+def _status_lines(status: dict[str, Any]) -> Lines:
+    yield from output.table(
         [[w["consumer"], f"{w['events']:,}", f"{w['first_received']:%Y-%m-%d %H:%M}",
-          f"{w['last_received']:%Y-%m-%d %H:%M}"] for w in who],
+          f"{w['last_received']:%Y-%m-%d %H:%M}"] for w in status["consumers"]],
         ["CONSUMER", "EVENTS", "FIRST", "LAST"],
     )  # fmt: skip
-    output.line()
-    output.table(
-        [[p.name, str(p.day or "other ids"), f"{p.rows:,}", f"{p.bytes / 1e6:.1f} MB"] for p in parts],
-        ["PARTITION", "DAY", "ROWS", "SIZE"],
-    )
-    output.line()
+    yield ""
+    rows = [
+        [p["name"], str(p["day"] or "other ids"), f"{p['rows']:,}", f"{p['bytes'] / 1e6:.1f} MB"]
+        for p in status["partitions"]
+    ]
+    yield from output.table(rows, ["PARTITION", "DAY", "ROWS", "SIZE"])
+    yield ""
+    since = status["forgotten_before"]
     expired = f"the inbox no longer keeps the ids of events created before {since}"
-    output.line(f"expired: {expired}" if since else "expired: nothing yet")
-    for entry in forgotten:
-        output.line(f"forgotten on {entry['at']:%Y-%m-%d %H:%M} by {entry['by']}: {entry['detail']}")
-    for one in parked:
-        output.line(f"parked events of {one['consumer']}: {one['events']:,}; see outboxctl parked list")
-    _show_queues(queues)
+    yield f"expired: {expired}" if since else "expired: nothing yet"
+    for entry in status["last_forgotten"]:
+        yield f"forgotten on {entry['at']:%Y-%m-%d %H:%M} by {entry['by']}: {entry['detail']}"
+    for one in status["parked"]:
+        yield f"parked events of {one['consumer']}: {one['events']:,}; see outboxctl parked list"
+    for queue in status["queues"]:
+        yield ""
+        yield f"jobs of {queue['consumer']}, {queue['workers']} workers running"
+        rows = [
+            [name, f"{n['jobs']:,}", f"{n['oldest_seconds']:,.0f} s"] for name, n in queue["states"].items()
+        ]
+        yield from output.table(rows, ["STATE", "JOBS", "OLDEST"])
 
 
-def _show_queues(queues: list[dict[str, Any]]) -> None:
-    for queue in queues:
-        output.line()
-        output.line(f"jobs of {queue['consumer']}, {queue['workers']} workers running")
-        output.table(
-            [
-                [state, f"{n['jobs']:,}", f"{n['oldest_seconds']:,.0f} s"]
-                for state, n in queue["states"].items()
-            ],
-            ["STATE", "JOBS", "OLDEST"],
-        )
-
-
-def _parked(states: dict[str, dict[str, durable.Count]]) -> list[dict[str, Any]]:
+def _parked(states: dict[str, dict[str, durable.Count]]) -> Entries:
     return [
         {
             "consumer": consumer.removesuffix(sql.PARKED_SUFFIX),
@@ -185,7 +169,7 @@ def _parked(states: dict[str, dict[str, durable.Count]]) -> list[dict[str, Any]]
     ]
 
 
-def _queues(states: dict[str, dict[str, durable.Count]], workers: dict[str, int]) -> list[dict[str, Any]]:
+def _queues(states: dict[str, dict[str, durable.Count]], workers: dict[str, int]) -> Entries:
     return [
         {
             "consumer": consumer,
@@ -213,19 +197,15 @@ def _queues(states: dict[str, dict[str, durable.Count]], workers: dict[str, int]
     metavar="NAME",
     help="Let the ids of this consumer name expire too, for example one that only claim() uses. Repeatable.",
 )
-@click.option("--dry-run", is_flag=True, help="Show what would be done and change nothing.")
-@pass_invocation
-def maintain(
-    invocation: Invocation, reference: str, keep: str | None, also: tuple[str, ...], dry_run: bool
-) -> None:
+@dry_run_option()
+def maintain(reference: str, keep: str | None, also: tuple[str, ...], dry_run: bool) -> Result:
     """Create upcoming inbox partitions and drop expired ones.
 
     A partition expires when its events are too old for Kafka to deliver them again. By default, event ids are
     kept one day longer than retention.ms plus segment.ms of the topics that APP reads. The ids of other
     consumers are kept. Run this command once a day for each consumer, as the owner of the inbox.
     """
-    sys.path.insert(0, str(Path.cwd()))
-    app = application.load(reference)
+    app = consumer_database.load_application(reference)
     window = app.window(_duration(keep) if keep else None)
     pruned = 0
     with _session(app.dsn.value, "maintain", app.table) as conn, _explained(conn, app.table):
@@ -235,44 +215,21 @@ def maintain(
         todo = retention.sparing_others(conn, app.table, todo)
         if not dry_run:
             pruned = retention.maintain(conn, app.table, todo)
-    _show_maintenance(invocation, todo, window, pruned, dry_run)
-
-
-def _show_maintenance(
-    invocation: Invocation,
-    todo: retention.RetentionPlan,
-    window: timedelta | None,
-    pruned: int,
-    dry_run: bool,
-) -> None:
     made, dropped = [day.isoformat() for day in todo.create], [p.name for p in todo.drop]
-    if invocation.json:
-        output.json_document(
-            {
-                "window_seconds": window.total_seconds() if window else None,
-                "created": made,
-                "dropped": dropped,
-                "pruned": pruned,
-                "applied": not dry_run,
-            }
-        )
-        return
-    would = "would be " if dry_run else ""
-    output.line(f"window: {window.total_seconds() / 86400:g} days" if window else "window: unlimited")
-    output.line(f"daily partitions {would}created: {', '.join(made) or 'none'}")
-    output.line(f"partitions {would}dropped: {', '.join(dropped) or 'none'}")
-    if not dry_run:
-        output.line(f"old rows deleted from other partitions: {pruned}")
+    seconds, would = window.total_seconds() if window else None, "would be " if dry_run else ""
+    lines = [
+        f"window: {seconds / 86400:g} days" if seconds else "window: unlimited",
+        f"daily partitions {would}created: {', '.join(made) or 'none'}",
+        f"partitions {would}dropped: {', '.join(dropped) or 'none'}",
+        *([] if dry_run else [f"old rows deleted from other partitions: {pruned}"]),
+    ]
+    document = {"window_seconds": seconds, "created": made, "dropped": dropped, "pruned": pruned}
+    return Result({**document, "applied": not dry_run}, lines)
 
 
 @inbox.command()
 @dsn_option
-@click.option(
-    "--table",
-    default=DEFAULT_TABLE,
-    show_default=True,
-    help="Name of the inbox table, with or without a schema.",
-)
+@_table
 @click.option("--consumer", required=True, metavar="NAME", help="Name of the consumer.")
 @click.option(
     "--reason", required=True, metavar="TEXT", help="Reason, recorded in the inbox's journal table."
@@ -286,7 +243,7 @@ def _show_maintenance(
 @click.option(
     "--until", metavar="TIME", help="Forget events whose id contains a timestamp before this time (ISO 8601)."
 )
-@click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
+@yes_option
 @click.option("--dry-run", is_flag=True, help="Show how many events are selected, and change nothing.")
 @pass_invocation
 def forget(
@@ -300,7 +257,7 @@ def forget(
     until: str | None,
     yes: bool,
     dry_run: bool,
-) -> None:
+) -> Result:
     """Forget that events were handled.
 
     When Kafka delivers these events again, for example after outboxctl replay, the consumer handles them
@@ -310,32 +267,25 @@ def forget(
         raise UsageError("--id cannot be combined with --since or --until", remedy="give either ids or times")
     if not (ids or since or until):
         raise UsageError("no events are selected", remedy="give --id, or --since and --until")
-    limits = {
-        "since": None if since is None else moment(since, "--since"),
-        "until": None if until is None else moment(until, "--until"),
-    }
-    question = f"Let {consumer} handle these events again?"
-    if not yes and not dry_run and not confirm(invocation, question, "inbox forget"):
-        raise click.Abort
+    limits = {"since": moment(since), "until": moment(until, "--until")}
+    invocation.confirm(f"Let {consumer} handle these events again?", "inbox forget", yes=yes or dry_run)
     with (
         _session(dsn, "forget", table) as conn,
         _explained(conn, table),
         conn.transaction(force_rollback=dry_run),
     ):
         forgotten = retention.forget(conn, table, consumer, reason, ids=ids, **limits)
-    if invocation.json:
-        output.json_document({"forgotten": forgotten, "applied": not dry_run})
-        return
-    output.line(f"{forgotten} events " + ("would be forgotten" if dry_run else "forgotten"))
+    lines: list[str | Line] = [f"{forgotten} events {'would be ' if dry_run else ''}forgotten"]
     if forgotten != len(ids):
-        output.progress(
-            "dead letters, parked events and unfinished jobs are never forgotten: redrive or discard them"
-        )
+        kept = "dead letters, parked events and unfinished jobs are never forgotten: redrive or discard them"
+        lines.append(output.hint(kept))
     if forgotten:
-        output.progress(
+        again = (
             "Kafka does not deliver them again by itself: publish them again with outboxctl replay, "
             "or stop the consumer and move the offsets of its group back"
         )
+        lines.append(output.hint(again))
+    return Result({"forgotten": forgotten, "applied": not dry_run}, lines)
 
 
 def _session(dsn: str, verb: str, table: str) -> psycopg.Connection:
@@ -373,30 +323,11 @@ def _set_up_errors() -> Iterator[None]:
         raise Failed(str(error).splitlines()[0]) from error
 
 
-def _show_sql(invocation: Invocation, todo: tuple[schema.Step, ...]) -> None:
-    if invocation.json:
-        output.json_document({"statements": [step.statement for step in todo]})
-        return
+def _initialized(todo: tuple[schema.Step, ...], existing: set[schema.Step], dry_run: bool) -> Result:
+    objects, lines, would = [], [], "would be " if dry_run else ""
     for step in todo:
-        output.lines(step.statement.rstrip() + ";")
-
-
-def _show(
-    invocation: Invocation, todo: tuple[schema.Step, ...], existing: set[schema.Step], dry_run: bool
-) -> None:
-    objects = [
-        {
-            "kind": step.kind,
-            "name": step.name,
-            "state": "present" if step in existing else "missing",
-            "statement": step.statement,
-        }
-        for step in todo
-    ]
-    if invocation.json:
-        output.json_document({"objects": objects, "applied": not dry_run})
-        return
-    would = "would be " if dry_run else ""
-    for step in todo:
+        state = "present" if step in existing else "missing"
+        objects.append({"kind": step.kind, "name": step.name, "state": state, "statement": step.statement})
         done = "created" if step.kind in schema.RELATIONS else "moved" if step.kind == "rows" else "set"
-        output.line(f"{step.kind} {step.name}: {'present' if step in existing else would + done}")
+        lines.append(f"{step.kind} {step.name}: {state if step in existing else would + done}")
+    return Result({"objects": objects, "applied": not dry_run}, lines)

@@ -12,6 +12,11 @@ import click
 
 from outbox_connectors.errors import UsageError
 from outbox_pipeline.cli import output
+from outbox_pipeline.cli.output import Line, Result
+
+PAGE_SIZE: Final = 100
+
+Entries = list[dict[str, Any]]
 
 
 class FiniteRange(click.FloatRange):
@@ -24,11 +29,10 @@ class FiniteRange(click.FloatRange):
         return number
 
 
-def moment(text: str, option: str = "--since") -> datetime:
-    """Parse an ISO 8601 time and convert it to UTC. A time without an offset is assumed to be in UTC.
-
-    Raises UsageError if `text` is invalid.
-    """
+def moment(text: str | None, option: str = "--since") -> datetime | None:
+    """Parse an ISO 8601 time and convert it to UTC. A time without an offset is assumed to be in UTC."""
+    if text is None:
+        return None
     try:
         found = datetime.fromisoformat(text)
         return found.astimezone(UTC) if found.tzinfo else found.replace(tzinfo=UTC)
@@ -36,8 +40,20 @@ def moment(text: str, option: str = "--since") -> datetime:
         raise UsageError(f"{option} {text}: not an ISO 8601 time", remedy="write 2026-01-31T12:00Z") from None
 
 
-PAGE_SIZE: Final = 100
+def dry_run_option(
+    text: str = "Show what would be done and change nothing.",
+) -> Callable[[Callable[..., Result]], Callable[..., Result]]:
+    """Return the option --dry-run, with `text` as its help."""
+    return click.option("--dry-run", is_flag=True, help=text)
 
+
+yes_option = click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
+all_findings_option = click.option(
+    "--all",
+    "everything",
+    is_flag=True,
+    help="Also report harmless differences from this project's record format and connector settings.",
+)
 after_option = click.option("--after", metavar="CURSOR", help="Continue after the entry with this cursor.")
 
 
@@ -48,17 +64,11 @@ def cursor_numbers(text: str, count: int) -> list[int]:
     return [int(number) for number in text.split("-")]
 
 
-def print_page(
-    read: Callable[[int], list[dict[str, Any]]],
-    show: Callable[[list[dict[str, Any]]], None],
-    size: int | None,
-) -> None:
-    """Fetch one page of entries with `read(limit)` and print it with `show`.
-
-    If there are more entries, prints the --after cursor for the next page on stderr.
-    """
+def page(read: Callable[[int], Entries], size: int | None) -> tuple[Entries, list[Line]]:
+    """Fetch one page with `read(limit)`. Return its entries, and a note if there is a next page."""
     size = size or PAGE_SIZE
     found = read(size + 1)
-    show(found[:size])
-    if len(found) > size:
-        output.progress(f"there are more: repeat the command with --after {found[size - 1]['cursor']}")
+    if len(found) <= size:
+        return found, []
+    more = f"there are more: repeat the command with --after {found[size - 1]['cursor']}"
+    return found[:size], [output.hint(more)]

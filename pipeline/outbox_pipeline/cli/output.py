@@ -1,4 +1,4 @@
-"""Print the output of `outboxctl`: results on stdout, progress and hints on stderr.
+"""The result of a command, and the one place that prints it: results on stdout, the rest on stderr.
 
 All text is escaped here, so callers can safely pass untrusted input. Messages are also truncated at 8 kB.
 """
@@ -9,58 +9,141 @@ import os
 import shutil
 import sys
 import textwrap
-from collections.abc import Iterable, Mapping, Sequence
-from typing import Any
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import dataclass
+from typing import Final
 
 import click
 
+from outbox_connectors.errors import ExitCode, OutboxError
 from outbox_connectors.shared.text.escaping import escaped, excerpt, json_text
 
-
-def json_document(document: Mapping[str, Any] | Sequence[Any]) -> None:
-    """Print one JSON document on stdout."""
-    click.echo(json_text(document, indent=2))
-
-
-def json_array(documents: Iterable[Mapping[str, Any]]) -> None:
-    """Print one JSON array on stdout, keeping only one element in memory at a time."""
-    opening = "["
-    for document in documents:
-        click.echo(f"{opening}\n{textwrap.indent(json_text(document, indent=2), '  ')}", nl=False)
-        opening = ","
-    click.echo("[]" if opening == "[" else "\n]")
+PRECEDENCE: Final = (
+    ExitCode.USAGE,
+    ExitCode.CRITICAL,
+    ExitCode.UNREACHABLE,
+    ExitCode.REFUSED,
+    ExitCode.FAILED,
+    ExitCode.WARNING,
+    ExitCode.DIFFERENT,
+    ExitCode.OK,
+)
 
 
-def line(text: str = "") -> None:
-    """Print one line of a result on stdout."""
-    click.echo(escaped(text))
+@dataclass(frozen=True, slots=True)
+class Line:
+    """A line that begins with a highlighted label, or that goes to stderr."""
+
+    text: str
+    label: str = ""
+    colour: str | None = None
+    bold: bool | None = None
+    stderr: bool = False
 
 
-def lines(text: str) -> None:
-    """Print trusted multi-line text, such as generated SQL or YAML, on stdout."""
-    for one in text.split("\n"):
-        line(one)
+Lines = Iterable[str | Line]
 
 
-def labelled(label: str, text: str, *, colour: str, bold: bool | None = None) -> None:
-    """Print `label` in colour, followed by `text` on the same line."""
-    click.echo(click.style(escaped(label), fg=colour, bold=bold) + excerpt(text))
+@dataclass(frozen=True, slots=True)
+class Result:
+    """What a command returns. --json prints `document`, otherwise `lines` are printed."""
+
+    document: object  # None prints nothing; an iterator becomes an array, with one element in memory
+    lines: Lines | None = None  # None prints the document even without --json
+    exit_code: int = ExitCode.OK
+    notes: Iterable[Line] = ()  # follow either form
+    streamed: bool = False  # one of many results, so its document takes one line
+
+
+def show(result: Result, *, as_json: bool) -> None:
+    """Print a result."""
+    if result.lines is not None and not as_json:
+        _print(result.lines)
+    elif isinstance(result.document, Iterator):
+        opening = "["
+        for document in result.document:
+            click.echo(f"{opening}\n{textwrap.indent(json_text(document, indent=2), '  ')}", nl=False)
+            opening = ","
+        click.echo("[]" if opening == "[" else "\n]")
+    elif result.document is not None:
+        click.echo(json_text(result.document, indent=None if result.streamed else 2))
+    _print(result.notes)
+
+
+def _print(lines: Lines) -> None:
+    for one in lines:
+        if isinstance(one, str):
+            click.echo(escaped(one))
+        else:
+            label = one.label and click.style(escaped(one.label), fg=one.colour, bold=one.bold)
+            click.echo(label + excerpt(one.text), err=one.stderr)
+
+
+def failure(error: OutboxError) -> Result:
+    """Return the result of a command that raised `error`."""
+    found = {"problem": error.problem, "where": error.where, "remedy": error.remedy}
+    document = {"error": found, "exit_code": int(error.exit_code)}
+    return Result(document, (), error.exit_code, [error_line(str(error))])
+
+
+def most_important(codes: Iterable[int]) -> int:
+    """Return the first exit code of PRECEDENCE that any pipeline or shard has."""
+    return min(codes, key=PRECEDENCE.index, default=ExitCode.OK)
+
+
+def hint(text: str) -> Line:
+    """Return a line for stderr."""
+    return Line(text, stderr=True)
+
+
+def warning_line(text: str) -> Line:
+    """Return a warning for stderr."""
+    return Line(text, "warning: ", "yellow", stderr=True)
+
+
+def error_line(text: str) -> Line:
+    """Return an error for stderr."""
+    return Line(" ".join(text.split()), "error: ", "red", stderr=True)
 
 
 def progress(text: str) -> None:
-    """Print progress on stderr."""
-    click.echo(excerpt(text), err=True)
+    """Print progress now."""
+    _print([hint(text)])
 
 
 def warning(text: str) -> None:
-    """Print a warning on stderr. The command continues."""
-    click.echo(click.style("warning: ", fg="yellow") + excerpt(text), err=True)
+    """Print a warning now."""
+    _print([warning_line(text)])
 
 
 def error(text: str) -> None:
-    """Print an error on stderr, in one line."""
-    one_line = " ".join(text.split())
-    click.echo(click.style("error: ", fg="red") + excerpt(one_line), err=True)
+    """Print an error now."""
+    _print([error_line(text)])
+
+
+def json_document(document: object) -> None:
+    """OLD."""
+    show(Result(document), as_json=True)
+
+
+def line(text: str = "") -> None:
+    """OLD."""
+    _print([text])
+
+
+def lines(text: str) -> None:
+    """OLD."""
+    _print(text.split("\n"))
+
+
+def labelled(label: str, text: str, *, colour: str, bold: bool | None = None) -> None:
+    """OLD."""
+    _print([Line(text, label, colour, bold)])
+
+
+def print_table(rows: Sequence[Sequence[str]], header: Sequence[str]) -> None:
+    """OLD."""
+    _print(table(rows, header))
 
 
 def width() -> int | None:
@@ -70,11 +153,9 @@ def width() -> int | None:
     return None
 
 
-def table(rows: Sequence[Sequence[str]], header: Sequence[str]) -> None:
-    """Print rows under a header, columns aligned, on stdout."""
-    rows = [[excerpt(cell) for cell in row] for row in rows]
-    widths = [max(len(row[i]) for row in [header, *rows]) for i in range(len(header))]
-    style = click.style if sys.stdout.isatty() else (lambda text, **_: text)
-    click.echo(style("  ".join(h.ljust(w) for h, w in zip(header, widths, strict=True)).rstrip(), bold=True))
-    for row in rows:
-        click.echo("  ".join(cell.ljust(w) for cell, w in zip(row, widths, strict=True)).rstrip())
+def table(rows: Iterable[Sequence[str]], header: Sequence[str]) -> Lines:
+    """Align rows under a header."""
+    cells = [header, *([excerpt(cell) for cell in row] for row in rows)]
+    widths = [max(map(len, column)) for column in zip(*cells, strict=True)]
+    title, *body = ("  ".join(map(str.ljust, row, widths)).rstrip() for row in cells)
+    return [Line("", title, bold=True), *body]

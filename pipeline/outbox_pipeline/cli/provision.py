@@ -20,7 +20,6 @@ from outbox_connectors.shared.text import masking
 from outbox_connectors.shared.text.masking import HIDDEN
 from outbox_pipeline import provision
 from outbox_pipeline.cli import Invocation, output, pass_invocation, several_pipelines
-from outbox_pipeline.cli.confirmation import confirm
 from outbox_pipeline.connect.client import ConnectClient
 from outbox_pipeline.provision import delivery_check, event_topics
 from outbox_pipeline.provision import destroy as destruction
@@ -266,7 +265,7 @@ def destroy(invocation: Invocation, data: bool, yes: bool, dry_run: bool, skip: 
             if invocation.json and not dry_run:
                 _print_removals(invocation, removals, done=True)
             return ExitCode.OK
-        if not yes and not confirm(invocation, "Remove them?", "destroy"):
+        if not yes and not invocation.agrees("Remove them?", "destroy"):
             output.progress("nothing was removed")
             return ExitCode.OK
         done = destruction.destroy(conn, client, definition, data=data, say=output.progress, skip=skip)
@@ -280,7 +279,7 @@ def _print_removals(invocation: Invocation, removals: tuple[destruction.Removal,
         output.json_document({"objects": [removal.document() for removal in removals], "done": done})
         return
     rows = [(removal.action, removal.kind, removal.name, removal.why) for removal in removals]
-    output.table(rows, ("ACTION", "KIND", "NAME", "WHY"))
+    output.print_table(rows, ("ACTION", "KIND", "NAME", "WHY"))
 
 
 @click.command()

@@ -16,7 +16,6 @@ from outbox_connectors.definition_file.definition_set import DefinitionSet, load
 from outbox_connectors.errors import Failed, OutboxError
 from outbox_connectors.shared.service import background_thread
 from outbox_pipeline.cli import Invocation, as_own_error, output
-from outbox_pipeline.cli.exit_codes import most_important
 from outbox_pipeline.watch.run.turns import Turns
 
 MOST_SLOWDOWN: Final = 20.0
@@ -95,4 +94,4 @@ def print_errors(errors: Mapping[str, OutboxError]) -> None:
 
 def exit_code(codes: Iterable[int], errors: Mapping[str, OutboxError]) -> int:
     """Combine the exit codes and errors of several pipelines into the most important exit code."""
-    return most_important([*codes, *(error.exit_code for error in errors.values())])
+    return output.most_important([*codes, *(error.exit_code for error in errors.values())])

@@ -151,7 +151,7 @@ def _status_of_several(invocation: Invocation, options: _Options, watch_url: str
     if invocation.json:
         output.json_document(overview.statuses(answers, errors))
     elif answers:
-        output.table([answer.row for answer in answers], overview.HEADER)
+        output.print_table([answer.row for answer in answers], overview.HEADER)
         output.line(overview.summary(answers, len(errors)))
     several_pipelines.print_errors(errors)
     return several_pipelines.exit_code(
@@ -216,7 +216,7 @@ def _print(answer: Assessment, evidence: bool) -> None:
     if answer.shards:
         output.line()
         rows = [(str(n), one.facts.names.slot, one.verdict.key) for n, one in enumerate(answer.shards, 1)]
-        output.table(rows, ("SHARD", "SLOT", "VERDICT"))
+        output.print_table(rows, ("SHARD", "SLOT", "VERDICT"))
     if evidence:
         output.line()
         _print_rows(_rows(answer), "")
@@ -296,7 +296,7 @@ def slots(invocation: Invocation, interval: float) -> int:
     if invocation.json:
         output.json_document({"slots": found, "max_replication_slots": _limit(postgres)})
         return ExitCode.OK
-    output.table(
+    output.print_table(
         [_cells(row, slot, nearest) for row, (slot, nearest) in zip(found, rows, strict=True)], HEADER
     )
     output.line(f"{len(found)} of {_limit(postgres)} slots")

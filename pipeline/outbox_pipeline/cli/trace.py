@@ -16,6 +16,7 @@ from outbox_consumers.failures import administration
 from outbox_pipeline.cli import Invocation, consumer_database, output, pass_invocation
 from outbox_pipeline.cli.consumer_database import AuditedConsumer, audited_consumer
 from outbox_pipeline.cli.options import FiniteRange, moment
+from outbox_pipeline.cli.output import Lines, Result
 from outbox_pipeline.operations.trace import Trace, Traces, Wanted, trace
 from outbox_pipeline.reconciliation import Outcome
 from outbox_pipeline.servers import outbox_shape, postgres
@@ -69,7 +70,7 @@ def trace_(
     inbox_table: str | None,
     timeout: float,
     **conditions: Any,
-) -> int:
+) -> Result:
     """Show where an event is: written, on Kafka, read, applied.
 
     Prints one line for each stage, and one for each group of watch.groups. Changes nothing. An event whose
@@ -83,27 +84,25 @@ def trace_(
         raise UsageError("--inbox-table needs --inbox", remedy="add --inbox DSN")
     if not _is_text(event_id, *conditions.values()):
         raise UsageError("the id, the key or the aggregate type is not valid text")
-    options: Document = {"consumer": None, "topics": (), "types": (), "id_scope": None}
-    consumer = audited_consumer(inbox, inbox_table=inbox_table, **options) if inbox else None
-    definition, start = invocation.definition(), None if since is None else moment(since)
+    consumer = audited_consumer(inbox, inbox_table=inbox_table) if inbox else None
+    definition, start = invocation.definition(), moment(since)
     with postgres.as_admin(definition, "outboxctl trace") as conn:
         shape = outbox_shape.read(conn, definition.outbox)
         wanted = Wanted(None if event_id is None else shape.parse_id(event_id), since=start, **conditions)
         found = trace(conn, definition, wanted, timeout)
     inboxes = _inboxes(consumer, found.events) if consumer else [None] * len(found.events)
     events = list(map(_document, found.events, inboxes))
-    if invocation.json:
-        output.json_document({"events": events, "complete": found.complete})
-    else:
-        _show(events, _why_no_record(definition, found))
-    if found.unreachable:
-        output.error(str(found.unreachable))
-        return ExitCode.UNREACHABLE
-    if not found.complete:
-        output.progress("not every record was read, so there may be more: narrow --since or raise --timeout")
+    code, notes = ExitCode.OK if events else ExitCode.FAILED, []
     if any(event.outcome is Outcome.MISSING for event in found.events):
-        return ExitCode.CRITICAL
-    return ExitCode.OK if events else ExitCode.FAILED
+        code = ExitCode.CRITICAL
+    if found.unreachable:
+        code, notes = ExitCode.UNREACHABLE, [output.error_line(str(found.unreachable))]
+    elif not found.complete:
+        notes = [
+            output.hint("not every record was read, so there may be more: narrow --since or raise --timeout")
+        ]
+    lines = _lines(events, _why_no_record(definition, found))
+    return Result({"events": events, "complete": found.complete}, lines, code, notes)
 
 
 def _is_text(*values: object) -> bool:
@@ -155,15 +154,15 @@ def _why_no_record(definition: Definition, found: Traces) -> str:
     return "no record" if found.complete else "unknown: not among the records that were read in time"
 
 
-def _show(events: Sequence[Document], no_record: str) -> None:
+def _lines(events: Sequence[Document], no_record: str) -> Lines:
     if not events:
-        output.line("not found: no such row" + (f"; on Kafka: {no_record}" if no_record else ""))
+        yield "not found: no such row" + (f"; on Kafka: {no_record}" if no_record else "")
     for event in events:
         named = [event["id"], event["event_type"], event["key"] is not None and f"key {event['key']}"]
-        output.line(excerpt(f"event {'  '.join(filter(None, named))}"))
+        yield excerpt(f"event {'  '.join(filter(None, named))}")
         stages = list(_stages(event, no_record))
         for stage, state in stages:
-            output.line(excerpt(f"  {stage.ljust(max(len(name) for name, _ in stages))}  {state}"))
+            yield excerpt(f"  {stage.ljust(max(len(name) for name, _ in stages))}  {state}")
 
 
 def _stages(event: Document, no_record: str) -> Iterator[tuple[str, str]]:

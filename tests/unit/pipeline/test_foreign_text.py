@@ -45,7 +45,7 @@ def assert_harmless(text: str) -> None:
 def test_status_and_messages(capsys: pytest.CaptureFixture[str]) -> None:
     status._print(ANSWER, evidence=True)
     status._nagios(ANSWER)
-    output.table([[HOSTILE]], ["NAME"])
+    output.show(output.Result(None, output.table([[HOSTILE]], ["NAME"])), as_json=False)
     for say in (output.progress, output.warning, output.error):
         say(HOSTILE + "é" * 100_000 + "; the remedy")
     out, err = capsys.readouterr()
@@ -63,7 +63,7 @@ def test_screen_page_and_notification_of_the_watch() -> None:
 
 @pytest.mark.parametrize("text", [HOSTILE, "owned\ud800", "owned\U000e0001"], ids=ascii)
 def test_json_keeps_the_value(text: str, capsys: pytest.CaptureFixture[str]) -> None:
-    output.json_document({"payload": text})
+    output.show(output.Result({"payload": text}), as_json=True)
     tailed = topic_reader.Arrival("orders", 0, 0, None, None, json.dumps(text).encode(), ())
     for printed in (capsys.readouterr().out, topic_reader.document_line(tailed)):
         assert_harmless(printed)

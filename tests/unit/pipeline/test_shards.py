@@ -16,6 +16,7 @@ from outbox_connectors.definition_file.loading import loads
 from outbox_connectors.errors import DefinitionError, ExitCode, Unreachable
 from outbox_pipeline import cli
 from outbox_pipeline.cli.connect_target import ConnectTarget, each_shard
+from outbox_pipeline.cli.output import Result
 from outbox_pipeline.interruption import Interruption
 from outbox_pipeline.servers import shard_layout
 from outbox_pipeline.servers.shard_layout import ShardPhase
@@ -147,12 +148,12 @@ def test_rules_for_postgres_exporter_cover_every_slot() -> None:
 
 def test_a_critical_shard_outranks_an_unreachable_one(tmp_path: Path) -> None:
     @each_shard
-    def command(invocation: cli.Invocation, connect: ConnectTarget, name: str) -> int:
+    def command(connect: ConnectTarget, name: str) -> Result:
         if name.endswith("1of2"):
             raise Unreachable("does not answer")
-        return ExitCode.CRITICAL
+        return Result({}, (), ExitCode.CRITICAL)
 
     file = tmp_path / "outbox.yaml"
     file.write_text(text({"shards": 2}))
     invocation = cli.Invocation((file,), json=False, debug=False)
-    assert command(invocation, ConnectTarget(invocation, None), None) == ExitCode.CRITICAL
+    assert command(ConnectTarget(invocation, None), None).exit_code == ExitCode.CRITICAL

@@ -1,0 +1,133 @@
+"""Change a connector's state, unless that could lose rows."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
+from typing import Any
+
+import psycopg
+
+from outbox_connectors.definition import Definition, Secret
+from outbox_pipeline.connect import offsets, registration, restart_guard
+from outbox_pipeline.connect.client import ConnectClient, ConnectorStatus
+from outbox_pipeline.connect.offset_changes import OffsetChange
+from outbox_pipeline.connect.offsets import Positions
+from outbox_pipeline.errors import Failed, OutboxError, Refused, Unreachable
+from outbox_pipeline.servers import Say, gap_table, postgres
+from outbox_pipeline.servers.gaps import OFFSET_MOVED, Gap
+
+
+@dataclass(frozen=True, slots=True)
+class Target:
+    """A connector on a Kafka Connect cluster, and how to reach its database."""
+
+    client: ConnectClient
+    name: str
+    admin: Callable[[], Secret]  # finds the libpq conninfo; empty: libpq's own PG* environment
+    definition: Definition | None = None
+
+    def database(self, name: str) -> psycopg.Connection[Any]:
+        """Connect to the connector's database."""
+        conn = postgres.connect(self.admin(), application_name="outboxctl connectors", dbname=name or None)
+        postgres.administer(conn)
+        return conn
+
+    def status(self) -> ConnectorStatus:
+        """Fetch the connector's status from Kafka Connect. Raises Failed if there is no such connector."""
+        status = self.client.status(self.name)
+        if status is None:
+            raise self.client.absent(self.name)
+        return status
+
+    def positions(self, config: Mapping[str, str]) -> Positions:
+        """Read the connector's slot, its stored offset and the current end of the WAL.
+
+        A restore or failover can discard WAL. If the offset is known to point into discarded WAL, the
+        result has its `diverged` flag set.
+        """
+        with self.database(config.get("database.dbname", "")) as conn:
+            known: frozenset[int] = frozenset()
+            if self.definition is not None and config.get("slot.name") == self.definition.postgres.slot:
+                known = gap_table.diverged_offsets(conn, self.definition)
+            return offsets.read(conn, config, lambda: self.client.offsets(self.name), diverged=known)
+
+    def config(self) -> dict[str, str]:
+        """Read the connector's configuration; raises Failed if it does not exist."""
+        config = self.client.config(self.name)
+        if config is None:
+            raise self.client.absent(self.name)
+        return config
+
+    def protect(self, action: str) -> None:
+        """Raise Refused if ending the connector's task now could lose rows."""
+        restart_guard.protect(self.client, self.name, action, self.database)
+
+
+def resume(target: Target, before: ConnectorStatus, *, dry_run: bool, force: bool) -> None:
+    """Resume a connector. A paused one keeps its position in memory, so only a stopped one is checked."""
+    if before.state == "STOPPED" and not force:
+        _check_start(target, "resume")
+    if not dry_run:
+        target.client.resume(target.name)
+
+
+def check_end(target: Target, before: ConnectorStatus, action: str, *, force: bool) -> None:
+    """Raise Refused if a connector that is stopped or deleted now could lose rows at its next start."""
+    if before.state != "STOPPED" and not force:
+        target.protect(action)
+
+
+def restart(
+    target: Target, before: ConnectorStatus, *, only_failed: bool, dry_run: bool, force: bool
+) -> bool:
+    """Restart a connector and wait until its previous failure is gone. Return False if nothing has failed."""
+    if before.state == "STOPPED":
+        problem = f"connector {target.name} is STOPPED: a restart does nothing"
+        raise Failed(problem, remedy="outboxctl connectors resume")
+    if only_failed and not before.failed:
+        return False
+    if not force:
+        _check_start(target, "restart")
+    if not dry_run:
+        target.client.restart(target.name, only_failed=only_failed)
+        registration.await_restart(target.client, target.name)
+    return True
+
+
+def _check_start(target: Target, action: str) -> None:
+    config = target.config()
+    try:
+        target.protect(action)
+        positions = target.positions(config)
+    except Unreachable as error:
+        raise Refused(
+            f"{action} of connector {target.name} refused: slot and offset cannot be compared: {error}",
+            remedy=f"make PostgreSQL reachable, or {action} --force",
+        ) from error
+    offsets.refuse_unsafe_start(action, positions)
+
+
+def set_offset(target: Target, positions: Positions, wanted: int, change: OffsetChange, warn: Say) -> None:
+    """Set the stored offset, and record a gap unless the change is known to skip no row."""
+    target.client.set_offset(target.name, wanted)
+    if change.skipped != 0:
+        _record_gap(target, positions, f"was set to {change.want}", warn)
+
+
+def reset_offset(target: Target, positions: Positions, warn: Say) -> None:
+    """Delete the stored offset, and record a gap if the connector has no slot to resume from."""
+    target.client.reset_offsets(target.name)
+    if positions.slot is None or positions.slot.lost:
+        _record_gap(target, positions, "was removed while there was no slot to resume from", warn)
+
+
+def _record_gap(target: Target, positions: Positions, change: str, warn: Say) -> None:
+    definition = target.definition
+    if definition is None or positions.slot_name != definition.postgres.slot:
+        return
+    try:
+        with postgres.as_admin(definition, "outboxctl connectors") as conn:
+            gap_table.record(conn, definition, Gap(OFFSET_MOVED, f"the stored offset {change}"))
+    except (OutboxError, psycopg.Error) as error:
+        warn(f"could not record that rows were skipped: {error}")
