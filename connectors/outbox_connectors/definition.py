@@ -13,22 +13,10 @@ from enum import StrEnum
 from typing import ClassVar, Final, Self
 
 from outbox_connectors.errors import UsageError
+from outbox_connectors.shared.text.masking import Secret
 
 MAX_SHARDS: Final = 64
 HEARTBEAT_SUFFIX: Final = "_heartbeat"
-
-
-@dataclass(frozen=True, slots=True)
-class Secret:
-    """A password that is masked in its repr and str, so that no log line or traceback shows it."""
-
-    value: str = field(repr=False)
-
-    def __str__(self) -> str:
-        return "***"
-
-    def __bool__(self) -> bool:
-        return bool(self.value)
 
 
 @dataclass(frozen=True, slots=True)

@@ -15,7 +15,8 @@ Every error is one line: what is wrong, where, and what to do next. The other pa
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+import difflib
+from collections.abc import Iterable, Mapping
 from enum import IntEnum
 from typing import ClassVar
 
@@ -102,3 +103,10 @@ def error_documents(errors: Mapping[str, OutboxError]) -> list[dict[str, str]]:
         {"file": file, "problem": error.problem, "where": error.where, "remedy": error.remedy}
         for file, error in errors.items()
     ]
+
+
+def nearest(wrong: str, known: Iterable[str]) -> str:
+    """Suggest the known word closest to `wrong`, or list all known words if none is close."""
+    words = sorted(known)
+    close = difflib.get_close_matches(wrong, words, n=1, cutoff=0.6)
+    return f"did you mean {close[0]}?" if close else f"known here: {', '.join(words)}"

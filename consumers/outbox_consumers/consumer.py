@@ -12,9 +12,9 @@ from typing import Any, Final, TypeVar
 
 import psycopg
 
-from outbox_connectors.definition import Secret
 from outbox_connectors.record import OutboxEvent
 from outbox_connectors.shared.service.signals import Stopping
+from outbox_connectors.shared.text.masking import Secret
 from outbox_consumers.errors import UsageError
 from outbox_consumers.event import Event
 from outbox_consumers.failures.dead_letter import DeadLetterLimit, DeadLetterLimiter, DeadLetters

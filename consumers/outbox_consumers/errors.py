@@ -35,7 +35,7 @@ from __future__ import annotations
 import logging
 
 from outbox_connectors.errors import Failed, Refused, Unreachable, UsageError
-from outbox_connectors.shared.text.log_filter import escape_log_record
+from outbox_connectors.shared.text.escaping import escape_log_record
 
 # Here, because whatever logs in this package imports this module. They all share one logger.
 logging.getLogger("outbox_consumers").addFilter(escape_log_record)

@@ -8,7 +8,7 @@ from __future__ import annotations
 import gc
 import sys
 
-from outbox_connectors.shared.service.crash_trace import trace_crashes
+from outbox_connectors.shared.service.signals import trace_crashes
 from outbox_connectors.shared.service.standard_output import outlive_readers
 from outbox_pipeline.interruption import Interruption
 

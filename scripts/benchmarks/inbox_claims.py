@@ -13,7 +13,7 @@ from uuid_utils.compat import uuid7
 from benchmarks.figures import Figure, Goal
 from benchmarks.rounds import Log, rotated
 from benchmarks.servers import Servers
-from outbox_connectors.definition import Secret
+from outbox_connectors.shared.text.masking import Secret
 from outbox_consumers import Event
 from outbox_consumers.handlers.session import ConsumerSession, Database
 from outbox_consumers.inbox import retention, schema

@@ -12,9 +12,10 @@ from confluent_kafka import Consumer, Message, TopicPartition
 from psycopg.rows import TupleRow
 
 from fixtures.stack import Database, Stack
-from outbox_connectors.definition import Definition, Secret
+from outbox_connectors.definition import Definition
 from outbox_connectors.definition_file.loading import loads
 from outbox_connectors.record import Record
+from outbox_connectors.shared.text.masking import Secret
 from outbox_pipeline import provision
 from outbox_pipeline.connect import canary
 from outbox_pipeline.connect.client import ConnectClient

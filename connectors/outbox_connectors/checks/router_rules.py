@@ -11,8 +11,7 @@ from typing import Final
 
 from outbox_connectors.checks.renamed_rules import CONVERTER, ROUTER_RENAMED
 from outbox_connectors.checks.value_rules import MEASURED, C, W
-from outbox_connectors.connector.config_view import View
-from outbox_connectors.connector.java_patterns import matches
+from outbox_connectors.connector.config_view import View, matches
 from outbox_connectors.connector.profile import PLACEMENT
 from outbox_connectors.connector.record_format import (
     BINARY_CONVERTERS,
@@ -22,8 +21,8 @@ from outbox_connectors.connector.record_format import (
     STRING_CONVERTER,
     parse_placement,
 )
+from outbox_connectors.errors import nearest
 from outbox_connectors.findings import Finding, FindingKind, NextStep
-from outbox_connectors.shared.text.nearest_word import nearest
 
 ROUTER_KEYS: Final = frozenset(
     (

@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from outbox_connectors.connector import profile
-from outbox_connectors.connector.java_patterns import matches
+from outbox_connectors.connector.config_view import matches
 from outbox_connectors.connector.profile import FIXES_COPY_PAGES, OLDEST, Property
 from outbox_connectors.connector.record_format import router_alias
 from outbox_connectors.definition import Definition

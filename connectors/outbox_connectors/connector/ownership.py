@@ -12,8 +12,7 @@ from collections.abc import Iterator, Mapping
 from typing import Final
 
 from outbox_connectors.connector import profile
-from outbox_connectors.connector.config_view import View, passes_filters
-from outbox_connectors.connector.java_patterns import matches
+from outbox_connectors.connector.config_view import View, matches, passes_filters
 from outbox_connectors.connector.record_format import DELEGATING_CONVERTERS, TOPIC_MATCHES
 from outbox_connectors.definition import Definition
 from outbox_connectors.shared.text.masking import shown

@@ -16,8 +16,7 @@ from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
 from typing import Final
 
-from outbox_connectors.connector.config_view import View
-from outbox_connectors.connector.java_patterns import matches
+from outbox_connectors.connector.config_view import View, matches
 from outbox_connectors.connector.record_format import (
     COLUMN_OPTIONS,
     DEBEZIUM_POSTGRES,

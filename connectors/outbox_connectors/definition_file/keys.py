@@ -10,9 +10,9 @@ from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from typing import Final
 
+from outbox_connectors import value_types as types
 from outbox_connectors.definition import MAX_SHARDS
-from outbox_connectors.definition_file import value_types as types
-from outbox_connectors.definition_file.value_types import ValueType
+from outbox_connectors.value_types import ValueType
 
 
 @dataclass(frozen=True, slots=True)

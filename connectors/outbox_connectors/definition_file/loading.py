@@ -2,18 +2,20 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from dataclasses import replace
+import os
+import re
+from collections.abc import Iterable, Iterator, Mapping
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Final
 
 import yaml
 
 from outbox_connectors.definition import Definition
-from outbox_connectors.definition_file import kept_properties, sections
-from outbox_connectors.definition_file.interpolation import BrokenReference, MissingVariable, interpolate
+from outbox_connectors.definition_file import kept_properties, loading, sections
 from outbox_connectors.definition_file.nodes import Items, Kind, Members, Node, Scalar
-from outbox_connectors.errors import DefinitionError
+from outbox_connectors.errors import DefinitionError, OutboxError
+from outbox_connectors.shared.text.masking import PROVIDER_REFERENCE
 
 DEFAULT_FILE = "outbox.yaml"
 FILE_VARIABLE = "OUTBOX_FILE"
@@ -204,3 +206,125 @@ class _Tree:
                 "'${' does not start a valid variable or reference", where=where, remedy=remedy
             ) from None
         return Scalar(where, kind, written, text, interpolated=text != written)
+
+
+SUFFIXES: Final = (".yaml", ".yml")
+
+
+@dataclass(frozen=True, slots=True)
+class DefinitionSet:
+    """The usable definitions, and the error for each rejected file or folder, keyed by path."""
+
+    definitions: tuple[Definition, ...]
+    rejected: Mapping[str, OutboxError]
+
+
+def load_all(paths: Iterable[Path], environ: Mapping[str, str]) -> DefinitionSet:
+    """Load the definitions from files and folders, collecting errors instead of raising them.
+
+    Paths are read in the given order, and the YAML files in a folder are sorted by name. If two files use the
+    same pipeline, slot or connector name, the later file is rejected. A file that is given twice is read
+    once.
+    """
+    files: dict[str, Path] = {}
+    rejected: dict[str, DefinitionError] = {}
+    for path in paths:
+        try:
+            for file in _files_in(path) if os.path.isdir(path) else [path]:
+                files.setdefault(os.path.abspath(file), file)
+        except DefinitionError as error:
+            rejected[str(path)] = error
+    definitions = []
+    owners: dict[tuple[str, str], str] = {}
+    for file in files.values():
+        try:
+            definition = loading.load(file, environ)
+            _claim_names(definition, owners)
+            definitions.append(definition)
+        except DefinitionError as error:
+            rejected[str(file)] = error
+    return DefinitionSet(tuple(definitions), rejected)
+
+
+def _files_in(folder: Path) -> list[Path]:
+    """List the YAML files directly in a folder, without hidden ones such as an editor's lock files."""
+    try:
+        found = [one for one in folder.iterdir() if one.suffix in SUFFIXES and not one.name.startswith(".")]
+    except OSError as error:
+        raise DefinitionError(f"cannot be read: {error.strerror}", where=str(folder)) from None
+    if not found:
+        remedy = "name a definition file, or the folder that holds them"
+        raise DefinitionError("has no *.yaml or *.yml file", where=str(folder), remedy=remedy)
+    return sorted(found)
+
+
+def _claim_names(definition: Definition, owners: dict[tuple[str, str], str]) -> None:
+    names = list(_unique_names(definition))
+    for name, server in names:
+        if owner := owners.get((name, server)):
+            remedy = "remove one of the two files, or choose another name in the one that was never applied"
+            raise DefinitionError(
+                f"{name} is also defined in {owner}", where=definition.source, remedy=remedy
+            )
+    owners.update(dict.fromkeys(names, definition.source))
+
+
+def _unique_names(definition: Definition) -> Iterator[tuple[str, str]]:
+    """Yield the names that no other definition may use, as (name, server) pairs.
+
+    A slot name must be unique on its PostgreSQL server, and a connector name on its Connect cluster. The
+    pipeline name must be unique everywhere, so its server is an empty string.
+    """
+    yield f"pipeline {definition.pipeline}", ""
+    if (login := definition.postgres.login) is None:
+        return
+    for one in (definition, *definition.shards):
+        yield f"slot {one.postgres.slot}", f"{login.host.lower()}:{login.port}"
+        yield f"connector {one.connect.connector}", definition.connect.url.rstrip("/")
+
+
+# Escape, environment variable, reference to one of Connect's config providers, anything else.
+_PARTS = re.compile(
+    r"(?P<escape>\$\$\{)"
+    r"|\$\{(?P<name>[A-Za-z_][A-Za-z0-9_]*)(?::-(?P<default>[^}]*))?\}"
+    rf"|(?P<provider>{PROVIDER_REFERENCE.pattern})"
+    r"|(?P<broken>\$\{)"
+)
+
+
+class MissingVariable(KeyError):
+    """A variable that has no default and is not set in the environment."""
+
+    @property
+    def name(self) -> str:
+        """The name of the variable."""
+        return str(self.args[0])
+
+
+class BrokenReference(ValueError):
+    """Raised if a value in a definition file contains a malformed `${...}` reference."""
+
+
+def interpolate(text: str, environ: Mapping[str, str]) -> str:
+    """Replace `${NAME}` and `${NAME:-default}` in `text` with values from `environ`.
+
+    The inserted values are not expanded again. As in a shell, the default is used if the variable is unset or
+    empty. `$${` stands for a literal `${`. Raises MissingVariable or BrokenReference.
+    """
+
+    def replacement(match: re.Match[str]) -> str:
+        if match["escape"]:
+            return "${"
+        if match["provider"]:
+            return match["provider"]
+        if match["broken"]:
+            raise BrokenReference(text)
+        name, default = match["name"], match["default"]
+        value = environ.get(name)
+        if default is not None:
+            return value or default
+        if value is None:
+            raise MissingVariable(name)
+        return value
+
+    return _PARTS.sub(replacement, text)

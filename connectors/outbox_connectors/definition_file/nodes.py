@@ -11,10 +11,9 @@ from dataclasses import dataclass
 from enum import StrEnum
 from typing import Final, TypeVar
 
-from outbox_connectors.definition import Secret
 from outbox_connectors.definition_file.keys import SECTIONS, Key
-from outbox_connectors.errors import DefinitionError
-from outbox_connectors.shared.text.nearest_word import nearest
+from outbox_connectors.errors import DefinitionError, nearest
+from outbox_connectors.shared.text.masking import Secret
 
 T = TypeVar("T")
 

@@ -5,12 +5,12 @@ from __future__ import annotations
 import re
 from urllib.parse import SplitResult, unquote, urlsplit
 
-from outbox_connectors.definition import DestinationSettings, RabbitMQ, Secret
-from outbox_connectors.definition_file import value_types
-from outbox_connectors.definition_file.interpolation import refers_to_provider
+from outbox_connectors import value_types
+from outbox_connectors.definition import DestinationSettings, RabbitMQ
 from outbox_connectors.definition_file.keys import SECTIONS
 from outbox_connectors.definition_file.nodes import Section
 from outbox_connectors.shared.clients import secret_reference
+from outbox_connectors.shared.text.masking import Secret, refers_to_provider
 
 _PORTS = {"amqp": 5672, "amqps": 5671}
 _MAX_NAME_BYTES = 255

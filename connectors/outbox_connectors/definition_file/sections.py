@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 from datetime import timedelta
 
+from outbox_connectors import value_types
 from outbox_connectors.definition import (
     Connect,
     ConnectAuth,
@@ -26,15 +27,14 @@ from outbox_connectors.definition import (
     WatchedWebhooks,
     WatchSection,
 )
-from outbox_connectors.definition_file import shard_limits, value_types
-from outbox_connectors.definition_file.interpolation import refers_to_provider
+from outbox_connectors.definition_file import shard_limits
 from outbox_connectors.definition_file.kept_properties import ABSENT, SECRET
 from outbox_connectors.definition_file.keys import SECTIONS
 from outbox_connectors.definition_file.nodes import Members, Section
 from outbox_connectors.definition_file.relay_section import other_destination
-from outbox_connectors.shared.clients import client_properties
+from outbox_connectors.shared.clients import kafka_refusals
 from outbox_connectors.shared.text import quantities
-from outbox_connectors.shared.text.masking import holds_reference
+from outbox_connectors.shared.text.masking import holds_reference, refers_to_provider
 
 
 def definition_of(tree: Members, source: str) -> Definition:
@@ -197,7 +197,7 @@ def _kafka(section: Section, adopted: bool) -> Kafka:
     client = section.properties("client")
     if not client.get("bootstrap.servers"):
         raise section.fault("client", "has no bootstrap.servers", 'add bootstrap.servers: "host:9092"')
-    if (found := client_properties.find_problem(client)) is not None:
+    if (found := kafka_refusals.find_problem(client)) is not None:
         raise section.key_fault("client", found.key, found.problem, found.remedy)
     template = section.text("topic")
     one_topic = value_types.TOPIC_PLACEHOLDER not in template

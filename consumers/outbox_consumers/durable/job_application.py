@@ -14,8 +14,8 @@ from typing import Any
 
 import psycopg
 
-from outbox_connectors.definition import Secret
 from outbox_connectors.shared.service.signals import Stopping
+from outbox_connectors.shared.text.masking import Secret
 from outbox_consumers.consumer import Consumer
 from outbox_consumers.durable.counters import WorkCounters
 from outbox_consumers.durable.health import MonitoredWorker

@@ -11,10 +11,8 @@ import psycopg
 from psycopg import conninfo, pq
 from psycopg.rows import dict_row
 
-from outbox_connectors.definition import Secret
-from outbox_connectors.shared.clients.keepalive import kept_alive
-from outbox_connectors.shared.clients.pooler import shares_sessions
-from outbox_connectors.shared.clients.refused_connection import unreachable
+from outbox_connectors.shared.clients.postgres_connection import kept_alive, shares_sessions, unreachable
+from outbox_connectors.shared.text.masking import Secret
 from outbox_consumers import sql
 from outbox_consumers.errors import (
     InboxDenied,

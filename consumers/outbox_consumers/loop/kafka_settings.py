@@ -6,7 +6,7 @@ import logging
 from collections.abc import Callable, Mapping
 from typing import Any, Final
 
-from outbox_connectors.shared.clients import client_properties
+from outbox_connectors.shared.clients import kafka_refusals
 from outbox_consumers.errors import RefusedSetting, UsageError
 
 log = logging.getLogger("outbox_consumers")
@@ -100,7 +100,7 @@ def checked(
             remedy='pass kafka={"bootstrap.servers": "host:9092", ...}',
         )
     _refuse(given, name)
-    if (found := client_properties.find_problem(given)) is not None:
+    if (found := kafka_refusals.find_problem(given)) is not None:
         raise UsageError(
             f"Kafka property {found.key} {found.problem}",
             where=f"Consumer({name!r})",

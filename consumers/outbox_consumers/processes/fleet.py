@@ -22,9 +22,8 @@ from multiprocessing.process import BaseProcess
 from typing import Final, TypeAlias
 
 from outbox_connectors.errors import OutboxError
-from outbox_connectors.shared.service.crash_trace import trace_crashes
 from outbox_connectors.shared.service.health_port import Monitored, serving
-from outbox_connectors.shared.service.signals import STOP_SIGNALS, Stopping
+from outbox_connectors.shared.service.signals import STOP_SIGNALS, Stopping, trace_crashes
 from outbox_connectors.shared.service.supervisor import ProcessExit, Supervisor
 from outbox_consumers.errors import Failed, ReadOnlyDatabase, Unreachable
 

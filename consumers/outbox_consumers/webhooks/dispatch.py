@@ -11,7 +11,7 @@ from uuid import UUID
 
 import psycopg
 
-from outbox_connectors.definition import Secret
+from outbox_connectors.shared.text.masking import Secret
 from outbox_consumers.consumer import Consumer
 from outbox_consumers.durable.job_application import JobApplication
 from outbox_consumers.durable.job_session import WorkerSession

@@ -8,8 +8,8 @@ from __future__ import annotations
 import os
 from typing import Final
 
-from outbox_connectors.definition import Secret
 from outbox_connectors.shared.clients.secret_reference import FORMS, REFERENCE, resolve
+from outbox_connectors.shared.text.masking import Secret
 from outbox_consumers.errors import UsageError
 from outbox_consumers.webhooks.signatures import SECRET_PREFIX, signing_key
 

@@ -223,7 +223,7 @@ class LazyGroup(click.Group):
         self, ctx: click.Context, args: list[str]
     ) -> tuple[str | None, click.Command | None, list[str]]:
         if args[0] not in COMMANDS and not ctx.resilient_parsing:
-            from outbox_connectors.shared.text.nearest_word import nearest
+            from outbox_connectors.errors import nearest
 
             raise UsageError(f"No such command {args[0]!r}", remedy=nearest(args[0], COMMANDS))
         return super().resolve_command(ctx, args)

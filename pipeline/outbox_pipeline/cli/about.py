@@ -15,8 +15,7 @@ from io import StringIO
 import click
 from click.shell_completion import BashComplete, FishComplete, ZshComplete
 
-from outbox_connectors.definition import Secret
-from outbox_connectors.shared.text.masking import HIDDEN, is_secret, shown
+from outbox_connectors.shared.text.masking import HIDDEN, Secret, is_secret, shown
 from outbox_pipeline.cli import Invocation, cli, output, pass_invocation
 from outbox_pipeline.cli.output import Result
 

@@ -9,9 +9,10 @@ from typing import Any
 
 import click
 
-from outbox_connectors.definition import ManagedBy, Secret, TableName
+from outbox_connectors.definition import ManagedBy, TableName
 from outbox_connectors.definition_file import starting_file
 from outbox_connectors.errors import Refused, UsageError
+from outbox_connectors.shared.text.masking import Secret
 from outbox_pipeline.cli import Invocation, checked_url, output, pass_invocation
 from outbox_pipeline.cli.output import Lines, Result
 from outbox_pipeline.connect import configuration

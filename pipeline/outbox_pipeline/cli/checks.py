@@ -9,9 +9,9 @@ import click
 from psycopg.conninfo import conninfo_to_dict, make_conninfo
 
 from outbox_connectors.checks.finding_kinds import mentioned
-from outbox_connectors.definition import Secret
 from outbox_connectors.errors import Unreachable
 from outbox_connectors.findings import Finding, Severity
+from outbox_connectors.shared.text.masking import Secret
 from outbox_pipeline.cli import Invocation, output, pass_invocation
 from outbox_pipeline.cli.provision import systems
 from outbox_pipeline.cli.secret_options import connection_string

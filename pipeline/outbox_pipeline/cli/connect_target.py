@@ -10,7 +10,8 @@ from typing import Any
 
 import click
 
-from outbox_connectors.definition import Connect, ConnectAuth, Definition, Secret
+from outbox_connectors.definition import Connect, ConnectAuth, Definition
+from outbox_connectors.shared.text.masking import Secret
 from outbox_pipeline.cli import Invocation, options, output
 from outbox_pipeline.cli.options import FiniteRange
 from outbox_pipeline.cli.output import Result

@@ -9,7 +9,7 @@ from pathlib import Path
 import click
 
 from outbox_connectors.shared.service.http_port import listen_address
-from outbox_connectors.shared.text.log_filter import escape_log_record
+from outbox_connectors.shared.text.escaping import escape_log_record
 from outbox_consumers import Consumer, application
 from outbox_consumers.processes.json_log import JsonLines
 from outbox_pipeline.cli.output import Result

@@ -14,8 +14,8 @@ import psycopg
 from confluent_kafka import Message
 from psycopg.rows import TupleRow
 
-from outbox_connectors.definition import Secret
 from outbox_connectors.errors import Failed, UsageError
+from outbox_connectors.shared.text.masking import Secret
 from outbox_consumers import RecordLayout, application, sql
 from outbox_consumers.failures.dead_letter import describe
 from outbox_consumers.inbox import job_tables as jobs

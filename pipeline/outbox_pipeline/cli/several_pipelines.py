@@ -12,7 +12,7 @@ from functools import partial
 from typing import Final, TypeVar
 
 from outbox_connectors.definition import Definition
-from outbox_connectors.definition_file.definition_set import DefinitionSet, load_all
+from outbox_connectors.definition_file.loading import DefinitionSet, load_all
 from outbox_connectors.errors import Failed, OutboxError
 from outbox_connectors.shared.service import background_thread
 from outbox_pipeline.cli import Invocation, as_own_error, output

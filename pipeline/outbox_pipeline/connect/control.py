@@ -8,7 +8,8 @@ from typing import Any
 
 import psycopg
 
-from outbox_connectors.definition import Definition, Secret
+from outbox_connectors.definition import Definition
+from outbox_connectors.shared.text.masking import Secret
 from outbox_pipeline.connect import offsets, registration, restart_guard
 from outbox_pipeline.connect.client import ConnectClient, ConnectorStatus
 from outbox_pipeline.connect.offset_changes import OffsetChange

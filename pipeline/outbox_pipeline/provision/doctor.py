@@ -10,7 +10,7 @@ from dataclasses import dataclass, replace
 from typing import Any
 
 from outbox_connectors import checks
-from outbox_connectors.checks import Finding, Severity, transport_rules
+from outbox_connectors.checks import Finding, Severity, value_rules
 from outbox_connectors.connector.profile import Version, known_losses, protected_overrides
 from outbox_connectors.definition import Capture, Definition
 from outbox_connectors.errors import ExitCode
@@ -238,8 +238,8 @@ def _transport_findings(conn: Connection, definition: Definition) -> Iterator[Fi
     mode = (
         next((option.val for option in conn.pgconn.info if option.keyword == b"sslmode"), None) or b"prefer"
     )
-    yield from transport_rules.sslmode_findings(conn.info.host, mode.decode(), prefix="postgres.admin's ")
-    yield from transport_rules.plain_http_findings(definition.connect)
+    yield from value_rules.sslmode_findings(conn.info.host, mode.decode(), prefix="postgres.admin's ")
+    yield from value_rules.plain_http_findings(definition.connect)
 
 
 def _transaction_findings(conn: Connection) -> Iterator[Finding]:

@@ -16,7 +16,7 @@ import stringprep
 import unicodedata
 from collections.abc import Callable
 
-from outbox_connectors.definition import Secret
+from outbox_connectors.shared.text.masking import Secret
 
 ITERATIONS = 4096  # PostgreSQL's own default
 SALT_BYTES = 16

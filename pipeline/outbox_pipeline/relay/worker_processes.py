@@ -18,7 +18,7 @@ from threading import Event, Lock, Thread
 from typing import Final
 
 from outbox_connectors.definition import Definition
-from outbox_connectors.shared.service.crash_trace import trace_crashes
+from outbox_connectors.shared.service.signals import trace_crashes
 from outbox_connectors.shared.service.supervisor import ProcessExit, Supervisor
 from outbox_pipeline.errors import Failed, OutboxError
 from outbox_pipeline.relay.counters import RelayCounters

@@ -9,11 +9,10 @@ from typing import Final, LiteralString
 import psycopg
 from psycopg import conninfo as libpq
 
-from outbox_connectors.definition import Definition, Secret
+from outbox_connectors.definition import Definition
 from outbox_connectors.errors import AccessDenied, DefinitionError, Failed, OutboxError, Refused, Unreachable
-from outbox_connectors.shared.clients.keepalive import kept_alive
-from outbox_connectors.shared.clients.pooler import shares_sessions
-from outbox_connectors.shared.clients.refused_connection import unreachable
+from outbox_connectors.shared.clients.postgres_connection import kept_alive, shares_sessions, unreachable
+from outbox_connectors.shared.text.masking import Secret
 from outbox_pipeline import sql as statements
 from outbox_pipeline.servers import Connection, time_limits, trust
 

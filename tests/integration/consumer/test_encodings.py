@@ -13,7 +13,7 @@ from psycopg import sql
 from fixtures.consumer import QUICK, RecordHeaders, make_bench, running
 from fixtures.stack import Database, Stack
 from fixtures.webhooks import SECRET, Hooks
-from outbox_connectors.definition import Secret
+from outbox_connectors.shared.text.masking import Secret
 from outbox_consumers import DurableInbox, Event, Reject, durable
 from outbox_consumers.errors import UsageError
 from outbox_consumers.failures import dead_letter

@@ -25,7 +25,7 @@ from uuid_utils.compat import uuid7
 
 from fixtures.consumer import Bench, running
 from fixtures.stack import Database, Stack
-from outbox_connectors.definition import Secret
+from outbox_connectors.shared.text.masking import Secret
 from outbox_consumers import Consumer, DurableInbox, Event, Reject, RetryStrategy
 from outbox_consumers.errors import InboxUnusable, Unreachable, UsageError
 from outbox_consumers.failures import dead_letter

@@ -11,7 +11,7 @@ from confluent_kafka import Producer
 from psycopg import sql
 
 from fixtures.relay import NewRelayed, Relayed
-from outbox_connectors.definition import Secret
+from outbox_connectors.shared.text.masking import Secret
 from outbox_pipeline import outbox
 from outbox_pipeline.errors import Refused
 from outbox_pipeline.provision import pipeline_lock

@@ -10,7 +10,7 @@ from psycopg import sql
 from psycopg.conninfo import make_conninfo
 
 from fixtures.stack import Stack
-from outbox_connectors.definition import Secret
+from outbox_connectors.shared.text.masking import Secret
 from outbox_pipeline.provision import scram
 
 PASSWORDS = [

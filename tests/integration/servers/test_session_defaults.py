@@ -17,7 +17,7 @@ from psycopg import sql
 from fixtures.consumer import Bench, running
 from fixtures.consumer import write_effect as write_bench_effect
 from fixtures.relay import Relayed
-from outbox_connectors.definition import Secret
+from outbox_connectors.shared.text.masking import Secret
 from outbox_consumers import Event
 from outbox_consumers.durable.job_session import WorkerSession
 from outbox_consumers.durable.lease import _connect as lease_session

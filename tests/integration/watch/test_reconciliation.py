@@ -8,7 +8,8 @@ from dataclasses import replace
 import psycopg
 
 from fixtures.relay import Relayed
-from outbox_connectors.definition import Definition, Secret
+from outbox_connectors.definition import Definition
+from outbox_connectors.shared.text.masking import Secret
 from outbox_pipeline.reconciliation import Standing
 from outbox_pipeline.servers import gap_table
 from outbox_pipeline.watch.assessment.assess import findings_of

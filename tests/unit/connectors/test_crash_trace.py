@@ -13,7 +13,7 @@ CRASH = "import os, signal; os.kill(os.getpid(), signal.SIGSEGV)"
 
 def crash_after(preparation: str) -> subprocess.CompletedProcess[str]:
     """Prepare a new process, ask for a trace there, and let it crash."""
-    enable = "from outbox_connectors.shared.service.crash_trace import trace_crashes\ntrace_crashes()"
+    enable = "from outbox_connectors.shared.service.signals import trace_crashes\ntrace_crashes()"
     code = f"{preparation}\n{enable}\n{CRASH}"
     return subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=False)
 

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from outbox_connectors.definition_file.definition_set import load_all
+from outbox_connectors.definition_file.loading import load_all
 
 TEXT = """\
 pipeline: {name}

@@ -4,12 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from outbox_connectors.definition_file.interpolation import (
-    BrokenReference,
-    MissingVariable,
-    interpolate,
-    refers_to_provider,
-)
+from outbox_connectors.definition_file.loading import BrokenReference, MissingVariable, interpolate
+from outbox_connectors.shared.text.masking import refers_to_provider
 
 ENVIRON = {"HOST": "db", "EMPTY": "", "TRICKY": "${HOST} $${", "PORT": "5432"}
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from outbox_connectors.connector.java_patterns import matches
+from outbox_connectors.connector.config_view import matches
 
 
 @pytest.mark.parametrize(

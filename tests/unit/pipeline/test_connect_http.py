@@ -16,7 +16,8 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
 import pytest
 
-from outbox_connectors.definition import Connect, ConnectAuth, Secret
+from outbox_connectors.definition import Connect, ConnectAuth
+from outbox_connectors.shared.text.masking import Secret
 from outbox_pipeline.connect.client import ConnectClient
 from outbox_pipeline.connect.transport import NotKafkaConnect
 from outbox_pipeline.errors import (

@@ -9,11 +9,12 @@ from pathlib import Path
 
 import pytest
 
-from outbox_connectors.definition import Definition, Secret
+from outbox_connectors.definition import Definition
 from outbox_connectors.definition_file.loading import loads
 from outbox_connectors.errors import DefinitionError, UsageError
 from outbox_connectors.record import Row
 from outbox_connectors.shared.clients.secret_reference import resolve
+from outbox_connectors.shared.text.masking import Secret
 from outbox_pipeline import cli
 from outbox_pipeline.interruption import Interruption
 from outbox_pipeline.relay.exchange_producer import rounds

@@ -1,6 +1,10 @@
-"""Convert librdkafka connection failures and missing ACLs to one-line errors with a remedy."""
+"""What is wrong with a Kafka client's properties, its connection or its ACLs, in one line with a remedy."""
 
 from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass
+from typing import Any, Final
 
 from outbox_connectors.errors import AccessDenied, LoginFailed, Unreachable
 
@@ -45,3 +49,75 @@ def _without_counters(message: str) -> str:
     words = message.partition(" (after ")[0]
     head, separator, tail = words.partition("]: ")
     return " ".join((tail if separator and head.startswith("[") else words).split())
+
+
+_PEM: Final = "write ssl.ca.location, a PEM file, instead of a Java trust store"
+_LOGIN: Final = "write sasl.username and sasl.password instead"
+# Names of the Java client and of kafka-python -> what to write for librdkafka.
+OTHER_NAMES: Final[dict[str, str]] = {
+    "sasl.jaas.config": _LOGIN,
+    "sasl.client.callback.handler.class": "remove it: it names a class for the Java client",
+    "sasl.login.callback.handler.class": "write sasl.oauthbearer.method and the properties that it needs",
+    "ssl.truststore.location": _PEM,
+    "ssl.truststore.password": _PEM,
+    "ssl.truststore.type": _PEM,
+    "ssl.truststore.certificates": "write ssl.ca.pem instead",
+    "ssl.keystore.type": "remove it: ssl.keystore.location is a PKCS#12 file",
+    "ssl.keystore.key": "write ssl.key.pem instead",
+    "ssl.keystore.certificate.chain": "write ssl.certificate.pem instead",
+    "key.serializer": "remove it: it names a class for the Java client",
+    "value.serializer": "remove it: it names a class for the Java client",
+    "key.deserializer": "remove it: it names a class for the Java client",
+    "value.deserializer": "remove it: it names a class for the Java client",
+    "max.poll.records": "remove it: librdkafka has no such limit",
+    "bootstrap_servers": "write bootstrap.servers",
+    "security_protocol": "write security.protocol",
+    "sasl_mechanism": "write sasl.mechanism",
+    "sasl_plain_username": "write sasl.username",
+    "sasl_plain_password": "write sasl.password",
+    "ssl_cafile": "write ssl.ca.location",
+    "ssl_certfile": "write ssl.certificate.location",
+    "ssl_keyfile": "write ssl.key.location",
+}
+_WITH_PASSWORD: Final = ("PLAIN", "SCRAM-SHA-256", "SCRAM-SHA-512")
+
+
+@dataclass(frozen=True, slots=True)
+class PropertyProblem:
+    """An invalid Kafka client property, with an explanation and a remedy.
+
+    The property's value is omitted because it may be a secret.
+    """
+
+    key: str
+    problem: str
+    remedy: str
+
+
+def find_problem(properties: Mapping[str, Any]) -> PropertyProblem | None:
+    """Return the first problem found in a Kafka client's properties, or None. Performs no I/O.
+
+    If security.protocol does not select SASL, librdkafka ignores all sasl.* properties and connects without
+    logging in. If sasl.mechanism is missing, it uses GSSAPI, which its Python wheels do not support (see
+    librdkafka's CONFIGURATION.md).
+    """
+    for key in properties:
+        if key in OTHER_NAMES:
+            return PropertyProblem(key, "is not a property of librdkafka", OTHER_NAMES[key])
+    given = {key: str(value) for key, value in properties.items() if value not in (None, "")}
+    sasl = [key for key in given if key.startswith("sasl.")]
+    protocol = given.get("security.protocol", "").lower()
+    mechanism = given.get("sasl.mechanism") or given.get("sasl.mechanisms", "")
+    if sasl and "sasl" not in protocol:
+        have = f"security.protocol={protocol}" if protocol else "no security.protocol"
+        problem = f"has no effect with {have}: the client connects without logging in"
+        return PropertyProblem(sasl[0], problem, "add security.protocol: SASL_SSL")
+    if "sasl.username" in given and not mechanism:
+        problem = "is given without sasl.mechanism: the client would try GSSAPI, which ignores it"
+        return PropertyProblem("sasl.username", problem, "add sasl.mechanism: PLAIN, or SCRAM-SHA-512")
+    if mechanism.upper() in _WITH_PASSWORD:
+        for key in ("sasl.username", "sasl.password"):
+            if key not in given:
+                chosen = next(name for name in sasl if name.startswith("sasl.mechanism"))
+                return PropertyProblem(chosen, f"needs {key}, which is missing", f"add {key}")
+    return None

@@ -6,8 +6,8 @@ import re
 from collections.abc import Mapping
 from typing import Final
 
-from outbox_connectors.definition import Secret
 from outbox_connectors.errors import DefinitionError
+from outbox_connectors.shared.text.masking import Secret
 
 FORMS: Final = "${env:VARIABLE}, ${file:/path} or ${file:/path.properties:key}"
 REFERENCE: Final = re.compile(r"\$\{(?:env:(?P<name>\w+)|file:(?P<path>[^:}\0]+)(?::(?P<key>[^}]+))?)\}")

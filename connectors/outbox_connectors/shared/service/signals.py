@@ -1,11 +1,14 @@
-"""Stop a loop on SIGTERM, SIGINT and SIGHUP."""
+"""Stop a loop on SIGTERM, SIGINT and SIGHUP, and print a stack trace when a process crashes."""
 
 from __future__ import annotations
 
 import _thread
+import faulthandler
 import signal
+import sys
 import threading
 from collections.abc import Callable
+from contextlib import suppress
 from types import FrameType
 from typing import Any, Final, Self
 
@@ -45,3 +48,16 @@ class Stopping:
         # A handler runs between two bytecodes of the main thread, which may be inside Event.wait and hold the
         # lock that Event.set needs: calling it here could deadlock. Another thread can wait for the lock.
         _thread.start_new_thread(self._stop, ())
+
+
+def trace_crashes() -> None:
+    """Print the Python stack of every thread to stderr when this process crashes.
+
+    A crash is SIGSEGV, SIGBUS, SIGFPE, SIGILL or SIGABRT; the process still ends with that signal. Does
+    nothing if faulthandler is already enabled or there is no stderr. A crash in a thread that librdkafka
+    created prints nothing: those threads block all signals, so the kernel ends the process at once and leaves
+    only the exit code and a core dump.
+    """
+    if not faulthandler.is_enabled():
+        with suppress(RuntimeError, OSError, ValueError):  # no stderr, or one without a file descriptor
+            faulthandler.enable(sys.stderr)

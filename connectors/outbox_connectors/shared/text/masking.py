@@ -1,8 +1,9 @@
-"""Mask the secrets of a connector's configuration in output."""
+"""Mask secrets, and those of a connector's configuration, in output."""
 
 from __future__ import annotations
 
 import re
+from dataclasses import dataclass, field
 from typing import Final
 
 HIDDEN: Final = "***"
@@ -22,6 +23,19 @@ _PASSWORDS_IN_TEXT: Final = (
 )
 
 
+@dataclass(frozen=True, slots=True)
+class Secret:
+    """A password that is masked in its repr and str, so that no log line or traceback shows it."""
+
+    value: str = field(repr=False)
+
+    def __str__(self) -> str:
+        return "***"
+
+    def __bool__(self) -> bool:
+        return bool(self.value)
+
+
 def is_secret(key: str) -> bool:
     """Return whether a property holds a secret, or a reference to one."""
     return _SECRET.search(key) is not None
@@ -30,6 +44,14 @@ def is_secret(key: str) -> bool:
 def holds_reference(value: str) -> bool:
     """Return whether a value contains a `${provider:...}` reference, which only Connect's workers resolve."""
     return PROVIDER_REFERENCE.search(value) is not None
+
+
+def refers_to_provider(text: str) -> bool:
+    """Return whether `text` consists of exactly one `${provider:...}` reference.
+
+    Such a value only tells Kafka Connect where to look, so it cannot reveal a secret.
+    """
+    return PROVIDER_REFERENCE.fullmatch(text) is not None
 
 
 def is_literal_secret(key: str, value: str) -> bool:

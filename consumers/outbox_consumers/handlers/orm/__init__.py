@@ -14,7 +14,7 @@ from functools import partial
 from importlib import import_module
 from typing import Final
 
-from outbox_connectors.definition import Secret
+from outbox_connectors.shared.text.masking import Secret
 from outbox_consumers import sql
 from outbox_consumers.errors import NoConnection, Unreachable, UsageError
 from outbox_consumers.handlers.orm.transaction import Orm

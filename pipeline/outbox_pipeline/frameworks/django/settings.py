@@ -12,8 +12,7 @@ from django.conf import settings
 
 from outbox_connectors.definition import Definition
 from outbox_connectors.definition_file import loading
-from outbox_connectors.errors import UsageError
-from outbox_connectors.shared.text.nearest_word import nearest
+from outbox_connectors.errors import UsageError, nearest
 
 _WHERE: Final = "settings.OUTBOX"
 # key -> its types, and an example

@@ -8,10 +8,10 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from urllib.parse import unquote, urlsplit
 
-from outbox_connectors.definition import Connect, ConnectAuth, Kafka, Secret, TopicSpec
-from outbox_connectors.definition_file import value_types
-from outbox_connectors.shared.clients import client_properties
-from outbox_connectors.shared.text.masking import is_literal_secret
+from outbox_connectors import value_types
+from outbox_connectors.definition import Connect, ConnectAuth, Kafka, TopicSpec
+from outbox_connectors.shared.clients import kafka_refusals
+from outbox_connectors.shared.text.masking import Secret, is_literal_secret
 from outbox_pipeline.errors import UsageError
 from outbox_pipeline.operations.adopt.definition_text import Tree, Variable
 from outbox_pipeline.operations.adopt.survey import ANY_TOPIC
@@ -51,7 +51,7 @@ def server_access(url: str | None, bootstrap: str | None, properties: Path | Non
     }
     if bootstrap:
         client["bootstrap.servers"] = bootstrap
-    if (found := client_properties.find_problem(client)) is not None:
+    if (found := kafka_refusals.find_problem(client)) is not None:
         raise UsageError(f"{found.key} {found.problem}", where=str(properties), remedy=found.remedy)
     secrets: dict[str, str] = {}
 

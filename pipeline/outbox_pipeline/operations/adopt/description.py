@@ -18,10 +18,9 @@ from outbox_connectors.connector.router_records import CONTEXT
 from outbox_connectors.connector.wire_form import placed_in
 from outbox_connectors.definition import Definition, Encoding, ManagedBy, Payload
 from outbox_connectors.definition_file import loading
-from outbox_connectors.definition_file.interpolation import refers_to_provider
 from outbox_connectors.definition_file.kept_properties import ABSENT, SECRET
 from outbox_connectors.record import DEFAULT_TOPIC_LIMIT_BYTES
-from outbox_connectors.shared.text.masking import holds_reference, is_literal_secret
+from outbox_connectors.shared.text.masking import holds_reference, is_literal_secret, refers_to_provider
 from outbox_pipeline.operations.adopt import corrections, definition_text
 from outbox_pipeline.operations.adopt.corrections import Correction
 from outbox_pipeline.operations.adopt.definition_text import Tree, Variable

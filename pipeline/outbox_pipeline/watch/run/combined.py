@@ -11,7 +11,7 @@ from contextlib import ExitStack
 from functools import partial
 
 from outbox_connectors.definition import Definition
-from outbox_connectors.definition_file.definition_set import DefinitionSet
+from outbox_connectors.definition_file.loading import DefinitionSet
 from outbox_connectors.shared.service import background_thread
 from outbox_connectors.shared.service.http_port import Reply, listen_address
 from outbox_pipeline.errors import Failed, OutboxError

@@ -14,10 +14,10 @@ from importlib import import_module
 from typing import Any, Final, NamedTuple, TypeVar, cast
 
 from outbox_connectors.errors import UsageError
-from outbox_connectors.shared.clients.drivers.parameters import PackedIds
 from outbox_connectors.shared.clients.drivers.protocol import (
     AsyncUserTransaction,
     Joined,
+    PackedIds,
     Rows,
     Steps,
     UserTransaction,

@@ -7,8 +7,7 @@ from typing import Any
 
 import asyncpg
 
-from outbox_connectors.shared.clients.drivers.parameters import numbered
-from outbox_connectors.shared.clients.drivers.protocol import Rows, Values, closed
+from outbox_connectors.shared.clients.drivers.protocol import Rows, Values, closed, numbered
 
 
 @dataclass

@@ -6,8 +6,13 @@ from dataclasses import dataclass
 
 from django.db.backends.base.base import BaseDatabaseWrapper
 
-from outbox_connectors.shared.clients.drivers.parameters import plain_rows, pyformat
-from outbox_connectors.shared.clients.drivers.protocol import Rows, Values, not_postgresql
+from outbox_connectors.shared.clients.drivers.protocol import (
+    Rows,
+    Values,
+    not_postgresql,
+    plain_rows,
+    pyformat,
+)
 
 
 @dataclass

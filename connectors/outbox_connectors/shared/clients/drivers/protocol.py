@@ -1,9 +1,22 @@
-"""What every driver's adapter offers, and how work is written once for blocking and asynchronous ones."""
+"""What every driver's adapter offers, and how work is written once for all drivers.
+
+Statements have `%(name)s` or `%(name)b` placeholders, and cast arrays and whatever has no evident type. JSON
+is sent as text and cast by the server, so that an application's own JSON codecs never see it. `%(name)t` is a
+value that the server converts to whatever type its column has.
+
+Values are None, str, numbers, bytes, datetime, UUID, lists of these, and PackedIds.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Generator, Mapping
-from typing import Any, Protocol, TypeAlias, TypeVar
+import re
+import struct
+from collections.abc import Generator, Iterable, Mapping, Sequence
+from functools import lru_cache
+from typing import Any, Final, Protocol, TypeAlias, TypeVar
+from uuid import UUID
+
+from psycopg import sql
 
 from outbox_connectors.errors import UsageError
 
@@ -32,8 +45,7 @@ class UserTransaction(Joined, Protocol):
     def execute(self, statement: str | bytes, values: Values) -> Rows:
         """Execute a statement and return its rows, if any. Errors are those of the driver or ORM.
 
-        See the module `parameters` for placeholders and values. Of results, text, numbers and bytea (as
-        bytes) are the same on every driver.
+        Of results, text, numbers and bytea (as bytes) are the same on every driver.
         """
 
 
@@ -92,3 +104,90 @@ def closed(what: str = "connection") -> UsageError:
 def not_postgresql(database: str) -> UsageError:
     """Return the error for an ORM that is connected to another kind of database."""
     return UsageError(f"the database is {database}, not PostgreSQL", remedy="use PostgreSQL, in tests too")
+
+
+_UUID_OID: Final = 2950
+_SIXTEEN: Final = struct.pack("!i", 16)
+_PLACEHOLDER: Final = re.compile(r"%%|%\((\w+)\)([sbt])")
+
+
+class PackedIds(bytes):
+    """Event ids encoded as a `uuid[]` in PostgreSQL's binary format.
+
+    In measurements, building this value was ten times faster than building a list of UUID objects.
+    """
+
+    @classmethod
+    def of(cls, ids: Sequence[bytes]) -> PackedIds:
+        """Pack ids of 16 bytes each."""
+        head = struct.pack("!iiiii", 1, 0, _UUID_OID, len(ids), 1)
+        return cls(head + _SIXTEEN + _SIXTEEN.join(ids)) if ids else cls(struct.pack("!iii", 0, 0, _UUID_OID))
+
+    def texts(self) -> list[str]:
+        """Return each id as 32 hexadecimal digits, which PostgreSQL and every driver take for a uuid."""
+        return [self[at : at + 16].hex() for at in range(24, len(self), 20)]
+
+
+def pyformat(statement: str | bytes, values: Values) -> tuple[str, dict[str, Any]]:
+    """Return the statement with `%(name)s` placeholders only, and its values."""
+    return _pyformat(statement), {name: _plain(value) for name, value in values.items()}
+
+
+def numbered(statement: str | bytes, values: Values) -> tuple[str, tuple[Any, ...]]:
+    """Return the statement with `$1` placeholders, and its values in their order.
+
+    asyncpg cannot send a value without knowing its type, so those of `%(name)t` become quoted literals.
+    Arrays are sent as text: for their types asyncpg asks the catalogs once per connection, with a named
+    prepared statement that would stay behind in a session of PgBouncer.
+    """
+    plain = {name: _plain(value) for name, value in values.items()}
+    arrays = tuple([name for name, value in plain.items() if isinstance(value, list)])
+    text, names = _numbered(statement, arrays)
+    if "%" in text:
+        text = _PLACEHOLDER.sub(lambda at: sql.quote(values[at[1]]) if at[1] else "%", text)
+    return text, tuple([_array_text(plain[name]) if name in arrays else plain[name] for name in names])
+
+
+def _array_text(elements: Any) -> str:
+    """Write an array as in PostgreSQL docs, Array Input and Output Syntax."""
+    texts = (f"\\x{one.hex()}" if isinstance(one, bytes) else one for one in elements)
+    quoted = (
+        "NULL" if one is None else '"' + str(one).replace("\\", "\\\\").replace('"', '\\"') + '"'
+        for one in texts
+    )
+    return "{" + ",".join(quoted) + "}"
+
+
+def plain_rows(rows: Iterable[Iterable[Any]]) -> Rows:
+    """Return rows as tuples, with bytes where psycopg2 gives a memoryview."""
+    return [tuple([bytes(one) if type(one) is memoryview else one for one in row]) for row in rows]
+
+
+def _plain(value: object) -> object:
+    if isinstance(value, PackedIds):
+        return value.texts()
+    if isinstance(value, list):
+        return [str(one) if isinstance(one, UUID) else one for one in value]
+    return str(value) if isinstance(value, UUID) else value  # psycopg2 knows UUID only once it is told
+
+
+def _text(statement: str | bytes) -> str:
+    return statement if isinstance(statement, str) else statement.decode()
+
+
+@lru_cache(maxsize=256)
+def _pyformat(statement: str | bytes) -> str:
+    return _PLACEHOLDER.sub(lambda at: f"%({at[1]})s" if at[1] else at[0], _text(statement))
+
+
+@lru_cache(maxsize=256)
+def _numbered(statement: str | bytes, arrays: tuple[str, ...]) -> tuple[str, tuple[str, ...]]:
+    numbers: dict[str, int] = {}
+
+    def number(at: re.Match[str]) -> str:
+        if at[2] not in ("s", "b"):
+            return at[0]
+        place = f"${numbers.setdefault(at[1], len(numbers) + 1)}"
+        return f"CAST({place} AS text)" if at[1] in arrays else place
+
+    return _PLACEHOLDER.sub(number, _text(statement)), tuple(numbers)

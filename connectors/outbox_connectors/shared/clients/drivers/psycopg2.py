@@ -6,8 +6,7 @@ from dataclasses import dataclass
 
 from psycopg2 import extensions
 
-from outbox_connectors.shared.clients.drivers.parameters import plain_rows, pyformat
-from outbox_connectors.shared.clients.drivers.protocol import Rows, Values, closed
+from outbox_connectors.shared.clients.drivers.protocol import Rows, Values, closed, plain_rows, pyformat
 
 
 @dataclass

@@ -11,8 +11,7 @@ from psycopg import pq
 from psycopg.adapt import Dumper
 from psycopg.rows import tuple_row
 
-from outbox_connectors.shared.clients.drivers.parameters import PackedIds
-from outbox_connectors.shared.clients.drivers.protocol import Rows, Values, closed
+from outbox_connectors.shared.clients.drivers.protocol import PackedIds, Rows, Values, closed
 
 _UUID_ARRAY_OID: Final = 2951
 _WITH_ROWS: Final = re.compile(r"\A(--.*\n)*SELECT\b|\bRETURNING\b")

@@ -15,8 +15,15 @@ from sqlalchemy.exc import UnboundExecutionError
 from sqlalchemy.orm import Session, SessionTransaction, scoped_session
 
 from outbox_connectors.errors import UsageError
-from outbox_connectors.shared.clients.drivers.parameters import numbered, plain_rows, pyformat
-from outbox_connectors.shared.clients.drivers.protocol import Rows, Values, closed, not_postgresql
+from outbox_connectors.shared.clients.drivers.protocol import (
+    Rows,
+    Values,
+    closed,
+    not_postgresql,
+    numbered,
+    plain_rows,
+    pyformat,
+)
 
 _CALLS: Final = "outbox_calls"  # in Session.info: our coroutines of this transaction
 

@@ -9,8 +9,8 @@ from django.core.management.base import BaseCommand, CommandError, CommandParser
 from django.db import connections
 
 from outbox_connectors.errors import OutboxError, UsageError
-from outbox_connectors.shared.service.crash_trace import trace_crashes
 from outbox_connectors.shared.service.http_port import listen_address
+from outbox_connectors.shared.service.signals import trace_crashes
 from outbox_consumers import application
 from outbox_pipeline.frameworks.django import settings
 

@@ -14,7 +14,7 @@ from urllib.parse import urlsplit
 
 from outbox_connectors import record
 from outbox_connectors.definition import Encoding, ManagedBy, Partitioning, Payload
-from outbox_connectors.shared.text.nearest_word import nearest
+from outbox_connectors.errors import nearest
 
 SSL_MODES: Final = ("disable", "allow", "prefer", "require", "verify-ca", "verify-full")
 TOPIC_PLACEHOLDER: Final = "{aggregate_type}"
